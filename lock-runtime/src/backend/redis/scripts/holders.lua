@@ -32,18 +32,21 @@ local function release(stay, channel)
   if type(held) == 'table' then
     return held
   end
-  local own, left = nil, redis.call('PTTL', lock)
+  local own, own_end
   if held and mode_of(held) then
     redis.call('ZREMRANGEBYSCORE', holders, '-inf', now)
     own = own_value()
     if own then
+      own_end = tonumber(redis.call('ZSCORE', holders, own))
       redis.call('ZREM', holders, own)
       if stay > 0 then
         redis.call('ZADD', holders, now + stay, own)
       end
     end
-    if end_with_last(lock, holders, now) then
-      if own and redis.call('PTTL', lock) < left then
+    local last_end = end_with_last(lock, holders, now)
+    if last_end then
+      -- Not by PTTL: up to Redis 7.0, time goes on inside a script.
+      if own and tonumber(last_end) < own_end then
         -- The lock ends earlier than the first waiter knows.
         notify_first()
       end

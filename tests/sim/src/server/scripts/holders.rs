@@ -232,19 +232,21 @@ fn release(call: &mut Call<'_>, stay: f64, channel: &[u8]) -> Result<Reply, Rais
         Ok(held) => held,
         Err(error) => return Ok(Reply::Error(error)),
     };
-    let (mut has_held, left) = (false, call.pttl(&lock));
+    let (mut has_held, mut own_end) = (false, None);
     if let Some(mode) = held.as_deref().and_then(mode_of) {
         called(call.data.zremrangebyscore(&holders, f64::NEG_INFINITY, now))?;
         let own = own_value(call, false);
         has_held = own.is_some();
         if let Some(own) = own {
+            own_end = called(call.data.zscore(&holders, &own))?;
             called(call.data.zrem(&holders, &own))?;
             if stay > 0.0 {
                 called(call.data.zadd(&holders, now + stay, &own))?;
             }
         }
         if end_with_last(call, &lock, &holders, now)? {
-            if has_held && call.pttl(&lock) < left {
+            let last_end = called(call.data.zrange(&holders))?.last().map(|(_, end)| *end);
+            if has_held && last_end < own_end {
                 notify_first(call);
             }
             if has_held || was_waiting {

@@ -92,7 +92,7 @@ pub static TWINS: [Twin; 14] = [
     ),
     twin!(
         "acquire_together",
-        "568d5f5ad012a03befabfafd2ecdd08c9f4c993f",
+        "2c1fc7630d8c43d42041a6755b42d77a349104c8",
         holders::acquire_together,
         ["fences", "modes", "waiters", "holders", "acquire_together"]
     ),
@@ -116,7 +116,7 @@ pub static TWINS: [Twin; 14] = [
     ),
     twin!(
         "release_holder",
-        "237c886406fabad46145a460149ed11effc997fc",
+        "f96725224c35982e6f847a919f41e4b64670af45",
         holders::release_holder,
         ["fences", "modes", "waiters", "holders", "release_holder"]
     ),

@@ -1,5 +1,5 @@
+//! errors: 2
 use lock_runtime::{LockError, distributed_lock};
-
 struct Report;
 
 #[distributed_lock(key = "report:<day>", once = "24h")]
