@@ -239,7 +239,7 @@ pub(super) fn sharing() -> Vec<Case> {
                 acquire_for(&shared("a"), "30"),
                 acquire_for(&shared("b"), "20"),
                 UntilGone("lock:a"),
-                ask("EXISTS holders"),
+                UntilGone("holders"),
                 acquire_alone("x"),
             ],
         ),

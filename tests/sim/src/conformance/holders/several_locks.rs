@@ -150,9 +150,11 @@ pub(in crate::conformance) fn several_locks() -> Vec<Case> {
                 ask("PTTL lock:a").about(6000),
                 acquire_for(&shared("b"), "20"),
                 ask("PTTL lock:a").about(3000),
+                ask("PTTL holders").about(3000),
                 acquire_for(&shared("a"), "20"),
                 UntilGone("lock:a"),
-                ask("EXISTS holders"),
+                // It got its ttl a moment after the lock.
+                UntilGone("holders"),
                 acquire_alone("x"),
                 release(&shared("a")),
                 renew(&[&shared("a")], &["5000"]),
