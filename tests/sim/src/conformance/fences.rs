@@ -20,6 +20,8 @@ pub(super) fn fences() -> Vec<Case> {
                 xadd(FENCES, "*"),
                 next(),
                 block("1000"),
+                // No XADD here: its id could end with 1000, which the library does not take for a fence.
+                next(),
                 xadd(FENCES, "*"),
                 block("2"),
                 eval("acquire", &[LOCK, FENCES], &["me", "5000", "2"]),
