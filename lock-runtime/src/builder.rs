@@ -101,14 +101,24 @@ impl LockManagerBuilder {
     /// If fewer confirm it in time, the lock is released, and the call returns [`LockError::Unavailable`].
     ///
     /// A failover loses fewer locks with this, but it can still lose one: a replica that does not have the lock may become
-    /// the master. Protect important data with the [fence](crate::Fence). `memory://` and independent servers (redlock) do
+    /// the master. Protect important data with the [fence](crate::Fence). `memory://`, PostgreSQL and independent servers (redlock) do
     /// not support this option.
     pub fn min_replicas(mut self, replicas: usize) -> Self {
         self.settings.min_replicas = replicas;
         self
     }
 
-    /// Sets the certificates for `rediss://`. Default: the certificate authorities that the system trusts.
+    /// Sets a `postgres://` URL that leads to the same database as [`url`](Self::url), but not through a pooler in transaction
+    /// mode. The manager opens one connection there, on which it learns of releases at once.
+    ///
+    /// Behind a pooler and without this URL, waiters look again every 500 ms. Without a pooler you do not need it.
+    #[cfg(feature = "postgres")]
+    pub fn notifications_url(mut self, url: impl Into<String>) -> Self {
+        self.settings.notifications_url = Some(url.into());
+        self
+    }
+
+    /// Sets the certificates for `rediss://` and `postgres://`. Default: the certificate authorities that the system trusts.
     pub fn tls(mut self, tls: Tls) -> Self {
         self.settings.tls = Some(tls);
         self
@@ -154,7 +164,7 @@ impl LockManagerBuilder {
     /// that are built with `panic = "abort"`.
     ///
     /// Acquires and releases then run on the runtime of the caller, which is faster than the background thread of the
-    /// manager. With independent servers (redlock), it is one connection to each server.
+    /// manager. With independent servers (redlock), it is one connection to each server. With PostgreSQL, there are none.
     ///
     /// Set this to false if a runtime was built without `enable_io`. Tokio panics when a connection is opened there. The
     /// manager catches this panic and does not try again, but the panic hook of the program reports it.
@@ -167,7 +177,7 @@ impl LockManagerBuilder {
     ///
     /// Each waiter gets a new fence; the token in the backend stays the same. After the backend has granted a lease, it is
     /// passed on for 100 ms, to at most 63 callers, and to no more than were waiting at that moment. Independent servers
-    /// (redlock) do not support this.
+    /// (redlock) and PostgreSQL do not support this.
     ///
     /// Set this to false if each caller needs its own token, or if processes must get the lock in the order in which they
     /// came.

@@ -19,7 +19,8 @@
 //! | `macros` | yes | the attribute [`distributed_lock`] |
 //! | `queue` | yes | `once`, and `on_conflict = "queue"` with [`Queue`] and [`Worker`]: [`guide::stored_calls`] |
 //! | `metrics` | no | metrics through the crate `metrics`: [`guide::operating`] |
-//! | `tls-ring`, `tls-aws-lc-rs`, `tls` | no | URLs with `rediss://`: [`guide::servers`] |
+//! | `postgres` | no | URLs with `postgres://`, and transactions that are tied to a lease: [`guide::postgres`] |
+//! | `tls-ring`, `tls-aws-lc-rs`, `tls` | no | URLs with `rediss://` or `sslmode`: [`guide::servers`] |
 #![cfg_attr(
     test,
     allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test may")
@@ -49,6 +50,8 @@ mod macro_support;
 mod manager;
 mod metrics;
 mod options;
+#[cfg(feature = "postgres")]
+pub mod postgres;
 #[cfg(feature = "queue")]
 mod queue;
 #[cfg(feature = "queue")]

@@ -1,13 +1,15 @@
 //! One test, run on every backend.
 
+use std::pin::Pin;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use lock_runtime::{LockManager, LockManagerBuilder};
+use lock_test_postgres::TestDatabase;
 
 use crate::RedisServer;
 
-/// The name of the environment variable that leaves Redis out where no redis-server is installed.
-pub const WITHOUT_REDIS: &str = "LOCK_TESTS_WITHOUT_REDIS";
+/// The environment variable that names the backends of [`each_backend`], with commas between them.
+pub const BACKENDS: &str = "LOCK_TESTS_BACKENDS";
 
 /// A fresh backend, with two managers on it.
 #[derive(Debug)]
@@ -17,10 +19,11 @@ pub struct Fixture {
     managers: [LockManager; 2],
     // After the managers: they do their last work on a living server.
     server: Option<RedisServer>,
+    database: Option<TestDatabase>,
 }
 
 impl Fixture {
-    /// The backend's name: `memory` or `redis`.
+    /// The backend's name: `memory`, `redis`, `postgres` or `pgbouncer`.
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.name
@@ -68,6 +71,30 @@ impl Fixture {
         Fixture::new("redis", server.url(), Some(server)).await
     }
 
+    /// A fixture on a PostgreSQL database of its own.
+    pub async fn postgres() -> Fixture {
+        Fixture::on_database("postgres", TestDatabase::new()).await
+    }
+
+    /// The same behind PgBouncer in transaction mode, without a direct address for notifications.
+    pub async fn pgbouncer() -> Fixture {
+        Fixture::on_database("pgbouncer", TestDatabase::pooled()).await
+    }
+
+    /// The PostgreSQL database behind it, if there is one.
+    #[must_use]
+    pub fn database(&self) -> Option<&TestDatabase> {
+        self.database.as_ref()
+    }
+
+    async fn on_database(name: &'static str, database: TestDatabase) -> Fixture {
+        let fixture = Fixture::new(name, database.url(), None).await;
+        Fixture {
+            database: Some(database),
+            ..fixture
+        }
+    }
+
     async fn new(name: &'static str, url: String, server: Option<RedisServer>) -> Fixture {
         let manager = async |owner: &str| {
             let builder = LockManager::builder().url(&url).owner(owner);
@@ -82,11 +109,12 @@ impl Fixture {
             url,
             managers,
             server,
+            database: None,
         }
     }
 }
 
-/// Runs `test` on the in-process backend and on Redis, one after the other, each fresh.
+/// Runs `test` on the in-process backend, on Redis and on PostgreSQL, one after the other, each fresh. [`BACKENDS`] chooses others.
 ///
 /// ```text
 /// #[tokio::test]
@@ -100,25 +128,38 @@ impl Fixture {
 /// ```
 ///
 /// # Panics
-/// When the test does; the backend is named on standard error. Without redis-server, unless
-/// [`WITHOUT_REDIS`] is set (then it says that Redis was left out).
+/// When the test does; the backend is named on standard error.
 pub async fn each_backend(test: impl AsyncFn(Fixture)) {
-    {
-        let _name = NamedInPanics("memory");
-        test(Fixture::memory().await).await;
+    let chosen = std::env::var(BACKENDS);
+    on_backends(chosen.as_deref().unwrap_or("memory,redis,postgres"), test).await;
+}
+
+/// Runs `test` on the backends with these names, which have commas between them.
+///
+/// # Panics
+/// When the test does, or a name is unknown.
+pub async fn on_backends(names: &str, test: impl AsyncFn(Fixture)) {
+    for name in names.split(',') {
+        let _name = NamedInPanics(name);
+        test(fixture_named(name).await).await;
     }
-    if std::env::var_os(WITHOUT_REDIS).is_some() {
-        println!("skipped on Redis, because {WITHOUT_REDIS} is set");
-        return;
+}
+
+/// Boxed, so that it is compiled once and not for each test.
+fn fixture_named(name: &str) -> Pin<Box<dyn Future<Output = Fixture> + Send>> {
+    match name {
+        "memory" => Box::pin(Fixture::memory()),
+        "redis" => Box::pin(Fixture::redis()),
+        "postgres" => Box::pin(Fixture::postgres()),
+        "pgbouncer" => Box::pin(Fixture::pgbouncer()),
+        _ => panic!("there is no backend `{name}`; write memory, redis, postgres or pgbouncer"),
     }
-    let _name = NamedInPanics("redis");
-    test(Fixture::redis().await).await;
 }
 
 /// Says which backend a failing test was on.
-struct NamedInPanics(&'static str);
+struct NamedInPanics<'a>(&'a str);
 
-impl Drop for NamedInPanics {
+impl Drop for NamedInPanics<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("it failed on the backend {}", self.0);

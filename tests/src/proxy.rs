@@ -60,8 +60,14 @@ impl Proxy {
     /// Starts a proxy in front of `server`.
     #[must_use]
     pub fn to(server: &RedisServer) -> Proxy {
+        Proxy::to_port(server.port())
+    }
+
+    /// Starts a proxy in front of a port of 127.0.0.1.
+    #[must_use]
+    pub fn to_port(port: u16) -> Proxy {
         let shared = Arc::new(Shared {
-            upstream: Mutex::new(address_of(server)),
+            upstream: Mutex::new(address_of(port)),
             rules: Mutex::default(),
             changed: Notify::new(),
             cuts: watch::Sender::new(0),
@@ -233,7 +239,7 @@ impl Proxy {
 
     /// From now on new connections lead to `server`; those of now stay where they are.
     pub fn lead_to(&self, server: &RedisServer) {
-        *self.shared.upstream.lock().unwrap() = address_of(server);
+        *self.shared.upstream.lock().unwrap() = address_of(server.port());
     }
 
     /// How many connections were made through this proxy so far.
@@ -293,8 +299,8 @@ impl Shared {
     }
 }
 
-fn address_of(server: &RedisServer) -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], server.port()))
+fn address_of(port: u16) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], port))
 }
 
 async fn accept(listener: &TcpListener, shared: &Arc<Shared>) {

@@ -56,6 +56,15 @@ pub(crate) fn run(shell: &Shell, servers: &[String], only: Option<&str>, quick: 
     shell.run(&mut table)
 }
 
+/// Builds and runs the program for PostgreSQL.
+///
+/// # Errors
+/// When there is no PostgreSQL, or the program cannot be built.
+pub(crate) fn postgres(shell: &Shell) -> Result<()> {
+    packages::missing(shell, packages::POSTGRES).provide(shell)?;
+    shell.run(cargo(shell, "run").args(["--release", "--package", "postgres-bench"]))
+}
+
 /// The programs of the named servers; of the installed one where none is named.
 fn provide(shell: &Shell, names: &[String]) -> Result<Vec<PathBuf>> {
     if !names.is_empty() {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 
 use crate::shell::Shell;
-use crate::{bench, dependencies, instructions, test};
+use crate::{bench, dependencies, instructions, packages, test};
 
 /// The oldest toolchain that the packages promise to work with.
 const OLDEST: &str = env!("CARGO_PKG_RUST_VERSION");
@@ -24,7 +24,9 @@ const STEPS: [Step; 7] = [
 ];
 
 /// Slow, and they rarely fail where the others pass: before a release, and after a change of what they check.
-const THOROUGH: [Step; 5] = [
+const THOROUGH: [Step; 7] = [
+    ("pgbouncer", test::behind_pgbouncer),
+    ("accounts", accounts),
     ("bench", bench::check),
     ("instructions", instructions::check),
     ("examples", examples),
@@ -120,7 +122,7 @@ fn clippy(shell: &Shell) -> Result<()> {
 
 /// The tests have `rediss://` with the provider that they link; here it brings its own.
 fn clippy_without_features(shell: &Shell) -> Result<()> {
-    for features in ["", "tls-ring", "metrics"] {
+    for features in ["", "tls-ring", "metrics,postgres"] {
         let arguments = [
             "clippy",
             "--package",
@@ -147,6 +149,21 @@ fn examples(shell: &Shell) -> Result<()> {
     shell.run(&mut shell.cargo(["run", "--bin", "quickstart"]))?;
     shell.run(&mut shell.cargo(["run", "--bin", "nightly"]))?;
     shell.run(&mut shell.cargo(["run", "--bin", "queue_orders"]))
+}
+
+/// The example with sqlx and diesel-async. It is a workspace of its own.
+fn accounts(shell: &Shell) -> Result<()> {
+    packages::missing(shell, packages::POSTGRES).provide(shell)?;
+    for task in [
+        "fmt --check",
+        "clippy --locked --all-targets -- -D warnings",
+        "test --locked",
+    ] {
+        let mut command = shell.cargo(task.split(' '));
+        command.current_dir(shell.root().join("examples/accounts"));
+        shell.run(command.env("CARGO_TARGET_DIR", shell.target()))?;
+    }
+    Ok(())
 }
 
 /// Both libraries as crates.io would get them, built from there. A change that is not committed yet

@@ -36,6 +36,13 @@ pub(crate) enum Task {
         /// The program's own: `--minutes N --topology T`, …
         arguments: Vec<OsString>,
     },
+    /// The same for PostgreSQL and tied transactions.
+    ChaosPostgres {
+        /// The program's own: `--seconds N`, `--pgbouncer`.
+        arguments: Vec<OsString>,
+    },
+    /// What a lock costs on PostgreSQL.
+    BenchPostgres,
     /// Stored calls by the hundred thousand, and workers that are killed.
     Soak {
         /// The program's own: `--calls N --keys K --workers W`, …
@@ -99,6 +106,8 @@ fn task(matches: &ArgMatches) -> Option<Task> {
         }),
         ("sim", flags) => Some(Task::Simulation { arguments: rest(flags) }),
         ("chaos", flags) => Some(Task::Chaos { arguments: rest(flags) }),
+        ("chaos-postgres", flags) => Some(Task::ChaosPostgres { arguments: rest(flags) }),
+        ("bench-postgres", _) => Some(Task::BenchPostgres),
         ("soak", flags) => Some(Task::Soak { arguments: rest(flags) }),
         ("scale", flags) => Some(Task::Scale { arguments: rest(flags) }),
         ("fuzz", flags) => Some(Task::Fuzz {
@@ -150,7 +159,7 @@ fn command() -> Command {
                 .about("Run every test of the workspace, doctests included")
                 .long_about(
                     "Run every test of the workspace, doctests included, once, without retries.\n\n\
-             The tests start servers of their own on 127.0.0.1 and end them: Redis, Prometheus and a browser. What is not on \
+             The tests start servers of their own on 127.0.0.1 and end them: Redis, PostgreSQL, PgBouncer, Prometheus and a browser. What is not on \
              the PATH is installed from Debian's packages (as root, or by sudo without a password); their services are not \
              started.\n\n\
              With --server, the behaviour, contention, queue and fault tests run on that server, which comes from a \
@@ -196,6 +205,15 @@ fn command() -> Command {
                 )
                 .disable_help_flag(true)
                 .arg(passed_on("As `cargo xtask chaos --help` says")),
+        )
+        .subcommand(
+            Command::new("chaos-postgres")
+                .about("Break PostgreSQL and its clients, with and without tied transactions: --seconds N [--pgbouncer]")
+                .disable_help_flag(true)
+                .arg(passed_on("As `cargo xtask chaos-postgres --help` says")),
+        )
+        .subcommand(
+            Command::new("bench-postgres").about("Measure what a lock costs on PostgreSQL, beside statements by hand"),
         )
         .subcommand(
             Command::new("soak")

@@ -41,6 +41,8 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Expand { file } => expand::run(&shell, &file),
         Task::Simulation { arguments } => programs::simulation(&shell, &arguments),
         Task::Chaos { arguments } => programs::chaos(&shell, &arguments),
+        Task::ChaosPostgres { arguments } => programs::chaos_postgres(&shell, &arguments),
+        Task::BenchPostgres => bench::postgres(&shell),
         Task::Soak { arguments } => programs::soak(&shell, &arguments),
         Task::Scale { arguments } => programs::scale(&shell, &arguments),
         Task::Fuzz { minutes, target } => fuzz::run(&shell, minutes, target.as_deref()),

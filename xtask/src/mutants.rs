@@ -141,7 +141,7 @@ fn mutate(shell: &Shell, group: &Group, arguments: &[OsString]) -> Result<()> {
             command.env("RUST_TEST_THREADS", "4");
         }
         if stage.without_redis {
-            command.env("LOCK_TESTS_WITHOUT_REDIS", "1");
+            command.env("LOCK_TESTS_BACKENDS", "memory");
         }
         let status = shell.status(&mut command)?;
         match status.code() {

@@ -9,9 +9,18 @@ type Program = (&'static str, &'static str);
 
 /// For programs that need only a server.
 pub(crate) const REDIS: &[Program] = &[("redis-server", "redis-server")];
+/// For programs that need only PostgreSQL.
+pub(crate) const POSTGRES: &[Program] = &[
+    ("initdb", "postgresql"),
+    ("pgbouncer", "pgbouncer"),
+    ("pgrep", "procps"),
+];
 /// For all tests.
 pub(crate) const ALL: &[Program] = &[
     ("redis-server", "redis-server"),
+    POSTGRES[0],
+    POSTGRES[1],
+    POSTGRES[2],
     // The operator's page.
     ("chromium", "chromium"),
     ("chromedriver", "chromium-driver"),
@@ -31,10 +40,7 @@ pub(crate) struct Missing {
 
 /// Looks; changes nothing.
 pub(crate) fn missing(shell: &Shell, needed: &[Program]) -> Missing {
-    let programs = needed
-        .iter()
-        .copied()
-        .filter(|(program, _)| find_program(program).is_none());
+    let programs = needed.iter().copied().filter(|(program, _)| !is_installed(program));
     let programs: Vec<_> = programs.collect();
     let root = || shell.succeeds(shell.command("sh").args(["-c", r#"[ "$(id -u)" = 0 ]"#]));
     let prefix: Option<&[&str]> = if programs.is_empty() || find_program("apt-get").is_none() {
@@ -47,6 +53,15 @@ pub(crate) fn missing(shell: &Shell, needed: &[Program]) -> Missing {
         None
     };
     Missing { programs, prefix }
+}
+
+/// Debian has PostgreSQL and PgBouncer outside of a user's PATH. The tests look there, too.
+fn is_installed(program: &str) -> bool {
+    let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let mut folders = versions
+        .map(|version| version.path().join("bin"))
+        .chain(["/usr/sbin".into()]);
+    find_program(program).is_some() || folders.any(|folder| folder.join(program).is_file())
 }
 
 impl Missing {
@@ -86,7 +101,7 @@ impl Missing {
         let mut command = shell.command(words.next().unwrap_or("sh"));
         command.args(words);
         shell.run(&mut command).with_context(|| by_hand.clone())?;
-        if programs.iter().any(|program| find_program(program).is_none()) {
+        if programs.iter().any(|program| !is_installed(program)) {
             bail!("the packages were installed, but {by_hand}");
         }
         Ok(())

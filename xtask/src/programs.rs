@@ -24,6 +24,16 @@ pub(crate) fn chaos(shell: &Shell, arguments: &[OsString]) -> Result<()> {
     run(shell, "lock-chaos", &[], arguments)
 }
 
+/// PostgreSQL and its clients, with and without tied transactions.
+///
+/// # Errors
+/// When there is no PostgreSQL, or a tied transaction did harm.
+pub(crate) fn chaos_postgres(shell: &Shell, arguments: &[OsString]) -> Result<()> {
+    packages::missing(shell, packages::POSTGRES).provide(shell)?;
+    let mut command = shell.cargo(["run", "--bin", "chaos-postgres", "--"]);
+    shell.run(command.args(arguments))
+}
+
 /// Stored calls and killed workers.
 ///
 /// # Errors

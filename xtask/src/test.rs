@@ -13,6 +13,9 @@ use crate::{packages, servers};
 /// The test programs that mostly wait, for a ttl or for a server: all others run beside them.
 const WAITING: [&str; 5] = ["behaviour", "contention", "faults", "queue", "topologies"];
 
+/// The test programs that run on every backend.
+const BACKEND_SUITES: [&str; 4] = ["behaviour", "contention", "queue", "faults"];
+
 /// Runs all tests.
 ///
 /// # Errors
@@ -59,9 +62,10 @@ fn half(shell: &Shell, which: &str) -> Command {
 pub(crate) fn run_on(shell: &Shell, server: &str) -> Result<()> {
     let (program, lacks) = servers::provide(shell, server)?;
     let mut command = shell.cargo(["test", "--package", "lock-tests", "--no-fail-fast"]);
-    for suite in ["behaviour", "contention", "queue", "faults"] {
+    for suite in BACKEND_SUITES {
         command.args(["--test", suite]);
     }
+    command.env("LOCK_TESTS_BACKENDS", "redis");
     command.env("REDIS_SERVER", program).arg("--");
     for test in lacks {
         command.args(["--skip", test]);
@@ -70,6 +74,18 @@ pub(crate) fn run_on(shell: &Shell, server: &str) -> Result<()> {
     let ended = shell.run_and_look(&mut with_threads(command), |line| summary.look(line));
     println!("\n{summary}");
     ended
+}
+
+/// Runs the tests of every backend on PostgreSQL behind PgBouncer.
+///
+/// # Errors
+/// When a program is missing, or anything fails.
+pub(crate) fn behind_pgbouncer(shell: &Shell) -> Result<()> {
+    packages::missing(shell, &[packages::REDIS, packages::POSTGRES].concat()).provide(shell)?;
+    let mut command = shell.cargo(["test", "--workspace", "--no-fail-fast"]);
+    command.args(BACKEND_SUITES.iter().flat_map(|suite| ["--test", suite]));
+    command.env("LOCK_TESTS_BACKENDS", "pgbouncer");
+    shell.run(&mut with_threads(command))
 }
 
 /// More threads than processors.

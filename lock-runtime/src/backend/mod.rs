@@ -11,9 +11,12 @@ pub(crate) mod credentials_callback;
 pub(crate) mod job_store;
 pub(crate) mod memory;
 pub(crate) mod open_url;
+#[cfg(feature = "postgres")]
+pub(crate) mod postgres;
 pub(crate) mod redis;
 pub(crate) mod redlock;
 mod release_retries;
+mod socket;
 pub(crate) mod tls;
 mod topic;
 #[cfg_attr(
@@ -41,6 +44,9 @@ use crate::fence::Fence;
 pub(crate) use crate::holder::{HeldLock, StoredLock};
 use crate::key::{Key, Keys};
 use crate::options::LockMode;
+
+/// The default of [`Backend::renewal_window`].
+pub(crate) const RENEWAL_WINDOW: Duration = Duration::from_millis(40);
 
 pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
@@ -390,11 +396,26 @@ pub(crate) enum Notification {
     },
 }
 
+/// What [`AllNamespaces::search`] must find.
+#[cfg(feature = "cli")]
+#[derive(Clone, Copy)]
+pub(crate) enum Search {
+    Namespaces,
+    Everything,
+}
+
+#[cfg(feature = "cli")]
+pub(crate) struct SearchPage {
+    pub(crate) namespaces: Vec<String>,
+    /// The names that may be those of locks.
+    pub(crate) names: Vec<String>,
+}
+
 /// The servers of a backend, whatever namespace a lock is in.
 #[cfg(feature = "cli")]
 pub(crate) trait AllNamespaces: Send + Sync {
-    /// The names of the keys that match a pattern of Redis, in pages.
-    fn names(&self, pattern: String) -> BoxStream<'static, Result<Vec<String>, Failure>>;
+    /// Searches the servers, in pages.
+    fn search(&self, wanted: Search) -> BoxStream<'static, Result<SearchPage, Failure>>;
 
     /// Reads the locks with these names, which are all in `namespace`. Leaves out those that are free by now.
     fn read<'a>(&'a self, namespace: &'a str, names: &'a [String]) -> BoxFuture<'a, Result<Vec<HeldLock>, Failure>>;
@@ -454,6 +475,11 @@ pub(crate) trait Backend: Send + Sync + 'static {
         _timeout: Duration,
     ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Leases that are due within this time are renewed together: this saves requests and timer wake-ups.
+    fn renewal_window(&self) -> Duration {
+        RENEWAL_WINDOW
     }
 
     /// Sets the ttl of each claim that holds its lock, counted from now. Returns one reply for each claim, in order. Each claim is for
@@ -540,6 +566,12 @@ pub(crate) trait Backend: Send + Sync + 'static {
 
     /// Closes the connections on the callers' runtimes. No request follows.
     fn close(&self) {}
+
+    /// Returns true if a transaction of the user can reach the locks and the stored calls.
+    #[cfg(feature = "postgres")]
+    fn has_transactions(&self) -> bool {
+        false
+    }
 
     /// The stored calls of `namespace`. `None`: this backend cannot store calls.
     #[cfg(feature = "queue")]

@@ -17,7 +17,7 @@ use crate::background::clock::ClockSource;
 use crate::error::LockError;
 use crate::options::DEFAULT_TTL;
 
-const SCHEMES: &str = "`memory://`, `redis://`, `rediss://`, `unix://`, `redis+sentinel://`, `redis+cluster://` or `redlock://` (and `valkey` for `redis` in each)";
+const SCHEMES: &str = "`memory://`, `redis://`, `rediss://`, `unix://`, `redis+sentinel://`, `redis+cluster://`, `redlock://` or `postgres://` (and `valkey` for `redis` in each)";
 
 /// The servers, as the user named them.
 #[derive(Clone)]
@@ -38,6 +38,8 @@ pub(crate) struct BackendSettings {
     /// Created from `tls` when the first address needs it, because it takes a while to read the system's certificates.
     tls_client: Arc<OnceLock<TlsClient>>,
     pub(crate) credentials: Option<Credentials>,
+    /// The address of PostgreSQL without a pooler.
+    pub(crate) notifications_url: Option<String>,
     pub(crate) min_replicas: usize,
     /// True if the backend opens a connection on each runtime that acquires locks.
     pub(crate) runtime_connections: bool,
@@ -55,6 +57,7 @@ impl Default for BackendSettings {
             tls: None,
             tls_client: Arc::default(),
             credentials: None,
+            notifications_url: None,
             min_replicas: 0,
             // A runtime without I/O panics when a connection is opened on it. With `panic = "abort"` that would end the
             // process.
@@ -96,6 +99,14 @@ pub(crate) fn open(
         tls_client: Arc::default(),
         ..settings.clone()
     };
+    let is_postgres = matches!(address, BackendAddress::Url(url) if url.to_ascii_lowercase().starts_with("postgres"));
+    if settings.notifications_url.is_some() && !is_postgres {
+        return Err(LockError::InvalidOption {
+            key: None,
+            option: "notifications_url",
+            reason: "it is for `postgres://` only; leave it out".to_owned(),
+        });
+    }
     let backend = match address {
         BackendAddress::Url(url) => open_url(&replace_valkey(url), settings)?,
         BackendAddress::Redlock(urls) => {
@@ -159,6 +170,13 @@ fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, L
             Ok(Arc::new(RedisBackend::cluster(&hosts.urls()?, settings)?))
         }
         "redlock" => Ok(Arc::new(RedlockBackend::new(&HostList::split(url)?.urls()?, settings)?)),
+        #[cfg(feature = "postgres")]
+        "postgres" | "postgresql" => Ok(Arc::new(super::postgres::PostgresBackend::new(url, settings)?)),
+        #[cfg(not(feature = "postgres"))]
+        "postgres" | "postgresql" => Err(invalid(
+            "scheme",
+            "PostgreSQL is not compiled in; run `cargo add lock-runtime --features postgres`",
+        )),
         _ => Err(invalid("scheme", format!("`{scheme}://` is unknown; use {SCHEMES}"))),
     }
 }

@@ -9,7 +9,7 @@ mod server;
 mod watch;
 
 use std::ffi::OsString;
-use std::io;
+use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use clap::{Parser, Subcommand};
 
 use self::output::Output;
 use self::server::ServerArgs;
+use crate::backend::postgres::schema::SCHEMA;
 use crate::error::LockError;
 use crate::queue::Ticket;
 
@@ -83,6 +84,8 @@ enum Command {
         #[command(subcommand)]
         change: Option<QueueChange>,
     },
+    /// Print the SQL that creates or upgrades the schema in PostgreSQL, for a migration
+    Schema,
     /// Show all this in a browser, on 127.0.0.1
     Serve {
         /// The port; 0 takes a free one
@@ -167,17 +170,21 @@ pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 async fn run(args: Args) -> Result<Outcome, CliError> {
-    let server = args.server.connect().await?;
+    let server = args.server.connect();
     let mut output = Output::new(args.json);
     match args.command {
-        Command::List { prefix, older_than } => holders::list(&server, &prefix, older_than, &mut output).await,
-        Command::Show { key } => holders::show(&server, &key, &mut output).await,
-        Command::Watch { prefix } => watch::run(&server, &prefix, &mut output).await,
-        Command::Release { key, yes } => release::run(&server, &key, yes, &mut output).await,
-        Command::Forget { key } => holders::forget(&server, &key, &mut output).await,
-        Command::Queue { change: None } => queue::show(&server, &mut output).await,
-        Command::Queue { change: Some(change) } => queue::change(&server, change, &mut output).await,
-        Command::Serve { port, allow_changes } => serve::run(server, port, allow_changes, &mut output).await,
+        Command::List { prefix, older_than } => holders::list(&server.await?, &prefix, older_than, &mut output).await,
+        Command::Show { key } => holders::show(&server.await?, &key, &mut output).await,
+        Command::Watch { prefix } => watch::run(&server.await?, &prefix, &mut output).await,
+        Command::Release { key, yes } => release::run(&server.await?, &key, yes, &mut output).await,
+        Command::Forget { key } => holders::forget(&server.await?, &key, &mut output).await,
+        Command::Queue { change: None } => queue::show(&server.await?, &mut output).await,
+        Command::Queue { change: Some(change) } => queue::change(&server.await?, change, &mut output).await,
+        Command::Schema => {
+            io::stdout().write_all(SCHEMA.as_bytes())?;
+            Ok(Outcome::Done)
+        }
+        Command::Serve { port, allow_changes } => serve::run(server.await?, port, allow_changes, &mut output).await,
     }
 }
 

@@ -9,7 +9,7 @@ use futures_util::stream::TryStreamExt;
 
 use super::CliError;
 use super::holders::Held;
-use crate::backend::{AllNamespaces, Failure};
+use crate::backend::{AllNamespaces, Failure, Search};
 use crate::error::LockError;
 use crate::key::RESERVED_PREFIX;
 use crate::manager::LockManager;
@@ -89,10 +89,10 @@ impl Server {
 
     /// The namespaces on the server.
     async fn find_namespaces(&self) -> Result<BTreeSet<String>, CliError> {
-        let mut names = self.all()?.names(format!("*{RESERVED_PREFIX}fence*"));
+        let mut names = self.all()?.search(Search::Namespaces);
         let mut found = BTreeSet::new();
         while let Some(page) = names.try_next().await.map_err(failed)? {
-            found.extend(page.iter().filter_map(|name| with_fences(name)));
+            found.extend(page.namespaces);
         }
         Ok(found)
     }
@@ -141,13 +141,13 @@ impl Server {
             visit,
             failures: BTreeMap::new(),
         };
-        let mut names = all.names("*".to_owned());
+        let mut names = all.search(Search::Everything);
         let (mut found, mut waiting) = (BTreeSet::new(), Vec::new());
         // The namespaces whose locks are visited while the others are searched.
         let mut early: Option<BTreeSet<String>> = None;
         while let Some(page) = names.try_next().await.map_err(failed)? {
-            found.extend(page.iter().filter_map(|name| with_fences(name)));
-            waiting.extend(page);
+            found.extend(page.namespaces);
+            waiting.extend(page.names);
             if early.is_some() || waiting.len() >= FIRST_KEYS {
                 let early = early.get_or_insert_with(|| with_default(&found));
                 locks.visit(std::mem::take(&mut waiting), early).await?;
@@ -156,10 +156,10 @@ impl Server {
         let early = early.unwrap_or_else(|| with_default(&found));
         locks.visit(waiting, &early).await?;
         if !found.is_subset(&early) {
-            let mut names = all.names("*".to_owned());
+            let mut names = all.search(Search::Everything);
             while let Some(mut page) = names.try_next().await.map_err(failed)? {
-                page.retain(|name| namespace_of(name, &early).is_none());
-                locks.visit(page, &found).await?;
+                page.names.retain(|name| namespace_of(name, &early).is_none());
+                locks.visit(page.names, &found).await?;
             }
         }
         // The user may have no permission for the default namespace, if nobody uses that.
@@ -237,12 +237,6 @@ impl<V: FnMut(Held) -> Result<(), CliError>> AllLocks<'_, V> {
         }
         Ok(())
     }
-}
-
-/// The namespace of this key in Redis, if it is the helper key for fences, which every acquire needs.
-fn with_fences(name: &str) -> Option<String> {
-    let (namespace, helper_key) = name.split_once(RESERVED_PREFIX)?;
-    helper_key.starts_with("fence").then(|| namespace.to_owned())
 }
 
 /// Other client libraries store locks without fences in the default namespace.

@@ -12,6 +12,7 @@
 //! | [`stored_calls`] | calls that a worker runs later |
 //! | [`without_attribute`] | guards and requests |
 //! | [`servers`] | URLs, TLS, passwords, the rights of the Redis user |
+//! | [`postgres`] | locks in PostgreSQL: poolers, permissions, the schema |
 //! | [`deploying`] | how a service stops |
 //! | [`testing`] | tests without a server |
 //! | [`choosing`] | which lock for which task, and when none is better |
@@ -21,7 +22,7 @@
 //! | [`events`] | all spans and events |
 //! | [`coming_from`] | for users of Redisson, ShedLock and rslock |
 //!
-//! All examples run as tests.
+//! All examples run as tests; those for sqlx and diesel-async in `examples/accounts`.
 
 // The pages link to the public items by their names.
 use crate::*;
@@ -58,6 +59,15 @@ pub mod without_attribute {}
 
 #[doc = include_str!("servers.md")]
 pub mod servers {}
+
+#[doc = include_str!("postgres.md")]
+#[doc = "```sql"]
+#[doc = include_str!("../backend/postgres/sql/tables.sql")]
+#[doc = include_str!("../backend/postgres/sql/requests.sql")]
+#[doc = include_str!("../backend/postgres/sql/locks.sql")]
+#[doc = include_str!("../backend/postgres/sql/jobs.sql")]
+#[doc = "```"]
+pub mod postgres {}
 
 #[doc = include_str!("deploying.md")]
 pub mod deploying {}

@@ -8,6 +8,8 @@ pub(crate) mod release;
 pub(crate) mod renewal;
 pub(crate) mod run;
 pub(crate) mod state;
+#[cfg(feature = "postgres")]
+pub(crate) mod tie;
 pub(crate) mod timer;
 
 use std::fmt;

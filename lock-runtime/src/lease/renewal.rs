@@ -12,7 +12,7 @@ use crate::background::clock::Clock;
 use crate::background::runtime::BackgroundRuntime;
 use crate::background::timer::DriverGuard;
 use crate::lease::release;
-use crate::lease::state::{LeaseInner, RENEWAL_WINDOW};
+use crate::lease::state::LeaseInner;
 use crate::lease::timer::LeaseTimer;
 
 /// Limits the keys of one renewal script. 250 keys block a server for about half a millisecond; its own search for
@@ -74,7 +74,7 @@ async fn run_loop(renewals: Renewals) {
         let now = clock.now();
         // Grouped by timeout, in powers of two, so that a short lease does not shorten the timeout of long ones.
         let mut batches: BTreeMap<u32, RenewalBatch> = BTreeMap::new();
-        for lease in timer.inner.take_due(now.plus(RENEWAL_WINDOW)) {
+        for lease in timer.inner.take_due(now.plus(backend.renewal_window())) {
             if !lease.begin_renewal(now) {
                 timer.update([&lease]);
                 continue;
@@ -226,6 +226,7 @@ mod tests {
     use tokio::time::{Instant, sleep};
 
     use super::*;
+    use crate::backend::RENEWAL_WINDOW;
     use crate::metrics::HoldEnd;
     use crate::options::CallOptions;
     use crate::scripted_backend::{AT_ONCE, Scripted, keeper, lease, ms, unwatched};

@@ -247,6 +247,15 @@ impl<R> Call<R> {
         manager.acquire_once(key, options, remember_for).await
     }
 
+    /// Ends a call that has not started, and returns its key and its manager.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn take_key(&mut self) -> Result<(Key, LockManager), LockError> {
+        match std::mem::replace(&mut self.phase, CallPhase::Done) {
+            CallPhase::NotStarted { key, manager, .. } => find_manager(key, manager),
+            _ => Err(no_key()),
+        }
+    }
+
     /// Makes the call the owner of a lease. Its body may run.
     #[cfg(feature = "queue")]
     pub(crate) fn hold(&mut self, owner: LeaseOwner) {

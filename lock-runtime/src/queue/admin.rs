@@ -22,7 +22,7 @@ const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The stored calls of one manager's namespace, from [`LockManager::queue`].
 ///
-/// On a server, the time of each method does not depend on the number of stored calls.
+/// On Redis, the time of each method does not depend on the number of stored calls. On PostgreSQL, `counts` reads all of them.
 ///
 /// # Errors
 ///

@@ -8,6 +8,8 @@ use super::arguments::Arguments;
 use super::enqueue;
 use super::function::Function;
 use super::job_run::{JobRun, RunReport};
+#[cfg(feature = "postgres")]
+use super::prepared_call::{self, PreparedCall};
 use super::return_type::QueueReturns;
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
@@ -105,15 +107,11 @@ impl<R> Call<R> {
     }
 
     async fn try_enter(&mut self) -> Result<Entered<R>, LockError> {
-        if self.job.is_none()
-            && let Some(delay) = self.delay.filter(|delay| delay.is_zero() || *delay > MAX_DURATION)
-        {
-            return Err(LockError::InvalidOption {
-                key: self.inner.requested_key().cloned(),
-                option: "delay",
-                reason: format!("{delay:?} is out of bounds; write more than zero and at most 100 years"),
-            });
+        #[cfg(feature = "postgres")]
+        if prepared_call::is_wanted() {
+            return Ok(Entered::Taken);
         }
+        self.check_delay()?;
         match &self.job {
             Some(job) => {
                 self.inner.manager(job.manager());
@@ -145,6 +143,30 @@ impl<R> Call<R> {
         }
     }
 
+    fn check_delay(&self) -> Result<(), LockError> {
+        if self.job.is_none()
+            && let Some(delay) = self.delay.filter(|delay| delay.is_zero() || *delay > MAX_DURATION)
+        {
+            return Err(LockError::InvalidOption {
+                key: self.inner.requested_key().cloned(),
+                option: "delay",
+                reason: format!("{delay:?} is out of bounds; write more than zero and at most 100 years"),
+            });
+        }
+        Ok(())
+    }
+
+    /// Converts the call into one that a transaction of the user stores.
+    #[cfg(feature = "postgres")]
+    fn prepare(&mut self, arguments: Arguments) -> Result<PreparedCall, LockError> {
+        self.check_delay()?;
+        let (mut key, manager) = self.inner.take_key()?;
+        manager.0.shared.add_namespace(&mut key)?;
+        manager.0.shared.check_transactions(&key)?;
+        let job = enqueue::new_job(&manager, &key, self.function, self.delay, arguments)?;
+        Ok(PreparedCall::of_job(key.namespace(), &job))
+    }
+
     /// Returns an error if the backend stores no calls. That is checked on every call, so that it does not depend on whether the
     /// lock is free.
     fn check_job_store(&self) -> Result<(), LockError> {
@@ -164,6 +186,10 @@ impl<R> Call<R> {
 
     /// Stores the call. Returns the outcome with the ticket.
     pub async fn store(&mut self, arguments: Arguments) -> BodyOutcome<R> {
+        #[cfg(feature = "postgres")]
+        if prepared_call::is_wanted() {
+            return prepared_call::finish(self.prepare(arguments)).await;
+        }
         let manager = self.manager.take().or_else(LockManager::installed);
         let stored = match (manager, self.taken.take()) {
             (Some(manager), Some(key)) => {

@@ -32,49 +32,9 @@ pub(super) async fn enqueue(
     delay: Option<Duration>,
     arguments: Arguments,
 ) -> Result<Ticket, LockError> {
-    let QueueSettings {
-        max_payload_bytes: longest_payload,
-        max_calls: longest_queue,
-        propagation,
-    } = &manager.0.shared.queue;
     let client = JobStoreClient::new(manager, Some(&key))?;
-    let arguments = match arguments.0 {
-        Ok(arguments) => Stored(arguments),
-        Err(Unstorable { name, error }) => {
-            return Err(LockError::Unstorable {
-                key,
-                argument: name,
-                source: error.into(),
-            });
-        }
-    };
-    let mut trace = BTreeMap::new();
-    if let Some(propagation) = propagation {
-        propagation.inject(&mut trace);
-    }
-    let payload = Payload {
-        function: function.path.to_owned(),
-        arguments,
-        trace,
-    };
-    let payload = payload.encode();
-    if payload.len() > *longest_payload {
-        return Err(LockError::CallTooLarge {
-            key,
-            bytes: payload.len(),
-            limit: *longest_payload,
-        });
-    }
-    let ticket = Ticket::random();
-    let job = Arc::new(NewJob {
-        id: ticket.0,
-        group: key.as_str().to_owned(),
-        payload,
-        // Backends count whole milliseconds, and a delay of zero would stay zero when it is doubled.
-        delay: delay.unwrap_or(function.delay).max(Duration::from_millis(1)),
-        attempts: function.attempts,
-        limit: *longest_queue,
-    });
+    let job = Arc::new(new_job(manager, &key, function, delay, arguments)?);
+    let ticket = Ticket(job.id);
     let mut pending = PendingEnqueue {
         client: &client,
         ticket,
@@ -102,6 +62,57 @@ pub(super) async fn enqueue(
         Ok(EnqueueReply::Full(stored)) => Err(LockError::QueueFull { key, stored }),
         Err(failure) => Err(client.error(Some(key), failure)),
     }
+}
+
+/// Converts a call into a job with a new id.
+pub(super) fn new_job(
+    manager: &LockManager,
+    key: &Key,
+    function: &'static Function,
+    delay: Option<Duration>,
+    arguments: Arguments,
+) -> Result<NewJob, LockError> {
+    let QueueSettings {
+        max_payload_bytes: longest_payload,
+        max_calls: longest_queue,
+        propagation,
+    } = &manager.0.shared.queue;
+    let arguments = match arguments.0 {
+        Ok(arguments) => Stored(arguments),
+        Err(Unstorable { name, error }) => {
+            return Err(LockError::Unstorable {
+                key: key.clone(),
+                argument: name,
+                source: error.into(),
+            });
+        }
+    };
+    let mut trace = BTreeMap::new();
+    if let Some(propagation) = propagation {
+        propagation.inject(&mut trace);
+    }
+    let payload = Payload {
+        function: function.path.to_owned(),
+        arguments,
+        trace,
+    };
+    let payload = payload.encode();
+    if payload.len() > *longest_payload {
+        return Err(LockError::CallTooLarge {
+            key: key.clone(),
+            bytes: payload.len(),
+            limit: *longest_payload,
+        });
+    }
+    Ok(NewJob {
+        id: Ticket::random().0,
+        group: key.as_str().to_owned(),
+        payload,
+        // Backends count whole milliseconds, and a delay of zero would stay zero when it is doubled.
+        delay: delay.unwrap_or(function.delay).max(Duration::from_millis(1)),
+        attempts: function.attempts,
+        limit: *longest_queue,
+    })
 }
 
 /// Withdraws the call when it is dropped without a reply.

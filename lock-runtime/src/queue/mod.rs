@@ -12,6 +12,8 @@ mod function;
 mod job_lease;
 mod job_run;
 mod payload;
+#[cfg(feature = "postgres")]
+pub(crate) mod prepared_call;
 mod return_type;
 mod status;
 mod store_client;

@@ -133,6 +133,19 @@ impl Shared {
     pub(crate) fn jobs(&self) -> Option<Arc<dyn crate::backend::job_store::JobStore>> {
         self.jobs.get_or_init(|| self.backend.jobs(&self.namespace)).clone()
     }
+
+    /// Returns an error unless a transaction of the user can reach the locks and the stored calls.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn check_transactions(&self, key: &Key) -> Result<(), LockError> {
+        if self.backend.has_transactions() {
+            return Ok(());
+        }
+        Err(LockError::InvalidOption {
+            key: Some(key.clone()),
+            option: "url",
+            reason: "`Tie` and `PreparedCall` need the locks in the database of the transaction; connect the manager to its `postgres://` URL".to_owned(),
+        })
+    }
 }
 
 /// Returns `host:process`.

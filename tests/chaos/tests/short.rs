@@ -85,3 +85,12 @@ fn nothing_is_lost_in_a_cluster() {
 fn nothing_is_lost_with_independent_servers() {
     table_of("redlock", 1872).shows_that_nothing_was_lost_in_spite_of(&["restart", "kill"]);
 }
+
+/// The program fails if a tied transaction did harm, and also if no other one did.
+#[test]
+fn only_transactions_without_a_tie_do_harm_on_postgres() {
+    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut program = Command::new(env!("CARGO_BIN_EXE_chaos-postgres"));
+    let output = program.args(["--seconds", "12", "--pgbouncer"]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}

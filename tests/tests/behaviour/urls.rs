@@ -148,7 +148,7 @@ async fn a_bad_url_is_an_error_of_its_own_that_names_the_part() {
     invalid("127.0.0.1:6379", "scheme").await;
     invalid("nonsense", "scheme").await;
     invalid("http://127.0.0.1:6379", "scheme").await;
-    invalid("postgres://127.0.0.1", "scheme").await;
+    invalid("mysql://127.0.0.1", "scheme").await;
     invalid("redis://", "host").await;
     invalid("redis://127.0.0.1:99999", "port").await;
     invalid("redis://127.0.0.1:port", "port").await;

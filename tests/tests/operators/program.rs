@@ -5,6 +5,7 @@ use std::process::{ChildStdout, Stdio};
 use std::time::Duration;
 
 use lock_runtime::{LockManager, LostReason};
+use lock_test_postgres::TestDatabase;
 use lock_tests::process::{Owned, Piped, command};
 use lock_tests::traces::Traces;
 use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, SentinelGroup, eventually_blocking, within};
@@ -45,6 +46,38 @@ fn one_command_shows_who_holds_what_and_who_waits(url: &str) {
 #[test]
 fn one_command_is_enough_on_one_server() {
     one_command_shows_who_holds_what_and_who_waits(&RedisServer::start().url());
+}
+
+#[test]
+fn one_command_is_enough_on_postgres() {
+    for database in [TestDatabase::new(), TestDatabase::pooled()] {
+        one_command_shows_who_holds_what_and_who_waits(&database.url());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_postgres_it_releases_locks_and_retries_calls_of_any_namespace() {
+    let database = TestDatabase::pooled();
+    let url = database.url();
+    assert!(run(&url, &["list"]).errors.contains("check the database in the URL"));
+    let locks = LockManager::builder()
+        .url(&url)
+        .namespace("shop:")
+        .connect()
+        .await
+        .unwrap();
+    dead_letter(&locks, 7).await;
+    assert!(run(&url, &["queue"]).output.contains("the mail server refuses 7"));
+    assert_eq!(run(&url, &["queue", "retry", "--all"]).code, 0);
+    assert_eq!(locks.queue().counts().await.unwrap().due, 1);
+    let guard = locks.lock("order:1").acquire().await.unwrap();
+    assert_eq!(run(&url, &["release", "order:1", "--yes"]).code, 0);
+    assert!(guard.release().await.unwrap_err().is_lost());
+}
+
+#[test]
+fn the_schema_for_postgres_is_printed_without_a_server() {
+    assert_eq!(run("", &["schema"]).output, lock_runtime::postgres::SCHEMA);
 }
 
 #[test]

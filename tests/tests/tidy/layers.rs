@@ -9,7 +9,7 @@ const SOURCES: &str = "lock-runtime/src";
 /// From the top. A name is a file or a folder of `lock-runtime/src`.
 const LAYERS: [&[&str]; 14] = [
     &["bin"],
-    &["cli"],
+    &["cli", "postgres"],
     &["queue"],
     &["macro_support"],
     &["request", "guard"],

@@ -41,7 +41,7 @@ pub(super) struct ConnectionState {
     pub(super) plain_commands: Option<PlainCommands>,
     /// How many requests in a row timed out.
     pub(super) timeouts: AtomicU32,
-    /// Counted for [`BatchingStream`](super::socket::BatchingStream).
+    /// Counted for [`BatchingStream`](super::write_batching::BatchingStream).
     pub(super) in_flight: Arc<AtomicUsize>,
 }
 

@@ -15,8 +15,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::super::{Applied, BoxFuture, Failure, FailureKind};
 use super::error::{classify, is_login_refused, no_reply};
-use super::socket::{self, BatchingStream, TcpError};
+use super::write_batching::BatchingStream;
 use crate::backend::credentials_callback::Credentials;
+use crate::backend::socket::{self, TcpError};
 use crate::backend::tls::{self, TlsClient};
 use crate::backend::transport::{Network, Stream};
 

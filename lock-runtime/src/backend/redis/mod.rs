@@ -29,16 +29,18 @@ mod reply;
 mod restart_guard;
 mod script_routing;
 mod scripts;
+#[cfg(feature = "cli")]
+pub(super) mod search;
 mod sentinel;
 mod server_check;
 mod server_version;
-mod socket;
 mod subscriptions;
 #[cfg(test)]
 mod test_server;
 #[cfg(test)]
 mod tests;
 mod url;
+mod write_batching;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -498,8 +500,8 @@ impl Backend for RedisBackend {
 
 #[cfg(feature = "cli")]
 impl super::AllNamespaces for RedisBackend {
-    fn names(&self, pattern: String) -> BoxStream<'static, Result<Vec<String>, Failure>> {
-        new_names(self.scan_keys(pattern))
+    fn search(&self, wanted: super::Search) -> BoxStream<'static, Result<super::SearchPage, Failure>> {
+        search::pages(new_names(self.scan_keys(search::pattern(wanted))))
     }
 
     fn read<'a>(&'a self, namespace: &'a str, names: &'a [String]) -> BoxFuture<'a, Result<Vec<HeldLock>, Failure>> {

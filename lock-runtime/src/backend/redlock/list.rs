@@ -9,7 +9,9 @@ use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt, TryStre
 use super::super::Failure;
 use super::super::redis::new_names;
 #[cfg(feature = "cli")]
-use super::super::{AllNamespaces, Backend, BoxFuture};
+use super::super::redis::search;
+#[cfg(feature = "cli")]
+use super::super::{AllNamespaces, Backend, BoxFuture, Search, SearchPage};
 #[cfg(feature = "cli")]
 use super::RedlockBackend;
 #[cfg(feature = "cli")]
@@ -68,10 +70,12 @@ fn merged(
 
 #[cfg(feature = "cli")]
 impl AllNamespaces for RedlockBackend {
-    fn names(&self, pattern: String) -> BoxStream<'static, Result<Vec<String>, Failure>> {
+    fn search(&self, wanted: Search) -> BoxStream<'static, Result<SearchPage, Failure>> {
         let members = self.0.members.iter();
-        let scans = members.map(|member| member.scan_keys(pattern.clone())).collect();
-        new_names(merged(&self.0, scans))
+        let scans = members
+            .map(|member| member.scan_keys(search::pattern(wanted)))
+            .collect();
+        search::pages(new_names(merged(&self.0, scans)))
     }
 
     fn read<'a>(&'a self, namespace: &'a str, names: &'a [String]) -> BoxFuture<'a, Result<Vec<HeldLock>, Failure>> {

@@ -46,6 +46,16 @@ impl TlsClient {
         } else {
             Some(TrustedAuthorities::new(tls.ca.as_deref(), &provider)?)
         };
+        Self::with(tls, trusted, provider)
+    }
+
+    /// A client that encrypts and checks no certificate, as `sslmode=prefer` of PostgreSQL means. `None`: there is no crypto provider.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn unverified() -> Option<Self> {
+        Self::with(&Tls::default(), None, crypto_provider()?).ok()
+    }
+
+    fn with(tls: &Tls, trusted: Option<TrustedAuthorities>, provider: Arc<CryptoProvider>) -> Result<Self, LockError> {
         let verifier = Arc::new(Verifier {
             trusted,
             provider: Arc::clone(&provider),

@@ -86,6 +86,11 @@ impl TlsClient {
         Err(missing_feature("TLS is not compiled in"))
     }
 
+    #[cfg(feature = "postgres")]
+    pub(crate) fn unverified() -> Option<Self> {
+        None
+    }
+
     pub(crate) async fn connect(
         &self,
         _host: &str,

@@ -350,18 +350,14 @@ pub(crate) fn next_renewal(sent: BootInstant, options: &LeaseOptions) -> BootIns
     })
 }
 
-/// Leases that are due within this time are renewed together: this saves requests and timer wake-ups.
-pub(crate) const RENEWAL_WINDOW: Duration = Duration::from_millis(40);
-
 impl LeaseInner {
     /// Starts a renewal if one is due at `now`, or soon after. Returns true if it did; then call
     /// [`end_renewal`](Self::end_renewal) after it.
     #[must_use]
     pub(crate) fn begin_renewal(&self, now: BootInstant) -> bool {
-        let early = self
-            .options
-            .renew_every
-            .map_or(Duration::ZERO, |period| (period / 10).min(RENEWAL_WINDOW));
+        let early = self.options.renew_every.map_or(Duration::ZERO, |period| {
+            (period / 10).min(self.shared.backend.renewal_window())
+        });
         let mut progress = self.progress();
         if progress.state_at(now) != LeaseState::Held {
             drop(progress);

@@ -1,0 +1,78 @@
+//! Converts the errors of PostgreSQL into failures that say what to do. The codes are from appendix A of its manual.
+
+use std::error::Error as _;
+
+use tokio_postgres::Error;
+use tokio_postgres::error::Severity;
+
+use crate::backend::FailureKind::{Permanent, Transient};
+use crate::backend::{Applied, Failure, tls};
+
+/// The failure of a statement, or of a login.
+pub(super) fn classify(error: Error) -> Failure {
+    let failure = match error.as_db_error() {
+        Some(refusal) => {
+            let (kind, advice) = match refusal.code().code() {
+                "42501" => (
+                    Permanent,
+                    "; run the GRANT statements of `lock_runtime::guide::postgres` for this role",
+                ),
+                "25006" => (
+                    Transient,
+                    "; the URL must lead to the primary, and its role must not be read-only",
+                ),
+                "53100" => (Transient, "; the disk of the server is full"),
+                "53300" => (Transient, "; a manager needs up to 4 connections"),
+                "55P03" => (
+                    Transient,
+                    "; another session blocks the schema `distributed_lock`, see `pg_stat_activity`",
+                ),
+                _ => (Transient, ""),
+            };
+            // These errors come before the commit. Others may come after it, or from a pooler.
+            let is_rolled_back = !advice.is_empty() && refusal.parsed_severity() == Some(Severity::Error);
+            let applied = if is_rolled_back { Applied::No } else { Applied::Unknown };
+            Failure::new(
+                kind,
+                applied,
+                format!("PostgreSQL refused: {}{advice}", refusal.message()),
+            )
+        }
+        None => {
+            let what = error
+                .source()
+                .and_then(tls::advice)
+                .unwrap_or("the connection to PostgreSQL failed");
+            let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
+            Failure::new(Transient, Applied::Unknown, format!("{what} ({cause})"))
+        }
+    };
+    Failure {
+        source: Some(error.into()),
+        ..failure
+    }
+}
+
+/// The part of the URL that is wrong, if the server refused a login because of it.
+pub(super) fn wrong_part(failure: &Failure) -> Option<&'static str> {
+    let error = failure.source.as_ref()?.downcast_ref::<Error>()?;
+    match error.code().map(|code| code.code()) {
+        Some("28P01" | "28000") => Some("user and password"),
+        Some("3D000") => Some("database"),
+        // PgBouncer has one code for all its errors.
+        Some("08P01") if failure.reason.contains("authentication failed") => Some("user and password"),
+        Some("08P01") if failure.reason.contains("database") && !failure.reason.contains("system") => Some("database"),
+        None if failure.reason.contains("password missing") => Some("user and password"),
+        _ => None,
+    }
+}
+
+pub(super) fn no_reply(applied: Applied) -> Failure {
+    let reason = "PostgreSQL did not reply in time; it hangs, is overloaded, waits for a synchronous standby, or the network is down";
+    Failure::new(Transient, applied, reason)
+}
+
+pub(super) fn unreadable_reply() -> Failure {
+    let reason = "a function of the schema `distributed_lock` gave an unexpected reply; run `lock_runtime::postgres::SCHEMA` again";
+    Failure::new(Permanent, Applied::Unknown, reason)
+}

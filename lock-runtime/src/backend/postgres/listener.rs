@@ -1,0 +1,74 @@
+//! The connection that receives the messages of other processes (`LISTEN`). A manager has at most one, because every message
+//! wakes every listener of the database.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::connection::{Connection, OPEN_TIMEOUT};
+use super::endpoint::Endpoint;
+use super::error::{classify, no_reply};
+use super::session::Connector;
+use crate::backend::{Applied, Failure};
+use crate::background::backoff::JitteredBackoff;
+
+const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
+/// A silent connection is checked so often.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Listens until it is dropped. `direct`: the endpoints of `notifications_url`.
+pub(super) async fn run(connector: Arc<Connector>, direct: Option<Vec<Endpoint>>) {
+    loop {
+        let Some(mut connection) = connect(&connector, direct.as_deref()).await else {
+            tracing::info!(
+                "PostgreSQL is behind a pooler, so waiters look again every 500 ms; set `notifications_url` to wake them at once"
+            );
+            return;
+        };
+        connector.topics.set_listening(true);
+        while timeout(PING_INTERVAL, &mut connection.driver).await.is_err() {
+            let ping = timeout(OPEN_TIMEOUT, connection.select::<bool>("SELECT true")).await;
+            if !matches!(ping, Ok(Ok(_))) {
+                break;
+            }
+        }
+        connector.topics.set_listening(false);
+        sleep(RECONNECT_BACKOFF.0).await;
+    }
+}
+
+/// Tries until it listens. `None`: there is a pooler.
+async fn connect(connector: &Connector, direct: Option<&[Endpoint]>) -> Option<Connection> {
+    let mut delays = JitteredBackoff::new(RECONNECT_BACKOFF.0, RECONNECT_BACKOFF.1);
+    // Without `notifications_url`, the other connections fail, too, and report it.
+    let mut must_warn = direct.is_some();
+    loop {
+        let attempt = timeout(OPEN_TIMEOUT, listen(connector, direct)).await;
+        match attempt.unwrap_or_else(|_| Err(no_reply(Applied::No))) {
+            Ok(connection) => return connection,
+            Err(failure) if std::mem::take(&mut must_warn) => {
+                tracing::warn!(
+                    reason = failure.reason,
+                    "no connection to `notifications_url`, so waiters look again every 500 ms"
+                );
+            }
+            Err(_) => {}
+        }
+        sleep(delays.next()).await;
+    }
+}
+
+async fn listen(connector: &Connector, direct: Option<&[Endpoint]>) -> Result<Option<Connection>, Failure> {
+    let connection = Connection::open(direct.unwrap_or(&connector.endpoints), &connector.topics).await?;
+    // A pooler accepts LISTEN, and then lends the listening connection to other clients.
+    if direct.is_none() && connection.is_pooled().await? {
+        return Ok(None);
+    }
+    connection
+        .client
+        .batch_execute("LISTEN distributed_lock")
+        .await
+        .map_err(classify)?;
+    Ok(Some(connection))
+}

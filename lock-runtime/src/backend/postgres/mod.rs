@@ -1,0 +1,579 @@
+//! Locks in PostgreSQL (`postgres://`). Each operation is a request to a function in `sql/`.
+
+mod connection;
+mod endpoint;
+mod error;
+pub(crate) mod jobs;
+pub(crate) mod json;
+mod listener;
+pub(crate) mod schema;
+mod session;
+mod topics;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use futures_util::stream::{self, BoxStream};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use self::endpoint::Endpoint;
+use self::session::{Connector, PendingReply, Session};
+use super::job_store::JobStore;
+use super::open_url::{BackendSettings, invalid};
+use super::release_retries::{LateRequest, ReleaseRetries, SendRelease, runtime_ended};
+use super::{
+    AcquireRequest, Acquired, AfterRelease, Applied, Backend, BoxFuture, Claim, Failure, Fences, HeldLock, Released,
+    Renewed, StoredLock, SubscribeTo, Subscription,
+};
+use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
+use crate::error::LockError;
+use crate::holder::WaitingProcess;
+use crate::options::LockMode;
+
+/// The timeout of a request whose caller sets none.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+const LIST_TIMEOUT: Duration = Duration::from_secs(4);
+/// Each statement that renews leases flushes the disk, so there should be few.
+const RENEWAL_WINDOW: Duration = Duration::from_millis(500);
+/// The delay before a renewal is repeated because a row was locked. Mostly the release of that lease has locked it.
+const LOCKED_ROW_DELAY: Duration = Duration::from_millis(10);
+/// The delay before `connect` asks the function for credentials again.
+const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// A sweep deletes up to 2,000 expired memos, and a request stores two or fewer, as a rule.
+const REQUESTS_PER_SWEEP: u64 = 500;
+/// An entry of an index has at most 2,704 bytes, and an escaped key up to 2,048.
+const MAX_NAMESPACE_BYTES: usize = 256;
+
+#[derive(Clone)]
+pub(crate) struct PostgresBackend {
+    database: Arc<Database>,
+    namespace: Arc<str>,
+}
+
+/// The four connections of a manager.
+struct Database {
+    connector: Arc<Connector>,
+    /// Acquires and releases. They share a connection, so that a release never passes its acquire.
+    locks: Session,
+    /// Renewals and sweeps. These wait for no other transaction.
+    renewals: Session,
+    /// Stored calls and lists, which can take longer.
+    jobs: Session,
+    /// The first subscription starts it.
+    listener: OnceLock<AbortOnDropHandle<()>>,
+    /// The endpoints of `notifications_url`.
+    direct: Option<Vec<Endpoint>>,
+    releases: ReleaseRetries,
+    created: Instant,
+    /// The minute since `created` in which the next sweep of locks is due.
+    next_sweep_minute: AtomicU64,
+    /// Counts the requests that may store something.
+    writes: AtomicU64,
+}
+
+impl Database {
+    /// Call it for each request that may store something. So an idle manager sends nothing, and a busy one keeps up.
+    fn sweep_if_due(&self) {
+        let minute = self.created.elapsed().as_secs() / 60;
+        let locks = self.next_sweep_minute.fetch_max(minute + 1, Ordering::Relaxed) <= minute;
+        if self
+            .writes
+            .fetch_add(1, Ordering::Relaxed)
+            .is_multiple_of(REQUESTS_PER_SWEEP)
+            || locks
+        {
+            // After a failure, the next sweep does the work.
+            drop(
+                self.renewals
+                    .send(json!({"do": "sweep", "locks": locks}), Duration::ZERO),
+            );
+        }
+    }
+}
+
+impl PostgresBackend {
+    /// Opens no connection yet.
+    pub(crate) fn new(url: &str, settings: &BackendSettings) -> Result<Self, LockError> {
+        let invalid_option = |option, reason| LockError::InvalidOption {
+            key: None,
+            option,
+            reason,
+        };
+        if settings.min_replicas > 0 {
+            let reason = "it is for Redis; leave it out, and set `synchronous_standby_names` on the PostgreSQL server";
+            return Err(invalid_option("min_replicas", reason.to_owned()));
+        }
+        if settings.namespace.len() > MAX_NAMESPACE_BYTES {
+            return Err(invalid_option(
+                "namespace",
+                format!("with PostgreSQL, write at most {MAX_NAMESPACE_BYTES} bytes"),
+            ));
+        }
+        let background = RuntimeRef::default();
+        let connector = Arc::new(Connector {
+            endpoints: Endpoint::parse(url, settings)?,
+            namespace: (!settings.is_operator).then(|| settings.namespace.clone()),
+            topics: Arc::default(),
+            background: background.clone(),
+            data_loss_epoch: watch::Sender::new(0),
+        });
+        let direct = settings
+            .notifications_url
+            .as_deref()
+            .map(|url| Endpoint::parse(url, settings));
+        let database = Database {
+            locks: Session::new(&connector),
+            renewals: Session::new(&connector),
+            jobs: Session::new(&connector),
+            connector,
+            listener: OnceLock::new(),
+            direct: direct
+                .transpose()
+                .map_err(|error| invalid_option("notifications_url", error.to_string()))?,
+            releases: ReleaseRetries::new(background),
+            created: Instant::now(),
+            next_sweep_minute: AtomicU64::new(0),
+            writes: AtomicU64::new(0),
+        };
+        Ok(Self {
+            database: Arc::new(database),
+            namespace: settings.namespace.as_str().into(),
+        })
+    }
+
+    fn deadline(&self, timeout: Duration) -> Result<Deadline, Failure> {
+        let background = self.database.connector.background.get().ok_or_else(runtime_ended)?;
+        Ok(Deadline::after(&background, timeout))
+    }
+
+    /// Opens the two connections that every lease needs. A server may have none left when the first renewal is due.
+    async fn connect(&self, timeout: Duration) -> Result<(), Failure> {
+        let deadline = self.deadline(timeout)?;
+        for session in [&self.database.locks, &self.database.renewals] {
+            let ping = || session.request(json!({"do": "inspect"}), deadline.left(), |_| Some(()));
+            while let Err(failure) = ping().await {
+                let may_get_new_password = !failure.kind.is_final() && error::wrong_part(&failure).is_some();
+                if !may_get_new_password || deadline.left() < timeout / 4 {
+                    return Err(failure);
+                }
+                deadline.sleep(LOGIN_RETRY_DELAY).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn release_sender(&self, claim: &Claim) -> impl SendRelease + use<> {
+        let (backend, name, token) = (self.clone(), claim.name().to_owned(), claim.value.token.to_string());
+        move |after, timeout| -> BoxFuture<'static, _> {
+            let keep_ms = match after {
+                AfterRelease::Nothing => 0,
+                AfterRelease::TakenFor(time) => json::millis(time),
+            };
+            let request = json!({
+                "do": "release", "names": [name], "token": token, "keep_ms": keep_ms, "namespace": *backend.namespace,
+            });
+            Box::pin(
+                backend
+                    .database
+                    .locks
+                    .request(request, timeout, |reply| match reply.as_str()? {
+                        "done" => Some(Released::Done),
+                        "missing" => Some(Released::Missing),
+                        "taken" => Some(Released::Taken),
+                        _ => None,
+                    }),
+            )
+        }
+    }
+
+    /// A reply is `None` if another transaction keeps the row of that lease locked.
+    async fn renew_all(
+        &self,
+        claims: &[(&Claim, Duration)],
+        timeout: Duration,
+    ) -> Result<Vec<Option<Renewed>>, Failure> {
+        let deadline = self.deadline(timeout)?;
+        let mut replies = vec![None; claims.len()];
+        loop {
+            let open = claims.iter().zip(&replies).filter(|(_, reply)| reply.is_none());
+            let leases: Value = open
+                .map(|((claim, ttl), _)| json!([claim.name(), claim.value.token.to_string(), json::millis(*ttl)]))
+                .collect();
+            let (request, read) = (json!({"do": "renew", "leases": leases}), |reply: &Value| {
+                json::array(reply, read_renewed)
+            });
+            let renewed = self.database.renewals.request(request, deadline.left(), read).await?;
+            for (reply, renewed) in replies.iter_mut().filter(|reply| reply.is_none()).zip(renewed) {
+                *reply = renewed;
+            }
+            if !replies.contains(&None) || deadline.left() <= timeout * 3 / 4 {
+                return Ok(replies);
+            }
+            deadline.sleep(LOCKED_ROW_DELAY).await;
+        }
+    }
+
+    fn read_memo(
+        &self,
+        kind: &str,
+        key: &str,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Option<String>, Failure>> {
+        let request = json!({"do": "recall", "kind": kind, "key": key});
+        Box::pin(
+            self.database
+                .locks
+                .request(request, timeout, |reply| json::optional(reply, json::text)),
+        )
+    }
+}
+
+/// Releases the claim of an acquire that has failed, or whose caller has given up.
+struct AcquireGuard<'a> {
+    backend: &'a PostgresBackend,
+    claim: &'a Claim,
+    request: AcquireRequest,
+    /// `Some` until the request has ended.
+    pending: Option<PendingReply>,
+}
+
+impl AcquireGuard<'_> {
+    async fn send(&mut self, timeout: Duration) -> Result<Acquired, Failure> {
+        let pending = self
+            .backend
+            .database
+            .locks
+            .send(acquire_request(self.claim, self.request), timeout)?;
+        let reply = self.pending.insert(pending).wait().await;
+        self.pending = None;
+        reply
+            .and_then(|reply| read_acquired(&reply, self.request).ok_or_else(error::unreadable_reply))
+            .inspect_err(|failure| self.give_up(failure.applied))
+    }
+
+    fn give_up(&self, applied: Applied) {
+        for part in &*self.claim.parts() {
+            let late = match applied {
+                Applied::Unknown => LateRequest::Possible,
+                // The claim may have a position in the queue.
+                Applied::No | Applied::NotSent if self.request.is_repeated() => LateRequest::None,
+                Applied::No | Applied::NotSent => return,
+            };
+            self.backend
+                .database
+                .releases
+                .give_up(self.request.ttl, late, self.backend.release_sender(part));
+        }
+    }
+}
+
+impl Drop for AcquireGuard<'_> {
+    fn drop(&mut self) {
+        let Some(mut pending) = self.pending.take() else {
+            return;
+        };
+        if pending.withdraw() {
+            return self.give_up(Applied::NotSent);
+        }
+        let reply = async move { pending.wait().await.map(drop).map_err(Arc::new) };
+        let reply = futures_util::FutureExt::shared(reply);
+        for part in &*self.claim.parts() {
+            let (send, reply) = (self.backend.release_sender(part), reply.clone());
+            // Queued now, so that it comes before the caller's next acquire.
+            let release = send(AfterRelease::Nothing, REPLY_TIMEOUT);
+            let first = async move {
+                // Without a reply, the acquire may arrive after the release.
+                reply.await.map_err(|failure| failure.without_source())?;
+                release.await
+            };
+            self.backend
+                .database
+                .releases
+                .give_up(self.request.ttl, LateRequest::Before(Box::pin(first)), send);
+        }
+    }
+}
+
+impl Backend for PostgresBackend {
+    fn start(&self, runtime: &Arc<BackgroundRuntime>) {
+        self.database.connector.background.set(runtime);
+    }
+
+    fn check(&self, timeout: Duration) -> BoxFuture<'_, Result<(), LockError>> {
+        Box::pin(async move {
+            self.connect(timeout).await.map_err(|mut failure| {
+                if let Some(part) = error::wrong_part(&failure) {
+                    return invalid(part, failure.reason);
+                }
+                // Only here: it is too long for the error of each call.
+                if failure.reason.starts_with(schema::NOT_INSTALLED) {
+                    failure.reason = format!("{0}\n\n{1}\n-- {0}", failure.reason, schema::SCHEMA);
+                }
+                LockError::Unavailable {
+                    key: None,
+                    reason: failure.reason,
+                    source: failure.source,
+                }
+            })
+        })
+    }
+
+    fn acquire<'a>(
+        &'a self,
+        claim: &'a Claim,
+        request: AcquireRequest,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Acquired, Failure>> {
+        self.database.sweep_if_due();
+        let mut guard = AcquireGuard {
+            backend: self,
+            claim,
+            request,
+            pending: None,
+        };
+        Box::pin(async move { guard.send(timeout).await })
+    }
+
+    fn steps(&self, claim: &Claim) -> Vec<Claim> {
+        vec![claim.clone()]
+    }
+
+    fn renewal_window(&self) -> Duration {
+        RENEWAL_WINDOW
+    }
+
+    fn renew<'a>(
+        &'a self,
+        claims: &'a [(&'a Claim, Duration)],
+        timeout: Duration,
+    ) -> BoxFuture<'a, Vec<Result<Renewed, Failure>>> {
+        let locked = || {
+            Failure::transient(
+                "another transaction has locked the lease's row in `distributed_lock.holder`; see `pg_stat_activity`",
+            )
+        };
+        Box::pin(async move {
+            match self.renew_all(claims, timeout).await {
+                Ok(replies) => replies.into_iter().map(|reply| reply.ok_or_else(locked)).collect(),
+                Err(failure) => claims.iter().map(|_| Err(failure.without_source())).collect(),
+            }
+        })
+    }
+
+    fn release<'a>(
+        &'a self,
+        claim: &'a Claim,
+        after: AfterRelease,
+        ttl: Duration,
+    ) -> BoxFuture<'a, Result<Released, Failure>> {
+        Box::pin(self.database.releases.release(after, ttl, self.release_sender(claim)))
+    }
+
+    fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<Option<HeldLock>, Failure>> {
+        Box::pin(
+            self.database
+                .locks
+                .request(json!({"do": "inspect", "names": [name]}), timeout, read_held),
+        )
+    }
+
+    fn list(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, Failure>> {
+        let (database, prefix) = (Arc::clone(&self.database), prefix.to_owned());
+        Box::pin(stream::try_unfold(String::new(), move |after| {
+            database.jobs.request(
+                json!({"do": "list", "prefix": prefix, "after": after}),
+                LIST_TIMEOUT,
+                |reply| {
+                    let held = json::array(&reply["locks"], read_held)?.into_iter().flatten().collect();
+                    Some(json::text(&reply["last"]).map(|last| (held, last)))
+                },
+            )
+        }))
+    }
+
+    fn force_release<'a>(
+        &'a self,
+        name: &'a str,
+        by: &'a str,
+        only: Option<&'a str>,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<bool, Failure>> {
+        let request = json!({
+            "do": "force_release", "names": [name], "by": by, "only": only, "namespace": *self.namespace,
+        });
+        Box::pin(self.database.locks.request(request, timeout, Value::as_bool))
+    }
+
+    fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
+        let operator = self.read_memo("released by", &claim.value.token.to_string(), REPLY_TIMEOUT);
+        Box::pin(async move { operator.await.ok().flatten() })
+    }
+
+    fn remember<'a>(
+        &'a self,
+        claim: &'a Claim,
+        result: &'a str,
+        remember_for: Duration,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<bool, Failure>> {
+        let request = json!({
+            "do": "remember", "names": [claim.name()], "token": claim.value.token.to_string(),
+            "result": result, "keep_ms": json::millis(remember_for),
+        });
+        Box::pin(self.database.locks.request(request, timeout, Value::as_bool))
+    }
+
+    fn recall<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<Option<String>, Failure>> {
+        self.read_memo("result", name, timeout)
+    }
+
+    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<bool, Failure>> {
+        Box::pin(
+            self.database
+                .locks
+                .request(json!({"do": "forget", "names": [name]}), timeout, Value::as_bool),
+        )
+    }
+
+    #[cfg(feature = "cli")]
+    fn all_namespaces(&self) -> Option<Box<dyn super::AllNamespaces>> {
+        Some(Box::new(self.clone()))
+    }
+
+    fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
+        let Database {
+            connector,
+            listener,
+            direct,
+            ..
+        } = &*self.database;
+        if let Some(background) = connector.background.get() {
+            listener.get_or_init(|| {
+                AbortOnDropHandle::new(background.spawn(listener::run(Arc::clone(connector), direct.clone())))
+            });
+        }
+        connector.topics.subscribe(to, &connector.background)
+    }
+
+    fn data_loss_epoch(&self) -> Option<watch::Receiver<u64>> {
+        Some(self.database.connector.data_loss_epoch.subscribe())
+    }
+
+    fn finish_pending<'a>(&'a self, last_call: &'a CancellationToken) -> BoxFuture<'a, ()> {
+        Box::pin(self.database.releases.finish(last_call))
+    }
+
+    fn jobs(&self, namespace: &str) -> Option<Arc<dyn JobStore>> {
+        Some(Arc::new(jobs::PostgresJobStore::new(
+            Arc::clone(&self.database),
+            namespace,
+        )))
+    }
+
+    fn has_transactions(&self) -> bool {
+        true
+    }
+}
+
+#[cfg(feature = "cli")]
+impl super::AllNamespaces for PostgresBackend {
+    fn search(&self, wanted: super::Search) -> BoxStream<'static, Result<super::SearchPage, Failure>> {
+        use futures_util::stream::{StreamExt, TryStreamExt};
+
+        let namespaces = stream::once(
+            self.database
+                .jobs
+                .request(json!({"do": "register"}), LIST_TIMEOUT, |reply| {
+                    Some(super::SearchPage {
+                        namespaces: json::array(reply, json::text)?,
+                        names: Vec::new(),
+                    })
+                }),
+        );
+        let locks = self.list("").map_ok(|held| super::SearchPage {
+            namespaces: Vec::new(),
+            names: held.into_iter().map(|lock| lock.name).collect(),
+        });
+        match wanted {
+            super::Search::Namespaces => Box::pin(namespaces),
+            super::Search::Everything => Box::pin(namespaces.chain(locks)),
+        }
+    }
+
+    fn read<'a>(&'a self, _namespace: &'a str, names: &'a [String]) -> BoxFuture<'a, Result<Vec<HeldLock>, Failure>> {
+        let held = futures_util::future::try_join_all(names.iter().map(|name| self.inspect(name, LIST_TIMEOUT)));
+        Box::pin(async move { Ok(held.await?.into_iter().flatten().collect()) })
+    }
+
+    fn in_namespace(&self, namespace: &str) -> Arc<dyn Backend> {
+        Arc::new(Self {
+            database: Arc::clone(&self.database),
+            namespace: namespace.into(),
+        })
+    }
+}
+
+fn acquire_request(claim: &Claim, request: AcquireRequest) -> Value {
+    let (mode, max_holders) = match claim.value.mode {
+        LockMode::Exclusive => ("exclusive", 1),
+        LockMode::Shared => ("shared", u32::MAX),
+        LockMode::Permits(permits) => ("permits", permits),
+    };
+    let names: Value = claim.keys.all().iter().map(|key| key.name()).collect();
+    let mut fields = json!({
+        "do": "acquire", "names": names, "token": claim.value.token.to_string(), "value": claim.value.text(),
+        "mode": mode, "max_holders": max_holders, "ttl_ms": json::millis(request.ttl),
+    });
+    if let Some(queue) = request.queue {
+        fields["calls"] = queue.calls.into();
+        fields["waited_ms"] = json::millis(queue.waited).into();
+    }
+    fields
+}
+
+fn read_acquired(reply: &Value, request: AcquireRequest) -> Option<Acquired> {
+    Some(match reply["fence"].as_u64() {
+        // One fence, so the lease is never handed off: a tie could not tell its holders apart.
+        Some(fence) => Acquired::Granted(Fences::one(fence.into())),
+        None if request.queue.is_some() => Acquired::Queued(Some(read_stored(reply)?)),
+        None => Acquired::Busy(Some(read_stored(reply)?)),
+    })
+}
+
+fn read_renewed(reply: &Value) -> Option<Option<Renewed>> {
+    match reply.as_str()? {
+        "done" => Some(Some(Renewed::Extended)),
+        "missing" => Some(Some(Renewed::Missing)),
+        "taken" => Some(Some(Renewed::Taken)),
+        "locked" => Some(None),
+        _ => None,
+    }
+}
+
+fn read_stored(reply: &Value) -> Option<StoredLock> {
+    Some(StoredLock {
+        value: json::text(&reply["value"])?,
+        remaining: Some(json::duration(&reply["remaining_ms"])?),
+    })
+}
+
+fn read_held(reply: &Value) -> Option<Option<HeldLock>> {
+    let waiting = |waiter: &Value| {
+        Some(WaitingProcess {
+            value: json::text(&waiter[0])?,
+            calls: waiter[1].as_u64()?,
+        })
+    };
+    json::optional(reply, |held| {
+        Some(HeldLock {
+            name: json::text(&held["name"])?,
+            lock: read_stored(held)?,
+            holders: held["holders"].as_u64()?,
+            waiting: json::array(&held["waiting"], waiting)?,
+        })
+    })
+}

@@ -1,0 +1,340 @@
+-- Stored calls. The requests that change those of one namespace run one after the other.
+
+CREATE OR REPLACE FUNCTION distributed_lock.group_name(namespace text, lock_name text) RETURNS text LANGUAGE sql IMMUTABLE
+AS $$ SELECT length(namespace)::text || ' ' || lock_name $$;
+
+-- Stores a call in the caller's transaction. It locks no other row and sends no message, so transactions do not wait for each
+-- other. A worker finds the call at its next request.
+CREATE OR REPLACE FUNCTION distributed_lock.store_call(prepared_call text) RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+  request jsonb := prepared_call;
+  clock timestamptz := clock_timestamp();
+  due timestamptz := clock + distributed_lock.from_ms((request->'delay_ms')::bigint);
+BEGIN
+  INSERT INTO distributed_lock.job (id, namespace, key, job_group, payload, stored_at, state_at, due_at, delay_ms, attempts)
+  VALUES ((request->>'id')::uuid, request->>'namespace', request->>'key',
+    distributed_lock.group_name(request->>'namespace', concat(request->>'namespace', request->>'key')),
+    request->>'payload', clock, due, due, (request->'delay_ms')::bigint, (request->'attempts')::bigint);
+  RETURN true;
+END $$;
+
+CREATE OR REPLACE FUNCTION distributed_lock.add_to_count(queue text, change integer) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  INSERT INTO namespace VALUES (queue, change) ON CONFLICT (name) DO UPDATE SET jobs = namespace.jobs + change;
+END $$;
+
+-- Makes the oldest job of a group its first one, unless there is one. Returns true if it did. With `try_at`, a worker can
+-- lease the job from then on. That is before the job is due, so the try costs no attempt.
+CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, try_at timestamptz) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+  UPDATE job SET is_first = true, ready_at = coalesce(try_at, due_at),
+    due_at = greatest(due_at, try_at + from_ms(delay_ms)), state_at = greatest(due_at, try_at + from_ms(delay_ms))
+  WHERE id = (SELECT CASE WHEN NOT is_first THEN id END FROM job WHERE job_group = of_group ORDER BY is_first DESC, position LIMIT 1);
+  RETURN FOUND;
+END $$;
+
+-- Counts a new job, and lets it run when it is its turn.
+CREATE OR REPLACE FUNCTION distributed_lock.admit(job_id uuid, try_at timestamptz) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  admitted record;
+BEGIN
+  UPDATE job SET is_new = false WHERE id = job_id RETURNING namespace, job_group INTO admitted;
+  PERFORM add_to_count(admitted.namespace, 1);
+  IF promote(admitted.job_group, try_at) THEN
+    PERFORM notify('jobs ' || admitted.namespace);
+  END IF;
+END $$;
+
+-- Ends the lease of a job, if it has one. A repeated request gets the same reply, and a late one gets no other job.
+CREATE OR REPLACE FUNCTION distributed_lock.end_lease(j distributed_lock.job, result text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  IF j.token IS NOT NULL THEN
+    PERFORM set_memo('job lease', j.token::text, result, '1 minute');
+    UPDATE job SET token = NULL, worker = NULL, leased_at = NULL WHERE id = j.id;
+  END IF;
+END $$;
+
+-- Ends a job: it is 'done', 'cancelled' or 'dead'. Returns true if the next one of its group can run now.
+CREATE OR REPLACE FUNCTION distributed_lock.end_job(j distributed_lock.job, outcome text) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+  IF outcome = 'dead' THEN
+    UPDATE job SET state = 'dead', state_at = clock_timestamp(), job_group = NULL, is_first = false, is_new = false, ready_at = NULL,
+      tried = j.tried, cause = j.cause, error = j.error WHERE id = j.id;
+  ELSE
+    DELETE FROM job WHERE id = j.id;
+    PERFORM set_memo('job end ' || j.namespace, j.id::text, outcome, '10 minutes');
+  END IF;
+  IF j.state <> 'dead' AND NOT j.is_new THEN
+    PERFORM add_to_count(j.namespace, -1);
+  END IF;
+  PERFORM notify('job ' || j.id);
+  RETURN promote(j.job_group, clock_timestamp());
+END $$;
+
+-- Lets the first job of a group wait for its next attempt.
+CREATE OR REPLACE FUNCTION distributed_lock.reschedule(j distributed_lock.job, due timestamptz) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  UPDATE job SET state = 'waiting', state_at = due, due_at = due, ready_at = due, tried = j.tried,
+    waits_for_lock = j.waits_for_lock, error = j.error WHERE id = j.id;
+END $$;
+
+-- Moves a dead job to the end of its group.
+CREATE OR REPLACE FUNCTION distributed_lock.send_back(job_id uuid, clock timestamptz) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  UPDATE job SET state = 'waiting', state_at = clock, due_at = clock, job_group = group_name(namespace, namespace || key),
+    position = DEFAULT, tried = 0, waits_for_lock = true, cause = NULL, error = NULL WHERE id = job_id;
+  PERFORM admit(job_id, NULL);
+END $$;
+
+CREATE OR REPLACE FUNCTION distributed_lock.describe_job(j distributed_lock.job, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN jsonb_build_object('id', j.id, 'key', j.key, 'payload', j.payload, 'tried', j.tried, 'attempts', j.attempts,
+    'state', CASE WHEN j.state <> 'waiting' THEN j.state WHEN j.due_at <= clock THEN 'due' ELSE 'delayed' END,
+    'state_us', epoch_us(j.state_at), 'stored_us', epoch_us(j.stored_at), 'delay_ms', j.delay_ms, 'token', j.token,
+    'early_ms', to_ms(j.due_at - j.leased_at), 'age_ms', to_ms(clock - j.stored_at), 'worker', j.worker, 'cause', j.cause, 'error', j.error);
+END $$;
+
+-- Ends expired leases, and jobs that no worker could run for too long. Returns the jobs that died.
+CREATE OR REPLACE FUNCTION distributed_lock.expire_jobs(request jsonb, queue text, clock timestamptz) RETURNS uuid[] LANGUAGE plpgsql AS $$
+DECLARE
+  j distributed_lock.job;
+  dying distributed_lock.job[] := '{}';
+  dead uuid[] := '{}';
+  checked bigint;
+BEGIN
+  FOR j IN SELECT * FROM job WHERE namespace = queue AND state = 'running' AND state_at <= clock ORDER BY state_at LIMIT 32 LOOP
+    PERFORM end_lease(j, 'expired');
+    j.error := 'the worker stopped without a result: it was killed, or had no connection for longer than its `claim_lease` ('
+      || j.worker || ')';
+    j.tried := j.tried + 1;
+    j.waits_for_lock := false;
+    IF j.tried >= greatest(j.attempts, (request->'min_attempts')::bigint) THEN
+      j.cause := 'exhausted';
+      dying := dying || j;
+    ELSE
+      PERFORM reschedule(j, clock + from_ms(
+        least(j.delay_ms * 2 ^ least(j.tried - 1, 40), greatest(j.delay_ms, (request->'max_delay_ms')::bigint))::bigint));
+    END IF;
+  END LOOP;
+  IF EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'unsupported') THEN
+    -- Every worker must have checked the job: one that can run it may have had no room.
+    PERFORM set_memo('worker ' || queue, request->>'worker_id', request->>'last_checked', '1 minute');
+    checked := (SELECT min(value::bigint) FILTER (WHERE until > clock) FROM memo WHERE kind = 'worker ' || queue);
+    FOR j IN SELECT * FROM job WHERE namespace = queue AND state = 'unsupported'
+      AND state_at <= clock - from_ms((request->'max_unsupported_ms')::bigint) ORDER BY state_at LIMIT 32
+    LOOP
+      EXIT WHEN epoch_us(j.state_at) > checked;
+      CONTINUE WHEN request->'supported' ? j.id::text;
+      j.error := request->>'unsupported_error' || j.error;
+      dying := dying || j;
+    END LOOP;
+  END IF;
+  FOREACH j IN ARRAY dying LOOP
+    dead := dead || j.id;
+    IF end_job(j, 'dead') THEN
+      PERFORM notify('jobs ' || queue);
+    END IF;
+  END LOOP;
+  RETURN dead;
+END $$;
+
+CREATE OR REPLACE FUNCTION distributed_lock.lease_jobs(request jsonb, queue text, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  dead uuid[] := expire_jobs(request, queue, clock);
+  bytes_left bigint := request->'max_bytes';
+  j distributed_lock.job;
+  new_token uuid;
+  chosen uuid;
+  leased jsonb[] := '{}';
+  unsupported jsonb[] := '{}';
+  upcoming jsonb[] := '{}';
+BEGIN
+  FOR chosen IN SELECT id FROM job WHERE namespace = queue AND is_new ORDER BY position LIMIT 100 LOOP
+    PERFORM admit(chosen, clock);
+  END LOOP;
+  FOR new_token IN SELECT jsonb_array_elements_text(request->'tokens') LOOP
+    -- An earlier request with the same tokens may have leased a job.
+    chosen := (SELECT id FROM job WHERE token = new_token);
+    IF chosen IS NULL AND bytes_left > 0 AND get_memo('job lease', new_token::text) IS NULL THEN
+      chosen := coalesce(
+        (SELECT wanted::uuid FROM jsonb_array_elements_text(request->'supported') wanted
+          WHERE (SELECT state FROM job WHERE id = wanted::uuid) = 'unsupported' LIMIT 1),
+        (SELECT id FROM job WHERE namespace = queue AND ready_at <= clock ORDER BY ready_at, position LIMIT 1));
+    END IF;
+    CONTINUE WHEN chosen IS NULL;
+    UPDATE job SET state = 'running', state_at = clock + from_ms((request->'lease_ms')::bigint), ready_at = NULL, cause = NULL,
+      token = new_token, worker = request->>'worker', leased_at = coalesce(leased_at, clock) WHERE id = chosen RETURNING * INTO j;
+    leased := leased || describe_job(j, clock);
+    bytes_left := bytes_left - octet_length(j.payload);
+  END LOOP;
+  FOR j IN SELECT * FROM job WHERE namespace = queue AND state = 'unsupported'
+    AND state_at > timestamptz 'epoch' + (request->'last_checked')::bigint * interval '1 us'
+    ORDER BY state_at LIMIT (request->'check_limit')::bigint
+  LOOP
+    unsupported := unsupported || describe_job(j, clock);
+    bytes_left := bytes_left - octet_length(j.payload);
+    EXIT WHEN bytes_left <= 0;
+  END LOOP;
+  IF cardinality(leased) < jsonb_array_length(request->'tokens') THEN
+    upcoming := ARRAY(SELECT jsonb_build_array(id, key) FROM (
+      (SELECT * FROM job WHERE namespace = queue AND ready_at > clock ORDER BY ready_at LIMIT (request->'soonest')::bigint)
+      UNION ALL
+      (SELECT * FROM job WHERE namespace = queue AND ready_at > clock ORDER BY ready_at DESC LIMIT (request->'latest')::bigint)
+    ) firsts WHERE waits_for_lock ORDER BY ready_at);
+  END IF;
+  RETURN jsonb_build_object('leased', leased, 'upcoming', upcoming, 'dead', dead, 'unsupported', unsupported,
+    'next_ms', to_ms(least(
+      (SELECT clock FROM job WHERE namespace = queue AND is_new ORDER BY position LIMIT 1),
+      (SELECT ready_at FROM job WHERE namespace = queue AND ready_at IS NOT NULL ORDER BY ready_at LIMIT 1),
+      (SELECT state_at FROM job WHERE namespace = queue AND state = 'running' ORDER BY state_at LIMIT 1)) - clock + '999 us'));
+END $$;
+
+-- Stores the result of a leased job. Returns 'settled', 'exhausted' or 'not leased'.
+CREATE OR REPLACE FUNCTION distributed_lock.settle(request jsonb, j distributed_lock.job, clock timestamptz) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  result text := request->>'result';
+  earlier text;
+  has_ready boolean := true;
+BEGIN
+  IF result = 'done' AND j.id IS NULL THEN
+    RETURN CASE get_memo('job end ' || (request->>'namespace'), request->>'id') WHEN 'done' THEN 'settled' ELSE 'not leased' END;
+  -- 'done' counts even if another worker has the lease.
+  ELSIF result <> 'done' AND j.token IS DISTINCT FROM (request->>'token')::uuid THEN
+    earlier := get_memo('job lease', request->>'token');
+    RETURN CASE WHEN earlier = result THEN 'settled' WHEN earlier = 'exhausted' AND result = 'retry' THEN earlier ELSE 'not leased' END;
+  END IF;
+  j.cause := request->>'cause';
+  j.error := coalesce(request->>'error', j.error);
+  j.tried := j.tried + (result IN ('retry', 'dead'))::integer;
+  IF result = 'retry' AND j.tried >= j.attempts THEN
+    result := 'exhausted';
+  END IF;
+  PERFORM end_lease(j, result);
+  CASE result
+  WHEN 'done' THEN has_ready := end_job(j, 'done');
+  WHEN 'dead', 'exhausted' THEN has_ready := end_job(j, 'dead');
+  WHEN 'handed back' THEN PERFORM reschedule(j, j.due_at);
+  WHEN 'retry' THEN
+    j.waits_for_lock := request->'waits_for_lock';
+    PERFORM reschedule(j, clock + from_ms((request->'delay_ms')::bigint));
+  WHEN 'unsupported' THEN
+    -- Workers use this time as a position, so it must grow even if the clock was set back.
+    UPDATE job SET state = 'unsupported', cause = j.cause, error = j.error, state_at = greatest(clock,
+      (SELECT max(state_at) + '1 us' FROM job WHERE namespace = j.namespace AND state = 'unsupported'),
+      (SELECT timestamptz 'epoch' + (max(value::bigint) + 1) * interval '1 us' FROM memo WHERE kind = 'worker ' || j.namespace))
+    WHERE id = j.id;
+  END CASE;
+  IF has_ready AND (request->'notify')::boolean THEN
+    PERFORM notify('jobs ' || j.namespace);
+  END IF;
+  RETURN CASE result WHEN 'exhausted' THEN result ELSE 'settled' END;
+END $$;
+
+CREATE OR REPLACE FUNCTION distributed_lock.list_jobs(request jsonb, queue text, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  wanted text := request->>'state';
+  bytes_left bigint := request->'max_bytes';
+  j distributed_lock.job;
+  page jsonb[] := '{}';
+BEGIN
+  FOR j IN
+    (SELECT * FROM job WHERE wanted = 'dead' AND namespace = queue AND state = 'dead' ORDER BY state_at DESC, position DESC)
+    UNION ALL
+    (SELECT * FROM job WHERE wanted <> 'dead' AND namespace = queue
+      AND state = CASE WHEN wanted IN ('due', 'delayed') THEN 'waiting' ELSE wanted END
+      AND state_at > CASE wanted WHEN 'delayed' THEN clock ELSE '-infinity' END
+      AND state_at <= CASE wanted WHEN 'due' THEN clock ELSE 'infinity' END ORDER BY state_at, position)
+    OFFSET (request->'offset')::bigint LIMIT (request->'limit')::bigint
+  LOOP
+    page := page || describe_job(j, clock);
+    bytes_left := bytes_left - octet_length(j.payload);
+    EXIT WHEN bytes_left <= 0;
+  END LOOP;
+  RETURN to_jsonb(page);
+END $$;
+
+CREATE OR REPLACE FUNCTION distributed_lock.apply_to_jobs(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  queue text := request->>'namespace';
+  -- The job that the request names, or how it has ended.
+  j distributed_lock.job;
+  outcome text;
+  total bigint := 0;
+  lease_token uuid;
+  extended boolean[] := '{}';
+BEGIN
+  SELECT * INTO j FROM job WHERE id = (request->>'id')::uuid;
+  IF j.namespace IS DISTINCT FROM queue THEN
+    j := NULL;
+    outcome := get_memo('job end ' || queue, request->>'id');
+  END IF;
+  CASE request->>'do'
+  WHEN 'enqueue' THEN
+    IF j.id IS NOT NULL OR outcome IS NOT NULL THEN
+      -- Only a commit that has written waits for the standby, which may not have the first request yet.
+      PERFORM add_to_count(queue, 0);
+      RETURN NULL;
+    END IF;
+    total := coalesce((SELECT jobs FROM namespace WHERE name = queue), 0);
+    IF total >= (request->'limit')::numeric THEN
+      RETURN to_jsonb(total);
+    END IF;
+    PERFORM store_call(request::text);
+    PERFORM admit((request->>'id')::uuid, NULL);
+  WHEN 'lease' THEN RETURN lease_jobs(request, queue, clock);
+  WHEN 'extend' THEN
+    FOR lease_token IN SELECT jsonb_array_elements_text(request->'tokens') LOOP
+      UPDATE job SET state_at = clock + from_ms((request->'lease_ms')::bigint) WHERE token = lease_token;
+      extended := extended || FOUND;
+    END LOOP;
+    RETURN to_jsonb(extended);
+  WHEN 'settle' THEN RETURN to_jsonb(settle(request, j, clock));
+  WHEN 'make_due' THEN
+    IF j.ready_at > clock AND j.waits_for_lock THEN
+      UPDATE job SET ready_at = clock WHERE id = j.id;
+      PERFORM notify('jobs ' || queue);
+    END IF;
+  WHEN 'announce' THEN PERFORM notify('jobs ' || queue, left(request->>'change', 1000));
+  WHEN 'count' THEN
+    RETURN (SELECT jsonb_build_object('now_us', epoch_us(clock),
+      'due', count(*) FILTER (WHERE state = 'waiting' AND state_at <= clock),
+      'delayed', count(*) FILTER (WHERE state = 'waiting' AND state_at > clock),
+      'running', count(*) FILTER (WHERE state = 'running'),
+      'unsupported', count(*) FILTER (WHERE state = 'unsupported'),
+      'dead', count(*) FILTER (WHERE state = 'dead'),
+      'oldest_due_ms', to_ms(clock - min(state_at) FILTER (WHERE state = 'waiting' AND state_at <= clock)))
+      FROM job WHERE namespace = queue);
+  WHEN 'list_jobs' THEN RETURN list_jobs(request, queue, clock);
+  WHEN 'find' THEN RETURN CASE WHEN j.id IS NULL THEN to_jsonb(outcome) ELSE describe_job(j, clock) END;
+  WHEN 'cancel', 'withdraw' THEN
+    IF j.state = 'running' THEN
+      RETURN '"running"';
+    ELSIF j.id IS NOT NULL THEN
+      outcome := 'cancelled';
+      IF end_job(j, outcome) THEN
+        PERFORM notify('jobs ' || queue);
+      END IF;
+    ELSIF outcome IS NULL AND request->>'do' = 'withdraw' THEN
+      PERFORM set_memo('job end ' || queue, request->>'id', 'cancelled', '10 minutes');
+    END IF;
+    RETURN to_jsonb(outcome);
+  WHEN 'retry' THEN
+    -- After a repeated request, the job may have died again.
+    IF j.state = 'dead' AND get_memo('job retry', request->>'request') IS NULL THEN
+      PERFORM send_back(j.id, clock), set_memo('job retry', request->>'request', '', '1 minute');
+    END IF;
+    RETURN to_jsonb(get_memo('job retry', request->>'request') IS NOT NULL);
+  WHEN 'sweep_dead' THEN
+    FOR j IN SELECT * FROM job WHERE namespace = queue AND state = 'dead' ORDER BY state_at LIMIT (request->'limit')::bigint LOOP
+      EXIT WHEN epoch_us(j.state_at) / 1000 > (request->'until_ms')::numeric;
+      IF (request->'send_back')::boolean THEN
+        PERFORM send_back(j.id, clock);
+      ELSE
+        PERFORM end_job(j, 'cancelled');
+      END IF;
+      total := total + 1;
+    END LOOP;
+    RETURN to_jsonb(total);
+  END CASE;
+  RETURN NULL;
+END $$;

@@ -1,0 +1,283 @@
+-- Ties the caller's transaction to a lease: nobody can delete the holder's rows, and so take its locks, until the transaction
+-- has ended. FOR KEY SHARE lets renewals pass.
+CREATE OR REPLACE FUNCTION distributed_lock.tie(locks text, lease_fence bigint) RETURNS boolean LANGUAGE plpgsql
+SET enable_seqscan = off AS $$
+DECLARE
+  lock_name text;
+  lease_ms bigint;
+  idle_limit interval := current_setting('idle_in_transaction_session_timeout');
+BEGIN
+  FOR lock_name IN SELECT jsonb_array_elements_text(locks::jsonb) LOOP
+    SELECT ttl_ms INTO lease_ms FROM distributed_lock.holder
+    WHERE name = lock_name AND fence = lease_fence AND NOT is_released FOR KEY SHARE;
+    EXIT WHEN NOT FOUND;
+  END LOOP;
+  IF lease_ms IS NULL THEN
+    RAISE 'the lease with fence % is lost, so this transaction must not commit', lease_fence USING ERRCODE = 'DL001',
+      HINT = 'If it is still held: begin the transaction inside the locked body, in the database of the lock URL.';
+  END IF;
+  -- Otherwise a process that stands still would keep the lock for ever.
+  IF idle_limit = '0' OR idle_limit > distributed_lock.from_ms(lease_ms) THEN
+    PERFORM set_config('idle_in_transaction_session_timeout', least(lease_ms, 2147483647)::text, true);
+  END IF;
+  RETURN true;
+END $$;
+
+-- A living waiter asks every 500 ms. One that is silent for so long while the lock has room loses its position.
+CREATE OR REPLACE FUNCTION distributed_lock.waiter_ttl() RETURNS interval LANGUAGE sql IMMUTABLE
+AS $$ SELECT interval '1500 ms' $$;
+
+-- Deletes the expired holders of a lock, unless a transaction is tied to them, and its silent waiters.
+CREATE OR REPLACE FUNCTION distributed_lock.delete_expired(lock_name text, clock timestamptz) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  expired record;
+BEGIN
+  FOR expired IN SELECT token, until FROM holder WHERE name = lock_name AND until <= clock FOR UPDATE SKIP LOCKED LOOP
+    DELETE FROM holder WHERE name = lock_name AND token = expired.token;
+    UPDATE waiter SET until = expired.until + waiter_ttl() WHERE name = lock_name AND until IS NULL;
+  END LOOP;
+  DELETE FROM waiter WHERE name = lock_name AND until <= clock;
+END $$;
+
+-- Notifies the first waiter, and those who can hold the lock together with it.
+CREATE OR REPLACE FUNCTION distributed_lock.notify_waiters(lock_name text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  waiting record;
+  first_mode text;
+  notified bigint := 0;
+BEGIN
+  FOR waiting IN SELECT token, mode, max_holders FROM waiter WHERE name = lock_name ORDER BY since, token LOOP
+    EXIT WHEN waiting.mode <> first_mode OR notified >= waiting.max_holders;
+    PERFORM notify('waiter ' || waiting.token);
+    first_mode := waiting.mode;
+    notified := notified + 1;
+  END LOOP;
+END $$;
+
+-- Returns NULL if the claim can have this lock now. Otherwise it returns who is in the way, and for how long.
+CREATE OR REPLACE FUNCTION distributed_lock.conflict(request jsonb, lock_name text, arrival timestamptz, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  own uuid := request->>'token';
+  room bigint := request->'max_holders';
+  held record;
+  ahead record;
+BEGIN
+  PERFORM delete_expired(lock_name, clock);
+  SELECT count(*), bool_or(token = own) AS is_own, bool_or(mode <> request->>'mode') AS excludes,
+    bool_or(mode = 'exclusive') AS is_exclusive, min(until) AS first_end, max(until) AS last_end,
+    (array_agg(value ORDER BY fence))[1] AS value
+  INTO held FROM holder WHERE name = lock_name;
+  -- The claim can pass the waiters before it only if the lock has room for them, too.
+  SELECT count(*), bool_or(mode <> request->>'mode' OR held.count + place > max_holders) AS excludes, min(until) AS first_end,
+    min(value) FILTER (WHERE place = 1) AS value
+  INTO ahead FROM (
+    SELECT *, row_number() OVER (ORDER BY since, token) AS place FROM waiter WHERE name = lock_name AND (since, token) < (arrival, own)
+  ) earlier;
+  IF held.is_own OR ((held.excludes OR ahead.excludes) IS NOT TRUE AND held.count + ahead.count < room) THEN
+    RETURN NULL;
+  END IF;
+  RETURN jsonb_build_object(
+    'value', coalesce(held.value, ahead.value),
+    'remaining_ms', remaining_ms(CASE WHEN held.excludes THEN held.last_end ELSE coalesce(held.first_end, ahead.first_end) END, clock),
+    'is_full', held.first_end > clock AND (held.is_exclusive OR (NOT held.excludes AND held.count >= room)));
+END $$;
+
+-- No message announces the end of a tied transaction. So a lock that one keeps taken always has 50 ms left.
+CREATE OR REPLACE FUNCTION distributed_lock.remaining_ms(until timestamptz, clock timestamptz) RETURNS bigint LANGUAGE sql IMMUTABLE
+AS $$ SELECT CASE WHEN until > clock THEN distributed_lock.to_ms(until - clock) ELSE 50 END $$;
+
+-- Adds the claim to the waiters of a lock, or keeps its position. It writes only what has changed.
+CREATE OR REPLACE FUNCTION distributed_lock.wait(request jsonb, lock_name text, arrival timestamptz, deadline timestamptz)
+RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  INSERT INTO waiter
+  SELECT lock_name, (request->>'token')::uuid, request->>'value', request->>'mode', (request->'max_holders')::bigint,
+    (request->'calls')::bigint, arrival, deadline
+  WHERE NOT EXISTS (
+    SELECT FROM waiter WHERE name = lock_name AND token = (request->>'token')::uuid
+      AND calls = (request->'calls')::bigint AND until IS NOT DISTINCT FROM deadline)
+  ON CONFLICT (name, token) DO UPDATE SET calls = excluded.calls, until = excluded.until;
+END $$;
+
+-- Gives all locks to the claim, or none. Returns {fence}, or the result of `conflict`.
+CREATE OR REPLACE FUNCTION distributed_lock.acquire(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  names jsonb := request->'names';
+  own uuid := request->>'token';
+  lock_name text;
+  used text[];
+  arrival timestamptz;
+  refusal jsonb;
+  other text;
+  new_fence bigint;
+BEGIN
+  FOR i IN 0 .. jsonb_array_length(names) - 1 LOOP
+    lock_name := names->>i;
+    IF EXISTS (SELECT FROM holder WHERE name = lock_name) OR EXISTS (SELECT FROM waiter WHERE name = lock_name) THEN
+      used := used || lock_name;
+    END IF;
+  END LOOP;
+  IF used IS NOT NULL THEN
+    -- All queues have the same order, so two claims for several locks never wait for each other.
+    arrival := coalesce((SELECT min(since) FROM waiter WHERE name = ANY (used) AND token = own),
+      clock - from_ms((request->'waited_ms')::bigint), 'infinity');
+    FOREACH lock_name IN ARRAY used LOOP
+      refusal := conflict(request, lock_name, arrival, clock);
+      EXIT WHEN refusal IS NOT NULL;
+    END LOOP;
+    IF refusal IS NOT NULL THEN
+      IF request ? 'calls' THEN
+        -- A claim waits for one lock at a time.
+        FOR other IN DELETE FROM waiter WHERE name = ANY (used) AND name <> lock_name AND token = own RETURNING name LOOP
+          PERFORM notify_waiters(other);
+        END LOOP;
+        PERFORM wait(request, lock_name, arrival, CASE WHEN refusal->'is_full' <> 'true' THEN clock + waiter_ttl() END);
+      END IF;
+      RETURN refusal;
+    END IF;
+    DELETE FROM waiter WHERE name = ANY (used) AND token = own;
+    DELETE FROM holder WHERE name = ANY (used) AND token = own;
+  END IF;
+  -- The sequence goes back in a failover to a late replica, and the clock when it is set. The larger of the two does not.
+  new_fence := nextval('fence');
+  IF new_fence < epoch_us(clock) THEN
+    new_fence := setval('fence', epoch_us(clock_timestamp()));
+  END IF;
+  FOR i IN 0 .. jsonb_array_length(names) - 1 LOOP
+    INSERT INTO holder VALUES (names->>i, own, request->>'value', request->>'mode', new_fence, (request->'ttl_ms')::bigint, false,
+      clock + from_ms((request->'ttl_ms')::bigint));
+  END LOOP;
+  RETURN jsonb_build_object('fence', new_fence);
+END $$;
+
+-- The reply for a claim that does not hold this lock.
+CREATE OR REPLACE FUNCTION distributed_lock.loss(lock_name text, clock timestamptz) RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN CASE WHEN EXISTS (SELECT FROM holder WHERE name = lock_name AND until > clock) THEN 'taken' ELSE 'missing' END;
+END $$;
+
+-- A lease is [name, token, ttl in ms]. It never waits for a row, so that one lease cannot delay the others.
+CREATE OR REPLACE FUNCTION distributed_lock.renew(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  lease record;
+  replies text[] := '{}';
+BEGIN
+  FOR lease IN SELECT l->>0 AS name, (l->>1)::uuid AS token, (l->2)::bigint AS ttl_ms FROM jsonb_array_elements(request->'leases') l LOOP
+    UPDATE holder SET until = clock + from_ms(lease.ttl_ms) WHERE ctid = (
+      SELECT ctid FROM holder WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released
+      FOR NO KEY UPDATE SKIP LOCKED);
+    IF FOUND THEN
+      replies := array_append(replies, 'done');
+    ELSIF EXISTS (SELECT FROM holder WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released) THEN
+      replies := array_append(replies, 'locked');
+    ELSE
+      replies := array_append(replies, loss(lease.name, clock));
+    END IF;
+  END LOOP;
+  RETURN to_jsonb(replies);
+END $$;
+
+-- Notifies those who wait for a lock that a holder has left: processes, and workers with a stored call.
+CREATE OR REPLACE FUNCTION distributed_lock.announce_release(lock_name text, lock_namespace text, clock timestamptz)
+RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  IF EXISTS (SELECT FROM waiter WHERE name = lock_name) THEN
+    UPDATE waiter SET until = clock + waiter_ttl() WHERE name = lock_name AND until IS NULL;
+    PERFORM notify_waiters(lock_name);
+  END IF;
+  IF EXISTS (SELECT FROM job WHERE job_group = group_name(lock_namespace, lock_name)) THEN
+    PERFORM notify('lock ' || lock_name);
+  END IF;
+END $$;
+
+-- Ends the lease of a claim, or its wait.
+CREATE OR REPLACE FUNCTION distributed_lock.release(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  lock_name text := request->'names'->>0;
+  own uuid := request->>'token';
+  keep_ms bigint := request->'keep_ms';
+BEGIN
+  -- A plain DELETE would wait for the holder's own tied transaction, which may wait for this release.
+  DELETE FROM holder WHERE keep_ms = 0 AND ctid = (
+    SELECT ctid FROM holder WHERE name = lock_name AND token = own AND until > clock FOR UPDATE SKIP LOCKED);
+  IF NOT FOUND THEN
+    UPDATE holder SET until = clock + from_ms(keep_ms), is_released = true WHERE name = lock_name AND token = own AND until > clock;
+    PERFORM delete_expired(lock_name, clock) WHERE FOUND;
+  END IF;
+  IF FOUND THEN
+    PERFORM announce_release(lock_name, request->>'namespace', clock);
+    RETURN '"done"';
+  END IF;
+  PERFORM delete_expired(lock_name, clock);
+  DELETE FROM waiter WHERE name = lock_name AND token = own;
+  IF FOUND THEN
+    PERFORM notify_waiters(lock_name);
+  END IF;
+  RETURN to_jsonb(loss(lock_name, clock));
+END $$;
+
+CREATE OR REPLACE FUNCTION distributed_lock.force_release(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  lock_name text := request->'names'->>0;
+  oldest text;
+BEGIN
+  PERFORM delete_expired(lock_name, clock);
+  oldest := (SELECT token FROM holder WHERE name = lock_name ORDER BY fence LIMIT 1);
+  IF oldest IS NULL OR oldest <> request->>'only' THEN
+    RETURN 'false';
+  END IF;
+  PERFORM set_memo('released by', token::text, request->>'by', from_ms(ttl_ms) + '1 minute') FROM holder WHERE name = lock_name;
+  UPDATE holder SET until = clock, is_released = true WHERE name = lock_name;
+  PERFORM delete_expired(lock_name, clock);
+  PERFORM announce_release(lock_name, request->>'namespace', clock);
+  RETURN 'true';
+END $$;
+
+-- Returns true if a transaction has locked the row of this holder.
+CREATE OR REPLACE FUNCTION distributed_lock.is_tied(lock_name text, own uuid) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+  -- Without the advisory lock, an acquire would take this check for a tie. If it is taken, the lock is in use.
+  IF NOT pg_try_advisory_xact_lock(1819239275, hashtext(lock_name)) THEN
+    RETURN true;
+  END IF;
+  PERFORM FROM holder WHERE name = lock_name AND token = own FOR UPDATE SKIP LOCKED;
+  RETURN NOT FOUND;
+END $$;
+
+-- Returns NULL if the lock is free.
+CREATE OR REPLACE FUNCTION distributed_lock.inspect(lock_name text, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN (
+    SELECT jsonb_build_object('name', lock_name, 'holders', count(*), 'value', (array_agg(value ORDER BY fence))[1],
+      'remaining_ms', remaining_ms(max(until), clock),
+      'waiting', ARRAY(SELECT jsonb_build_array(w.value, calls) FROM waiter w
+        WHERE w.name = lock_name AND (w.until IS NULL OR w.until > clock) ORDER BY since, w.token))
+    FROM holder WHERE name = lock_name AND CASE WHEN until > clock THEN true ELSE is_tied(name, token) END HAVING count(*) > 0);
+END $$;
+
+-- Returns the next locks whose names begin with a prefix, and the name after which the next page begins.
+CREATE OR REPLACE FUNCTION distributed_lock.list(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN (
+    SELECT jsonb_build_object('last', max(name), 'locks', coalesce(jsonb_agg(inspect(name, clock)), '[]'))
+    FROM (SELECT DISTINCT name FROM holder WHERE name >= request->>'prefix' AND name > request->>'after' ORDER BY name LIMIT 250) page
+    WHERE starts_with(name, request->>'prefix'));
+END $$;
+
+-- Stores the result of a call, if its claim holds the lock.
+CREATE OR REPLACE FUNCTION distributed_lock.remember(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM set_memo('result', name, request->>'result', from_ms((request->'keep_ms')::bigint))
+  FROM holder WHERE name = request->'names'->>0 AND token = (request->>'token')::uuid AND until > clock;
+  RETURN to_jsonb(FOUND);
+END $$;
+
+CREATE OR REPLACE FUNCTION distributed_lock.forget(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  was_valid boolean;
+BEGIN
+  DELETE FROM memo WHERE kind = 'result' AND key = request->'names'->>0 RETURNING until > clock INTO was_valid;
+  RETURN to_jsonb(was_valid IS TRUE);
+END $$;
+

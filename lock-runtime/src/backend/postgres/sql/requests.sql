@@ -1,0 +1,138 @@
+-- The library sends one statement: `CALL distributed_lock.run(…)`. It has an array of requests, and returns a reply for each.
+CREATE OR REPLACE PROCEDURE distributed_lock.run(INOUT batch text) LANGUAGE plpgsql AS $$
+DECLARE
+  messages text;
+BEGIN
+  -- A request must see what was committed while it waited. Behind a pooler, a setting of the session would not last.
+  IF current_setting('transaction_isolation') <> 'read committed' THEN
+    COMMIT;
+    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+  END IF;
+  batch := distributed_lock.apply(batch::jsonb);
+  messages := coalesce(current_setting('distributed_lock.messages', true), '');
+  batch := '[' || batch || messages || ']';
+  -- The commit needs no further message of the client, so a client that stands still blocks nobody.
+  COMMIT;
+  -- In a transaction that writes, NOTIFY would make the commits of the whole server wait for each other.
+  IF messages <> '' THEN
+    PERFORM pg_notify('distributed_lock', message::text) FROM jsonb_array_elements(('[' || substr(messages, 2) || ']')::jsonb) message;
+  END IF;
+END $$;
+
+-- The tables are often empty when a plan is made, and large a moment later. So all plans must use an index.
+CREATE OR REPLACE FUNCTION distributed_lock.apply(requests jsonb) RETURNS jsonb LANGUAGE plpgsql
+SET search_path = distributed_lock, pg_temp SET lock_timeout = '1s' SET plan_cache_mode = force_generic_plan
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off AS $$
+DECLARE
+  request jsonb;
+  reply jsonb;
+  replies jsonb[] := '{}';
+  clock timestamptz;
+  must_flush boolean := false;
+  ignored text;
+BEGIN
+  -- Requests for one name run one after the other. Unlike a row lock, an advisory lock writes nothing. One order: no deadlock.
+  IF requests->1 IS NULL AND requests->0->'names'->1 IS NULL THEN
+    ignored := pg_advisory_xact_lock(1819239275, hashtext(requests->0->'names'->>0));
+  ELSE
+    PERFORM pg_advisory_xact_lock(1819239275, hash)
+    FROM (SELECT hashtext(name #>> '{}') AS hash FROM jsonb_path_query(requests, '$[*].names[*]') name ORDER BY 1) hashes;
+  END IF;
+  FOR i IN 0 .. jsonb_array_length(requests) - 1 LOOP
+    request := requests->i;
+    -- Read after the wait, or a lease could be expired when it is granted.
+    clock := clock_timestamp();
+    -- If a crash loses a release, the lease expires. If it loses a waiter, that one asks again. Neither waits for the disk.
+    CASE request->>'do'
+    WHEN 'acquire' THEN
+      reply := acquire(request, clock);
+      must_flush := must_flush OR reply ? 'fence';
+    WHEN 'release' THEN
+      reply := release(request, clock);
+      must_flush := must_flush OR request->'keep_ms' <> '0';
+    WHEN 'inspect' THEN reply := inspect(request->'names'->>0, clock);
+    WHEN 'list' THEN reply := list(request, clock);
+    WHEN 'register' THEN reply := register(request);
+    WHEN 'sweep' THEN reply := sweep(request, clock);
+    ELSE
+      must_flush := true;
+      reply := CASE request->>'do'
+        WHEN 'renew' THEN renew(request, clock)
+        WHEN 'force_release' THEN force_release(request, clock)
+        WHEN 'remember' THEN remember(request, clock)
+        WHEN 'recall' THEN to_jsonb(get_memo(request->>'kind', request->>'key'))
+        WHEN 'forget' THEN forget(request, clock)
+        ELSE apply_to_jobs(request, clock)
+      END;
+    END CASE;
+    replies := array_append(replies, reply);
+  END LOOP;
+  IF NOT must_flush THEN
+    ignored := set_config('synchronous_commit', 'off', true);
+  ELSE
+    IF current_setting('synchronous_commit') = 'off' THEN
+      ignored := set_config('synchronous_commit', 'on', true);
+    END IF;
+    -- Only a warning tells the client that a commit has stopped waiting for its standby.
+    ignored := set_config('client_min_messages', 'warning', true);
+  END IF;
+  RETURN to_jsonb(replies);
+END $$;
+
+-- Adds a message to those that `run` sends after the commit.
+CREATE OR REPLACE FUNCTION distributed_lock.notify(topic text, note text = NULL) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM set_config('distributed_lock.messages',
+    concat(current_setting('distributed_lock.messages', true), ',', jsonb_build_array(topic, note)), true);
+END $$;
+
+CREATE OR REPLACE FUNCTION distributed_lock.from_ms(bigint) RETURNS interval LANGUAGE sql IMMUTABLE
+AS $$ SELECT $1 * interval '1 ms' $$;
+
+CREATE OR REPLACE FUNCTION distributed_lock.to_ms(interval) RETURNS bigint LANGUAGE sql IMMUTABLE STRICT
+AS $$ SELECT greatest(0, floor(extract(epoch FROM $1) * 1000))::bigint $$;
+
+CREATE OR REPLACE FUNCTION distributed_lock.epoch_us(timestamptz) RETURNS bigint LANGUAGE sql STABLE
+AS $$ SELECT (extract(epoch FROM $1) * 1000000)::bigint $$;
+
+CREATE OR REPLACE FUNCTION distributed_lock.get_memo(text, text) RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN (SELECT value FROM memo WHERE kind = $1 AND key = $2 AND until > clock_timestamp());
+END $$;
+
+CREATE OR REPLACE FUNCTION distributed_lock.set_memo(text, text, text, interval) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  INSERT INTO memo VALUES ($1, $2, $3, clock_timestamp() + $4)
+  ON CONFLICT (kind, key) DO UPDATE SET value = excluded.value, until = excluded.until;
+END $$;
+
+-- Records the namespace of a new connection, if it has one. Returns all namespaces if it has none.
+CREATE OR REPLACE FUNCTION distributed_lock.register(request jsonb) RETURNS jsonb LANGUAGE plpgsql AS $$
+BEGIN
+  IF request->>'namespace' IS NULL THEN
+    RETURN to_jsonb(ARRAY(SELECT name FROM namespace));
+  END IF;
+  INSERT INTO namespace SELECT request->>'namespace'
+  WHERE NOT EXISTS (SELECT FROM namespace WHERE name = request->>'namespace') ON CONFLICT DO NOTHING;
+  RETURN NULL;
+END $$;
+
+-- Deletes expired memos and, on request, the rows of killed processes.
+CREATE OR REPLACE FUNCTION distributed_lock.sweep(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  lock_name text;
+BEGIN
+  DELETE FROM memo WHERE ctid = ANY (ARRAY(SELECT ctid FROM memo WHERE until < clock ORDER BY until LIMIT 2000 FOR UPDATE SKIP LOCKED));
+  IF (request->'locks')::boolean THEN
+    FOR lock_name IN
+      SELECT name FROM (SELECT name, until FROM holder UNION ALL SELECT name, until FROM waiter) claims
+      WHERE until < clock - interval '1 minute' LIMIT 200
+    LOOP
+      IF pg_try_advisory_xact_lock(1819239275, hashtext(lock_name)) THEN
+        PERFORM delete_expired(lock_name, clock);
+      END IF;
+    END LOOP;
+  END IF;
+  RETURN NULL;
+END $$;
+

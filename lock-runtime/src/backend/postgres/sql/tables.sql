@@ -1,0 +1,98 @@
+-- The schema of lock-runtime, version 1. Run all of it in one transaction. You can run it again, also while locks are held.
+DO $$
+BEGIN
+  -- Replicas that start at the same time run this one after the other.
+  PERFORM pg_advisory_xact_lock(1819239274, 0);
+  IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'distributed_lock') THEN
+    CREATE SCHEMA distributed_lock;
+  END IF;
+  -- One row. A program works with this schema if its own version is between `oldest_client` and `version`.
+  CREATE TABLE IF NOT EXISTS distributed_lock.version (version integer PRIMARY KEY, oldest_client integer NOT NULL);
+  IF EXISTS (SELECT FROM distributed_lock.version WHERE version > 1) THEN
+    RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
+  END IF;
+
+  IF NOT EXISTS (SELECT FROM distributed_lock.version) THEN
+    CREATE SEQUENCE distributed_lock.fence;
+    CREATE SEQUENCE distributed_lock.job_position;
+
+    -- `jobs` counts the stored calls that are neither new nor dead, because count(*) would read all of them.
+    CREATE TABLE distributed_lock.namespace (name text COLLATE "C" PRIMARY KEY, jobs bigint NOT NULL DEFAULT 0);
+
+    -- One row for each holder of a lock. A row keeps its lock taken until it is deleted, and a tied transaction prevents that.
+    -- `until` has no index, so that a renewal changes one page. VACUUM would lock the whole table to truncate it.
+    CREATE TABLE distributed_lock.holder (
+      name text COLLATE "C",
+      token uuid,
+      value text NOT NULL,
+      mode text NOT NULL,
+      fence bigint NOT NULL,
+      ttl_ms bigint NOT NULL,
+      is_released boolean NOT NULL DEFAULT false,
+      until timestamptz NOT NULL,
+      PRIMARY KEY (name, token)
+    ) WITH (fillfactor = 50, vacuum_truncate = false);
+
+    -- One row for each process that waits for a lock. `until` is NULL while the lock has no room, so waiting writes nothing.
+    CREATE TABLE distributed_lock.waiter (
+      name text COLLATE "C",
+      token uuid,
+      value text NOT NULL,
+      mode text NOT NULL,
+      max_holders bigint NOT NULL,
+      calls bigint NOT NULL,
+      since timestamptz NOT NULL,
+      until timestamptz,
+      PRIMARY KEY (name, token)
+    ) WITH (fillfactor = 50, vacuum_truncate = false);
+
+    -- Values that expire: results of `once`, who released a lock by force, how a stored call ended.
+    CREATE TABLE distributed_lock.memo (
+      kind text COLLATE "C",
+      key text COLLATE "C",
+      value text NOT NULL,
+      until timestamptz NOT NULL,
+      PRIMARY KEY (kind, key)
+    ) WITH (vacuum_truncate = false);
+    CREATE INDEX ON distributed_lock.memo (until);
+
+    -- One row for each stored call.
+    CREATE TABLE distributed_lock.job (
+      id uuid PRIMARY KEY,
+      namespace text COLLATE "C" NOT NULL,
+      key text NOT NULL,
+      -- The jobs of one group need the same lock, and run in the order of their positions. NULL: the job is dead.
+      job_group text COLLATE "C",
+      position bigint NOT NULL DEFAULT nextval('distributed_lock.job_position'),
+      is_first boolean NOT NULL DEFAULT false,
+      -- A transaction of the user has stored it, and no worker has seen it yet.
+      is_new boolean NOT NULL DEFAULT true,
+      payload text NOT NULL,
+      state text NOT NULL DEFAULT 'waiting',
+      -- waiting: due at; running: the lease expires at; unsupported: since; dead: died at.
+      state_at timestamptz NOT NULL,
+      stored_at timestamptz NOT NULL,
+      due_at timestamptz NOT NULL,
+      -- A worker can lease the job from this time on. NULL unless it waits and is the first of its group.
+      ready_at timestamptz,
+      delay_ms bigint NOT NULL,
+      attempts bigint NOT NULL,
+      tried bigint NOT NULL DEFAULT 0,
+      waits_for_lock boolean NOT NULL DEFAULT true,
+      token uuid,
+      worker text,
+      leased_at timestamptz,
+      cause text,
+      error text
+    ) WITH (vacuum_truncate = false);
+    CREATE INDEX ON distributed_lock.job (job_group, is_first DESC, position);
+    CREATE INDEX ON distributed_lock.job (namespace, state, state_at, position);
+    CREATE INDEX ON distributed_lock.job (namespace, ready_at, position) WHERE ready_at IS NOT NULL;
+    CREATE INDEX ON distributed_lock.job (namespace, position) WHERE is_new;
+    CREATE INDEX ON distributed_lock.job (token) WHERE token IS NOT NULL;
+  END IF;
+
+  DELETE FROM distributed_lock.version;
+  INSERT INTO distributed_lock.version VALUES (1, 1);
+END $$;
+

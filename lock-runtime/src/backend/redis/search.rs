@@ -1,0 +1,27 @@
+//! Finds the namespaces on a server by their helper keys for fences, which every acquire needs.
+
+use futures_util::stream::{BoxStream, TryStreamExt};
+
+use crate::backend::{Failure, Search, SearchPage};
+use crate::key::RESERVED_PREFIX;
+
+/// The pattern for `SCAN`.
+pub(in crate::backend) fn pattern(wanted: Search) -> String {
+    match wanted {
+        Search::Namespaces => format!("*{RESERVED_PREFIX}fence*"),
+        Search::Everything => "*".to_owned(),
+    }
+}
+
+pub(in crate::backend) fn pages(
+    scan: BoxStream<'static, Result<Vec<String>, Failure>>,
+) -> BoxStream<'static, Result<SearchPage, Failure>> {
+    let namespace = |name: &String| {
+        let (namespace, helper_key) = name.split_once(RESERVED_PREFIX)?;
+        helper_key.starts_with("fence").then(|| namespace.to_owned())
+    };
+    Box::pin(scan.map_ok(move |names| SearchPage {
+        namespaces: names.iter().filter_map(namespace).collect(),
+        names,
+    }))
+}

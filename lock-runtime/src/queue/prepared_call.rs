@@ -1,0 +1,96 @@
+//! `PreparedCall`: a call that a PostgreSQL transaction of the user stores.
+
+use std::cell::Cell;
+use std::fmt;
+use std::future::pending;
+use std::pin::pin;
+use std::task::{Context, Waker};
+
+use super::{Queued, Ticket};
+use crate::backend::job_store::NewJob;
+use crate::backend::postgres::{jobs, json};
+use crate::error::LockError;
+
+tokio::task_local! {
+    /// Exists while `PreparedCall::new` polls a call, which leaves its result here.
+    static PREPARED: Cell<Option<Result<PreparedCall, LockError>>>;
+}
+
+/// A call of a function with `on_conflict = "queue"`, ready to be stored by your own transaction.
+///
+/// Run [`PreparedCall::SQL`] inside the transaction. If it commits, a worker runs the call; otherwise the call never existed.
+/// [`guide::transactions`](crate::guide::transactions) has an example.
+#[derive(Clone)]
+#[must_use = "the call is not stored before `PreparedCall::SQL` runs in a transaction"]
+pub struct PreparedCall {
+    value: String,
+    ticket: Ticket,
+}
+
+impl PreparedCall {
+    /// The statement. `$1` is [`value`](Self::value) (`text`).
+    pub const SQL: &str = "SELECT distributed_lock.store_call($1)";
+
+    /// Takes the key and the arguments of a call that was not awaited: `PreparedCall::new(send_mail(id))`. The body does not run,
+    /// and nothing is sent.
+    ///
+    /// # Errors
+    ///
+    /// - [`LockError::InvalidOption`] if the function has no `on_conflict = "queue"`. Then it has run up to its first `await`.
+    /// - [`LockError::InvalidOption`] if the URL of its manager is not `postgres://`.
+    /// - [`LockError::NoManager`], [`LockError::InvalidKey`], [`LockError::Unstorable`] and [`LockError::CallTooLarge`], as for
+    ///   every stored call.
+    pub fn new<T: Queued, E>(call: impl Future<Output = Result<T, E>>) -> Result<Self, LockError> {
+        let prepared = PREPARED.sync_scope(Cell::new(None), || {
+            drop(pin!(call).poll(&mut Context::from_waker(Waker::noop())));
+            PREPARED.with(Cell::take)
+        });
+        prepared.unwrap_or_else(|| {
+            Err(LockError::InvalidOption {
+                key: None,
+                option: "on_conflict",
+                reason: "`PreparedCall::new` takes a direct call of a function with `on_conflict = \"queue\"`"
+                    .to_owned(),
+            })
+        })
+    }
+
+    /// The value for `$1`.
+    #[must_use]
+    pub fn value(&self) -> &str {
+        &self.value
+    }
+
+    /// The ticket under which [`Queue`](crate::Queue) finds the call after the commit.
+    #[must_use]
+    pub fn ticket(&self) -> Ticket {
+        self.ticket
+    }
+
+    pub(super) fn of_job(namespace: &str, job: &NewJob) -> Self {
+        Self {
+            value: json::encode(jobs::enqueue_request(namespace, job)),
+            ticket: Ticket(job.id),
+        }
+    }
+}
+
+// Not derived: the arguments may be secret.
+impl fmt::Debug for PreparedCall {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PreparedCall")
+            .field("ticket", &self.ticket)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Returns true if [`PreparedCall::new`] polls the caller.
+pub(super) fn is_wanted() -> bool {
+    PREPARED.try_with(|_| ()).is_ok()
+}
+
+/// Passes the result to [`PreparedCall::new`], which then drops the caller. Call it only if [`is_wanted`].
+pub(super) fn finish<T>(prepared: Result<PreparedCall, LockError>) -> impl Future<Output = T> {
+    PREPARED.with(|slot| slot.set(Some(prepared)));
+    pending()
+}

@@ -1,0 +1,226 @@
+//! Breaks PostgreSQL and its clients while they count under locks in the same database: `cargo xtask chaos-postgres`.
+//!
+//! There is a counter for each isolation level, with and without the tie. A transaction reads the largest value and inserts the
+//! next one. A value that is there twice is a lost update. The clients never look at their leases, so only the tie protects them.
+
+use std::collections::BTreeMap;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use clap::{Command, arg, value_parser};
+use lock_runtime::LockManager;
+use lock_runtime::postgres::Tie;
+use lock_test_postgres::{PgBouncer, PostgresServer};
+use lock_tests::process::{Owned, command};
+use tokio_postgres::NoTls;
+use tokio_postgres::types::Type;
+
+const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
+const TTL: Duration = Duration::from_millis(300);
+const CLIENTS: usize = 4;
+
+/// A commit is late if a holder with a larger fence had begun its transaction before.
+const RESULT: &str = "SELECT counter, count(*), count(*) - count(DISTINCT value), count(*) FILTER (WHERE committed > next_began)
+    FROM (SELECT *, pg_xact_commit_timestamp(xmin) AS committed, min(began)
+        OVER (PARTITION BY counter ORDER BY fence DESC ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS next_began FROM updates) u
+    GROUP BY counter ORDER BY counter";
+
+fn main() -> Result<()> {
+    let flags = Command::new("cargo xtask chaos-postgres")
+        .arg(
+            arg!(--seconds <N> "How long things are broken")
+                .value_parser(value_parser!(u64))
+                .default_value("600"),
+        )
+        .arg(arg!(--pgbouncer "Locks and transactions go through PgBouncer in transaction mode"))
+        .arg(arg!(--client <URL>).hide(true))
+        .get_matches();
+    if let Some(url) = flags.get_one::<String>("client") {
+        return client(url);
+    }
+    let mut server = PostgresServer::start();
+    server.set("track_commit_timestamp", "on");
+    server.sql(
+        "SET ROLE shop; CREATE TABLE updates (counter text, value bigint, fence bigint, began timestamptz DEFAULT now());
+         CREATE INDEX ON updates (counter, value)",
+    );
+    let pooler = flags.get_flag("pgbouncer").then(|| PgBouncer::to(&server));
+    let length = Duration::from_secs(*flags.get_one("seconds").context("it has a default")?);
+    break_things(&mut server, pooler, length)?;
+    report(&server)
+}
+
+fn break_things(server: &mut PostgresServer, mut pooler: Option<PgBouncer>, length: Duration) -> Result<()> {
+    let (program, url) = (
+        std::env::current_exe()?,
+        pooler.as_ref().map_or(server.url(), PgBouncer::url),
+    );
+    let start = || {
+        let mut client = command(&program);
+        client.args(["--client", &url]);
+        Owned::spawn(client)
+    };
+    let mut clients: [Owned; CLIENTS] = std::array::from_fn(|_| start());
+    let (began, mut faults) = (Instant::now(), BTreeMap::<_, u32>::new());
+    // A short run on a busy machine goes on until it has something to show.
+    let goes_on = |server: &PostgresServer| {
+        began.elapsed() < length
+            || (began.elapsed() < length * 10 && !counters(server).is_ok_and(|all| is_conclusive(&all)))
+    };
+    while goes_on(server) {
+        sleep(Duration::from_millis(fastrand::u64(200..900)));
+        let (client, pause) = (&mut clients[fastrand::usize(..CLIENTS)], TTL * fastrand::u32(1..5));
+        ensure!(client.ended().is_none(), "a client has crashed");
+        let fault = match (fastrand::u32(..20), &mut pooler) {
+            (0, _) => {
+                server.kill();
+                server.restart();
+                "kill the server"
+            }
+            (1, _) => {
+                server.restart();
+                "restart the server"
+            }
+            (2, _) => {
+                server.pause();
+                sleep(pause);
+                server.resume();
+                "pause the server"
+            }
+            (3, _) => {
+                server.sql(
+                    "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'shop' AND random() < 0.5",
+                );
+                "end connections"
+            }
+            (4, Some(pooler)) => {
+                pooler.restart();
+                "kill the pooler"
+            }
+            (5 | 6, _) => {
+                *client = start();
+                "kill a client"
+            }
+            _ => {
+                client.pause();
+                sleep(pause);
+                client.resume();
+                "pause a client"
+            }
+        };
+        *faults.entry(fault).or_default() += 1;
+    }
+    println!("after {:.0?}: {faults:?}\n", began.elapsed());
+    Ok(())
+}
+
+struct Counter {
+    name: String,
+    commits: u64,
+    lost: u64,
+    late: u64,
+}
+
+fn counters(server: &PostgresServer) -> Result<Vec<Counter>> {
+    let read = |row: &str| {
+        let [name, commits, lost, late] = row
+            .split('|')
+            .collect::<Vec<_>>()
+            .try_into()
+            .ok()
+            .context("four columns")?;
+        Ok(Counter {
+            name: name.to_owned(),
+            commits: commits.parse()?,
+            lost: lost.parse()?,
+            late: late.parse()?,
+        })
+    };
+    server.sql(RESULT).lines().map(read).collect()
+}
+
+/// Zeros mean something only if all counters were used, and the faults did harm to one of them.
+fn is_conclusive(counters: &[Counter]) -> bool {
+    counters.len() == 2 * LEVELS.len() && counters.iter().any(|counter| counter.lost > 0 && counter.late > 0)
+}
+
+fn report(server: &PostgresServer) -> Result<()> {
+    let counters = counters(server)?;
+    println!("| transactions | commits | lost updates | commits after a takeover |\n| --- | ---: | ---: | ---: |");
+    for Counter {
+        name,
+        commits,
+        lost,
+        late,
+    } in &counters
+    {
+        println!("| {name} | {commits} | {lost} | {late} |");
+    }
+    let mut tied = counters.iter().filter(|counter| counter.name.starts_with("tied"));
+    ensure!(
+        tied.all(|counter| counter.lost + counter.late == 0),
+        "a tied transaction did harm"
+    );
+    ensure!(is_conclusive(&counters), "too little has happened; run it for longer");
+    Ok(())
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn client(url: &str) -> Result<()> {
+    let locks = LockManager::builder().url(url).default_ttl(TTL).connect_lazy()?;
+    let mut tasks = tokio::task::JoinSet::new();
+    for (level, kind) in LEVELS
+        .into_iter()
+        .flat_map(|level| [(level, "tied"), (level, "not tied")])
+    {
+        let (locks, url) = (locks.clone(), url.to_owned());
+        tasks.spawn(async move {
+            while count(&locks, &url, level, kind).await.is_err() {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        });
+    }
+    Ok(tasks.join_next().await.context("there are tasks")??)
+}
+
+/// Counts until something fails.
+async fn count(locks: &LockManager, url: &str, level: &str, kind: &str) -> Result<()> {
+    let (database, connection) = tokio_postgres::connect(url, NoTls).await?;
+    tokio::spawn(connection);
+    let counter = format!("{kind}, {level}");
+    loop {
+        // Half of the leases have a second lock, which comes first.
+        let keys = [format!("other {}", fastrand::u32(..50)), counter.clone()];
+        let request = locks.lock_all(&keys[fastrand::usize(..2)..]);
+        let guard = request
+            .backoff(Duration::from_millis(10), Duration::from_millis(40))
+            .acquire()
+            .await?;
+        let tie = guard.lease().tie()?;
+        let run_tie = async || {
+            database
+                .query_typed(Tie::SQL, &[(&tie.locks(), Type::TEXT), (&tie.fence(), Type::INT8)])
+                .await
+        };
+        let ties_first = fastrand::bool();
+        database
+            .batch_execute(&format!("BEGIN ISOLATION LEVEL {level}"))
+            .await?;
+        if kind == "tied" && ties_first {
+            run_tie().await?;
+        }
+        let insert = "INSERT INTO updates SELECT $1, coalesce(max(value), 0) + 1, $2 FROM updates WHERE counter = $1";
+        database
+            .query_typed(insert, &[(&counter, Type::TEXT), (&tie.fence(), Type::INT8)])
+            .await?;
+        tokio::time::sleep(Duration::from_millis(fastrand::u64(..60))).await;
+        if kind == "tied" && !ties_first {
+            run_tie().await?;
+        }
+        // Some holders release too early. Their tie must keep the lock taken.
+        let _guard = (kind != "tied" || fastrand::u32(..10) > 0).then_some(guard);
+        tokio::time::sleep(Duration::from_millis(fastrand::u64(..10))).await;
+        database.batch_execute("COMMIT").await?;
+    }
+}

@@ -1,0 +1,17 @@
+//! PostgreSQL and PgBouncer that a test owns and may break. A crate of its own, because the library's unit tests need it, too.
+//!
+//! `POSTGRES_BIN` names the folder with the programs of another version.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a test that cannot go on fails, and says why"
+)]
+
+mod database;
+mod server;
+mod service;
+
+pub use database::TestDatabase;
+pub use server::{PgBouncer, PostgresServer};

@@ -1,0 +1,178 @@
+//! The two servers. The role `shop` is no superuser, and owns the database `shop`.
+
+use std::path::PathBuf;
+
+use rustix::process::Signal;
+
+use crate::service::{Service, output};
+
+/// A PostgreSQL server on 127.0.0.1. Only the role `guarded` needs a password. All methods panic if they fail.
+#[derive(Debug)]
+pub struct PostgresServer(Service);
+
+impl PostgresServer {
+    /// Starts a server that does not flush its disk. A killed process still loses what it has not written.
+    #[must_use]
+    pub fn start() -> Self {
+        let service = Service::new();
+        let arguments = "-D data -U postgres -A trust -E UTF8 --no-locale --no-sync";
+        output(service.command("initdb").args(arguments.split(' '))).unwrap();
+        service.write(
+            "data/postgresql.conf",
+            "listen_addresses = '127.0.0.1'\nfsync = off\nshared_buffers = 32MB\nmax_connections = 300\ndynamic_shared_memory_type = mmap\n",
+        );
+        service.write(
+            "data/pg_hba.conf",
+            "local all all trust\nhost all guarded all scram-sha-256\nhost all,replication all all trust\n",
+        );
+        let mut server = Self(service);
+        server.restart();
+        server.sql_in("postgres", "CREATE ROLE shop LOGIN");
+        server.sql_in("postgres", "CREATE DATABASE shop OWNER shop");
+        server
+    }
+
+    /// Starts a standby of this server.
+    #[must_use]
+    pub fn standby(&self) -> Self {
+        let service = Service::new();
+        let arguments = format!(
+            "-D data -h 127.0.0.1 -p {} -U postgres -R -c fast --no-sync",
+            self.port()
+        );
+        output(service.command("pg_basebackup").args(arguments.split(' '))).unwrap();
+        let mut server = Self(service);
+        server.restart();
+        server
+    }
+
+    /// The URL of the database `shop`.
+    #[must_use]
+    pub fn url(&self) -> String {
+        url(self.port(), "shop")
+    }
+
+    /// The TCP port.
+    #[must_use]
+    pub fn port(&self) -> u16 {
+        self.0.port
+    }
+
+    /// The folder with the Unix socket, and with the folder `data`.
+    #[must_use]
+    pub fn folder(&self) -> PathBuf {
+        self.0.folder.clone()
+    }
+
+    /// Writes a file into the folder of the data, such as a certificate.
+    pub fn write(&self, name: &str, text: &str) {
+        self.0.write(&format!("data/{name}"), text);
+    }
+
+    /// Runs SQL in the database `shop`, as the superuser. Returns a line for each row.
+    pub fn sql(&self, sql: &str) -> String {
+        self.sql_in("shop", sql)
+    }
+
+    pub(crate) fn sql_in(&self, database: &str, sql: &str) -> String {
+        let mut psql = self.0.command("psql");
+        psql.arg("-h").arg(&self.0.folder);
+        psql.args([
+            "-XqAt",
+            "-U",
+            "postgres",
+            "-p",
+            &self.port().to_string(),
+            "-d",
+            database,
+            "-c",
+            sql,
+        ]);
+        output(&mut psql).unwrap_or_else(|error| panic!("{sql:.200}: {error}"))
+    }
+
+    /// Changes a setting, and restarts the server.
+    pub fn set(&mut self, name: &str, value: &str) {
+        self.sql(&format!("ALTER SYSTEM SET {name} = '{value}'"));
+        self.restart();
+    }
+
+    /// Stops the server if it runs, and starts it with the same port and data.
+    pub fn restart(&mut self) {
+        self.stop();
+        let (port, folder) = (self.port().to_string(), self.0.folder.display().to_string());
+        self.0.start("postgres", &["-D", "data", "-p", &port, "-k", &folder]);
+    }
+
+    /// A fast shutdown.
+    pub fn stop(&mut self) {
+        self.0.end(Signal::INT);
+    }
+
+    /// SIGKILL for all its processes.
+    pub fn kill(&mut self) {
+        self.0.end(Signal::KILL);
+    }
+
+    /// SIGSTOP for all its processes.
+    pub fn pause(&self) {
+        self.0.signal(Signal::STOP);
+    }
+
+    /// SIGCONT for all its processes.
+    pub fn resume(&self) {
+        self.0.signal(Signal::CONT);
+    }
+}
+
+/// A PgBouncer in transaction mode. Each transaction gets another server connection than the one before, if there is one.
+#[derive(Debug)]
+pub struct PgBouncer(Service);
+
+impl PgBouncer {
+    /// Starts it in front of all databases of `server`, for the roles `shop` and `limited`.
+    #[must_use]
+    pub fn to(server: &PostgresServer) -> Self {
+        let service = Service::new();
+        service.write("users", "\"shop\" \"\"\n\"limited\" \"\"\n");
+        let settings = format!(
+            "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {}\nunix_socket_dir =\n\
+             auth_type = trust\nauth_file = users\npool_mode = transaction\nserver_round_robin = 1\nserver_login_retry = 0.1\n\
+             max_client_conn = 500\ndefault_pool_size = 30\nlog_connections = 0\n",
+            server.port(),
+            service.port
+        );
+        service.write("pgbouncer.ini", &settings);
+        let mut pooler = Self(service);
+        pooler.restart();
+        pooler
+    }
+
+    /// Kills it, and starts it again.
+    pub fn restart(&mut self) {
+        self.0.end(Signal::KILL);
+        self.0.start("pgbouncer", &["pgbouncer.ini"]);
+    }
+
+    /// The TCP port.
+    #[must_use]
+    pub fn port(&self) -> u16 {
+        self.0.port
+    }
+
+    /// The URL of the database `shop`.
+    #[must_use]
+    pub fn url(&self) -> String {
+        url(self.port(), "shop")
+    }
+}
+
+impl Drop for PgBouncer {
+    fn drop(&mut self) {
+        self.0.end(Signal::KILL);
+    }
+}
+
+pub(crate) fn url(port: u16, database: &str) -> String {
+    format!("postgres://shop@127.0.0.1:{port}/{database}")
+}

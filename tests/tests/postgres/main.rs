@@ -1,0 +1,17 @@
+//! What only PostgreSQL has: tied transactions, its schema, its faults. The suites for every backend run on it, too.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a test that cannot go on fails, and says why"
+)]
+
+mod connecting;
+mod load;
+mod outages;
+mod prepared_calls;
+mod schema;
+mod support;
+mod tie;
+mod waiters;

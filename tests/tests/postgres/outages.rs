@@ -1,0 +1,194 @@
+//! Servers that die, hang, fill up and fail over.
+
+use lock_runtime::{LockError, LockManager, LostReason};
+use lock_test_postgres::{PgBouncer, PostgresServer};
+use lock_tests::{Proxy, eventually, until_renewed, within};
+
+use crate::support::*;
+
+async fn unavailable(locks: &LockManager) -> LockError {
+    let error = within(5 * SECOND, "the error", locks.lock("b").ttl(LONG).try_acquire())
+        .await
+        .unwrap_err();
+    assert!(error.is_unavailable(), "{error}");
+    error
+}
+
+#[tokio::test]
+async fn a_lease_survives_a_crash_and_a_restart_even_if_the_role_commits_asynchronously() {
+    each_way_to_own_server(async |server, url| {
+        server.sql("ALTER ROLE shop SET synchronous_commit = off");
+        server.set("wal_writer_delay", "10s");
+        let locks = LockManager::connect_lazy(url).unwrap();
+        for end in [PostgresServer::kill, PostgresServer::stop] {
+            let guard = locks.lock("a").renew_every(SECOND / 2).acquire().await.unwrap();
+            end(server);
+            server.restart();
+            until_renewed(guard.lease()).await;
+            guard.release().await.unwrap();
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_server_that_hangs_is_unavailable_in_time_and_keeps_no_late_lock() {
+    each_way_to_own_server(async |server, url| {
+        let locks = connect(url).await;
+        let guard = locks.lock("a").ttl(SECOND).acquire().await.unwrap();
+        server.pause();
+        let (_, connected) = tokio::join!(
+            unavailable(&locks),
+            within(5 * SECOND, "connect", LockManager::connect(url))
+        );
+        assert!(connected.unwrap_err().is_unavailable());
+        assert_eq!(
+            guard.lease().ensure_held().unwrap_err().lost_reason(),
+            Some(LostReason::Expired)
+        );
+        server.resume();
+        drop(hold(&locks, "b").await);
+    })
+    .await;
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_full_disk_is_unavailable_and_says_so() {
+    each_way_to_own_server(async |server, url| {
+        let locks = connect(url).await;
+        let file = server
+            .folder()
+            .join("data")
+            .join(server.sql("SELECT pg_relation_filepath('distributed_lock.holder')"));
+        let saved = server.folder().join("saved");
+        std::fs::rename(&file, &saved).unwrap();
+        std::os::unix::fs::symlink("/dev/full", &file).unwrap();
+        server.restart();
+        eventually("the error", SOON, async || {
+            unavailable(&locks)
+                .await
+                .to_string()
+                .contains("disk of the server is full")
+        })
+        .await;
+        std::fs::rename(saved, file).unwrap();
+        server.restart();
+        drop(hold(&locks, "b").await);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn fences_grow_across_a_failover_to_a_late_replica() {
+    each_way_to_own_server(async |primary, url| {
+        connect(url).await;
+        let mut replica = primary.standby();
+        replica.set("primary_conninfo", "");
+        assert_says(&LockManager::connect(replica.url()).await.unwrap_err(), "is a standby");
+        let pooler = (url != primary.url()).then(|| PgBouncer::to(&replica));
+        let port = pooler.as_ref().map_or(replica.port(), PgBouncer::port);
+        let locks = connect(&url.replace('@', &format!("@127.0.0.1:{port},"))).await;
+        let old = hold(&locks, "a").await;
+        primary.kill();
+        replica.sql("SELECT pg_promote()");
+        let new = hold(&locks, "a").await;
+        assert!(new.fence() > old.fence());
+        tie(&session(&replica.url(), "BEGIN").await, old.lease())
+            .await
+            .unwrap_err();
+        within(SOON, "the loss", old.lease().lost()).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn fences_grow_when_the_clock_is_behind_them() {
+    each_way(async |fixture| {
+        let ahead = sql(
+            &fixture,
+            "SELECT setval('distributed_lock.fence', distributed_lock.epoch_us(now() + '1 hour'))",
+        );
+        assert!(hold(fixture.manager(), "a").await.fence().get() > ahead.parse().unwrap());
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn without_its_synchronous_standby_a_server_grants_nothing_and_collects_no_connections() {
+    each_way_to_own_server(async |server, url| {
+        let locks = connect(url).await;
+        // This timeout ends the wait for the standby, and the statement succeeds with a warning.
+        server.sql("CREATE ROLE limited LOGIN IN ROLE shop; ALTER ROLE limited SET statement_timeout = 300; ALTER ROLE limited SET client_min_messages = error");
+        let impatient = LockManager::builder().url(url.replace("shop@", "limited@")).namespace("other:").connect_lazy().unwrap();
+        server.set("synchronous_standby_names", "*");
+        tokio::join!(unavailable(&locks), unavailable(&impatient));
+        let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+        eventually("no process waits", SOON, async || server.sql(waiting) == "0").await;
+        let _standby = server.standby();
+        drop(hold(&locks, "b").await);
+    }).await;
+}
+
+#[tokio::test]
+async fn the_isolation_level_and_the_timeouts_of_the_role_change_nothing() {
+    each_way_to_own_server(async |server, url| {
+        for setting in [
+            "default_transaction_isolation = 'repeatable read'",
+            "idle_in_transaction_session_timeout = 1",
+            "search_path = ''",
+        ] {
+            server.sql(&format!("ALTER ROLE shop SET {setting}"));
+        }
+        let replicas = [connect(url).await, connect(url).await, connect(url).await];
+        for round in 0..100 {
+            let calls = replicas.iter().map(|locks| locks.lock(round.to_string()).try_acquire());
+            let guards = futures_util::future::try_join_all(calls).await.unwrap();
+            assert_eq!(guards.iter().flatten().count(), 1);
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_lost_reply_fails_no_call_and_leaves_no_lock() {
+    each_way(async |fixture| {
+        let database = fixture.database().unwrap();
+        let proxy = Proxy::to_port(database.port());
+        let locks = connect(&database.url_at(proxy.port())).await;
+        proxy.lose_reply_to("\"acquire\"");
+        let guard = hold(&locks, "a").await;
+        proxy.lose_reply_to(locks.inspect("a").await.unwrap().unwrap().token());
+        drop(guard);
+        drop(hold(fixture.manager(), "a").await);
+        eventually("both replies are lost", SOON, async || proxy.lost_replies() == 2).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_locked_row_stops_no_other_renewal() {
+    each_way(async |fixture| {
+        let acquire = async |key| {
+            fixture
+                .manager()
+                .lock(key)
+                .renew_every(SECOND / 10)
+                .acquire()
+                .await
+                .unwrap()
+        };
+        let (blocked, other) = (acquire("a").await, acquire("b").await);
+        let admin = session(
+            fixture.url(),
+            "BEGIN; SELECT FROM distributed_lock.holder WHERE name = 'lock:a' FOR UPDATE",
+        )
+        .await;
+        for _ in 0..3 {
+            until_renewed(other.lease()).await;
+        }
+        drop(admin);
+        until_renewed(blocked.lease()).await;
+    })
+    .await;
+}

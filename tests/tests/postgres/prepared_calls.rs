@@ -1,0 +1,97 @@
+//! A call that the user's transaction stores exists if that transaction has committed.
+
+use std::sync::{Arc, Mutex};
+
+use lock_runtime::postgres::PreparedCall;
+use lock_runtime::{CallEnd, Cancellation, LockError, LockManager, Ticket, distributed_lock};
+use lock_tests::{Fixture, within};
+use tokio_postgres::Client;
+use tokio_postgres::types::Type;
+
+use crate::support::*;
+
+type Sent = Arc<Mutex<Vec<String>>>;
+
+#[distributed_lock(key = "mail:<id>:send", on_conflict = "queue", delay = "1h", manager = locks)]
+async fn send(#[state] locks: &LockManager, #[state] sent: &Sent, id: u32, text: String) -> Result<(), LockError> {
+    sent.lock().unwrap().push(text);
+    Ok(())
+}
+
+async fn store(fixture: &Fixture, sent: &Sent, text: &str) -> (Client, Ticket) {
+    let transaction = session(fixture.url(), "BEGIN ISOLATION LEVEL SERIALIZABLE").await;
+    let call = PreparedCall::new(send(fixture.manager(), sent, 1, text.to_owned())).unwrap();
+    transaction
+        .query_typed(PreparedCall::SQL, &[(&call.value(), Type::TEXT)])
+        .await
+        .unwrap();
+    (transaction, call.ticket())
+}
+
+#[tokio::test]
+async fn a_call_runs_after_the_commit_and_an_open_transaction_delays_no_other() {
+    each_way(async |fixture| {
+        let (locks, sent) = (fixture.another_manager(), Sent::default());
+        let scene = async {
+            let (open, lost) = store(&fixture, &sent, "rolled back").await;
+            let late = store(&fixture, &sent, "late").await;
+            for (transaction, ticket) in [store(&fixture, &sent, "early").await, late] {
+                transaction.batch_execute("COMMIT").await.unwrap();
+                assert_eq!(
+                    within(5 * SECOND, "the call", locks.queue().wait(ticket))
+                        .await
+                        .unwrap(),
+                    CallEnd::Done
+                );
+            }
+            open.batch_execute("ROLLBACK").await.unwrap();
+            assert!(locks.queue().get(lost).await.unwrap().is_none());
+        };
+        locks
+            .worker()
+            .state(locks.clone())
+            .state(sent.clone())
+            .run_until(scene)
+            .await
+            .unwrap();
+        assert_eq!(*sent.lock().unwrap(), ["early", "late"]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn committed_calls_keep_their_order_with_others_and_can_be_cancelled() {
+    each_way(async |fixture| {
+        let (locks, sent, mut tickets) = (fixture.manager(), Sent::default(), Vec::new());
+        let guard = hold(locks, "mail:1:send").await;
+        for text in ["1", "cancelled", "3"] {
+            let (transaction, ticket) = store(&fixture, &sent, text).await;
+            transaction.batch_execute("COMMIT").await.unwrap();
+            tickets.push(ticket);
+            if text == "1" {
+                send(locks, &sent, 1, "2".to_owned()).await.unwrap();
+            }
+        }
+        assert_eq!(locks.queue().cancel(tickets[1]).await.unwrap(), Cancellation::Cancelled);
+        drop(guard);
+        let worker = locks.worker().state(locks.clone()).state(sent.clone());
+        within(SOON, "the calls", worker.run_until(locks.queue().wait(tickets[2])))
+            .await
+            .unwrap();
+        assert_eq!(*sent.lock().unwrap(), ["1", "2", "3"]);
+        assert_eq!(sql(&fixture, "SELECT jobs FROM distributed_lock.namespace"), "0");
+    })
+    .await;
+}
+
+#[test]
+fn a_call_that_no_transaction_can_store_says_why() {
+    let prepare = |locks| PreparedCall::new(send(&locks, &Sent::default(), 1, String::new())).unwrap_err();
+    assert_says(&prepare(LockManager::in_memory()), "postgres://");
+    let small = LockManager::builder().url("postgres://127.0.0.1:1").max_call_size(5);
+    assert_says(&prepare(small.connect_lazy().unwrap()), "max_call_size");
+    assert_says(
+        &PreparedCall::new(async { Ok::<(), ()>(()) }).unwrap_err(),
+        "on_conflict = \"queue\"",
+    );
+}

@@ -1,0 +1,103 @@
+//! Who creates the schema, and how its versions meet in a deploy.
+
+use lock_runtime::LockManager;
+use lock_runtime::postgres::SCHEMA;
+use lock_test_postgres::TestDatabase;
+use lock_tests::{eventually, within};
+
+use crate::support::*;
+
+#[tokio::test]
+async fn replicas_that_start_at_once_all_connect() {
+    for database in [TestDatabase::new(), TestDatabase::pooled()] {
+        let replicas = (0..6).map(|_| LockManager::connect(database.url()));
+        futures_util::future::try_join_all(replicas).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_role_without_permissions_gets_the_sql_and_works_with_the_grants_of_the_guide() {
+    let guide = include_str!("../../../lock-runtime/src/guide/postgres.md");
+    let grants: String = guide.lines().filter(|line| line.starts_with("GRANT ")).collect();
+    each_way_to_own_server(async |server, url| {
+        server.sql("CREATE ROLE limited LOGIN");
+        let url = url.replace("shop@", "limited@");
+        assert_says(&LockManager::connect(&url).await.unwrap_err(), SCHEMA);
+        server.sql(SCHEMA);
+        let locks = LockManager::connect_lazy(&url).unwrap();
+        assert_says(&locks.lock("a").acquire().await.unwrap_err(), "GRANT");
+        server.sql(&grants.replace("TO shop", "TO limited"));
+        let guard = hold(&locks, "a").await;
+        tie(&session(&url, "").await, guard.lease()).await.unwrap();
+        guard.release().await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_upgrade_keeps_the_locks_and_does_not_wait_for_a_tied_transaction() {
+    each_way(async |fixture| {
+        let guard = hold(fixture.manager(), "a").await;
+        let transaction = session(fixture.url(), "BEGIN").await;
+        tie(&transaction, guard.lease()).await.unwrap();
+        sql(&fixture, "UPDATE distributed_lock.version SET version = 0, oldest_client = 0; DROP FUNCTION distributed_lock.conflict");
+        assert!(is_taken(&connect(fixture.url()).await, "a").await);
+        assert_eq!(sql(&fixture, "TABLE distributed_lock.version"), "1|1");
+        guard.release().await.unwrap();
+    }).await;
+}
+
+#[tokio::test]
+async fn a_newer_schema_is_used_as_long_as_it_allows_that_and_is_never_downgraded() {
+    each_way(async |fixture| {
+        sql(
+            &fixture,
+            "UPDATE distributed_lock.version SET version = 2; ALTER TABLE distributed_lock.holder ADD note text",
+        );
+        assert!(!is_taken(&connect(fixture.url()).await, "a").await);
+        session(fixture.url(), "")
+            .await
+            .batch_execute(SCHEMA)
+            .await
+            .unwrap_err();
+        assert_eq!(
+            sql(
+                &fixture,
+                "UPDATE distributed_lock.version SET oldest_client = 2 RETURNING version"
+            ),
+            "2"
+        );
+        assert_says(
+            &LockManager::connect(fixture.url()).await.unwrap_err(),
+            "update lock-runtime",
+        );
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_dropped_schema_is_created_again_and_its_holders_learn_of_their_loss() {
+    each_way(async |fixture| {
+        let old = hold(fixture.manager(), "a").await;
+        sql(
+            &fixture,
+            "ALTER SCHEMA distributed_lock RENAME TO gone; COMMIT; DROP SCHEMA gone CASCADE",
+        );
+        assert!(hold(fixture.manager(), "a").await.fence() > old.fence());
+        within(SOON, "the loss", old.lease().lost()).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_rows_of_killed_processes_and_expired_results_are_deleted() {
+    each_way(async |fixture| {
+        sql(&fixture, "SET search_path = distributed_lock;
+             INSERT INTO holder VALUES ('old', gen_random_uuid(), '', 'exclusive', 1, 1, false, 'yesterday');
+             INSERT INTO waiter VALUES ('old', gen_random_uuid(), '', 'exclusive', 1, 1, 'yesterday', NULL);
+             INSERT INTO memo VALUES ('result', 'old', '', 'yesterday'), ('result', 'valid', '', 'infinity')");
+        hold(fixture.manager(), "a").await.release().await.unwrap();
+        let rows = "SET search_path = distributed_lock; SELECT name FROM holder UNION SELECT name FROM waiter UNION SELECT key FROM memo";
+        eventually("the sweep", SOON, async || sql(&fixture, rows) == "valid").await;
+    }).await;
+}

@@ -1,0 +1,81 @@
+//! What the modules share: both ways to a server, and the user's own connection.
+
+use std::time::Duration;
+
+use lock_runtime::postgres::Tie;
+use lock_runtime::{Lease, LockGuard, LockManager};
+use lock_test_postgres::{PgBouncer, PostgresServer};
+use lock_tests::backends::on_backends;
+use lock_tests::{Fixture, eventually};
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, Error, NoTls};
+
+/// The longest that something may take, on a machine with other work.
+pub(crate) const SOON: Duration = Duration::from_secs(20);
+/// A time that no test lives to see.
+pub(crate) const LONG: Duration = Duration::from_secs(600);
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
+
+/// Runs the test directly, and behind PgBouncer.
+pub(crate) async fn each_way(test: impl AsyncFn(Fixture)) {
+    on_backends("postgres,pgbouncer", test).await;
+}
+
+/// The same with a server that the test may break. The test gets the URL.
+pub(crate) async fn each_way_to_own_server(test: impl AsyncFn(&mut PostgresServer, &str)) {
+    for is_pooled in [false, true] {
+        println!("behind PgBouncer: {is_pooled}");
+        let mut server = PostgresServer::start();
+        let pooler = is_pooled.then(|| PgBouncer::to(&server));
+        let url = pooler.as_ref().map_or(server.url(), PgBouncer::url);
+        test(&mut server, &url).await;
+    }
+}
+
+pub(crate) async fn connect(url: &str) -> LockManager {
+    LockManager::connect(url).await.unwrap()
+}
+
+pub(crate) async fn hold(locks: &LockManager, key: &str) -> LockGuard {
+    locks.lock(key).ttl(LONG).wait(SOON).acquire().await.unwrap()
+}
+
+pub(crate) async fn is_taken(locks: &LockManager, key: &str) -> bool {
+    locks.lock(key).try_acquire().await.unwrap().is_none()
+}
+
+pub(crate) async fn until_waiting(locks: &LockManager, key: &str, count: u64) {
+    eventually("the calls wait", SOON, async || {
+        locks.inspect(key).await.unwrap().unwrap().waiters() == count
+    })
+    .await;
+}
+
+/// Opens a connection of the user, and runs these statements.
+pub(crate) async fn session(url: &str, statements: &str) -> Client {
+    let (client, connection) = tokio_postgres::connect(url, NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client.batch_execute(statements).await.unwrap();
+    client
+}
+
+pub(crate) async fn tie(transaction: &Client, lease: &Lease) -> Result<(), Error> {
+    let tie = lease.tie().unwrap();
+    transaction
+        .query_typed(Tie::SQL, &[(&tie.locks(), Type::TEXT), (&tie.fence(), Type::INT8)])
+        .await
+        .map(drop)
+}
+
+pub(crate) fn sql(fixture: &Fixture, statements: &str) -> String {
+    fixture.database().unwrap().sql(statements)
+}
+
+#[track_caller]
+pub(crate) fn assert_says(error: &impl ToString, text: &str) {
+    assert!(
+        error.to_string().contains(text),
+        "no {text:?} in: {:.600}",
+        error.to_string()
+    );
+}

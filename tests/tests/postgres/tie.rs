@@ -1,0 +1,164 @@
+//! A tied transaction commits only if nobody has taken its lease over.
+
+use lock_runtime::LockManager;
+use lock_runtime::postgres::Tie;
+use lock_tests::until_renewed;
+
+use crate::support::*;
+
+const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
+const TABLE: &str = "SET ROLE shop; CREATE TABLE notes (id int)";
+
+#[tokio::test]
+async fn a_holder_commits_and_is_renewed_before_and_after_the_tie() {
+    each_way(async |fixture| {
+        sql(&fixture, TABLE);
+        let guard = fixture
+            .manager()
+            .lock("a \"b\"\0")
+            .renew_every(SECOND / 10)
+            .acquire()
+            .await
+            .unwrap();
+        for level in LEVELS {
+            let transaction = session(
+                fixture.url(),
+                &format!("BEGIN ISOLATION LEVEL {level}; INSERT INTO notes VALUES (1)"),
+            )
+            .await;
+            until_renewed(guard.lease()).await;
+            tie(&transaction, guard.lease()).await.unwrap();
+            until_renewed(guard.lease()).await;
+            transaction.batch_execute("COMMIT").await.unwrap();
+        }
+        assert_eq!(sql(&fixture, "SELECT count(*) FROM notes"), "3");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn after_a_takeover_of_one_key_nothing_is_committed_even_if_the_error_is_ignored() {
+    each_way(async |fixture| {
+        sql(&fixture, TABLE);
+        for (level, taken) in LEVELS.into_iter().zip(["b", "a", "c"]) {
+            let old = fixture
+                .manager()
+                .lock_all(["a", "b", "c"])
+                .ttl(SECOND / 2)
+                .never_renew()
+                .acquire()
+                .await
+                .unwrap();
+            let transaction = session(
+                fixture.url(),
+                &format!("BEGIN ISOLATION LEVEL {level}; INSERT INTO notes VALUES (1)"),
+            )
+            .await;
+            let _new = hold(fixture.another_manager(), taken).await;
+            let error = tie(&transaction, old.lease()).await.unwrap_err();
+            assert!(
+                [Tie::LOST, "40001"].contains(&error.code().unwrap().code()),
+                "{error:?}"
+            );
+            transaction.batch_execute("COMMIT").await.unwrap();
+        }
+        assert_eq!(sql(&fixture, "SELECT count(*) FROM notes"), "0");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_tied_transaction_keeps_the_lock_taken_however_the_lease_ends() {
+    each_way(async |fixture| {
+        let (locks, other) = (fixture.manager(), fixture.another_manager());
+        for end in ["release", "force", "expiry"] {
+            let guard = locks.lock(end).shared().ttl(LONG).acquire().await.unwrap();
+            let transaction = session(fixture.url(), "BEGIN").await;
+            tie(&transaction, guard.lease()).await.unwrap();
+            match end {
+                "release" => guard.release().await.unwrap(),
+                "force" => assert!(other.force_release(end).await.unwrap()),
+                _ => drop(sql(&fixture, "UPDATE distributed_lock.holder SET until = now()")),
+            }
+            assert!(is_taken(other, end).await, "{end}");
+            assert_eq!(other.inspect(end).await.unwrap().unwrap().owner(), "one");
+            transaction.batch_execute("COMMIT").await.unwrap();
+            assert!(!is_taken(other, end).await, "{end}");
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_tied_transaction_that_stands_still_is_ended_after_one_ttl() {
+    each_way(async |fixture| {
+        let transaction = session(fixture.url(), "BEGIN").await;
+        let old = fixture
+            .manager()
+            .lock("a")
+            .ttl(SECOND)
+            .never_renew()
+            .acquire()
+            .await
+            .unwrap();
+        tie(&transaction, old.lease()).await.unwrap();
+        let _new = hold(fixture.another_manager(), "a").await;
+        transaction.batch_execute("COMMIT").await.unwrap_err();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_tie_keeps_a_shorter_idle_timeout_and_changes_no_later_transaction() {
+    each_way(async |fixture| {
+        let guard = hold(fixture.manager(), "a").await;
+        for (setting, expected) in [
+            ("", "10min"),
+            ("SET LOCAL idle_in_transaction_session_timeout = '1min'", "1min"),
+        ] {
+            let client = session(fixture.url(), &format!("BEGIN; {setting}")).await;
+            let timeout = async || -> String {
+                client
+                    .query_typed_one("SHOW idle_in_transaction_session_timeout", &[])
+                    .await
+                    .unwrap()
+                    .get(0)
+            };
+            tie(&client, guard.lease()).await.unwrap();
+            assert_eq!(timeout().await, expected);
+            client.batch_execute("COMMIT").await.unwrap();
+            assert_eq!(timeout().await, "0");
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn holders_of_one_process_cannot_use_the_tie_of_the_one_before() {
+    each_way(async |fixture| {
+        let (client, previous) = (session(fixture.url(), "").await, std::cell::Cell::new(None));
+        let call = async |_| {
+            let guard = hold(fixture.manager(), "a").await;
+            tie(&client, guard.lease()).await.unwrap();
+            if let Some(lease) = previous.replace(Some(guard.lease().clone())) {
+                assert_eq!(
+                    tie(&client, &lease).await.unwrap_err().code().unwrap().code(),
+                    Tie::LOST
+                );
+            }
+        };
+        futures_util::future::join_all((0..5).map(call)).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_tie_without_a_lease_in_postgres_says_what_to_do() {
+    assert_says(&Tie::current().unwrap_err(), "in the annotated function");
+    let tie = LockManager::in_memory()
+        .lock("a")
+        .run(async { Tie::current() })
+        .await
+        .unwrap();
+    assert_says(&tie.unwrap_err(), "postgres://");
+}

@@ -1,0 +1,89 @@
+//! The order of waiting processes, and how they are woken.
+
+use std::time::{Duration, Instant};
+
+use lock_runtime::LockManager;
+use lock_tests::process::{Piped, command};
+use lock_tests::{Fixture, within};
+
+use crate::support::*;
+
+#[tokio::test]
+async fn processes_get_the_lock_in_the_order_in_which_they_came() {
+    each_way(async |fixture| {
+        let (guard, mut calls) = (hold(fixture.manager(), "a").await, Vec::new());
+        for count in 1..=4 {
+            let locks = connect(fixture.url()).await;
+            calls.push(tokio::spawn(async move { hold(&locks, "a").await.fence() }));
+            until_waiting(fixture.manager(), "a", count).await;
+        }
+        guard.release().await.unwrap();
+        let last = hold(fixture.manager(), "a").await.fence();
+        let mut fences = futures_util::future::try_join_all(calls).await.unwrap();
+        fences.push(last);
+        assert!(fences.is_sorted(), "{fences:?}");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn all_killed_waiters_lose_their_positions_together() {
+    each_way(async |fixture| {
+        let guard = hold(fixture.manager(), "a").await;
+        let waiters = [(); 5].map(|()| {
+            let mut child = command(env!("CARGO_BIN_EXE_test-child"));
+            child.args(["lock", "hold", fixture.url(), "a", "60000"]);
+            Piped::spawn(child)
+        });
+        until_waiting(fixture.manager(), "a", 5).await;
+        drop((waiters, guard));
+        drop(within(4 * SECOND, "the next holder", hold(fixture.manager(), "a")).await);
+    })
+    .await;
+}
+
+/// The median time from a release to the waiter's lease. The waiter's own timer never helps.
+async fn delay(fixture: &Fixture, waiter: &LockManager) -> Duration {
+    let mut delays = Vec::new();
+    for _ in 0..5 {
+        let guard = hold(fixture.manager(), "a").await;
+        let release = async {
+            until_waiting(fixture.manager(), "a", 1).await;
+            drop(guard);
+            Instant::now()
+        };
+        let (released, acquired) = tokio::join!(
+            release,
+            waiter.lock("a").backoff(LONG, LONG).run(async { Instant::now() })
+        );
+        delays.push(acquired.unwrap() - released);
+    }
+    delays.sort();
+    delays[2]
+}
+
+#[tokio::test]
+async fn a_message_wakes_a_waiter_also_after_the_listener_was_disconnected() {
+    let fixture = Fixture::postgres().await;
+    for _ in 0..2 {
+        assert!(delay(&fixture, fixture.another_manager()).await < SECOND / 4);
+        let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'";
+        assert_says(&sql(&fixture, end), "t");
+    }
+}
+
+#[tokio::test]
+async fn behind_a_pooler_a_waiter_polls_unless_it_has_a_direct_address() {
+    let fixture = Fixture::pgbouncer().await;
+    let database = fixture.database().unwrap();
+    let proxy = lock_tests::Proxy::to_port(database.port());
+    assert!(delay(&fixture, &connect(&database.url_at(proxy.port())).await).await < SECOND);
+    assert_eq!(proxy.requests_with("LISTEN"), 0);
+    let direct = fixture
+        .builder()
+        .notifications_url(database.direct_url())
+        .connect()
+        .await
+        .unwrap();
+    assert!(delay(&fixture, &direct).await < SECOND / 4);
+}
