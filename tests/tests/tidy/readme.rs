@@ -76,6 +76,24 @@ fn the_readme_lists_every_page_of_the_guide() {
     assert_none("README.md does not link to this page", missing.map(|page| page.path));
 }
 
+/// The documentation tests have neither sqlx nor diesel-async.
+#[test]
+fn the_example_accounts_runs_the_code_that_the_documentation_tests_leave_out() {
+    let compact = |code: &str| code.split_whitespace().collect::<String>();
+    let tested = compact(&read("examples/accounts/tests/guide.rs"));
+    let page = read("lock-runtime/src/guide/transactions.md");
+    let blocks: Vec<_> = page
+        .split("```")
+        .filter_map(|block| block.strip_prefix("rust,ignore"))
+        .collect();
+    assert!(!blocks.is_empty());
+    let untested = blocks.into_iter().filter(|block| !tested.contains(&compact(block)));
+    assert_none(
+        "examples/accounts/tests/guide.rs does not have this",
+        untested.map(str::to_owned),
+    );
+}
+
 /// The rows of the first table that begins so.
 fn table<'a>(text: &'a str, header: &str) -> Vec<&'a str> {
     let rows = text.lines().skip_while(|line| !line.starts_with(header));
@@ -90,6 +108,7 @@ fn every_text_that_troubleshooting_explains_is_in_the_sources() {
     let sources: Vec<_> = ["lock-runtime/src", "lock-macros/src"]
         .into_iter()
         .flat_map(|folder| files(folder, ".rs"))
+        .chain(files("lock-runtime/src", ".sql"))
         .map(|file| strings(&file.text))
         .collect();
     let page = read("lock-runtime/src/guide/troubleshooting.md");

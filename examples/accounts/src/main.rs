@@ -1,0 +1,94 @@
+//! A service that transfers money. Its locks and its accounts are in one PostgreSQL database.
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::routing::post;
+use lock_runtime::postgres::Tie;
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use sqlx::PgPool;
+
+#[derive(Debug, thiserror::Error)]
+enum BankError {
+    #[error("the account has too little money")]
+    Overdrawn,
+    #[error(transparent)]
+    Lock(#[from] LockError),
+    #[error(transparent)]
+    Database(#[from] sqlx::Error),
+}
+
+/// The tie decides about the commit, so the body can go on after a lost lease. Then its result is that of the commit.
+#[distributed_lock(key = ["account:<from>", "account:<to>"], ttl = "2s", on_conflict = "retry", on_lost = "continue")]
+async fn transfer(pool: &PgPool, from: i64, to: i64, amount: i64) -> Result<(), BankError> {
+    let mut tx = pool.begin().await?;
+    let read = sqlx::query_scalar("SELECT balance FROM accounts WHERE id = $1");
+    let balance: i64 = read.bind(from).fetch_one(&mut *tx).await?;
+    if balance < amount {
+        return Err(BankError::Overdrawn);
+    }
+    check_for_fraud(from, balance).await;
+    for (id, change) in [(from, -amount), (to, amount)] {
+        let update = sqlx::query("UPDATE accounts SET balance = balance + $2 WHERE id = $1 RETURNING id");
+        update.bind(id).bind(change).fetch_one(&mut *tx).await?;
+    }
+    let tie = Tie::current()?;
+    sqlx::query(Tie::SQL)
+        .bind(tie.locks())
+        .bind(tie.fence())
+        .execute(&mut *tx)
+        .await?;
+    tx.commit().await?;
+    Ok(())
+}
+
+/// Stands for a request to another service.
+async fn check_for_fraud(id: i64, balance: i64) {
+    println!("account {id} has {balance}");
+    tokio::time::sleep(Duration::from_secs(1)).await;
+}
+
+async fn post_transfer(
+    State(pool): State<PgPool>,
+    Path((from, to, amount)): Path<(i64, i64, u32)>,
+) -> (StatusCode, String) {
+    let Err(error) = transfer(&pool, from, to, amount.into()).await else {
+        return (StatusCode::OK, "done\n".to_owned());
+    };
+    let status = match &error {
+        BankError::Overdrawn => StatusCode::UNPROCESSABLE_ENTITY,
+        BankError::Database(sqlx::Error::RowNotFound) => StatusCode::NOT_FOUND,
+        // Nothing was written, so the client can try again.
+        BankError::Database(sqlx::Error::Database(error)) if error.code().as_deref() == Some(Tie::LOST) => {
+            StatusCode::CONFLICT
+        }
+        BankError::Lock(error) if error.is_conflict() => StatusCode::CONFLICT,
+        BankError::Lock(error) if error.is_unavailable() => StatusCode::SERVICE_UNAVAILABLE,
+        BankError::Lock(_) | BankError::Database(_) => StatusCode::INTERNAL_SERVER_ERROR,
+    };
+    (status, format!("{error}\n"))
+}
+
+#[distributed_lock(key = "migration", on_conflict = "retry")]
+async fn migrate(pool: &PgPool) -> Result<(), BankError> {
+    let script = "CREATE TABLE IF NOT EXISTS accounts (id bigint PRIMARY KEY, balance bigint NOT NULL);
+                  INSERT INTO accounts VALUES (1, 100), (2, 100), (3, 100) ON CONFLICT DO NOTHING";
+    sqlx::raw_sql(script).execute(pool).await?;
+    Ok(())
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let url =
+        std::env::var("DATABASE_URL").map_err(|_| "set DATABASE_URL to postgres://user:password@host/database")?;
+    LockManager::connect(&url).await?.install()?;
+    let pool = PgPool::connect(&url).await?;
+    migrate(&pool).await?;
+    let port: u16 = std::env::var("PORT").map_or(Ok(3001), |port| port.parse())?;
+    let listener = tokio::net::TcpListener::bind(("127.0.0.1", port)).await?;
+    println!("listening on {}", listener.local_addr()?);
+    let routes = Router::new().route("/transfer/{from}/{to}/{amount}", post(post_transfer));
+    Ok(axum::serve(listener, routes.with_state(pool)).await?)
+}

@@ -1,0 +1,82 @@
+//! Three replicas, of which one stands still in the middle of a transfer.
+
+use std::io::{BufRead, BufReader, Lines, Write};
+use std::net::TcpStream;
+use std::process::{Child, ChildStdout, Command, Stdio};
+
+use lock_test_postgres::PostgresServer;
+
+struct Replica {
+    process: Child,
+    output: Lines<BufReader<ChildStdout>>,
+    address: String,
+}
+
+impl Replica {
+    fn start(url: &str) -> Self {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_accounts"));
+        let mut process = command
+            .env("DATABASE_URL", url)
+            .env("PORT", "0")
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut output = BufReader::new(process.stdout.take().unwrap()).lines();
+        let address = output.next().unwrap().unwrap().replace("listening on ", "");
+        Self {
+            process,
+            output,
+            address,
+        }
+    }
+
+    fn post(&self, path: &str) -> TcpStream {
+        let mut stream = TcpStream::connect(&self.address).unwrap();
+        write!(stream, "POST {path} HTTP/1.0\r\n\r\n").unwrap();
+        stream
+    }
+
+    fn signal(&self, signal: &str) {
+        assert!(
+            Command::new("kill")
+                .args([signal, &self.process.id().to_string()])
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
+}
+
+impl Drop for Replica {
+    fn drop(&mut self) {
+        self.process.kill().unwrap();
+        self.process.wait().unwrap();
+    }
+}
+
+fn expect(what: &str, request: TcpStream, text: &str) {
+    let response = std::io::read_to_string(request).unwrap();
+    println!("{what}: {}", response.lines().last().unwrap());
+    assert!(response.contains(text), "{response}");
+}
+
+#[test]
+fn a_replica_that_stood_still_does_not_spend_the_money_again() {
+    let server = PostgresServer::start();
+    let [mut a, b, c] = [(); 3].map(|()| Replica::start(&server.url()));
+    let late = a.post("/transfer/1/2/100");
+    let seen = a.output.next().unwrap().unwrap();
+    a.signal("-STOP");
+    println!("A wants to transfer 100 from 1 to 2, sees that {seen}, and is paused");
+    expect(
+        "B waits for A's lease to end, and transfers 100 from 1 to 3",
+        b.post("/transfer/1/3/100"),
+        "200 OK",
+    );
+    expect("C transfers 50 from 3 to 2", c.post("/transfer/3/2/50"), "200 OK");
+    a.signal("-CONT");
+    expect("A goes on", late, "must not commit");
+    let balances = server.sql("SELECT array_agg(balance ORDER BY id) FROM accounts");
+    println!("balances: {balances}");
+    assert_eq!(balances, "{0,150,150}");
+}
