@@ -188,7 +188,8 @@ impl<R> Call<R> {
     pub async fn store(&mut self, arguments: Arguments) -> BodyOutcome<R> {
         #[cfg(feature = "postgres")]
         if prepared_call::is_wanted() {
-            return prepared_call::finish(self.prepare(arguments)).await;
+            let ticket = prepared_call::finish(self.prepare(arguments));
+            return BodyOutcome::Refused((self.returns.queued)(ticket));
         }
         let manager = self.manager.take().or_else(LockManager::installed);
         let stored = match (manager, self.taken.take()) {

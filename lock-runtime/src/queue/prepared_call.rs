@@ -2,7 +2,6 @@
 
 use std::cell::Cell;
 use std::fmt;
-use std::future::pending;
 use std::pin::pin;
 use std::task::{Context, Waker};
 
@@ -34,25 +33,20 @@ impl PreparedCall {
     /// Takes the key and the arguments of a call that was not awaited: `PreparedCall::new(send_mail(id))`. The body does not run,
     /// and nothing is sent.
     ///
+    /// Pass the annotated function itself. Any other code in `call` runs at once, up to its first wait.
+    ///
     /// # Errors
     ///
-    /// - [`LockError::InvalidOption`] if the function has no `on_conflict = "queue"`. Then it has run up to its first `await`.
+    /// - [`LockError::InvalidOption`] unless `call` makes exactly one call with `on_conflict = "queue"`, and waits for nothing.
     /// - [`LockError::InvalidOption`] if the URL of its manager is not `postgres://`.
     /// - [`LockError::NoManager`], [`LockError::InvalidKey`], [`LockError::Unstorable`] and [`LockError::CallTooLarge`], as for
     ///   every stored call.
     pub fn new<T: Queued, E>(call: impl Future<Output = Result<T, E>>) -> Result<Self, LockError> {
         let prepared = PREPARED.sync_scope(Cell::new(None), || {
-            drop(pin!(call).poll(&mut Context::from_waker(Waker::noop())));
-            PREPARED.with(Cell::take)
+            let has_ended = pin!(call).poll(&mut Context::from_waker(Waker::noop())).is_ready();
+            PREPARED.with(Cell::take).filter(|_| has_ended)
         });
-        prepared.unwrap_or_else(|| {
-            Err(LockError::InvalidOption {
-                key: None,
-                option: "on_conflict",
-                reason: "`PreparedCall::new` takes a direct call of a function with `on_conflict = \"queue\"`"
-                    .to_owned(),
-            })
-        })
+        prepared.unwrap_or_else(|| Err(not_one_call()))
     }
 
     /// The value for `$1`.
@@ -89,8 +83,19 @@ pub(super) fn is_wanted() -> bool {
     PREPARED.try_with(|_| ()).is_ok()
 }
 
-/// Passes the result to [`PreparedCall::new`], which then drops the caller. Call it only if [`is_wanted`].
-pub(super) fn finish<T>(prepared: Result<PreparedCall, LockError>) -> impl Future<Output = T> {
-    PREPARED.with(|slot| slot.set(Some(prepared)));
-    pending()
+/// Passes the result to [`PreparedCall::new`]. Returns the ticket for the output of the call, which `new` drops. Call it only if [`is_wanted`].
+pub(super) fn finish(prepared: Result<PreparedCall, LockError>) -> Ticket {
+    let ticket = prepared
+        .as_ref()
+        .map_or_else(|_| Ticket::random(), PreparedCall::ticket);
+    PREPARED.with(|slot| slot.set(Some(slot.take().map_or(prepared, |_| Err(not_one_call())))));
+    ticket
+}
+
+fn not_one_call() -> LockError {
+    LockError::InvalidOption {
+        key: None,
+        option: "on_conflict",
+        reason: "`PreparedCall::new` takes one direct call of a function with `on_conflict = \"queue\"`".to_owned(),
+    }
 }

@@ -95,3 +95,16 @@ fn a_call_that_no_transaction_can_store_says_why() {
         "on_conflict = \"queue\"",
     );
 }
+
+#[test]
+fn a_future_that_does_more_than_one_call_is_refused() {
+    let (locks, sent) = (
+        LockManager::connect_lazy("postgres://127.0.0.1:1").unwrap(),
+        Sent::default(),
+    );
+    let call = |id| send(&locks, &sent, id, String::new());
+    let waits = async { call(1).await.and(std::future::pending::<Result<(), _>>().await) };
+    assert_says(&PreparedCall::new(waits).unwrap_err(), "one direct call");
+    let both = async { call(1).await.and(call(2).await) };
+    assert_says(&PreparedCall::new(both).unwrap_err(), "one direct call");
+}
