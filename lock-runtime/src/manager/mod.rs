@@ -150,7 +150,7 @@ impl LockManager {
 
     /// Deletes the lock `key`, whoever holds it, and wakes its waiters. Returns true if there was a lock. For
     /// operators: the holder notices the loss at its next renewal, and may write until then. Its log then has the owner label of
-    /// this manager.
+    /// this manager. With PostgreSQL, a transaction that is tied already keeps the lock taken until it ends.
     ///
     /// # Errors
     ///

@@ -7,15 +7,15 @@ use lock_tests::{Proxy, eventually};
 use crate::support::*;
 
 #[tokio::test]
-async fn many_calls_share_four_connections_and_their_statements() {
+async fn many_calls_share_five_connections_and_their_statements() {
     let database = TestDatabase::new();
     let proxy = Proxy::to_port(database.port());
     let locks = connect(&database.url_at(proxy.port())).await;
     assert_eq!(proxy.connections(), 2);
     join_all((0..200).map(async |id| drop(hold(&locks, &(id % 190).to_string()).await))).await;
-    locks.queue().counts().await.unwrap();
+    locks.queue().purge(LONG).await.unwrap();
     let connections = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'distributed-lock'";
-    eventually("four connections", SOON, async || database.sql(connections) == "4").await;
+    eventually("five connections", SOON, async || database.sql(connections) == "5").await;
     assert!(proxy.requests_with("CALL") < 200);
     locks.shutdown(SOON).await;
     eventually("no connections", SOON, async || database.sql(connections) == "0").await;
@@ -41,4 +41,11 @@ async fn waiters_and_refused_calls_write_nothing() {
     })
     .await;
     assert_eq!(next_id(), before);
+}
+
+#[tokio::test]
+async fn a_call_with_too_many_keys_is_refused_before_it_is_sent() {
+    let locks = lock_runtime::LockManager::connect_lazy("postgres://127.0.0.1:1").unwrap();
+    let keys = (0..1_001).map(|id| id.to_string());
+    assert_says(&locks.lock_all(keys).acquire().await.unwrap_err(), "at most 1000 keys");
 }

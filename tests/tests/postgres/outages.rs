@@ -192,3 +192,14 @@ async fn a_locked_row_stops_no_other_renewal() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_call_does_not_take_its_own_unanswered_request_for_a_conflict() {
+    let database = lock_test_postgres::TestDatabase::new();
+    let proxy = Proxy::to_port(database.port());
+    let locks = connect(&database.url_at(proxy.port())).await;
+    // No release gets through.
+    database.sql("CREATE OR REPLACE FUNCTION distributed_lock.release(request jsonb, clock timestamptz) RETURNS jsonb RETURN NULL::jsonb");
+    proxy.lose_reply_to("\"acquire\"");
+    unavailable(&locks).await;
+}

@@ -94,6 +94,8 @@ async fn the_rows_of_killed_processes_and_expired_results_are_deleted() {
     each_way(async |fixture| {
         sql(&fixture, "SET search_path = distributed_lock;
              INSERT INTO holder VALUES ('old', gen_random_uuid(), '', 'exclusive', 1, 1, false, 'yesterday');
+             INSERT INTO holder SELECT n, token, value, mode, 1, 1, true, until FROM holder, generate_series(1, 700) n;
+             INSERT INTO memo SELECT 'result', n, '', 'yesterday' FROM generate_series(1, 5000) n;
              INSERT INTO waiter VALUES ('old', gen_random_uuid(), '', 'exclusive', 1, 1, 'yesterday', NULL);
              INSERT INTO memo VALUES ('result', 'old', '', 'yesterday'), ('result', 'valid', '', 'infinity')");
         hold(fixture.manager(), "a").await.release().await.unwrap();

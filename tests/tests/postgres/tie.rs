@@ -162,3 +162,26 @@ async fn a_tie_without_a_lease_in_postgres_says_what_to_do() {
         .unwrap();
     assert_says(&tie.unwrap_err(), "postgres://");
 }
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_tied_transaction_that_does_not_read_its_result_is_ended() {
+    each_way(async |fixture| {
+        let transaction = session(fixture.url(), "BEGIN").await;
+        let old = fixture
+            .manager()
+            .lock("a")
+            .ttl(SECOND)
+            .never_renew()
+            .acquire()
+            .await
+            .unwrap();
+        tie(&transaction, old.lease()).await.unwrap();
+        let _unread = transaction
+            .simple_query_raw("SELECT repeat('x', 10000) FROM generate_series(1, 100000)")
+            .await
+            .unwrap();
+        hold(fixture.another_manager(), "a").await.release().await.unwrap();
+    })
+    .await;
+}

@@ -87,3 +87,13 @@ async fn behind_a_pooler_a_waiter_polls_unless_it_has_a_direct_address() {
         .unwrap();
     assert!(delay(&fixture, &direct).await < SECOND / 4);
 }
+
+#[tokio::test]
+async fn a_killed_waiter_with_fewer_permits_does_not_block_a_caller_with_more() {
+    each_way(async |fixture| {
+        let acquire = async |permits| fixture.manager().lock("a").permits(permits).wait(SOON).acquire().await.unwrap();
+        let _holders = [acquire(2).await, acquire(2).await];
+        sql(&fixture, "INSERT INTO distributed_lock.waiter VALUES ('lock:a', gen_random_uuid(), '', 'permits', 2, 1, 'yesterday')");
+        acquire(3).await.release().await.unwrap();
+    }).await;
+}

@@ -137,7 +137,7 @@ fn parse_query(query: &str, settings: &BackendSettings) -> Result<(Encryption, S
                 .map_err(|error| invalid("query", format!("cannot read `{name}` ({path}): {error}")))
         };
         match (name, value) {
-            ("sslmode", _) => mode = value,
+            ("sslmode" | "ssl-mode", _) => mode = value,
             ("sslrootcert", "system") => certificates = Some(certificates.unwrap_or_default()),
             ("sslrootcert", _) => certificates = Some(certificates.unwrap_or_default().ca(read_file()?)),
             ("sslcert", _) => client.0 = Some(read_file()?),
@@ -147,11 +147,18 @@ fn parse_query(query: &str, settings: &BackendSettings) -> Result<(Encryption, S
             }
             // The library always does this.
             ("target_session_attrs", "read-write" | "primary") | ("channel_binding", "disable" | "prefer") => {}
-            // The text has no name, because it may be a part of a password.
             _ => {
+                // The name may be a part of a password.
+                let which = if query.contains("password") || query.contains('@') {
+                    "a parameter".to_owned()
+                } else {
+                    format!("`{name}`")
+                };
                 return Err(invalid(
                     "query",
-                    "it has a parameter that is not supported; keep only `sslmode`, `sslrootcert`, `sslcert`, `sslkey`, `host`, `port`, `user`, `password`, `dbname`, `options` and `application_name`",
+                    format!(
+                        "{which} is not supported; keep only `sslmode`, `sslrootcert`, `sslcert`, `sslkey`, `host`, `port`, `user`, `password`, `dbname`, `options` and `application_name`"
+                    ),
                 ));
             }
         }

@@ -48,14 +48,15 @@ impl PostgresJobStore {
 
     fn query<T: 'static>(&self, mut request: Value, timeout: Duration, read: fn(&Value) -> Option<T>) -> Reply<T> {
         request["namespace"] = self.namespace.as_str().into();
-        Box::pin(self.database.jobs.request(request, timeout, read))
+        Box::pin(self.database.reports.request(request, timeout, read))
     }
 
     /// The server runs requests with the same name one after the other.
     fn change<T: 'static>(&self, mut request: Value, timeout: Duration, read: fn(&Value) -> Option<T>) -> Reply<T> {
         self.database.sweep_if_due();
         request["names"] = json!([self.channel]);
-        self.query(request, timeout, read)
+        request["namespace"] = self.namespace.as_str().into();
+        Box::pin(self.database.jobs.request(request, timeout, read))
     }
 }
 

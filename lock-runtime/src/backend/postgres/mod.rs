@@ -43,8 +43,8 @@ const RENEWAL_WINDOW: Duration = Duration::from_millis(500);
 const LOCKED_ROW_DELAY: Duration = Duration::from_millis(10);
 /// The delay before `connect` asks the function for credentials again.
 const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
-/// A sweep deletes up to 2,000 expired memos, and a request stores two or fewer, as a rule.
-const REQUESTS_PER_SWEEP: u64 = 500;
+/// An acquire takes an advisory lock for each key, and a whole server has room for some thousands.
+const MAX_KEYS: usize = 1_000;
 /// An entry of an index has at most 2,704 bytes, and an escaped key up to 2,048.
 const MAX_NAMESPACE_BYTES: usize = 256;
 
@@ -54,43 +54,44 @@ pub(crate) struct PostgresBackend {
     namespace: Arc<str>,
 }
 
-/// The four connections of a manager.
+/// The five connections of a manager.
 struct Database {
     connector: Arc<Connector>,
     /// Acquires and releases. They share a connection, so that a release never passes its acquire.
     locks: Session,
     /// Renewals and sweeps. These wait for no other transaction.
     renewals: Session,
-    /// Stored calls and lists, which can take longer.
+    /// Changes of stored calls.
     jobs: Session,
+    /// Lists and counts, which can take long.
+    reports: Session,
     /// The first subscription starts it.
     listener: OnceLock<AbortOnDropHandle<()>>,
     /// The endpoints of `notifications_url`.
     direct: Option<Vec<Endpoint>>,
     releases: ReleaseRetries,
     created: Instant,
-    /// The minute since `created` in which the next sweep of locks is due.
+    /// The minute since `created` in which the next sweep is due.
     next_sweep_minute: AtomicU64,
-    /// Counts the requests that may store something.
-    writes: AtomicU64,
 }
 
 impl Database {
-    /// Call it for each request that may store something. So an idle manager sends nothing, and a busy one keeps up.
-    fn sweep_if_due(&self) {
+    /// Deletes expired rows, once a minute. Call it for each request that may store something, so an idle manager sends nothing.
+    fn sweep_if_due(self: &Arc<Self>) {
         let minute = self.created.elapsed().as_secs() / 60;
-        let locks = self.next_sweep_minute.fetch_max(minute + 1, Ordering::Relaxed) <= minute;
-        if self
-            .writes
-            .fetch_add(1, Ordering::Relaxed)
-            .is_multiple_of(REQUESTS_PER_SWEEP)
-            || locks
+        if self.next_sweep_minute.fetch_max(minute + 1, Ordering::Relaxed) <= minute
+            && let Some(background) = self.connector.background.get()
         {
-            // After a failure, the next sweep does the work.
-            drop(
-                self.renewals
-                    .send(json!({"do": "sweep", "locks": locks}), Duration::ZERO),
-            );
+            let database = Arc::clone(self);
+            background.spawn(async move {
+                let sweep = || {
+                    database
+                        .renewals
+                        .request(json!({"do": "sweep"}), REPLY_TIMEOUT, Value::as_bool)
+                };
+                // After a failure, the next sweep does the work.
+                while sweep().await.is_ok_and(|has_more| has_more) {}
+            });
         }
     }
 }
@@ -129,6 +130,7 @@ impl PostgresBackend {
             locks: Session::new(&connector),
             renewals: Session::new(&connector),
             jobs: Session::new(&connector),
+            reports: Session::new(&connector),
             connector,
             listener: OnceLock::new(),
             direct: direct
@@ -137,7 +139,6 @@ impl PostgresBackend {
             releases: ReleaseRetries::new(background),
             created: Instant::now(),
             next_sweep_minute: AtomicU64::new(0),
-            writes: AtomicU64::new(0),
         };
         Ok(Self {
             database: Arc::new(database),
@@ -243,6 +244,11 @@ struct AcquireGuard<'a> {
 
 impl AcquireGuard<'_> {
     async fn send(&mut self, timeout: Duration) -> Result<Acquired, Failure> {
+        if self.claim.keys.all().len() > MAX_KEYS {
+            return Err(Failure::permanent(format!(
+                "with PostgreSQL, one call can lock at most {MAX_KEYS} keys; use one key for all of them"
+            )));
+        }
         let pending = self
             .backend
             .database
@@ -250,15 +256,25 @@ impl AcquireGuard<'_> {
             .send(acquire_request(self.claim, self.request), timeout)?;
         let reply = self.pending.insert(pending).wait().await;
         self.pending = None;
-        reply
+        let acquired = reply
             .and_then(|reply| read_acquired(&reply, self.request).ok_or_else(error::unreadable_reply))
-            .inspect_err(|failure| self.give_up(failure.applied))
+            .inspect_err(|failure| self.give_up(failure.applied))?;
+        match &acquired {
+            // No body runs under that claim, so a call with `"skip"` must not take this for a conflict.
+            Acquired::Busy(Some(holder)) if self.backend.database.releases.is_released(holder.value.as_bytes()) => Err(
+                Failure::transient("a request without a reply has locked the key, and its release is on its way"),
+            ),
+            _ => Ok(acquired),
+        }
     }
 
     fn give_up(&self, applied: Applied) {
         for part in &*self.claim.parts() {
             let late = match applied {
-                Applied::Unknown => LateRequest::Possible,
+                Applied::Unknown => {
+                    self.backend.database.releases.record_released(part.value.token);
+                    LateRequest::Possible
+                }
                 // The claim may have a position in the queue.
                 Applied::No | Applied::NotSent if self.request.is_repeated() => LateRequest::None,
                 Applied::No | Applied::NotSent => return,
@@ -384,7 +400,7 @@ impl Backend for PostgresBackend {
     fn list(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, Failure>> {
         let (database, prefix) = (Arc::clone(&self.database), prefix.to_owned());
         Box::pin(stream::try_unfold(String::new(), move |after| {
-            database.jobs.request(
+            database.reports.request(
                 json!({"do": "list", "prefix": prefix, "after": after}),
                 LIST_TIMEOUT,
                 |reply| {
@@ -484,16 +500,16 @@ impl super::AllNamespaces for PostgresBackend {
     fn search(&self, wanted: super::Search) -> BoxStream<'static, Result<super::SearchPage, Failure>> {
         use futures_util::stream::{StreamExt, TryStreamExt};
 
-        let namespaces = stream::once(
-            self.database
-                .jobs
-                .request(json!({"do": "register"}), LIST_TIMEOUT, |reply| {
-                    Some(super::SearchPage {
-                        namespaces: json::array(reply, json::text)?,
-                        names: Vec::new(),
-                    })
-                }),
-        );
+        let namespaces = stream::once(self.database.reports.request(
+            json!({"do": "register"}),
+            LIST_TIMEOUT,
+            |reply| {
+                Some(super::SearchPage {
+                    namespaces: json::array(reply, json::text)?,
+                    names: Vec::new(),
+                })
+            },
+        ));
         let locks = self.list("").map_ok(|held| super::SearchPage {
             namespaces: Vec::new(),
             names: held.into_iter().map(|lock| lock.name).collect(),

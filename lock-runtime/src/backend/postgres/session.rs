@@ -21,8 +21,8 @@ use crate::backend::release_retries::runtime_ended;
 use crate::backend::{Applied, Failure};
 use crate::background::runtime::{Deadline, RuntimeRef};
 
-/// A request takes an advisory lock, and a server has room for 64 for each of its connections (`max_locks_per_transaction`).
-const MAX_BATCH_REQUESTS: usize = 64;
+/// Each name in a request takes an advisory lock, and a server has room for 64 for each of its connections (`max_locks_per_transaction`).
+const MAX_BATCH_NAMES: usize = 64;
 /// A batch ends with the request that exceeds this size, so that it takes milliseconds.
 const MAX_BATCH_BYTES: usize = 64 * 1024;
 /// The renewal of a short lease has a shorter timeout, but that says nothing about the connection.
@@ -73,6 +73,8 @@ pub(super) struct Session {
 
 struct Request {
     text: String,
+    /// How many names it has, at least 1.
+    names: usize,
     timeout: Duration,
     /// The session sets this when it sends the request, and the caller when it gives up. The first of the two decides.
     is_taken: Arc<AtomicBool>,
@@ -104,6 +106,7 @@ impl Session {
         });
         let ((sender, reply), is_taken) = (oneshot::channel(), Arc::default());
         let request = Request {
+            names: request["names"].as_array().map_or(1, Vec::len),
             text: encode(request),
             timeout,
             is_taken: Arc::clone(&is_taken),
@@ -149,13 +152,12 @@ async fn serve(connector: Arc<Connector>, mut requests: mpsc::UnboundedReceiver<
     let (mut current, mut was_connected) = (None::<Connection>, false);
     while let Some(first) = requests.recv().await {
         let queued = std::iter::once(first).chain(std::iter::from_fn(|| requests.try_recv().ok()));
+        let mut is_replaced = false;
         let connection = match current.take().filter(|connection| !connection.client.is_closed()) {
             Some(connection) => connection,
             None => match connector.connect().await {
                 Ok(connection) => {
-                    if std::mem::replace(&mut was_connected, true) {
-                        connector.data_loss_epoch.send_modify(|count| *count += 1);
-                    }
+                    is_replaced = std::mem::replace(&mut was_connected, true);
                     connection
                 }
                 Err(failure) => {
@@ -171,15 +173,20 @@ async fn serve(connector: Arc<Connector>, mut requests: mpsc::UnboundedReceiver<
             },
         };
         current = run_batch(connection, next_batch(queued)).await;
+        // Only after a success. Otherwise each renewal that fails would cause the next one at once.
+        if is_replaced && current.is_some() {
+            connector.data_loss_epoch.send_modify(|count| *count += 1);
+        }
     }
 }
 
 fn next_batch(queued: impl Iterator<Item = Request>) -> Vec<Request> {
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let (mut batch, mut names, mut bytes) = (Vec::new(), 0, 0);
     for request in queued.filter(|request| !request.is_taken.swap(true, Ordering::AcqRel)) {
+        names += request.names;
         bytes += request.text.len();
         batch.push(request);
-        if batch.len() == MAX_BATCH_REQUESTS || bytes > MAX_BATCH_BYTES {
+        if names >= MAX_BATCH_NAMES || bytes > MAX_BATCH_BYTES {
             break;
         }
     }

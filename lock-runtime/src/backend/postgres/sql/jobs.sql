@@ -230,6 +230,20 @@ BEGIN
   RETURN CASE result WHEN 'exhausted' THEN result ELSE 'settled' END;
 END $$;
 
+-- It reads all jobs, so the planner may choose how.
+CREATE OR REPLACE FUNCTION distributed_lock.count_jobs(queue text, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql
+SET enable_seqscan = on SET enable_bitmapscan = on SET plan_cache_mode = force_custom_plan AS $$
+BEGIN
+  RETURN (SELECT jsonb_build_object('now_us', epoch_us(clock),
+    'due', count(*) FILTER (WHERE state = 'waiting' AND state_at <= clock),
+    'delayed', count(*) FILTER (WHERE state = 'waiting' AND state_at > clock),
+    'running', count(*) FILTER (WHERE state = 'running'),
+    'unsupported', count(*) FILTER (WHERE state = 'unsupported'),
+    'dead', count(*) FILTER (WHERE state = 'dead'),
+    'oldest_due_ms', to_ms(clock - min(state_at) FILTER (WHERE state = 'waiting' AND state_at <= clock)))
+    FROM job WHERE namespace = queue);
+END $$;
+
 CREATE OR REPLACE FUNCTION distributed_lock.list_jobs(request jsonb, queue text, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   wanted text := request->>'state';
@@ -295,15 +309,7 @@ BEGIN
       PERFORM notify('jobs ' || queue);
     END IF;
   WHEN 'announce' THEN PERFORM notify('jobs ' || queue, left(request->>'change', 1000));
-  WHEN 'count' THEN
-    RETURN (SELECT jsonb_build_object('now_us', epoch_us(clock),
-      'due', count(*) FILTER (WHERE state = 'waiting' AND state_at <= clock),
-      'delayed', count(*) FILTER (WHERE state = 'waiting' AND state_at > clock),
-      'running', count(*) FILTER (WHERE state = 'running'),
-      'unsupported', count(*) FILTER (WHERE state = 'unsupported'),
-      'dead', count(*) FILTER (WHERE state = 'dead'),
-      'oldest_due_ms', to_ms(clock - min(state_at) FILTER (WHERE state = 'waiting' AND state_at <= clock)))
-      FROM job WHERE namespace = queue);
+  WHEN 'count' THEN RETURN count_jobs(queue, clock);
   WHEN 'list_jobs' THEN RETURN list_jobs(request, queue, clock);
   WHEN 'find' THEN RETURN CASE WHEN j.id IS NULL THEN to_jsonb(outcome) ELSE describe_job(j, clock) END;
   WHEN 'cancel', 'withdraw' THEN

@@ -13,13 +13,15 @@ BEGIN
     EXIT WHEN NOT FOUND;
   END LOOP;
   IF lease_ms IS NULL THEN
-    RAISE 'the lease with fence % is lost, so this transaction must not commit', lease_fence USING ERRCODE = 'DL001',
-      HINT = 'If it is still held: begin the transaction inside the locked body, in the database of the lock URL.';
+    RAISE 'the lease with fence % is lost, so this transaction must not commit; if that happens each time, '
+      'begin the transaction inside the locked body, in the database of the lock URL', lease_fence USING ERRCODE = 'DL001';
   END IF;
   -- Otherwise a process that stands still would keep the lock for ever.
   IF idle_limit = '0' OR idle_limit > distributed_lock.from_ms(lease_ms) THEN
     PERFORM set_config('idle_in_transaction_session_timeout', least(lease_ms, 2147483647)::text, true);
   END IF;
+  -- A session whose client stands still in the middle of a large result is not idle.
+  PERFORM set_config('tcp_user_timeout', least(lease_ms, 2147483647)::text, true);
   RETURN true;
 END $$;
 
@@ -63,10 +65,15 @@ DECLARE
   held record;
   ahead record;
 BEGIN
+  -- All holders have the same mode, so a shared claim need not read thousands of them.
+  IF request->>'mode' = 'shared' THEN
+    IF (SELECT mode FROM holder WHERE name = lock_name LIMIT 1) = 'shared' AND NOT EXISTS (SELECT FROM waiter WHERE name = lock_name) THEN
+      RETURN NULL;
+    END IF;
+  END IF;
   PERFORM delete_expired(lock_name, clock);
   SELECT count(*), bool_or(token = own) AS is_own, bool_or(mode <> request->>'mode') AS excludes,
-    bool_or(mode = 'exclusive') AS is_exclusive, min(until) AS first_end, max(until) AS last_end,
-    (array_agg(value ORDER BY fence))[1] AS value
+    bool_or(mode = 'exclusive') AS is_exclusive, min(until) AS first_end, max(until) AS last_end
   INTO held FROM holder WHERE name = lock_name;
   -- The claim can pass the waiters before it only if the lock has room for them, too.
   SELECT count(*), bool_or(mode <> request->>'mode' OR held.count + place > max_holders) AS excludes, min(until) AS first_end,
@@ -77,8 +84,12 @@ BEGIN
   IF held.is_own OR ((held.excludes OR ahead.excludes) IS NOT TRUE AND held.count + ahead.count < room) THEN
     RETURN NULL;
   END IF;
+  -- Only waiters are in the way, so they must show that they are alive.
+  IF held.excludes IS NOT TRUE AND held.count < room THEN
+    UPDATE waiter SET until = clock + waiter_ttl() WHERE name = lock_name AND until IS NULL;
+  END IF;
   RETURN jsonb_build_object(
-    'value', coalesce(held.value, ahead.value),
+    'value', coalesce((SELECT value FROM holder WHERE name = lock_name ORDER BY fence LIMIT 1), ahead.value),
     'remaining_ms', remaining_ms(CASE WHEN held.excludes THEN held.last_end ELSE coalesce(held.first_end, ahead.first_end) END, clock),
     'is_full', held.first_end > clock AND (held.is_exclusive OR (NOT held.excludes AND held.count >= room)));
 END $$;
@@ -157,16 +168,22 @@ BEGIN
   RETURN CASE WHEN EXISTS (SELECT FROM holder WHERE name = lock_name AND until > clock) THEN 'taken' ELSE 'missing' END;
 END $$;
 
--- A lease is [name, token, ttl in ms]. It never waits for a row, so that one lease cannot delay the others.
-CREATE OR REPLACE FUNCTION distributed_lock.renew(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+-- A lease is [name, token, ttl in ms]. It skips a row that is locked, so that one lease cannot delay the others.
+CREATE OR REPLACE FUNCTION distributed_lock.renew(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql
+SET lock_timeout = '100ms' AS $$
 DECLARE
   lease record;
   replies text[] := '{}';
 BEGIN
   FOR lease IN SELECT l->>0 AS name, (l->>1)::uuid AS token, (l->2)::bigint AS ttl_ms FROM jsonb_array_elements(request->'leases') l LOOP
-    UPDATE holder SET until = clock + from_ms(lease.ttl_ms) WHERE ctid = (
-      SELECT ctid FROM holder WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released
-      FOR NO KEY UPDATE SKIP LOCKED);
+    -- With xmax = 0, nobody has locked the row. SKIP LOCKED would write a second record into the log.
+    UPDATE holder SET until = clock + from_ms(lease.ttl_ms)
+    WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released AND xmax = 0;
+    IF NOT FOUND THEN
+      UPDATE holder SET until = clock + from_ms(lease.ttl_ms) WHERE ctid = (
+        SELECT ctid FROM holder WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released
+        FOR NO KEY UPDATE SKIP LOCKED);
+    END IF;
     IF FOUND THEN
       replies := array_append(replies, 'done');
     ELSIF EXISTS (SELECT FROM holder WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released) THEN
@@ -203,6 +220,7 @@ BEGIN
     SELECT ctid FROM holder WHERE name = lock_name AND token = own AND until > clock FOR UPDATE SKIP LOCKED);
   IF NOT FOUND THEN
     UPDATE holder SET until = clock + from_ms(keep_ms), is_released = true WHERE name = lock_name AND token = own AND until > clock;
+    -- If a renewal had locked the row, it can go now. The condition keeps FOUND as it is.
     PERFORM delete_expired(lock_name, clock) WHERE FOUND;
   END IF;
   IF FOUND THEN

@@ -53,7 +53,7 @@ BEGIN
     WHEN 'inspect' THEN reply := inspect(request->'names'->>0, clock);
     WHEN 'list' THEN reply := list(request, clock);
     WHEN 'register' THEN reply := register(request);
-    WHEN 'sweep' THEN reply := sweep(request, clock);
+    WHEN 'sweep' THEN reply := sweep(clock);
     ELSE
       must_flush := true;
       reply := CASE request->>'do'
@@ -117,22 +117,29 @@ BEGIN
   RETURN NULL;
 END $$;
 
--- Deletes expired memos and, on request, the rows of killed processes.
-CREATE OR REPLACE FUNCTION distributed_lock.sweep(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+-- Deletes expired memos and the rows that `hold_at_least` and killed processes leave. It does little at a time, because
+-- renewals wait behind it. Returns true if there may be more.
+CREATE OR REPLACE FUNCTION distributed_lock.sweep(clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   lock_name text;
+  swept integer := 0;
 BEGIN
-  DELETE FROM memo WHERE ctid = ANY (ARRAY(SELECT ctid FROM memo WHERE until < clock ORDER BY until LIMIT 2000 FOR UPDATE SKIP LOCKED));
-  IF (request->'locks')::boolean THEN
-    FOR lock_name IN
-      SELECT name FROM (SELECT name, until FROM holder UNION ALL SELECT name, until FROM waiter) claims
-      WHERE until < clock - interval '1 minute' LIMIT 200
-    LOOP
-      IF pg_try_advisory_xact_lock(1819239275, hashtext(lock_name)) THEN
-        PERFORM delete_expired(lock_name, clock);
-      END IF;
-    END LOOP;
-  END IF;
-  RETURN NULL;
+  LOOP
+    DELETE FROM memo WHERE ctid = ANY (ARRAY(SELECT ctid FROM memo WHERE until < clock ORDER BY until LIMIT 20 FOR UPDATE SKIP LOCKED));
+    EXIT WHEN NOT FOUND;
+    IF clock_timestamp() > clock + '10 ms' THEN
+      RETURN 'true';
+    END IF;
+  END LOOP;
+  FOR lock_name IN
+    SELECT name FROM (SELECT name, until FROM holder UNION ALL SELECT name, until FROM waiter) claims
+    WHERE until < clock - interval '1 minute' LIMIT 200
+  LOOP
+    IF pg_try_advisory_xact_lock(1819239275, hashtext(lock_name)) THEN
+      PERFORM delete_expired(lock_name, clock);
+      swept := swept + (NOT EXISTS (SELECT FROM holder WHERE name = lock_name))::integer;
+    END IF;
+  END LOOP;
+  RETURN to_jsonb(swept > 0);
 END $$;
 
