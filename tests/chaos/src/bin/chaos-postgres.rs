@@ -21,7 +21,7 @@ const TTL: Duration = Duration::from_millis(300);
 const CLIENTS: usize = 4;
 
 /// A commit is late if a holder with a larger fence had begun its transaction before.
-const RESULT: &str = "SELECT counter, count(*), count(*) - count(DISTINCT value), count(*) FILTER (WHERE committed > next_began)
+const RESULT: &str = "SELECT counter, count(*), count(value) - count(DISTINCT value), count(*) FILTER (WHERE committed > next_began)
     FROM (SELECT *, pg_xact_commit_timestamp(xmin) AS committed, min(began)
         OVER (PARTITION BY counter ORDER BY fence DESC ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS next_began FROM updates) u
     GROUP BY counter ORDER BY counter";
@@ -210,7 +210,12 @@ async fn count(locks: &LockManager, url: &str, level: &str, kind: &str) -> Resul
         if kind == "tied" && ties_first {
             run_tie().await?;
         }
-        let insert = "INSERT INTO updates SELECT $1, coalesce(max(value), 0) + 1, $2 FROM updates WHERE counter = $1";
+        let insert = if fastrand::u32(..3) == 0 {
+            // It reads nothing, so SERIALIZABLE sees no conflict of its own.
+            "INSERT INTO updates VALUES ($1, NULL, $2)"
+        } else {
+            "INSERT INTO updates SELECT $1, coalesce(max(value), 0) + 1, $2 FROM updates WHERE counter = $1"
+        };
         database
             .query_typed(insert, &[(&counter, Type::TEXT), (&tie.fence(), Type::INT8)])
             .await?;
