@@ -32,6 +32,11 @@ impl Replica {
 /// # Errors
 /// When `LOCK_URL` is no URL of ours, or its server does not answer.
 pub async fn replicas(example: &str) -> Result<[Replica; 3], LockError> {
+    if !cfg!(feature = "postgres") && server().is_some_and(|url| url.starts_with("postgres")) {
+        // The library's error says `cargo add`, which is for a project of your own.
+        eprintln!("For PostgreSQL, add `--features postgres` to `cargo run`.");
+        std::process::exit(1);
+    }
     let place = if is_in_this_process() {
         "in this process"
     } else {

@@ -43,25 +43,6 @@ mod tests;
 
 use error::Errors;
 
-/// Runs an async function under a distributed lock.
-///
-/// ```
-/// use lock_runtime::{LockError, LockManager, distributed_lock};
-///
-/// #[distributed_lock(key = "order:<id>", ttl = "10s", on_conflict = "retry")]
-/// async fn ship(id: u64) -> Result<String, LockError> {
-///     // For each order, this runs on one machine at a time.
-///     Ok(format!("order {id} is on its way"))
-/// }
-///
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), LockError> {
-/// LockManager::in_memory().install()?;
-/// assert_eq!(ship(42).await?, "order 42 is on its way");
-/// # Ok(())
-/// # }
-/// ```
-///
 /// The call acquires the lock, runs the body, and releases the lock when the body has ended, however it ends. The lock is renewed
 /// while the body runs.
 ///

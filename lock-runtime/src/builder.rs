@@ -223,7 +223,7 @@ impl LockManagerBuilder {
     }
 
     /// For a manager that acquires no locks. It can list and release those of independent servers that may not vote yet.
-    #[cfg(feature = "cli")]
+    #[cfg(feature = "cli-core")]
     pub(crate) fn operator(mut self) -> Self {
         self.settings.is_operator = true;
         self

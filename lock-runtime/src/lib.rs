@@ -34,7 +34,7 @@ mod acquire;
 mod backend;
 mod background;
 mod builder;
-#[cfg(feature = "cli")]
+#[cfg(feature = "cli-core")]
 #[doc(hidden)]
 pub mod cli;
 mod error;
@@ -71,6 +71,25 @@ pub use holder::{Holder, WaitingProcess};
 pub use key::Key;
 pub use lease::Lease;
 pub use lease::reentrancy::current;
+/// Runs an async function under a distributed lock.
+///
+/// ```standalone_crate
+/// use lock_runtime::{LockError, LockManager, distributed_lock};
+///
+/// #[distributed_lock(key = "order:<id>", ttl = "10s", on_conflict = "retry")]
+/// async fn ship(id: u64) -> Result<String, LockError> {
+///     // For each order, this runs on one machine at a time.
+///     Ok(format!("order {id} is on its way"))
+/// }
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), LockError> {
+/// LockManager::in_memory().install()?;
+/// assert_eq!(ship(42).await?, "order 42 is on its way");
+/// # Ok(())
+/// # }
+/// ```
+///
 #[cfg(feature = "macros")]
 pub use lock_macros::distributed_lock;
 pub use macro_support::return_type::Skipped;

@@ -88,8 +88,8 @@ pub async fn parameters(
     r#type: &str,
     (): (),
     [mut first, ..]: [u8; 2],
-    #[cfg(doctest)] missing: NoSuchType,
-    #[cfg(not(doctest))] (there, _): (u8, String),
+    #[cfg(target_os = "none")] missing: NoSuchType,
+    #[cfg(not(target_os = "none"))] (there, _): (u8, String),
 ) -> Result<Vec<u8>, LockError> {
     std::future::ready(()).await;
     first += a;

@@ -61,7 +61,7 @@ fn locate(shell: &Shell, file: &str) -> Result<PathBuf> {
             return Ok(candidate);
         }
     }
-    let fixtures = shell.root().join("tests/tests/ui");
+    let fixtures = shell.root().join("tests/ui");
     let mut found = Vec::new();
     collect_named(&fixtures, &format!("{file}.rs"), &mut found)?;
     match found.as_slice() {

@@ -397,14 +397,14 @@ pub(crate) enum Notification {
 }
 
 /// What [`AllNamespaces::search`] must find.
-#[cfg(feature = "cli")]
+#[cfg(feature = "cli-core")]
 #[derive(Clone, Copy)]
 pub(crate) enum Search {
     Namespaces,
     Everything,
 }
 
-#[cfg(feature = "cli")]
+#[cfg(feature = "cli-core")]
 pub(crate) struct SearchPage {
     pub(crate) namespaces: Vec<String>,
     /// The names that may be those of locks.
@@ -412,7 +412,7 @@ pub(crate) struct SearchPage {
 }
 
 /// The servers of a backend, whatever namespace a lock is in.
-#[cfg(feature = "cli")]
+#[cfg(feature = "cli-core")]
 pub(crate) trait AllNamespaces: Send + Sync {
     /// Searches the servers, in pages.
     fn search(&self, wanted: Search) -> BoxStream<'static, Result<SearchPage, Failure>>;
@@ -545,7 +545,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
     }
 
     /// The same servers for a program that works in all namespaces. `None`: this backend has no such program.
-    #[cfg(feature = "cli")]
+    #[cfg(feature = "cli-core")]
     fn all_namespaces(&self) -> Option<Box<dyn AllNamespaces>> {
         None
     }

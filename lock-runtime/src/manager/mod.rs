@@ -174,7 +174,7 @@ impl LockManager {
     }
 
     /// A manager for another namespace, over the same connections. Only for requests of operators. `None`: the backend has none.
-    #[cfg(feature = "cli")]
+    #[cfg(feature = "cli-core")]
     pub(crate) fn in_namespace(&self, namespace: &str) -> Result<Option<Self>, LockError> {
         let own = &self.0.shared;
         let Some(all) = own.backend.all_namespaces() else {

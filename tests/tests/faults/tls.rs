@@ -73,7 +73,7 @@ fn a_server_whose_authority_is_trusted_works_without_an_installed_crypto_provide
     assert_eq!(said.trim(), "ok");
 }
 
-/// The program links rustls with its default features, as most do.
+/// The program links rustls with one provider, as most do.
 #[test]
 fn a_program_has_its_own_tls_beside_ours() {
     let (server, folder) = server_with_tls();

@@ -8,7 +8,7 @@ mod compensation;
 mod double;
 pub mod double_queue;
 mod drop_order;
-#[path = "../ui/ok/every_option.rs"]
+#[path = "../../ui/ok/every_option.rs"]
 #[allow(
     dead_code,
     let_underscore_drop,
@@ -16,7 +16,7 @@ mod drop_order;
     reason = "it has a `main` of its own, for `cargo xtask expand`"
 )]
 mod every_option;
-#[path = "../ui/ok/every_queue.rs"]
+#[path = "../../ui/ok/every_queue.rs"]
 #[allow(
     dead_code,
     let_underscore_drop,
@@ -24,7 +24,7 @@ mod every_option;
     reason = "it has a `main` of its own, for `cargo xtask expand`"
 )]
 mod every_queue;
-#[path = "../ui/ok/every_shape.rs"]
+#[path = "../../ui/ok/every_shape.rs"]
 mod every_shape;
 mod future_size;
 mod hygiene;

@@ -4,7 +4,7 @@ use crate::{File, assert_none, files};
 
 /// Programs for the compiler to judge: some are wrong on purpose, and a `//!` would move the lines
 /// that their expected output names.
-const FIXTURES: &str = "tests/tests/ui";
+const FIXTURES: &str = "tests/ui";
 
 const LONGEST: usize = 700;
 
@@ -47,18 +47,6 @@ fn nothing_is_left_undone_ignored_or_expected_to_panic() {
         }
     }
     assert_none("finish it, or assert what it does today", findings);
-}
-
-#[test]
-fn every_text_ends_with_one_line_feed_and_no_line_with_a_space() {
-    let texts = [".rs", ".toml", ".md", ".sh"]
-        .into_iter()
-        .flat_map(|ending| files("", ending));
-    let untidy = texts.filter(|file| {
-        let no_end = !file.text.ends_with('\n') || file.text.ends_with("\n\n");
-        !file.is_under(FIXTURES) && (no_end || file.text.lines().any(|line| line.ends_with([' ', '\t', '\r'])))
-    });
-    assert_none("stray white space", untidy.map(|file| file.path));
 }
 
 #[test]

@@ -330,7 +330,7 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     fn make_due(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<(), Failure>>;
 
     /// Tells all workers what an operator has changed, for their logs.
-    #[cfg(feature = "cli")]
+    #[cfg(feature = "cli-core")]
     fn announce(&self, _change: String, _timeout: Duration) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(std::future::ready(Ok(())))
     }

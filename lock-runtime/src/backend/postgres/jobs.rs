@@ -145,7 +145,7 @@ impl JobStore for PostgresJobStore {
         self.change(json!({"do": "make_due", "id": id.to_string()}), timeout, Value::as_null)
     }
 
-    #[cfg(feature = "cli")]
+    #[cfg(feature = "cli-core")]
     fn announce(&self, change: String, timeout: Duration) -> Reply<()> {
         self.query(json!({"do": "announce", "change": change}), timeout, Value::as_null)
     }

@@ -455,7 +455,7 @@ impl Backend for PostgresBackend {
         )
     }
 
-    #[cfg(feature = "cli")]
+    #[cfg(feature = "cli-core")]
     fn all_namespaces(&self) -> Option<Box<dyn super::AllNamespaces>> {
         Some(Box::new(self.clone()))
     }
@@ -495,7 +495,7 @@ impl Backend for PostgresBackend {
     }
 }
 
-#[cfg(feature = "cli")]
+#[cfg(feature = "cli-core")]
 impl super::AllNamespaces for PostgresBackend {
     fn search(&self, wanted: super::Search) -> BoxStream<'static, Result<super::SearchPage, Failure>> {
         use futures_util::stream::{StreamExt, TryStreamExt};

@@ -29,7 +29,7 @@ mod reply;
 mod restart_guard;
 mod script_routing;
 mod scripts;
-#[cfg(feature = "cli")]
+#[cfg(feature = "cli-core")]
 pub(super) mod search;
 mod sentinel;
 mod server_check;
@@ -203,7 +203,7 @@ impl RedisBackend {
     }
 
     /// The same server for another namespace, over the same connections.
-    #[cfg(feature = "cli")]
+    #[cfg(feature = "cli-core")]
     pub(super) fn in_namespace(&self, namespace: &str) -> Self {
         let shared = &self.0;
         Self(Arc::new(RedisShared {
@@ -370,7 +370,7 @@ impl Backend for RedisBackend {
         self.list_locks(prefix)
     }
 
-    #[cfg(feature = "cli")]
+    #[cfg(feature = "cli-core")]
     fn all_namespaces(&self) -> Option<Box<dyn super::AllNamespaces>> {
         Some(Box::new(self.clone()))
     }
@@ -498,7 +498,7 @@ impl Backend for RedisBackend {
     }
 }
 
-#[cfg(feature = "cli")]
+#[cfg(feature = "cli-core")]
 impl super::AllNamespaces for RedisBackend {
     fn search(&self, wanted: super::Search) -> BoxStream<'static, Result<super::SearchPage, Failure>> {
         search::pages(new_names(self.scan_keys(search::pattern(wanted))))

@@ -8,17 +8,17 @@ use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt, TryStre
 
 use super::super::Failure;
 use super::super::redis::new_names;
-#[cfg(feature = "cli")]
+#[cfg(feature = "cli-core")]
 use super::super::redis::search;
-#[cfg(feature = "cli")]
+#[cfg(feature = "cli-core")]
 use super::super::{AllNamespaces, Backend, BoxFuture, Search, SearchPage};
-#[cfg(feature = "cli")]
+#[cfg(feature = "cli-core")]
 use super::RedlockBackend;
-#[cfg(feature = "cli")]
+#[cfg(feature = "cli-core")]
 use super::fence_proposer::FenceProposals;
 use super::servers::QuorumServers;
 use super::{no_majority, quorum};
-#[cfg(feature = "cli")]
+#[cfg(feature = "cli-core")]
 use crate::background::clock::Clock;
 use crate::background::runtime::Deadline;
 use crate::holder::{HeldLock, WaitingProcess};
@@ -68,7 +68,7 @@ fn merged(
     Box::pin(names.take_while(|page| ready(page.is_some())).filter_map(ready))
 }
 
-#[cfg(feature = "cli")]
+#[cfg(feature = "cli-core")]
 impl AllNamespaces for RedlockBackend {
     fn search(&self, wanted: Search) -> BoxStream<'static, Result<SearchPage, Failure>> {
         let members = self.0.members.iter();
@@ -89,7 +89,7 @@ impl AllNamespaces for RedlockBackend {
 
 impl QuorumServers {
     /// The same servers for another namespace, over the same connections.
-    #[cfg(feature = "cli")]
+    #[cfg(feature = "cli-core")]
     fn in_namespace(&self, namespace: &str) -> Self {
         Self {
             members: self

@@ -215,7 +215,7 @@ impl Backend for RedlockBackend {
         list::list(&self.0, prefix)
     }
 
-    #[cfg(feature = "cli")]
+    #[cfg(feature = "cli-core")]
     fn all_namespaces(&self) -> Option<Box<dyn super::AllNamespaces>> {
         Some(Box::new(Self(Arc::clone(&self.0))))
     }

@@ -65,7 +65,8 @@ async fn own_tls(url: &str, own: &str) {
         #[allow(deprecated, reason = "programs call it")]
         "build" => drop(rustls::ClientConfig::builder()),
         "install" => {
-            let provider = rustls::crypto::aws_lc_rs::default_provider();
+            #[allow(deprecated, reason = "any provider will do")]
+            let provider = rustls::crypto::ring::default_provider();
             provider.install_default().expect("nobody else installs one");
         }
         _ => panic!("build or install"),

@@ -200,7 +200,7 @@ impl JobStore for RedisJobStore {
         Box::pin(self.request("make_due", script, timeout, |reply| reply::flag(reply).map(drop)))
     }
 
-    #[cfg(feature = "cli")]
+    #[cfg(feature = "cli-core")]
     fn announce(&self, change: String, timeout: Duration) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
             let background = self.background.get().ok_or_else(runtime_ended)?;
