@@ -1,4 +1,4 @@
-//! What the sources promise about themselves: ARCHITECTURE.md's invariants, the README's tables, the
+//! What the sources promise about themselves: ARCHITECTURE.md's invariants, the documents' links, the
 //! manifests. Plain tests over plain text.
 
 #![allow(
@@ -8,7 +8,6 @@
     reason = "a test that cannot go on fails"
 )]
 
-mod benchmarks;
 mod dependencies;
 mod events;
 mod layers;

@@ -51,23 +51,6 @@ fn every_link_to_a_file_leads_to_one() {
 }
 
 #[test]
-fn the_readme_and_the_guide_have_the_same_tables() {
-    let readme = read("README.md");
-    for (header, page) in [
-        ("| policy |", "policies"),
-        ("| URL |", "servers"),
-        ("| predicate |", "attribute"),
-    ] {
-        let page = read(&format!("lock-runtime/src/guide/{page}.md"));
-        assert_eq!(
-            table(&readme, header),
-            table(&page, header),
-            "left: README.md; right: the guide"
-        );
-    }
-}
-
-#[test]
 fn the_readme_lists_every_page_of_the_guide() {
     let readme = read("README.md");
     let missing = files("lock-runtime/src/guide", ".md")

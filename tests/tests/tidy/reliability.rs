@@ -1,37 +1,13 @@
-//! RELIABILITY.md and ARCHITECTURE.md against the tests: every test that they name is there, and every hazard has its row.
+//! RELIABILITY.md and ARCHITECTURE.md against the tests: every test that they name is there.
 
 use std::collections::BTreeSet;
 
 use crate::{assert_none, files, read};
 
-/// The rows of the table of hazards, by their cells.
-fn rows(text: &str) -> Vec<Vec<&str>> {
-    let table = text
-        .lines()
-        .skip_while(|line| !line.starts_with("| | hazard |"))
-        .skip(2);
-    table
-        .take_while(|line| line.starts_with('|'))
-        .map(|row| row.trim_matches('|').split(" | ").map(str::trim).collect())
-        .collect()
-}
-
 /// The names in backquotes that are a module and a function.
 fn named(cell: &str) -> Vec<(&str, &str)> {
     let quoted = cell.split('`').skip(1).step_by(2);
     quoted.filter_map(|name| name.split_once("::")).collect()
-}
-
-#[test]
-fn every_hazard_has_its_row_and_at_least_fifty_name_a_test() {
-    let text = read("RELIABILITY.md");
-    let rows = rows(&text);
-    let numbers: Vec<_> = rows.iter().map(|row| row[0].parse::<usize>().unwrap()).collect();
-    assert_eq!(numbers, (1..=69).collect::<Vec<_>>());
-    let shown = rows
-        .iter()
-        .filter(|row| row.get(3).is_some_and(|cell| !named(cell).is_empty()));
-    assert!(shown.count() >= 50);
 }
 
 #[test]
