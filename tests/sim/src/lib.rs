@@ -1,6 +1,6 @@
 //! The real runtime and the real client library in a simulated world: one seed, one run, again and again the same.
 //!
-//! - [`server`]: a Redis server; the library's scripts are native functions in it.
+//! - [`server`]: a Redis server, which runs the library's Lua scripts.
 //! - [`conformance`]: what holds that server to the answers of a real one.
 //! - [`plan`]: from a seed to everything that a run leaves to chance.
 //! - [`world`]: hosts and links (turmoil), machines that can be paused, faults.

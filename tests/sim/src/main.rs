@@ -2,50 +2,44 @@
 
 use std::process::ExitCode;
 
-use clap::{Arg, ArgAction, Command, value_parser};
+use clap::Parser;
 use lock_sim::batch::{Batch, Servers};
 use lock_sim::run;
 
+/// Runs the lock library in a simulated world, a seed at a time; the first violation ends it
+#[derive(Parser)]
+struct Flags {
+    /// How many seeds to run
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    seeds: u64,
+    /// The first seed
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    start: u64,
+    /// The number of servers; unless set, one for even seeds and five for odd ones
+    #[arg(long, value_name = "N")]
+    servers: Option<usize>,
+    /// The number of parallel runs; unless set, one for each processor
+    #[arg(long, value_name = "N")]
+    threads: Option<usize>,
+    /// Run only this seed
+    #[arg(long, value_name = "N")]
+    seed: Option<u64>,
+    /// Print all events of that seed
+    #[arg(long, requires = "seed")]
+    trace: bool,
+}
+
 fn main() -> ExitCode {
-    let number = |name: &'static str, help: &'static str| {
-        let parser = value_parser!(u64);
-        Arg::new(name)
-            .long(name)
-            .value_name("N")
-            .value_parser(parser)
-            .help(help)
-    };
-    let options = Command::new("lock-sim")
-        .about("Runs the lock library in a simulated world, a seed at a time; the first violation ends it")
-        .arg(number("seeds", "how many seeds").default_value("100"))
-        .arg(number("start", "the first of them").default_value("0"))
-        .arg(number(
-            "servers",
-            "so many servers; unless set, one for even seeds and five for odd ones",
-        ))
-        .arg(number(
-            "threads",
-            "so many runs at once; unless set, one for each processor",
-        ))
-        .arg(number("seed", "this seed only"))
-        .arg(
-            Arg::new("trace")
-                .long("trace")
-                .action(ArgAction::SetTrue)
-                .help("print all that happens in it"),
-        )
-        .get_matches();
-    let number = |name: &str| options.get_one::<u64>(name).copied();
-    let count = |name: &str| number(name).and_then(|count| usize::try_from(count).ok());
-    let servers = count("servers").map_or(Servers::Both, Servers::Always);
-    let good = if let Some(seed) = number("seed") {
-        one(seed, servers.of(seed), options.get_flag("trace"))
+    let flags = Flags::parse();
+    let servers = flags.servers.map_or(Servers::Both, Servers::Always);
+    let good = if let Some(seed) = flags.seed {
+        one(seed, servers.of(seed), flags.trace)
     } else {
-        let start = number("start").unwrap_or_default();
         many(&Batch {
-            seeds: start..start.saturating_add(number("seeds").unwrap_or_default()),
+            seeds: flags.start..flags.start.saturating_add(flags.seeds),
             servers,
-            threads: count("threads")
+            threads: flags
+                .threads
                 .or_else(|| std::thread::available_parallelism().ok().map(usize::from))
                 .unwrap_or(1),
         })

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-use crate::server::Version;
+use crate::server::{Patch, Version};
 
 /// One run.
 #[derive(Debug, Clone)]
@@ -37,6 +37,8 @@ pub struct Plan {
     pub beyond: bool,
     /// The faults, in the order of time.
     pub faults: Vec<Fault>,
+    /// A bug that the servers put into the scripts. Only tests set one.
+    pub patch: Option<Patch>,
 }
 
 /// A fault and its time.
@@ -131,6 +133,7 @@ impl Plan {
             ahead: (0..servers).map(|_| rng.i64(-300_000..300_000)).collect(),
             beyond,
             faults: Vec::new(),
+            patch: None,
         };
         let count = rng.usize(0..=7);
         // The servers that may lose their data. The others must be a majority.

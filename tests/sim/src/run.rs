@@ -26,6 +26,8 @@ pub struct Outcome {
     pub events: u64,
     /// How long it took in the simulated world.
     pub simulated: Duration,
+    /// Whether a server has applied the plan's patch to a script.
+    pub patched: bool,
 }
 
 /// Runs a seed. `printed`: everything that happens goes to standard output.
@@ -46,6 +48,7 @@ pub fn run_plan(plan: &Plan, printed: bool) -> Outcome {
         hash: 0,
         events: 0,
         simulated: Duration::ZERO,
+        patched: false,
     };
     let mut world = match World::new(plan, printed) {
         Ok(world) => world,
@@ -69,6 +72,7 @@ pub fn run_plan(plan: &Plan, printed: bool) -> Outcome {
     outcome.violations.clone_from(&observer.violations);
     (outcome.hash, outcome.events) = observer.trace.sum();
     outcome.simulated = now;
+    outcome.patched = world.has_patched();
     outcome
 }
 

@@ -1,7 +1,7 @@
 //! The plain commands that the library and its client library send.
 
 use super::Step::{Message, UntilGone};
-use super::{As, Case, Step, ask, eval, on, words, xadd};
+use super::{As, Case, Step, ask, on, words, xadd};
 
 pub(super) fn data() -> Vec<Case> {
     vec![
@@ -11,13 +11,13 @@ pub(super) fn data() -> Vec<Case> {
                 ask("GET a"),
                 ask("SET a 1"),
                 ask("GET a"),
-                ask("SET b 2 PX 5000"),
-                ask("PTTL b").about(5000),
+                ask("SET b 2 PX 500000"),
+                ask("PTTL b").about(500_000),
                 ask("SET b 3"),
                 ask("PTTL b"),
                 ask("SET b 4 NX"),
                 ask("SET c 5 XX"),
-                ask("SET c 5 NX PX 5000"),
+                ask("SET c 5 NX PX 500000"),
                 ask("SET c 6 NX PX 0"),
                 ask("MGET a b c d"),
                 ask("EXISTS a b d"),
@@ -31,7 +31,7 @@ pub(super) fn data() -> Vec<Case> {
                 ask("SET a 1 PX 30"),
                 UntilGone("a"),
                 ask("GET a"),
-                ask("PEXPIRE a 5000"),
+                ask("PEXPIRE a 500000"),
                 ask("PTTL a"),
             ],
         ),
@@ -60,10 +60,10 @@ pub(super) fn data() -> Vec<Case> {
         Case::new(
             "out of memory, commands that need some are refused",
             [
-                ask("SET a 1 PX 5000"),
+                ask("SET a 1 PX 500000"),
                 ask("CONFIG SET maxmemory 1"),
                 ask("SET a 2"),
-                ask("PEXPIRE a 9000"),
+                ask("PEXPIRE a 900000"),
                 ask("DEL a"),
                 ask("CONFIG SET maxmemory 0"),
                 ask("GET a"),
@@ -72,6 +72,18 @@ pub(super) fn data() -> Vec<Case> {
         Case::new(
             "commands without their arguments are refused",
             [ask("GET"), ask("SET a"), ask("PTTL a b"), ask("TIME 1")],
+        ),
+        Case::new(
+            "a part of a text is read",
+            [
+                ask("GETRANGE a 0 9"),
+                ask("SET a hello"),
+                ask("GETRANGE a 0 1"),
+                ask("GETRANGE a 0 99"),
+                ask("GETRANGE a -3 -1"),
+                ask("RPUSH b x"),
+                ask("GETRANGE b 0 1"),
+            ],
         ),
         Case::new("the time has two parts", [ask("TIME").compared(As::Shape)]),
         Case::new(
@@ -102,6 +114,56 @@ pub(super) fn collections() -> Vec<Case> {
             ],
         ),
         Case::new(
+            "a list is read and changed by index, from either end",
+            [
+                ask("LINDEX a 0"),
+                ask("LSET a 0 x"),
+                ask("LLEN a"),
+                ask("RPUSH a 1"),
+                ask("RPUSH a 2"),
+                ask("RPUSH a 3"),
+                ask("LINDEX a 0"),
+                ask("LINDEX a -1"),
+                ask("LINDEX a 3"),
+                ask("LINDEX a -4"),
+                ask("LINDEX a x"),
+                ask("LSET a 1 x"),
+                ask("LSET a -1 y"),
+                ask("LSET a 3 z"),
+                ask("LLEN a"),
+                ask("LRANGE a 0 999"),
+                ask("LRANGE a 1 1"),
+                ask("LRANGE a -9 -2"),
+                ask("LRANGE a 2 1"),
+                ask("LRANGE a 0 -9"),
+            ],
+        ),
+        Case::new(
+            "values are removed from a list, and an empty list is deleted",
+            [
+                ask("RPUSH a x"),
+                ask("RPUSH a y"),
+                ask("RPUSH a x"),
+                ask("RPUSH a z"),
+                ask("RPUSH a x"),
+                ask("LREM a 1 x"),
+                ask("LREM a -1 x"),
+                ask("LRANGE a 0 -1"),
+                ask("RPUSH a x"),
+                ask("LREM a 0 x"),
+                ask("LREM a 1 x"),
+                ask("LPOP a"),
+                ask("LPOP a"),
+                ask("LPOP a"),
+                ask("EXISTS a"),
+                ask("SET a x"),
+                ask("LPOP a"),
+                ask("LREM a 1 x"),
+                ask("LINDEX a 0"),
+                ask("LSET a 0 x"),
+            ],
+        ),
+        Case::new(
             "a sorted set has its members in the order of their scores, then of their names",
             [
                 ask("ZADD a 2 x"),
@@ -117,6 +179,9 @@ pub(super) fn collections() -> Vec<Case> {
                 ask("ZREVRANGE a 0 0 WITHSCORES"),
                 ask("ZRANGEBYSCORE a 1.5 +inf"),
                 ask("ZRANGEBYSCORE a -inf 1"),
+                ask("ZRANGE a 0 0 WITHSCORES"),
+                ask("ZRANGE a -2 9"),
+                ask("ZREVRANGE a 1 2"),
                 ask("ZADD a 1800000005000 w"),
                 ask("ZSCORE a w"),
                 ask("ZREMRANGEBYSCORE a -inf 1"),
@@ -128,9 +193,9 @@ pub(super) fn collections() -> Vec<Case> {
             "a sorted set without members is deleted, with its time to live",
             [
                 ask("ZADD a 1 x"),
-                ask("PEXPIRE a 5000"),
+                ask("PEXPIRE a 500000"),
                 ask("ZADD a 2 x"),
-                ask("PTTL a").about(5000),
+                ask("PTTL a").about(500_000),
                 ask("ZREM a y"),
                 ask("ZREM a x"),
                 ask("ZREM a x"),
@@ -197,16 +262,16 @@ pub(super) fn locks() -> Vec<Case> {
         Case::new(
             "SET NX GET takes a free lock, and returns the value of a taken one",
             [
-                ask("SET lock:a me NX GET PX 5000"),
+                ask("SET lock:a me NX GET PX 500000"),
                 ask("GET lock:a"),
-                ask("PTTL lock:a").about(5000),
-                ask("SET lock:a you NX GET PX 9000"),
-                ask("SET lock:a me NX GET PX 9000"),
+                ask("PTTL lock:a").about(500_000),
+                ask("SET lock:a you NX GET PX 900000"),
+                ask("SET lock:a me NX GET PX 900000"),
                 ask("GET lock:a"),
-                ask("PTTL lock:a").about(5000),
-                ask("SET lock:a you GET NX PX 9000"),
-                ask("SET lock:a you XX GET PX 9000"),
-                ask("SET lock:b you XX GET PX 9000"),
+                ask("PTTL lock:a").about(500_000),
+                ask("SET lock:a you GET NX PX 900000"),
+                ask("SET lock:a you XX GET PX 900000"),
+                ask("SET lock:b you XX GET PX 900000"),
                 ask("SET lock:a me GET"),
                 ask("MGET lock:a lock:b"),
             ],
@@ -216,7 +281,7 @@ pub(super) fn locks() -> Vec<Case> {
             [
                 ask("SET lock:a you PX 30"),
                 UntilGone("lock:a"),
-                ask("SET lock:a me NX GET PX 5000"),
+                ask("SET lock:a me NX GET PX 500000"),
                 ask("GET lock:a"),
             ],
         ),
@@ -224,8 +289,8 @@ pub(super) fn locks() -> Vec<Case> {
             "SET NX GET refuses a key of another type, invalid times and unknown options",
             [
                 ask("RPUSH lock:a x"),
-                ask("SET lock:a me NX GET PX 5000"),
-                ask("SET lock:a me NX PX 5000"),
+                ask("SET lock:a me NX GET PX 500000"),
+                ask("SET lock:a me NX PX 500000"),
                 ask("SET lock:a me NX GET PX 0"),
                 ask("SET lock:b me NX GET PX 0"),
                 ask("SET lock:b me NX GET PX x"),
@@ -295,7 +360,7 @@ pub(super) fn locks() -> Vec<Case> {
                 ask("MGET c"),
                 ask("RPUSH c x"),
                 ask("LRANGE c 0 -1"),
-                ask("SET c x NX GET PX 5000"),
+                ask("SET c x NX GET PX 500000"),
                 ask("SET c x"),
                 ask("GET c"),
                 ask("XADD c"),
@@ -304,7 +369,7 @@ pub(super) fn locks() -> Vec<Case> {
         ),
         Case::new(
             "a conditional delete deletes only a key with this value",
-            [ask("SET lock:a me PX 5000")]
+            [ask("SET lock:a me PX 500000")]
                 .into_iter()
                 .chain(delete("lock:a", "you"))
                 .chain([ask("GET lock:a")])
@@ -328,25 +393,25 @@ pub(super) fn locks() -> Vec<Case> {
         Case::new(
             "out of memory, an acquire by plain commands is refused also if the lock is taken, and a release succeeds",
             [
-                ask("SET lock:a me PX 5000"),
-                ask("SET lock:b me PX 5000"),
+                ask("SET lock:a me PX 500000"),
+                ask("SET lock:b me PX 500000"),
                 xadd("fences", "*"),
                 ask("CONFIG SET maxmemory 1"),
-                ask("SET lock:a you NX GET PX 5000"),
-                ask("SET lock:c you NX GET PX 5000"),
+                ask("SET lock:a you NX GET PX 500000"),
+                ask("SET lock:c you NX GET PX 500000"),
                 ask("SET lock:c you NX GET PX 0"),
                 ask("SET lock:c you NX GET SOON"),
                 ask("SET lock:c"),
                 xadd("fences", "*"),
                 ask("XADD fences"),
-                ask("SET watched 1 PX 5000"),
+                ask("SET watched 1 PX 500000"),
                 ask("EXISTS waiters watched"),
             ]
             .into_iter()
             .chain(delete("lock:a", "you"))
             .chain(delete("lock:a", "me"))
             .chain([
-                eval("release", &["lock:b"], &["me", "0", ""]),
+                ask("DEL lock:b"),
                 ask("CONFIG SET maxmemory 0"),
                 ask("EXISTS lock:b lock:c"),
             ]),
@@ -355,7 +420,7 @@ pub(super) fn locks() -> Vec<Case> {
             "EXISTS counts each key that it is asked for",
             [
                 ask("EXISTS waiters watched"),
-                ask("SET watched 1 PX 5000"),
+                ask("SET watched 1 PX 500000"),
                 ask("EXISTS waiters watched"),
                 ask("RPUSH waiters x"),
                 ask("EXISTS waiters watched"),
@@ -425,8 +490,8 @@ pub(super) fn connections() -> Vec<Case> {
                 ask("PUBLISH free 1"),
                 Message(1),
                 ask("PUBLISH nobody 1"),
-                ask("SET lock:a me PX 5000"),
-                eval("release", &["lock:a"], &["me", "0", "free"]),
+                ask("PUBSUB NUMSUB free nobody"),
+                ask("PUBLISH other 2"),
                 Message(1),
                 on(1, "GET a"),
                 on(1, "UNSUBSCRIBE other"),
@@ -434,16 +499,6 @@ pub(super) fn connections() -> Vec<Case> {
                 on(1, "UNSUBSCRIBE"),
                 on(1, "GET a"),
                 ask("PUBLISH free 1"),
-            ],
-        ),
-        Case::new(
-            "a release without a channel notifies nobody",
-            [
-                on(1, "SUBSCRIBE free"),
-                ask("SET lock:a me PX 5000"),
-                eval("release", &["lock:a"], &["me", "0", ""]),
-                ask("PUBLISH free last"),
-                Message(1),
             ],
         ),
     ]

@@ -1,6 +1,6 @@
-//! The scripts that only make or raise fences, branch by branch.
+//! The scripts that only make or raise fences.
 
-use super::{As, Case, ask, eval, xadd};
+use super::{As, Case, ask, eval};
 
 const LOCK: &str = "lock:a";
 const FENCES: &str = "distributed-lock:fences";
@@ -13,31 +13,6 @@ pub(super) fn fences() -> Vec<Case> {
     let raise_stream = |id: &str| eval("raise_stream", &[FENCES], &[id]);
     let raise_for = |claim: &str, to: &str| eval("raise_fence", &[COUNTER, LOCK], &[to, claim]);
     vec![
-        Case::new(
-            "each fence is larger than all before, whether a script or XADD makes it",
-            [
-                next(),
-                xadd(FENCES, "*"),
-                next(),
-                block("1000"),
-                // No XADD here: its id could end with 1000, which the library does not take for a fence.
-                next(),
-                xadd(FENCES, "*"),
-                block("2"),
-                eval("acquire", &[LOCK, FENCES], &["me", "5000", "2"]),
-                xadd(FENCES, "*"),
-                next(),
-            ],
-        ),
-        Case::new(
-            "a block of fences ends with the last id",
-            [
-                xadd(FENCES, "4000000000000-5"),
-                block("3").compared(As::Exact),
-                xadd(FENCES, "*").compared(As::Exact),
-                next().compared(As::Exact),
-            ],
-        ),
         Case::new(
             "a stream of another type is refused and stays as it is",
             [

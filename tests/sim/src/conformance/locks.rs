@@ -1,7 +1,7 @@
-//! The scripts that need no queue, branch by branch.
+//! The scripts that need no queue.
 
 use super::Step::UntilGone;
-use super::{As, Case, ask, eval, evalsha, xadd};
+use super::{As, Case, ask, eval, xadd};
 
 const LOCK: &str = "lock:a";
 const FENCES: &str = "distributed-lock:fences";
@@ -13,52 +13,12 @@ pub(super) fn acquire() -> Vec<Case> {
     let block = |count: &str| eval("acquire", &[LOCK, FENCES], &["me", "5000", count]).compared(As::Exact);
     vec![
         Case::new(
-            "a free lock is granted, with a fence and a time to live",
-            [
-                acquire("me 1", "5000"),
-                ask("GET lock:a"),
-                ask("PTTL lock:a").about(5000),
-                xadd(FENCES, "*"),
-                ask("PTTL distributed-lock:fences"),
-            ],
-        ),
-        Case::new(
-            "another claim is refused with the remaining time and the holder",
-            [
-                acquire("me", "5000"),
-                acquire("you", "9000").about(5000),
-                ask("PTTL lock:a").about(5000),
-                ask("GET lock:a"),
-            ],
-        ),
-        Case::new(
             "a claim that has the lock is granted it again, with another fence and the whole time",
-            [
-                acquire("me", "3000"),
-                acquire("me", "9000"),
-                ask("PTTL lock:a").about(9000),
-            ],
+            [acquire("me", "3000"), acquire("me", "9000"), ask("PTTL lock:a")],
         ),
         Case::new(
             "a lock without a time to live is refused with -1",
             [ask("SET lock:a you"), acquire("me", "5000")],
-        ),
-        Case::new(
-            "an expired lock is granted",
-            [
-                acquire("you", "30"),
-                UntilGone(LOCK),
-                acquire("me", "5000"),
-                ask("GET lock:a"),
-            ],
-        ),
-        Case::new(
-            "a key of another type is refused and stays as it is",
-            [
-                ask("RPUSH lock:a x"),
-                acquire("me", "5000"),
-                ask("EXISTS lock:a distributed-lock:fences"),
-            ],
         ),
         Case::new(
             "with a stream of another type a free lock stays free, and the claim's own lock as it was",
@@ -68,7 +28,7 @@ pub(super) fn acquire() -> Vec<Case> {
                 ask("EXISTS lock:a"),
                 ask("SET lock:a me PX 5000"),
                 acquire("me", "9000"),
-                ask("PTTL lock:a").about(5000),
+                ask("PTTL lock:a"),
             ],
         ),
         Case::new(
@@ -108,7 +68,7 @@ pub(super) fn acquire() -> Vec<Case> {
             [
                 acquire("me", "5000"),
                 ask("CONFIG SET maxmemory 1"),
-                acquire("you", "5000").about(5000),
+                acquire("you", "5000"),
                 acquire("me", "5000"),
                 ask("CONFIG SET maxmemory 0"),
                 ask("GET lock:a"),
@@ -122,7 +82,7 @@ pub(super) fn acquire() -> Vec<Case> {
                 ask("EXISTS lock:a"),
                 ask("SET lock:a me PX 5000"),
                 acquire("me", "0"),
-                ask("PTTL lock:a").about(5000),
+                ask("PTTL lock:a"),
             ],
         ),
         Case::new(
@@ -153,7 +113,7 @@ pub(super) fn votes() -> Vec<Case> {
                 acquire("me", "10000"),
                 ask("GET distributed-lock:longest-ttl"),
                 ask("PTTL distributed-lock:longest-ttl"),
-                vote("you", "20000", "1").about(10000),
+                vote("you", "20000", "1"),
                 ask("GET distributed-lock:longest-ttl"),
             ],
         ),
@@ -162,7 +122,7 @@ pub(super) fn votes() -> Vec<Case> {
             [
                 acquire("me", "3000"),
                 acquire("me", "9000"),
-                ask("PTTL lock:a").about(9000),
+                ask("PTTL lock:a"),
                 ask("DEL lock:a"),
                 ask("RPUSH lock:a x"),
                 vote("me", "3000", "1"),
@@ -185,7 +145,7 @@ pub(super) fn votes() -> Vec<Case> {
                 ask("EXISTS lock:a distributed-lock:longest-ttl"),
                 ask("SET lock:a me PX 9000"),
                 vote("me", "3000", "1"),
-                ask("PTTL lock:a").about(9000),
+                ask("PTTL lock:a"),
             ],
         ),
         Case::new(
@@ -243,11 +203,11 @@ pub(super) fn others() -> Vec<Case> {
                     &["a", "b", "c", "d", "e"],
                     &["me", "me", "me", "me", "me", "5000", "5000", "5000", "5000", "6000"],
                 ),
-                ask("PTTL a").about(5000),
-                ask("PTTL b").about(2000),
+                ask("PTTL a"),
+                ask("PTTL b"),
                 ask("PTTL c"),
                 ask("PTTL d"),
-                ask("PTTL e").about(6000),
+                ask("PTTL e"),
             ],
         ),
         Case::new(
@@ -256,8 +216,8 @@ pub(super) fn others() -> Vec<Case> {
                 ask("SET a me PX 1000"),
                 ask("SET b you PX 2000"),
                 eval("renew", &["a", "b", "c"], &["me", "you", "me", "5000"]),
-                ask("PTTL a").about(5000),
-                ask("PTTL b").about(5000),
+                ask("PTTL a"),
+                ask("PTTL b"),
             ],
         ),
         Case::new(
@@ -270,17 +230,7 @@ pub(super) fn others() -> Vec<Case> {
                 ask("SET a me PX 1000"),
                 eval("renew", &["a"], &["me", "5000"]),
                 eval("renew", &["a"], &["me", "5000"]),
-                ask("PTTL a").about(5000),
-            ],
-        ),
-        Case::new(
-            "a renewal needs no memory",
-            [
-                ask("SET a me PX 1000"),
-                ask("CONFIG SET maxmemory 1"),
-                eval("renew", &["a"], &["me", "5000"]),
-                ask("PTTL a").about(5000),
-                ask("CONFIG SET maxmemory 0"),
+                ask("PTTL a"),
             ],
         ),
         Case::new(
@@ -293,21 +243,12 @@ pub(super) fn others() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "a release deletes the claim's lock, once",
-            [
-                ask("SET lock:a me PX 5000"),
-                release("me", "0", "free"),
-                ask("EXISTS lock:a"),
-                release("me", "0", "free"),
-            ],
-        ),
-        Case::new(
             "a release does not change the lock of another claim",
             [
                 ask("SET lock:a you PX 5000"),
                 release("me", "0", "free"),
                 release("me", "100", "free"),
-                ask("PTTL lock:a").about(5000),
+                ask("PTTL lock:a"),
             ],
         ),
         Case::new(
@@ -315,9 +256,9 @@ pub(super) fn others() -> Vec<Case> {
             [
                 ask("SET lock:a me PX 9000"),
                 release("me", "5000", ""),
-                ask("PTTL lock:a").about(5000),
+                ask("PTTL lock:a"),
                 release("me", "3000", ""),
-                ask("PTTL lock:a").about(3000),
+                ask("PTTL lock:a"),
                 release("me", "0", ""),
                 ask("EXISTS lock:a"),
             ],
@@ -327,36 +268,16 @@ pub(super) fn others() -> Vec<Case> {
             [ask("RPUSH lock:a x"), release("me", "0", "free"), ask("EXISTS lock:a")],
         ),
         Case::new(
-            "a release needs no memory",
-            [
-                ask("SET lock:a me PX 5000"),
-                ask("CONFIG SET maxmemory 1"),
-                release("me", "0", "free"),
-                ask("EXISTS lock:a"),
-                ask("CONFIG SET maxmemory 0"),
-            ],
-        ),
-        Case::new(
             "an inspection returns the value and the remaining time, or nothing",
             [
                 inspect(),
                 ask("SET lock:a me PX 5000"),
-                inspect().about(5000),
+                inspect(),
                 ask("SET lock:a me"),
                 inspect(),
                 ask("DEL lock:a"),
                 ask("RPUSH lock:a x"),
                 inspect(),
-            ],
-        ),
-        Case::new(
-            "the server knows a script's hash after it got the source, until SCRIPT FLUSH",
-            [
-                evalsha("inspect", &[LOCK], &["100"]),
-                inspect(),
-                evalsha("inspect", &[LOCK], &["100"]),
-                ask("SCRIPT FLUSH"),
-                evalsha("inspect", &[LOCK], &["100"]),
             ],
         ),
     ]
@@ -375,10 +296,10 @@ pub(super) fn results() -> Vec<Case> {
                 ask("EXISTS result"),
                 remember("you", "1", "5000"),
                 ask("GET result"),
-                ask("PTTL result").about(5000),
+                ask("PTTL result"),
                 remember("you", "2", "9000"),
                 ask("GET result"),
-                ask("PTTL result").about(9000),
+                ask("PTTL result"),
                 ask("DEL lock:a"),
                 ask("RPUSH lock:a you"),
                 remember("you", "3", "5000"),

@@ -1,19 +1,23 @@
-//! One suite of cases for two servers: the simulated one must reply as a real one of the same version does.
+//! Cases for one server, in two suites.
+//!
+//! - [`server`]: the simulated server must reply as a real one of the same version does.
+//! - [`scripts`]: the library's scripts must reply as recorded.
 
 mod commands;
 mod fences;
 mod holders;
 mod locks;
+mod lua;
 mod simulated;
 mod transcript;
 mod waiters;
 
+use std::path::Path;
 use std::time::Duration;
 
 pub use simulated::Simulated;
 
 use crate::server::resp;
-use crate::server::scripts::{TWINS, Twin};
 
 /// A server under comparison.
 pub trait Target {
@@ -60,29 +64,41 @@ enum As {
     Fields(&'static [&'static str]),
 }
 
-/// All cases.
+/// The cases for commands and the Lua binding. Their keys live for minutes, so a slow machine gets the same replies.
 #[must_use]
-pub fn all() -> Vec<Case> {
-    let mut all = locks::acquire();
-    all.extend(locks::votes());
-    all.extend(locks::others());
-    all.extend(fences::fences());
-    all.extend(waiters::queue());
-    all.extend(waiters::releases());
-    all.extend(waiters::grants());
-    all.extend(waiters::errors());
-    all.extend(holders::sharing());
-    all.extend(holders::queue());
-    all.extend(holders::reserved());
-    all.extend(holders::releases());
-    all.extend(holders::several_locks());
-    all.extend(holders::errors());
-    all.extend(locks::results());
-    all.extend(commands::data());
-    all.extend(commands::collections());
-    all.extend(commands::locks());
-    all.extend(commands::connections());
-    all
+pub fn server() -> Vec<Case> {
+    let groups = [
+        commands::data(),
+        commands::collections(),
+        commands::locks(),
+        commands::connections(),
+        lua::binding(),
+    ];
+    groups.into_iter().flatten().collect()
+}
+
+/// The cases for branches of the scripts that a test can hardly reach through the library. They depend on milliseconds, so
+/// they need the simulated server's clock.
+#[must_use]
+pub fn scripts() -> Vec<Case> {
+    let groups = [
+        locks::acquire(),
+        locks::votes(),
+        locks::others(),
+        locks::results(),
+        fences::fences(),
+        waiters::queue(),
+        waiters::releases(),
+        waiters::grants(),
+        waiters::errors(),
+        holders::sharing(),
+        holders::queue(),
+        holders::reserved(),
+        holders::releases(),
+        holders::several_locks(),
+        holders::errors(),
+    ];
+    groups.into_iter().flatten().collect()
 }
 
 /// The timeout for [`Step::UntilGone`].
@@ -184,19 +200,32 @@ impl Step {
     }
 }
 
-fn twin(name: &str) -> &'static Twin {
-    let twin = TWINS.iter().find(|twin| twin.name == name);
-    twin.unwrap_or(&TWINS[0])
+/// The source of a script of the library, by the name of its `static` in small letters.
+///
+/// # Panics
+///
+/// If the library has no such script.
+#[must_use]
+#[allow(clippy::expect_used, reason = "a case cannot run without its script")]
+pub fn library_script(name: &str) -> String {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../lock-runtime/src/backend/redis/scripts");
+    let read = |file: &str| std::fs::read_to_string(folder.join(file)).expect(file);
+    // The statics are private. Their declarations say which files make up each script.
+    let (module, start) = (read("mod.rs"), format!("static {}:", name.to_uppercase()));
+    let declaration = module.split_once(&start).and_then(|(_, rest)| rest.split(';').next());
+    declaration
+        .expect(&start)
+        .split('"')
+        .skip(1)
+        .step_by(2)
+        .map(read)
+        .collect()
 }
 
-/// A call of a script with its source.
+/// A call of a script of the library.
 fn eval(name: &str, keys: &[&str], args: &[&str]) -> Step {
-    call("EVAL", twin(name).text, keys, args)
-}
-
-/// A call of a script by its hash.
-fn evalsha(name: &str, keys: &[&str], args: &[&str]) -> Step {
-    call("EVALSHA", &twin(name).hash(), keys, args)
+    // A transcript shows only the first line.
+    call("EVAL", &format!("--{name}\n{}", library_script(name)), keys, args)
 }
 
 fn call(command: &str, which: &str, keys: &[&str], args: &[&str]) -> Step {

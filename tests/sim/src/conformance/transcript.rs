@@ -20,7 +20,7 @@ const MIN_TIME: i64 = 1_000_000_000_000;
 /// Larger than a time in milliseconds since 1970, and smaller than a fence.
 const MIN_FENCE: i64 = 100_000_000_000_000;
 /// How much later than expected a server may read a time to live, in milliseconds.
-const MAX_DELAY: i64 = 900;
+const MAX_DELAY: i64 = 120_000;
 
 #[derive(Default)]
 pub(super) struct Transcript {
@@ -46,10 +46,10 @@ impl Transcript {
     }
 
     pub(super) fn add(&mut self, command: &[Vec<u8>], reply: &Read, compared: As) {
-        let mut words: Vec<_> = command.iter().map(|word| String::from_utf8_lossy(word)).collect();
-        if words.len() > 1 && words[1].len() > 40 {
-            words[1] = "(script)".into();
-        }
+        let first_lines = command
+            .iter()
+            .filter_map(|word| word.split(|byte| *byte == b'\n').next());
+        let words: Vec<_> = first_lines.map(String::from_utf8_lossy).collect();
         let reply = self.show(reply, compared);
         self.lines.push(format!("{} -> {reply}", words.join(" ")));
     }

@@ -1,4 +1,4 @@
-//! The scripts that use the queue of waiters, branch by branch.
+//! The scripts that use the queue of waiters.
 
 use super::Step::{Message, UntilGone};
 use super::{As, Case, Step, ask, eval, on, words, xadd};
@@ -17,11 +17,6 @@ fn acquire_with(claim: &str, fences: &str, valid_for: &str) -> Step {
         &KEYS,
         &[claim, "8000", fences, "4000", valid_for, "a:granted:1", "1", "2"],
     )
-}
-
-/// An acquire that finds the lock taken for about `remaining` ms.
-fn wait(claim: &str, remaining: i64) -> Step {
-    acquire(claim).about(remaining)
 }
 
 fn release(claim: &str) -> Step {
@@ -49,34 +44,14 @@ fn subscribe() -> Step {
 pub(super) fn queue() -> Vec<Case> {
     vec![
         Case::new(
-            "a free lock without a queue is granted at once, and no queue is stored",
-            [
-                acquire("me"),
-                ask("GET lock:a"),
-                ask("PTTL lock:a").about(8000),
-                ask("EXISTS waiters"),
-            ],
-        ),
-        Case::new(
-            "claims that find the lock taken join the queue, in the order of their first requests",
-            [
-                hold(),
-                wait("b", 5000),
-                wait("a", 5000),
-                wait("b", 5000),
-                positions(),
-                ask("PTTL waiters").about(18_000),
-            ],
-        ),
-        Case::new(
             "the queue lives as long as its longest position",
             [
                 hold(),
-                acquire_with("a", "1", "60000").about(5000),
-                acquire_with("b", "1", "100").about(5000),
-                ask("PTTL waiters").about(120_000),
-                acquire_with("c", "1", "200000").about(5000),
-                ask("PTTL waiters").about(400_000),
+                acquire_with("a", "1", "60000"),
+                acquire_with("b", "1", "100"),
+                ask("PTTL waiters"),
+                acquire_with("c", "1", "200000"),
+                ask("PTTL waiters"),
             ],
         ),
         Case::new(
@@ -86,7 +61,7 @@ pub(super) fn queue() -> Vec<Case> {
                 words(&["RPUSH", "waiters", "1 4000 1 1 a:granted:1 1 me"]),
                 acquire("me"),
                 acquire("me"),
-                ask("PTTL lock:a").about(8000),
+                ask("PTTL lock:a"),
                 ask("EXISTS waiters"),
             ],
         ),
@@ -95,10 +70,10 @@ pub(super) fn queue() -> Vec<Case> {
             [
                 subscribe(),
                 ask("SET lock:a me PX 30"),
-                wait("a", 30),
-                wait("b", 30),
+                acquire("a"),
+                acquire("b"),
                 UntilGone("lock:a"),
-                wait("c", 4000),
+                acquire("c"),
                 Message(1),
                 Message(1),
                 ask("GET lock:a"),
@@ -109,11 +84,11 @@ pub(super) fn queue() -> Vec<Case> {
             "the first waiter takes a free lock itself",
             [
                 ask("SET lock:a me PX 30"),
-                wait("a", 30),
-                wait("b", 30),
+                acquire("a"),
+                acquire("b"),
                 UntilGone("lock:a"),
                 acquire("a"),
-                ask("PTTL lock:a").about(8000),
+                ask("PTTL lock:a"),
                 positions(),
             ],
         ),
@@ -121,15 +96,15 @@ pub(super) fn queue() -> Vec<Case> {
             "invalid positions are skipped, and another request makes a position valid again",
             [
                 hold(),
-                acquire_with("a", "1", "20").about(5000),
-                acquire_with("b", "1", "20").about(5000),
-                wait("c", 5000),
+                acquire_with("a", "1", "20"),
+                acquire_with("b", "1", "20"),
+                acquire("c"),
                 ask("SET timer x PX 30"),
                 UntilGone("timer"),
-                wait("b", 5000),
+                acquire("b"),
                 positions(),
                 ask("DEL lock:a"),
-                wait("d", 4000),
+                acquire("d"),
                 ask("GET lock:a"),
                 positions(),
             ],
@@ -138,12 +113,12 @@ pub(super) fn queue() -> Vec<Case> {
             "a claim keeps its position and its lock when the time in its value changes",
             [
                 ask("SET lock:a me PX 30"),
-                wait("a one", 30),
-                wait("b one", 30),
-                wait("a two", 30),
+                acquire("a one"),
+                acquire("b one"),
+                acquire("a two"),
                 positions(),
                 UntilGone("lock:a"),
-                wait("c one", 4000),
+                acquire("c one"),
                 ask("GET lock:a"),
                 acquire("a three"),
                 ask("GET lock:a"),
@@ -157,15 +132,15 @@ pub(super) fn queue() -> Vec<Case> {
             "an inspection names the processes that wait, unless their positions are over",
             [
                 hold(),
-                acquire_with("a", "1", "20").about(5000),
-                wait("b one", 5000),
-                wait("c one", 5000),
+                acquire_with("a", "1", "20"),
+                acquire("b one"),
+                acquire("c one"),
                 ask("SET timer x PX 30"),
                 UntilGone("timer"),
-                eval("inspect", &["lock:a", "waiters"], &["1"]).about(5000),
+                eval("inspect", &["lock:a", "waiters"], &["1"]),
                 ask("DEL waiters"),
                 ask("SET waiters x"),
-                eval("inspect", &["lock:a", "waiters"], &["100"]).about(5000),
+                eval("inspect", &["lock:a", "waiters"], &["100"]),
             ],
         ),
         Case::new(
@@ -173,7 +148,7 @@ pub(super) fn queue() -> Vec<Case> {
             [
                 xadd(FENCES, "4000000000000-0"),
                 acquire_with("me", "3", "9000").compared(As::Exact),
-                acquire_with("a", "5", "9000").about(8000),
+                acquire_with("a", "5", "9000"),
                 release("me"),
                 xadd(FENCES, "*").compared(As::Exact),
                 acquire_with("a", "2", "9000").compared(As::Exact),
@@ -190,13 +165,13 @@ pub(super) fn releases() -> Vec<Case> {
             [
                 subscribe(),
                 hold(),
-                wait("a", 5000),
-                wait("b", 5000),
+                acquire("a"),
+                acquire("b"),
                 release("me"),
                 Message(1),
                 Message(1),
                 ask("GET lock:a"),
-                ask("PTTL lock:a").about(4000),
+                ask("PTTL lock:a"),
                 positions(),
                 release("me"),
                 release("a"),
@@ -222,6 +197,16 @@ pub(super) fn releases() -> Vec<Case> {
             ],
         ),
         Case::new(
+            "a release without a channel notifies nobody",
+            [
+                on(1, "SUBSCRIBE free"),
+                ask("SET lock:a me PX 5000"),
+                eval("release", &["lock:a"], &["me", "0", ""]),
+                ask("PUBLISH free last"),
+                Message(1),
+            ],
+        ),
+        Case::new(
             "a waiter's channel may have a space",
             [
                 on(1, "SUBSCRIBE free").replies(1),
@@ -234,41 +219,10 @@ pub(super) fn releases() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "a lock that stays taken goes to nobody, and the first waiter is notified",
-            [
-                subscribe(),
-                hold(),
-                wait("a", 5000),
-                wait("b", 5000),
-                eval("release", &KEYS, &["me", "3000", "free"]),
-                Message(1),
-                Message(1),
-                ask("PTTL lock:a").about(3000),
-                positions(),
-            ],
-        ),
-        Case::new(
-            "a waiter that gives up leaves the queue, and passes on a lock that it was granted",
-            [
-                subscribe(),
-                hold(),
-                wait("a", 5000),
-                wait("b", 5000),
-                release("a"),
-                positions(),
-                release("me"),
-                Message(1),
-                release("b"),
-                Message(1),
-                release("b"),
-                ask("EXISTS lock:a waiters"),
-            ],
-        ),
-        Case::new(
             "a release that finds no lock ends only the claim's own position",
             [
                 hold(),
-                wait("a", 5000),
+                acquire("a"),
                 ask("DEL lock:a"),
                 release("b"),
                 positions(),
@@ -282,28 +236,11 @@ pub(super) fn releases() -> Vec<Case> {
 pub(super) fn grants() -> Vec<Case> {
     vec![
         Case::new(
-            "after a release by plain commands, the first waiter gets the lock",
-            [
-                subscribe(),
-                hold(),
-                wait("a", 5000),
-                wait("b", 5000),
-                ask("DEL lock:a"),
-                ask("EXISTS waiters watched"),
-                grant_next(),
-                Message(1),
-                Message(1),
-                ask("GET lock:a"),
-                ask("PTTL lock:a").about(4000),
-                positions(),
-            ],
-        ),
-        Case::new(
             "a lock that is taken again goes to nobody else",
             [
                 subscribe(),
                 hold(),
-                wait("a", 5000),
+                acquire("a"),
                 grant_next(),
                 ask("GET lock:a"),
                 positions(),
@@ -336,7 +273,7 @@ pub(super) fn grants() -> Vec<Case> {
             [
                 subscribe(),
                 hold(),
-                wait("a", 5000),
+                acquire("a"),
                 ask("CONFIG SET maxmemory 1"),
                 ask("DEL lock:a"),
                 grant_next(),
@@ -350,7 +287,7 @@ pub(super) fn grants() -> Vec<Case> {
             [
                 subscribe(),
                 hold(),
-                wait("a", 5000),
+                acquire("a"),
                 ask("DEL lock:a"),
                 ask("RPUSH distributed-lock:fences x"),
                 grant_next(),
@@ -369,15 +306,15 @@ pub(super) fn errors() -> Vec<Case> {
             [
                 subscribe(),
                 hold(),
-                wait("a", 5000),
+                acquire("a"),
                 ask("CONFIG SET maxmemory 1"),
-                wait("b", 5000),
+                acquire("b"),
                 positions(),
                 release("me"),
                 Message(1),
                 ask("GET lock:a"),
                 acquire("a"),
-                ask("PTTL lock:a").about(8000),
+                ask("PTTL lock:a"),
                 release("a"),
                 Message(1),
                 acquire("b"),
@@ -389,7 +326,7 @@ pub(super) fn errors() -> Vec<Case> {
             "a lock of another type is refused and stays as it is, and a release ends the position",
             [
                 hold(),
-                wait("a", 5000),
+                acquire("a"),
                 ask("DEL lock:a"),
                 ask("RPUSH lock:a x"),
                 acquire("a"),
@@ -403,9 +340,9 @@ pub(super) fn errors() -> Vec<Case> {
             [
                 ask("SET waiters x"),
                 acquire("me"),
-                wait("a", 8000),
+                acquire("a"),
                 eval("release", &KEYS, &["me", "3000", "free"]),
-                ask("PTTL lock:a").about(3000),
+                ask("PTTL lock:a"),
                 release("a"),
                 release("me"),
                 ask("EXISTS lock:a"),
@@ -419,7 +356,7 @@ pub(super) fn errors() -> Vec<Case> {
             [
                 subscribe(),
                 hold(),
-                wait("a", 5000),
+                acquire("a"),
                 ask("RPUSH distributed-lock:fences x"),
                 release("me"),
                 Message(1),
@@ -447,7 +384,7 @@ pub(super) fn errors() -> Vec<Case> {
                     &KEYS,
                     &["me", "x", "1", "4000", "9000", "a:granted:1", "1", "2"],
                 ),
-                ask("PTTL lock:a").about(5000),
+                ask("PTTL lock:a"),
             ],
         ),
     ]

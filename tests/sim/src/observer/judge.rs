@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::requests::identity;
 use super::{Hold, HoldId, Mode, Observer, lock_of};
-use crate::server::{Server, is_reserved, lock_of_holders};
+use crate::server::Server;
+use crate::server::layout::{belongs_to_waiters, identity, is_lock, is_reserved, lock_of_holders};
 
 /// The time for which a shutdown goes on to release claims whose requests got no reply.
 const LAST_CALL: Duration = Duration::from_millis(1_500);
@@ -138,10 +138,7 @@ impl Observer {
         let (hold, lock) = (&self.holds[id], lock_of(key));
         let is_stored = |server: &&&Server| {
             let holders = server.holders(&lock, now);
-            hold.value.is_some()
-                && holders
-                    .into_iter()
-                    .any(|value| Some(identity(value)) == hold.value.as_deref())
+            holders.iter().any(|holder| Some(&holder.claim) == hold.value.as_ref())
         };
         let stored = servers.iter().filter(is_stored).count();
         if stored + self.allowance.forgot(hold.asked) < self.quorum {
@@ -162,10 +159,9 @@ impl Observer {
             }
             let counted = |server: &&&Server| {
                 let last = if self.quorum == 1 {
-                    server.last_fence(b"lock:distributed-lock:fences", now)
+                    server.last_fence(now)
                 } else {
-                    let counter = server.text(b"lock:distributed-lock:fence", now);
-                    counter.and_then(|text| str::from_utf8(text).ok()?.parse().ok())
+                    server.fence_counter(now)
                 };
                 last >= Some(hold.fence)
             };
@@ -228,7 +224,8 @@ impl Observer {
                 } else if is_lock(name) && value.is_some_and(is_reserved) {
                     left.is_none_or(|left| left > RESERVED_MS)
                 } else if is_lock(name) {
-                    let mut claims = server.holders(name, now);
+                    let holders = server.holders(name, now);
+                    let mut claims: Vec<_> = holders.iter().map(|holder| holder.claim.as_slice()).collect();
                     if claims.is_empty() {
                         claims.extend(value);
                     }
@@ -276,17 +273,4 @@ impl Observer {
             claim.ends_with(format!(" m{machine}").as_bytes()) && *began + LAST_CALL <= released
         })
     }
-}
-
-/// Whether the key is a lock, and not one that the library stores besides its locks.
-fn is_lock(name: &[u8]) -> bool {
-    name.strip_prefix(b"lock:")
-        .is_some_and(|key| !key.starts_with(b"distributed-lock:"))
-}
-
-/// Whether the key is a queue, or the mark of a process that watches a lock.
-fn belongs_to_waiters(name: &[u8]) -> bool {
-    [b"waiters".as_slice(), b"watched"]
-        .iter()
-        .any(|kind| name.starts_with(&[b"lock:distributed-lock:", *kind, b":"].concat()))
 }

@@ -18,6 +18,7 @@ pub use tally::Tally;
 
 use votes::Votes;
 
+use crate::server::{Holder, SessionId};
 use crate::trace::Trace;
 
 /// The number of a hold in a run.
@@ -38,7 +39,9 @@ pub struct Observer {
     holds: Vec<Hold>,
     /// The locks that the servers have granted.
     votes: Votes,
-    /// The time at which each claim first asked for a position in the queue of waiters.
+    /// For each server and connection: the locks that its last commands took, and that have no fence yet.
+    unfenced: BTreeMap<(usize, SessionId), Vec<Holder>>,
+    /// The time at which each claim first got a position in the queue of waiters.
     waited: BTreeMap<Vec<u8>, Duration>,
     /// The machines on which a process was killed, and the times.
     kills: Vec<(usize, Duration)>,
@@ -115,6 +118,7 @@ impl Observer {
             quorum: servers / 2 + 1,
             holds: Vec::new(),
             votes: Votes::new(servers / 2 + 1),
+            unfenced: BTreeMap::new(),
             waited: BTreeMap::new(),
             kills: Vec::new(),
             shutdowns: BTreeMap::new(),
@@ -123,9 +127,14 @@ impl Observer {
         }
     }
 
-    /// A server has given a lock, or fences for it, to a claim (see [`Grant`](crate::server::Grant)).
+    /// A server has given a lock, or fences for it, to a claim. `fences` is empty if the claim has no fence yet.
     pub fn voted(&mut self, server: usize, lock: &[u8], claim: &[u8], fences: Range<u64>, at: Duration) {
         self.votes.add(server, lock, claim, fences, at);
+    }
+
+    /// A claim has become one of several holders of a lock.
+    pub fn joined(&mut self, lock: &[u8], claim: &[u8]) {
+        self.votes.join(lock, claim);
     }
 
     /// A server was asked to release a lock for a claim. `found`: the claim had it.
@@ -133,12 +142,12 @@ impl Observer {
         self.votes.release(server, lock, claim, found, at);
     }
 
-    /// A claim asked for a position in the queue of waiters.
+    /// A claim got a position in the queue of waiters.
     pub fn waits(&mut self, claim: &[u8], at: Duration) {
         self.waited.entry(claim.to_vec()).or_insert(at);
     }
 
-    /// Whether the process of a claim was killed after the claim had asked for a position in the queue.
+    /// Whether the process of a claim was killed after the claim had got a position in the queue.
     fn died_waiting(&self, claim: &[u8]) -> bool {
         let of = |machine: usize| claim.ends_with(format!(" m{machine}").as_bytes());
         let since = self.waited.get(claim);

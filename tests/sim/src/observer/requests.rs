@@ -1,61 +1,129 @@
 //! What the observer learns from the commands and scripts that the servers executed.
+//!
+//! It does not know which script ran, or what the position of an argument means. It reads the locks and claims that a
+//! request names, its writes, its reply, and the holders before and after it.
+
+use std::ops::Range;
 
 use super::Observer;
-use crate::server::Done;
+use crate::server::layout::{
+    FENCE_COUNTER, identity, is_claim, is_lock, is_shared, is_wait_queue, lock_of_holders, mentions,
+};
 use crate::server::resp::Reply;
-
-/// The part of a stored value that is the same in all requests of a claim: the token and the owner label.
-pub(super) fn identity(value: &[u8]) -> &[u8] {
-    value.split(|byte| *byte == b'\t').next().unwrap_or_default()
-}
+use crate::server::{Done, Holder, StreamId, Write};
 
 impl Observer {
     /// A server has executed a command or a script. `name`: the server's name.
     pub fn executed(&mut self, server: usize, name: &str, done: &Done) {
-        let claim = identity(&done.claim);
-        if let Some(found) = done.released() {
-            self.released(server, done.lock(), claim, found, done.at);
+        self.trace_request(name, done);
+        for defect in &done.defects {
+            self.violation(done.at, &format!("{name} cannot execute {defect}"));
         }
-        if done.name == "acquire_or_wait" {
-            self.waits(claim, done.at);
-        }
-        for grant in &done.grants {
-            self.voted(
-                server,
-                &grant.lock,
-                identity(&grant.claim),
-                grant.fences.clone(),
-                done.at,
-            );
-            if grant.joins {
-                self.votes.join(&grant.lock, identity(&grant.claim));
+        self.judge_other_holders(name, done);
+        self.note_releases(server, done);
+        self.note_waiters(done);
+        self.note_grants(server, name, done);
+    }
+
+    /// A request must not end, shorten or extend the hold of a claim whose token it does not have.
+    fn judge_other_holders(&mut self, name: &str, done: &Done) {
+        for old in &done.before {
+            if !done.after.contains(old) && !done.names(&old.claim) {
+                let verb = if holds(&done.after, &old.lock, &old.claim) {
+                    "changed"
+                } else {
+                    "ended"
+                };
+                let lock = String::from_utf8_lossy(&old.lock);
+                self.violation(
+                    done.at,
+                    &format!("{name}: a request has {verb} the hold of another claim on `{lock}`"),
+                );
             }
         }
-        if let ("renew" | "renew_holders", Reply::Bulk(replies)) = (done.name.as_str(), &done.reply)
-            && replies
-                .iter()
-                .zip(&done.held)
-                .any(|(reply, held)| *reply == b'1' && !held)
-        {
-            self.violation(
-                done.at,
-                &format!("{name}: a renewal has extended a lock of another claim"),
-            );
+    }
+
+    fn note_releases(&mut self, server: usize, done: &Done) {
+        if !done.is_release() {
+            return;
         }
-        let claim = if done.claim.is_empty() {
-            String::new()
-        } else {
-            self.show(&Reply::Bulk(done.claim.clone()))
-        };
+        for lock in done.locks() {
+            for claim in done.claims().map(identity) {
+                self.released(server, lock, claim, holds(&done.before, lock, claim), done.at);
+            }
+        }
+    }
+
+    /// Notes the waiters to which a release can grant the lock: those that want one lock for themselves.
+    fn note_waiters(&mut self, done: &Done) {
+        for claim in done.claims() {
+            if done.has_stored(claim, is_wait_queue) && !is_shared(claim) && done.locks().count() == 1 {
+                self.waits(identity(claim), done.at);
+            }
+        }
+    }
+
+    /// A grant makes a claim a holder, or stores a holder again and gives it new fences.
+    fn note_grants(&mut self, server: usize, name: &str, done: &Done) {
+        let mut unfenced = self.unfenced.remove(&(server, done.session)).unwrap_or_default();
+        // Plain commands take locks first. The next request of the connection draws the fence, if it is for no other claim.
+        if done.name != "set" {
+            for holder in unfenced.drain(..) {
+                if done.claims().next().is_none()
+                    && let Some(fences) = fences_in(&done.reply, &done.writes)
+                {
+                    self.voted(server, &holder.lock, &holder.claim, fences, done.at);
+                }
+            }
+        }
+        for holder in &done.after {
+            let Holder { lock, claim, .. } = holder;
+            let is_new = !holds(&done.before, lock, claim);
+            match done.fences_for(holder) {
+                Some(fences) => self.voted(server, lock, claim, fences, done.at),
+                None if !is_new => {}
+                None if done.name == "set" => {
+                    self.voted(server, lock, claim, 0..0, done.at);
+                    unfenced.push(holder.clone());
+                }
+                None => self.violation(done.at, &format!("{name}: a script has added a holder without a fence")),
+            }
+            if is_new && holder.is_shared {
+                self.joined(lock, claim);
+            }
+        }
+        if !unfenced.is_empty() {
+            self.unfenced.insert((server, done.session), unfenced);
+        }
+    }
+
+    fn trace_request(&mut self, name: &str, done: &Done) {
+        let claims: Vec<_> = done.claims().map(|claim| self.trace.token(identity(claim))).collect();
+        let claim = claims.join(" ");
+        let first = done.arguments.first().map(Vec::as_slice).unwrap_or_default();
         let reply = self.show(&done.reply);
-        let lock = match String::from_utf8_lossy(done.lock()) {
+        let lock = match String::from_utf8_lossy(first) {
             // Its end is random, as tokens are.
             channel if channel.starts_with("lock:distributed-lock:granted:") => {
-                format!("lock:distributed-lock:granted:{}", self.trace.token(done.lock()))
+                format!("lock:distributed-lock:granted:{}", self.trace.token(first))
             }
             lock => lock.into_owned(),
         };
-        let text = format!("{name} {} {lock} {claim} for {}: {reply}", done.name, done.session);
+        let mut text = format!("{name} {} {lock} {claim} for {}: {reply}", done.name, done.session);
+        // Scripts have no names, so their effect must tell a reader what they were.
+        if done.before != done.after {
+            let holders = done.after.iter().map(|Holder { lock, claim, left, .. }| {
+                format!(
+                    "{} {} {left} ms",
+                    String::from_utf8_lossy(lock),
+                    self.trace.token(claim)
+                )
+            });
+            let mut holders: Vec<_> = holders.collect();
+            // The server has them in the order of their random tokens.
+            holders.sort_unstable();
+            text = format!("{text}; holders now [{}]", holders.join(", "));
+        }
         self.trace.add(done.at, &text);
     }
 
@@ -74,8 +142,85 @@ impl Observer {
             }
             // A server that does not know a command repeats its arguments, which may be tokens.
             Reply::Error(text) => text.split(", with args").take(1).collect(),
-            Reply::Status(text) => (*text).to_owned(),
+            Reply::Status(text) => text.to_string(),
             Reply::Nil => "nothing".to_owned(),
         }
+    }
+}
+
+impl Done {
+    fn locks(&self) -> impl Iterator<Item = &[u8]> {
+        self.arguments.iter().map(Vec::as_slice).filter(|word| is_lock(word))
+    }
+
+    fn claims(&self) -> impl Iterator<Item = &[u8]> {
+        self.arguments.iter().map(Vec::as_slice).filter(|word| is_claim(word))
+    }
+
+    fn names(&self, claim: &[u8]) -> bool {
+        self.arguments.iter().any(|word| mentions(word, claim))
+    }
+
+    fn names_counter(&self) -> bool {
+        self.arguments.iter().any(|word| word == FENCE_COUNTER)
+    }
+
+    /// A release that comes too late writes nothing, and one that keeps the lock for a while writes what a renewal does. So
+    /// the reply decides: of the requests for a claim, only releases and those for Redlock's counter get an integer.
+    fn is_release(&self) -> bool {
+        matches!(self.reply, Reply::Int(_)) && !self.names_counter()
+    }
+
+    fn has_stored(&self, claim: &[u8], is_key: impl Fn(&[u8]) -> bool) -> bool {
+        self.writes
+            .iter()
+            .any(|write| matches!(write, Write::Value(key, value) if is_key(key) && mentions(value, claim)))
+    }
+
+    /// The fences that the request has given to a holder that it has stored: in a message with the holder's token, or in
+    /// the reply to the holder. For a vote of Redlock: the value that the server has counted.
+    fn fences_for(&self, Holder { lock, claim, .. }: &Holder) -> Option<Range<u64>> {
+        if !self.has_stored(claim, |key| key == lock || lock_of_holders(key).as_ref() == Some(lock)) {
+            return None;
+        }
+        if self.names_counter() {
+            return self.counter.map(|counted| counted..counted + 1);
+        }
+        let published = self.writes.iter().enumerate().find_map(|(index, write)| match write {
+            Write::Message(text) if mentions(text, claim) => {
+                fences_in(&Reply::bulk(text.as_slice()), &self.writes[..index])
+            }
+            _ => None,
+        });
+        published.or_else(|| fences_in(&self.reply, &self.writes).filter(|_| self.names(claim)))
+    }
+}
+
+fn holds(holders: &[Holder], lock: &[u8], claim: &[u8]) -> bool {
+    holders
+        .iter()
+        .any(|holder| holder.lock == lock && holder.claim == claim)
+}
+
+/// The fences from the one that a reply names to the last one that the writes have reserved in the stream.
+fn fences_in(reply: &Reply, writes: &[Write]) -> Option<Range<u64>> {
+    let last = writes.iter().rev().find_map(|write| match write {
+        Write::Entry(id) => Some(id),
+        _ => None,
+    });
+    let last = last?.fence()?;
+    // The fences of a grant are ids of one millisecond, which tells them from other numbers.
+    let block = |first: u64| (first / 1_000 == last / 1_000 && first <= last).then_some(first..last + 1);
+    match reply {
+        Reply::Int(number) => block(u64::try_from(*number).ok()?),
+        Reply::Bulk(text) => str::from_utf8(text).ok()?.split_whitespace().find_map(|word| {
+            block(if word.contains('-') {
+                StreamId::parse(word.as_bytes())?.fence()?
+            } else {
+                word.parse().ok()?
+            })
+        }),
+        Reply::Array(parts) => parts.iter().find_map(|part| fences_in(part, writes)),
+        _ => None,
     }
 }

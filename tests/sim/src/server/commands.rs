@@ -1,4 +1,4 @@
-//! The commands for data. Clients send them as they are; the scripts use the same functions of [`View`].
+//! The commands for data. Clients send them, and scripts call them.
 
 use super::resp::Reply;
 use super::store::{View, reply};
@@ -36,10 +36,22 @@ fn unknown(version: Version, command: &[Vec<u8>]) -> Reply {
     ))
 }
 
-/// Executes one command. `name`: its name in small letters.
-pub(super) fn execute(data: &mut View<'_>, name: &str, command: &[Vec<u8>]) -> Reply {
-    let version = data.version;
-    match (name, &command[1..]) {
+/// The name of a command in small letters, and its arguments.
+pub(super) fn split(command: &[Vec<u8>]) -> (String, &[Vec<u8>]) {
+    let name = command.first().map(|name| String::from_utf8_lossy(name).to_lowercase());
+    (name.unwrap_or_default(), command.get(1..).unwrap_or_default())
+}
+
+/// Executes one command.
+pub(super) fn execute(data: &mut View<'_>, command: &[Vec<u8>]) -> Reply {
+    let (name, arguments) = split(command);
+    let (name, version) = (name.as_str(), data.version);
+    let reply = match (name, arguments) {
+        ("getrange", [key, from, to]) => reply(
+            data.get(key)
+                .and_then(|text| range(text.unwrap_or_default(), from, to))
+                .map(Reply::Bulk),
+        ),
         ("get", [key]) => reply(data.get(key).map(text)),
         ("mget", keys) if !keys.is_empty() => {
             // A key of another type counts as missing.
@@ -67,26 +79,30 @@ pub(super) fn execute(data: &mut View<'_>, name: &str, command: &[Vec<u8>]) -> R
         ("linsert", [key, place, next, value]) if place.eq_ignore_ascii_case(b"before") => {
             reply(data.linsert_before(key, next, value).map(Reply::Int))
         }
-        ("lrange", [key, from, to]) if from == b"0" && to == b"-1" => reply(data.lrange(key).map(texts)),
+        ("lrange", [key, from, to]) => reply(data.lrange(key).and_then(|all| range(all, from, to)).map(texts)),
+        ("llen", [key]) => reply(data.lrange(key).map(|all| count(all.iter()))),
+        ("lindex", [key, index]) => reply(integer(index).and_then(|index| data.lindex(key, index)).map(text)),
+        ("lset", [key, index, value]) => reply(
+            integer(index)
+                .and_then(|index| data.lset(key, index, value))
+                .map(|()| Reply::OK),
+        ),
+        ("lpop", [key]) => reply(data.lpop(key).map(text)),
+        ("lrem", [key, most, value]) => reply(
+            integer(most)
+                .and_then(|most| data.lrem(key, most, value))
+                .map(Reply::Int),
+        ),
         ("zadd", [key, score, member]) => reply(zadd(data, key, score, member)),
         ("zrem", [key, member]) => reply(data.zrem(key, member).map(|removed| Reply::Int(removed.into()))),
         ("zscore", [key, member]) => reply(data.zscore(key, member).map(|score| score.map_or(Reply::Nil, number))),
         ("zcard", [key]) => reply(data.zrange(key).map(|members| count(members.iter()))),
-        ("zrange", [key, from, to]) if from == b"0" && to == b"-1" => {
-            let members = data.zrange(key);
-            reply(members.map(|members| texts(members.into_iter().map(|(member, _)| member).collect())))
-        }
-        // The member with the largest score.
-        ("zrevrange", [key, from, to, withscores])
-            if from == b"0" && to == b"0" && withscores.eq_ignore_ascii_case(b"withscores") =>
-        {
-            reply(data.zrange(key).map(|mut members| {
-                let last = members
-                    .pop()
-                    .map(|(member, score)| vec![Reply::Bulk(member), number(score)]);
-                Reply::Array(last.unwrap_or_default())
-            }))
-        }
+        ("zrange" | "zrevrange", [key, from, to, options @ ..]) => reply(data.zrange(key).and_then(|mut all| {
+            if name == "zrevrange" {
+                all.reverse();
+            }
+            members(range(all, from, to)?, options)
+        })),
         ("zrangebyscore", [key, least, most]) => reply(zrangebyscore(data, key, least, most)),
         ("zremrangebyscore", [key, least, most]) => reply(zremrangebyscore(data, key, least, most)),
         ("xadd", [key, nomkstream, _, _, _, _, ..])
@@ -103,12 +119,17 @@ pub(super) fn execute(data: &mut View<'_>, name: &str, command: &[Vec<u8>]) -> R
             let (seconds, micros) = data.time();
             Reply::Array([seconds, micros].map(|part| Reply::bulk(part.to_string())).into())
         }
-        ("ping", []) => Reply::Status("PONG"),
+        ("publish", [channel, message]) => Reply::Int(data.publish(channel, message)),
+        ("pubsub", [what, channels @ ..]) if what.eq_ignore_ascii_case(b"numsub") => {
+            let counted = |channel: &Vec<u8>| [Reply::bulk(channel.as_slice()), count(data.subscribers(channel))];
+            Reply::Array(channels.iter().flat_map(counted).collect())
+        }
+        ("ping", []) => Reply::Status("PONG".into()),
         ("echo", [message]) => Reply::bulk(message.as_slice()),
         // There are no replicas, so a real server replies the same after the timeout.
         ("wait", [_, _]) => Reply::Int(0),
         ("role", []) => Reply::Array(vec![Reply::bulk("master"), Reply::Int(0), Reply::Array(Vec::new())]),
-        ("client", [what, _]) if what.eq_ignore_ascii_case(b"setname") => Reply::Status("OK"),
+        ("client", [what, _]) if what.eq_ignore_ascii_case(b"setname") => Reply::OK,
         ("auth", [_] | [_, _]) => Reply::error(
             "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
         ),
@@ -119,19 +140,47 @@ pub(super) fn execute(data: &mut View<'_>, name: &str, command: &[Vec<u8>]) -> R
             _,
         ) => wrong_arguments(name),
         _ => unknown(version, command),
-    }
+    };
+    data.log.check(name, &reply);
+    reply
 }
 
 fn text(value: Option<Vec<u8>>) -> Reply {
     value.map_or(Reply::Nil, Reply::Bulk)
 }
 
-fn texts(values: Vec<Vec<u8>>) -> Reply {
+pub(super) fn texts(values: Vec<Vec<u8>>) -> Reply {
     Reply::Array(values.into_iter().map(Reply::Bulk).collect())
 }
 
 fn count<T>(found: impl Iterator<Item = T>) -> Reply {
     Reply::Int(i64::try_from(found.count()).unwrap_or(i64::MAX))
+}
+
+pub(super) fn integer(text: &[u8]) -> Result<i64, String> {
+    let number = str::from_utf8(text).ok().and_then(|text| text.parse().ok());
+    number.ok_or_else(|| "ERR value is not an integer or out of range".to_owned())
+}
+
+/// The elements between two indexes, both included. A negative index counts from the end.
+fn range<T>(mut all: Vec<T>, from: &[u8], to: &[u8]) -> Result<Vec<T>, String> {
+    let length = i64::try_from(all.len()).unwrap_or(i64::MAX);
+    let index = |text| integer(text).map(|index| if index < 0 { length + index } else { index });
+    all.truncate(usize::try_from(index(to)?).map_or(0, |last| last + 1));
+    Ok(all.split_off(usize::try_from(index(from)?).unwrap_or(0).min(all.len())))
+}
+
+/// Members of a sorted set, with their scores if the options ask for them.
+fn members(found: Vec<(Vec<u8>, f64)>, options: &[Vec<u8>]) -> Result<Reply, String> {
+    let found = found.into_iter();
+    match options {
+        [] => Ok(texts(found.map(|(member, _)| member).collect())),
+        [option] if option.eq_ignore_ascii_case(b"withscores") => {
+            let pairs = found.flat_map(|(member, score)| [Reply::Bulk(member), number(score)]);
+            Ok(Reply::Array(pairs.collect()))
+        }
+        _ => Err("ERR the simulated server does not know these options".to_owned()),
+    }
 }
 
 /// A score. Those of the library are whole numbers, which all versions write in the same way.
@@ -212,5 +261,5 @@ fn set(data: &mut View<'_>, key: &[u8], value: &[u8], options: &[Vec<u8>]) -> Re
         return Ok(old);
     }
     data.set(key, value, ttl)?;
-    Ok(if returns_old { old } else { Reply::Status("OK") })
+    Ok(if returns_old { old } else { Reply::OK })
 }

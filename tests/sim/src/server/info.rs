@@ -63,7 +63,7 @@ impl Server {
             ["get", "maxmemory-policy"] => Reply::Array(["maxmemory-policy", "noeviction"].map(Reply::bulk).into()),
             ["set", "maxmemory", bytes] => {
                 self.full = *bytes != "0";
-                Reply::Status("OK")
+                Reply::OK
             }
             _ => Reply::error("ERR the simulated server does not know this setting"),
         }

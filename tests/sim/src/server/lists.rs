@@ -33,6 +33,7 @@ impl View<'_> {
                 1
             }
         };
+        self.log.stored(key, value);
         Ok(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
@@ -46,7 +47,9 @@ impl View<'_> {
             return Ok(-1);
         };
         list.insert(index, value.to_vec());
-        Ok(i64::try_from(list.len()).unwrap_or(i64::MAX))
+        let count = list.len();
+        self.log.stored(key, value);
+        Ok(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
     /// LRANGE key 0 -1: all values.
@@ -54,11 +57,17 @@ impl View<'_> {
         Ok(self.list(key)?.map_or_else(Vec::new, |list| list.clone()))
     }
 
+    /// LINDEX.
+    pub(super) fn lindex(&mut self, key: &[u8], index: i64) -> Result<Option<Vec<u8>>, String> {
+        Ok(self.list(key)?.and_then(|list| element(list, index).cloned()))
+    }
+
     /// LSET of an existing value.
-    pub(super) fn lset(&mut self, key: &[u8], index: usize, value: &[u8]) -> Result<(), String> {
+    pub(super) fn lset(&mut self, key: &[u8], index: i64, value: &[u8]) -> Result<(), String> {
         self.need_memory()?;
-        let stored = self.list(key)?.ok_or("ERR no such key")?.get_mut(index);
+        let stored = element(self.list(key)?.ok_or("ERR no such key")?, index);
         *stored.ok_or("ERR index out of range")? = value.to_vec();
+        self.log.stored(key, value);
         Ok(())
     }
 
@@ -73,15 +82,27 @@ impl View<'_> {
         Ok(first)
     }
 
-    /// LREM key 1 value: removes the first equal value.
-    pub(super) fn lrem(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
+    /// LREM: removes `count` equal values, from the end if it is negative, and all if it is 0. Returns their number.
+    pub(super) fn lrem(&mut self, key: &[u8], count: i64, value: &[u8]) -> Result<i64, String> {
         self.need_no_memory();
-        if let Some(list) = self.list(key)?
-            && let Some(index) = list.iter().position(|other| other == value)
+        let mut removed = 0;
+        while let Some(list) = self.list(key)?
+            && (count == 0 || removed < count.abs())
         {
+            let mut equal = (0..list.len()).filter(|index| list[*index] == value);
+            let Some(index) = (if count < 0 { equal.next_back() } else { equal.next() }) else {
+                break;
+            };
             list.remove(index);
+            removed += 1;
         }
         self.delete_if_empty(key);
-        Ok(())
+        Ok(removed)
     }
+}
+
+/// A negative index counts from the end.
+fn element(list: &mut [Vec<u8>], index: i64) -> Option<&mut Vec<u8>> {
+    let start = if index < 0 { list.len() } else { 0 };
+    list.get_mut(start.checked_add_signed(isize::try_from(index).ok()?)?)
 }

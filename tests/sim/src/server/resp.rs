@@ -1,10 +1,12 @@
 //! RESP2, the second version of the protocol: parses commands and writes replies.
 
+use std::borrow::Cow;
+
 /// A reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
     /// `+OK` and the like.
-    Status(&'static str),
+    Status(Cow<'static, str>),
     /// `-CODE text`.
     Error(String),
     /// A number.
@@ -20,6 +22,9 @@ pub enum Reply {
 }
 
 impl Reply {
+    /// `+OK`.
+    pub const OK: Self = Self::Status(Cow::Borrowed("OK"));
+
     /// A text.
     #[must_use]
     pub fn bulk(text: impl Into<Vec<u8>>) -> Self {

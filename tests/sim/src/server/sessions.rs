@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::done::Grant;
+use super::done::Write;
 use super::resp::Reply;
+use super::store::View;
 use super::{Server, commands};
 
 /// The number of a connection. No other connection of the server has the same one, also after a restart.
@@ -17,8 +18,6 @@ pub type Outbox = UnboundedSender<Vec<u8>>;
 
 pub(super) struct Session {
     pub(super) database: u8,
-    /// The grant of the last command, if that was a `SET … NX GET` that took a lock.
-    pub(super) taken: Option<Grant>,
     channels: BTreeSet<Vec<u8>>,
     outbox: Outbox,
 }
@@ -29,7 +28,6 @@ impl Server {
         self.last_session += 1;
         let session = Session {
             database: 0,
-            taken: None,
             channels: BTreeSet::new(),
             outbox,
         };
@@ -125,20 +123,6 @@ impl Server {
         Reply::Each(replies.collect())
     }
 
-    /// Sends a message to all subscribers of the channel. Returns their number.
-    pub(super) fn publish(&mut self, channel: &[u8], message: &[u8]) -> i64 {
-        let mut subscribers = 0;
-        for session in self
-            .sessions
-            .values()
-            .filter(|session| session.channels.contains(channel))
-        {
-            let parts = [b"message", channel, message].map(Reply::bulk);
-            subscribers += i64::from(session.outbox.send(Reply::Array(parts.into()).encode()).is_ok());
-        }
-        subscribers
-    }
-
     pub(super) fn select(&mut self, id: SessionId, index: &[u8]) -> Reply {
         match (
             String::from_utf8_lossy(index).parse::<i64>(),
@@ -146,11 +130,30 @@ impl Server {
         ) {
             (Ok(index), Some(session)) if (0..16).contains(&index) => {
                 session.database = u8::try_from(index).unwrap_or_default();
-                Reply::Status("OK")
+                Reply::OK
             }
             (Ok(_), _) => Reply::error("ERR DB index is out of range"),
             (Err(_), _) => Reply::error("ERR value is not an integer or out of range"),
         }
+    }
+}
+
+impl View<'_> {
+    /// Sends a message to all subscribers of the channel. Returns their number.
+    pub(super) fn publish(&mut self, channel: &[u8], message: &[u8]) -> i64 {
+        self.log.writes.push(Write::Message(message.to_vec()));
+        let mut subscribers = 0;
+        for session in self.subscribers(channel) {
+            let parts = [b"message", channel, message].map(Reply::bulk);
+            subscribers += i64::from(session.outbox.send(Reply::Array(parts.into()).encode()).is_ok());
+        }
+        subscribers
+    }
+
+    pub(super) fn subscribers(&self, channel: &[u8]) -> impl Iterator<Item = &Session> {
+        self.sessions
+            .values()
+            .filter(move |session| session.channels.contains(channel))
     }
 }
 

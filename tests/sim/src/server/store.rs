@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use super::commands::integer;
+use super::done::Log;
 use super::resp::Reply;
+use super::sessions::{Session, SessionId};
 use super::sorted_sets::SortedSet;
 use super::streams::StreamId;
 use super::version::Version;
@@ -29,7 +32,6 @@ struct Entry {
 pub(super) struct Store(BTreeMap<(u8, Vec<u8>), Entry>);
 
 /// One database during one command or script. The time does not change in it, as on a real server.
-#[derive(Debug)]
 pub(super) struct View<'a> {
     pub(super) store: &'a mut Store,
     pub(super) version: Version,
@@ -38,13 +40,13 @@ pub(super) struct View<'a> {
     pub(super) now: i64,
     /// The server refuses writes that need memory. In a script, it allows all writes after the first one that it allowed.
     pub(super) full: bool,
-    /// See [`Server::ignores_times`](super::Server::ignores_times).
-    pub(super) ignores_times: bool,
+    /// The connections, for PUBLISH.
+    pub(super) sessions: &'a BTreeMap<SessionId, Session>,
+    pub(super) log: &'a mut Log,
 }
 
 pub(super) const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
-const NO_INTEGER: &str = "ERR value is not an integer or out of range";
 
 impl Store {
     pub(super) fn clear(&mut self) {
@@ -147,6 +149,7 @@ impl View<'_> {
     pub(super) fn set(&mut self, key: &[u8], value: &[u8], ttl: Option<&[u8]>) -> Result<(), String> {
         self.need_memory()?;
         let expires_at = ttl.map(|ttl| self.expiry_of_set(ttl)).transpose()?;
+        self.log.stored(key, value);
         let value = Value::Text(value.to_vec());
         self.store
             .0
@@ -154,18 +157,9 @@ impl View<'_> {
         Ok(())
     }
 
-    /// SET key value NX PX ttl. Returns false if the key exists.
-    pub(super) fn set_new(&mut self, key: &[u8], value: &[u8], ttl: &[u8]) -> Result<bool, String> {
-        self.need_memory()?;
-        self.expiry_of_set(ttl)?;
-        if self.exists(key) {
-            return Ok(false);
-        }
-        self.set(key, value, Some(ttl)).map(|()| true)
-    }
-
     /// DELIFEQ. Returns whether the key had the value, and is deleted.
     pub(super) fn del_if_equal(&mut self, key: &[u8], value: &[u8]) -> Result<bool, String> {
+        self.need_no_memory();
         let is_equal = self.get(key)?.as_deref() == Some(value);
         Ok(is_equal && self.del(key))
     }
@@ -227,8 +221,7 @@ impl View<'_> {
     }
 
     fn expiry(&self, ttl: &[u8], command: &str, minimum: i64) -> Result<i64, String> {
-        let ttl = str::from_utf8(ttl).ok().and_then(|text| text.parse::<i64>().ok());
-        let ttl = ttl.ok_or(NO_INTEGER)?;
+        let ttl = integer(ttl)?;
         self.millis()
             .checked_add(ttl)
             .filter(|_| ttl >= minimum)

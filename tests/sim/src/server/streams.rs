@@ -2,11 +2,12 @@
 
 use std::fmt;
 
+use super::done::Write;
 use super::store::{Value, View, WRONG_TYPE};
 
 /// The id of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct StreamId {
+pub struct StreamId {
     /// Milliseconds since 1970.
     pub(super) ms: u64,
     /// Distinguishes the entries of one millisecond.
@@ -16,7 +17,7 @@ pub(super) struct StreamId {
 impl StreamId {
     const ZERO: Self = Self { ms: 0, number: 0 };
 
-    pub(super) fn parse(text: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let text = str::from_utf8(text).ok()?;
         let (ms, number) = text.split_once('-').unwrap_or((text, "0"));
         Some(Self {
@@ -27,7 +28,7 @@ impl StreamId {
 
     /// The id as a fence (see `fences.lua`). `None`: the second part has more than three digits, so the number could be
     /// that of a later id.
-    pub(super) fn fence(self) -> Option<u64> {
+    pub(crate) fn fence(self) -> Option<u64> {
         (self.number < 1_000).then(|| self.ms * 1_000 + self.number)
     }
 
@@ -67,11 +68,11 @@ impl View<'_> {
             return Err("ERR The ID specified in XADD must be greater than 0-0".to_owned());
         }
         let now = u64::try_from(self.millis()).unwrap_or_default();
-        match self.value(key) {
+        let id = match self.value(key) {
             None => {
                 let id = given.unwrap_or_else(|| StreamId::ZERO.next(now));
                 self.put(key, Value::Stream(id));
-                Ok(id)
+                id
             }
             Some(Value::Stream(last)) => {
                 let id = given.unwrap_or_else(|| last.next(now));
@@ -81,9 +82,11 @@ impl View<'_> {
                     );
                 }
                 *last = id;
-                Ok(id)
+                id
             }
-            Some(_) => Err(WRONG_TYPE.to_owned()),
-        }
+            Some(_) => return Err(WRONG_TYPE.to_owned()),
+        };
+        self.log.writes.push(Write::Entry(id));
+        Ok(id)
     }
 }

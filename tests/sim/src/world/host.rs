@@ -8,6 +8,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
 use turmoil::net::{TcpListener, TcpStream};
 
+use super::lock;
+use super::timestamps::Timestamps;
 use crate::server::{Server, resp};
 
 /// Where every server listens.
@@ -17,6 +19,8 @@ pub(super) const PORT: u16 = 6379;
 #[derive(Clone)]
 pub(super) struct Host {
     server: Arc<Mutex<Server>>,
+    /// They outlive a restart, as the data may.
+    timestamps: Arc<Mutex<Timestamps>>,
     /// Not tokio's `watch`, which wakes in a random order.
     frozen: Arc<(AtomicBool, Notify)>,
 }
@@ -25,6 +29,7 @@ impl Host {
     pub(super) fn new(server: Server) -> Self {
         Self {
             server: Arc::new(Mutex::new(server)),
+            timestamps: Arc::default(),
             frozen: Arc::default(),
         }
     }
@@ -62,8 +67,10 @@ impl Host {
         let (mut incoming, mut outgoing) = stream.into_split();
         let (outbox, mut replies) = mpsc::unbounded_channel::<Vec<u8>>();
         let id = self.server().connect(outbox);
+        let timestamps = Arc::clone(&self.timestamps);
         tokio::task::spawn_local(async move {
-            while let Some(bytes) = replies.recv().await {
+            while let Some(mut bytes) = replies.recv().await {
+                lock(&timestamps).restore(&mut bytes);
                 if outgoing.write_all(&bytes).await.is_err() {
                     return;
                 }
@@ -74,8 +81,11 @@ impl Host {
         while let Ok(read @ 1..) = incoming.read(&mut chunk).await {
             buffer.extend_from_slice(&chunk[..read]);
             // What it has received is carried out when it goes on, whoever still waits for the answer.
-            while let Ok(Some(command)) = resp::next_command(&mut buffer) {
+            while let Ok(Some(mut command)) = resp::next_command(&mut buffer) {
                 self.thawed().await;
+                for argument in &mut command {
+                    lock(&self.timestamps).substitute(argument);
+                }
                 let now = turmoil::sim_elapsed().unwrap_or_default();
                 self.server().handle(id, &command, now);
             }

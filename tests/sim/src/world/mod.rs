@@ -4,6 +4,7 @@ mod faults;
 mod host;
 mod machine;
 mod network;
+mod timestamps;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -65,7 +66,7 @@ impl World {
                 };
                 let mut server = Server::new(server(index), clock);
                 server.version = plan.version;
-                server.ignores_times = true;
+                server.patch = plan.patch;
                 Host::new(server)
             })
             .collect();
@@ -133,6 +134,11 @@ impl World {
         lock(&self.observer)
     }
 
+    /// Whether a server has applied the plan's patch to a script.
+    pub(crate) fn has_patched(&self) -> bool {
+        self.servers.iter().any(|host| host.server().has_patched)
+    }
+
     /// The true time.
     pub(crate) fn now(&self) -> Duration {
         self.sim.elapsed()
@@ -185,12 +191,6 @@ impl World {
             let mut server = host.server();
             for done in std::mem::take(&mut server.done) {
                 observer.executed(index, &server.name, &done);
-            }
-            for script in std::mem::take(&mut server.unknown_scripts) {
-                observer.violation(
-                    self.sim.elapsed(),
-                    &format!("{} was sent a script that it does not know:\n{script}", server.name),
-                );
             }
         }
     }

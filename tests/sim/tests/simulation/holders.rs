@@ -5,7 +5,7 @@ use std::time::Duration;
 use lock_runtime::{LockGuard, LockManager};
 use lock_sim::observer::{HoldId, Mode, Observer};
 use lock_sim::server::resp::Reply;
-use lock_sim::server::{Done, Grant, Server, ServerClock, SessionId};
+use lock_sim::server::{Server, ServerClock, SessionId};
 
 const LOCK: &str = "lock:k0";
 const OTHER_LOCK: &str = "lock:k1";
@@ -39,28 +39,17 @@ impl World {
         self.server.execute(self.session, &command, NOW)
     }
 
-    /// The server has granted these locks, and the process of the machine has got the lease. The value of the claim ends with its
-    /// mode, as the library writes it.
+    /// The server has granted these locks, and the process of the machine has got the lease.
     fn hold(&mut self, machine: usize, guard: &LockGuard, mode: Mode, locks: &[&str]) -> HoldId {
         let fence = guard.fence().get();
-        let claim = value(machine, mode);
-        let grant = |lock: &&str| Grant {
-            lock: lock.as_bytes().to_vec(),
-            claim: claim.clone().into_bytes(),
-            fences: fence..fence + 1,
-            joins: mode != Mode::Alone,
-        };
-        let done = Done {
-            at: NOW,
-            session: self.session,
-            name: "acquire_together".to_owned(),
-            keys: Vec::new(),
-            claim: claim.clone().into_bytes(),
-            held: Vec::new(),
-            reply: Reply::Int(0),
-            grants: locks.iter().map(grant).collect(),
-        };
-        self.observer.executed(0, "s1", &done);
+        let claim = format!("token{machine} m{machine}");
+        for lock in locks {
+            self.observer
+                .voted(0, lock.as_bytes(), claim.as_bytes(), fence..fence + 1, NOW);
+            if mode != Mode::Alone {
+                self.observer.joined(lock.as_bytes(), claim.as_bytes());
+            }
+        }
         self.observer.granted(machine, guard.lease(), mode, NOW, NOW)
     }
 

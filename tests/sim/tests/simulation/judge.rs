@@ -28,7 +28,7 @@ fn stored(key: &[u8], value: &[u8]) -> Server {
     let (outbox, _replies) = tokio::sync::mpsc::unbounded_channel();
     let session = server.connect(outbox);
     let set = [b"SET".as_slice(), key, value, b"PX", b"60000"].map(<[u8]>::to_vec);
-    assert_eq!(server.execute(session, &set, Duration::ZERO), Reply::Status("OK"));
+    assert_eq!(server.execute(session, &set, Duration::ZERO), Reply::OK);
     server
 }
 

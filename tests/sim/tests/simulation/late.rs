@@ -9,6 +9,8 @@ use lock_sim::run::run_plan;
 use lock_sim::server::resp::Reply;
 use lock_sim::server::{Server, ServerClock};
 
+use crate::seeds::SCALE;
+
 const LOCK: &[u8] = b"lock:k0";
 const CLAIM: &[u8] = b"token m0";
 /// The time at which the shutdown begins, and the time at which a request arrives after the last release of the shutdown.
@@ -28,7 +30,7 @@ fn server() -> Server {
     let (outbox, _replies) = tokio::sync::mpsc::unbounded_channel();
     let session = server.connect(outbox);
     let set = [b"SET".as_slice(), LOCK, CLAIM, b"PX", b"2000"].map(<[u8]>::to_vec);
-    assert_eq!(server.execute(session, &set, ARRIVED), Reply::Status("OK"));
+    assert_eq!(server.execute(session, &set, ARRIVED), Reply::OK);
     server
 }
 
@@ -142,12 +144,15 @@ fn with_a_slow_end(seed: u64) -> Plan {
 #[test]
 fn a_shutdown_clears_up_behind_late_requests_as_long_as_it_can() {
     let (mut unanswered, mut given_up) = (0, 0);
-    for seed in 0..60 {
+    for seed in 0..6 * SCALE {
         let outcome = run_plan(&with_a_slow_end(seed), false);
         assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}");
         unanswered += outcome.tally.unavailable;
         given_up += outcome.tally.abandoned;
     }
     // Otherwise there was nothing to release.
-    assert!(unanswered > 20 && given_up > 20, "{unanswered} {given_up}");
+    assert!(
+        unanswered > 2 * SCALE && given_up > 2 * SCALE,
+        "{unanswered} {given_up}"
+    );
 }

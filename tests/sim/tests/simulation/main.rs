@@ -12,5 +12,6 @@ mod holders;
 mod judge;
 mod late;
 mod requests;
+mod script_bugs;
 mod seeds;
 mod server;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use lock_runtime::{LockGuard, LockManager};
+use lock_sim::conformance::library_script;
 use lock_sim::observer::{Mode, Observer};
 use lock_sim::server::resp::Reply;
-use lock_sim::server::scripts::TWINS;
 use lock_sim::server::{Server, ServerClock, SessionId, Version};
 
 const LOCK: &str = "lock:k0";
@@ -67,8 +67,7 @@ impl World {
 
     /// Sends a script with `keys` keys.
     fn send_script(&mut self, name: &str, keys: usize, arguments: &[&str]) -> Reply {
-        let twin = TWINS.iter().find(|twin| twin.name == name).unwrap();
-        self.send(&[&["EVAL", twin.text, &keys.to_string()], arguments].concat())
+        self.send(&[&["EVAL", &library_script(name), &keys.to_string()], arguments].concat())
     }
 
     /// The first command of an acquire.
@@ -146,7 +145,7 @@ async fn a_set_that_returns_a_value_is_no_grant() {
     for holder in [MINE, THEIRS] {
         let (guard, fence) = lease().await;
         let mut world = World::new();
-        world.send(&["SET", LOCK, holder, "PX", "5000"]);
+        world.send_over(world.sessions[1], &["SET", LOCK, holder, "PX", "5000"]);
         world.prepare_fence(fence);
         assert_eq!(world.take(MINE), Reply::bulk(holder));
         world.make_fence();
@@ -304,7 +303,11 @@ async fn a_released_claim_is_no_hold_any_more() {
         let reply = world.send(delete);
         assert_eq!(reply == Reply::Int(1), is_released, "{version}: {reply:?}");
         world.hold(0, &guard);
-        world.assert_wrong(if is_released { &[NOT_GRANTED, NOT_STORED] } else { &[] });
+        world.assert_wrong(if is_released {
+            &[NOT_GRANTED, NOT_STORED]
+        } else {
+            &["unknown command"]
+        });
     }
     let (guard, fence) = lease().await;
     let mut world = World::with(Version::REDIS_7_0);
@@ -378,4 +381,43 @@ fn what_belongs_to_waiters_must_have_a_time_to_live() {
         .observer
         .no_lock_for_ever(&[&world.server], Duration::from_secs(5), world.now);
     world.assert_wrong(&["waiters", "watched"]);
+}
+
+#[test]
+fn an_unknown_command_or_a_lua_error_is_a_violation_even_if_the_script_goes_on() {
+    let mut world = World::new();
+    world.send(&["GEOPOS", "a"]);
+    world.assert_wrong(&["unknown command 'GEOPOS'"]);
+    for (script, wrong) in [
+        ("redis.pcall('GEOPOS', 'a') return 1", "unknown command 'GEOPOS'"),
+        ("redis.pcall('SET', 'a', 1, 'SOON') return 1", "set: ERR syntax error"),
+        ("redis.pcall('GET', nil)", "must be strings or integers"),
+        ("return 1 +", "syntax error"),
+        ("return 1 + ARGV[1]", "attempt to perform arithmetic"),
+        ("return missing", "no global missing"),
+        ("return math.random()", "no math.random"),
+        ("leaked = 1", "readonly table"),
+    ] {
+        let mut world = World::new();
+        world.send(&["EVAL", script, "0"]);
+        world.assert_wrong(&[wrong]);
+    }
+}
+
+#[tokio::test]
+async fn a_claim_is_given_up_by_a_release_that_deletes_nothing() {
+    let (guard, fence) = lease().await;
+    // The release overtakes the acquire.
+    let mut world = World::new();
+    world.send_script("release", 1, &[LOCK, MINE, "0", ""]);
+    world.acquire(MINE, fence);
+    world.hold(0, &guard);
+    world.assert_wrong(&[NOT_GRANTED, NOT_STORED]);
+
+    // The lock stays taken for a while.
+    let mut world = World::new();
+    world.acquire(MINE, fence);
+    world.send_script("release", 1, &[LOCK, MINE, "1000", ""]);
+    world.hold(0, &guard);
+    world.assert_wrong(&[NOT_GRANTED, NOT_STORED]);
 }

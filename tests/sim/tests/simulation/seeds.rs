@@ -1,17 +1,22 @@
-//! A few hundred runs, and the promise that a seed gives the same one again.
+//! Runs from seeds, and the promise that a seed gives the same one again.
 
 use lock_sim::batch::{Batch, Servers};
 use lock_sim::run;
 
-/// So many runs fit into half a minute without optimization.
-const SEEDS: u64 = 240;
+/// A seed takes most of a second without optimization. `cargo xtask ci --only simulation` optimizes, and runs more.
+pub(crate) const SCALE: u64 = if option_env!("LOCK_SIM_THOROUGH").is_some() {
+    50
+} else {
+    1
+};
+pub(crate) const SEEDS: u64 = 20 * SCALE;
 
 #[test]
-fn nothing_goes_wrong_in_a_few_hundred_runs() {
+fn nothing_goes_wrong_in_any_run() {
     let batch = Batch {
         seeds: 0..SEEDS,
         servers: Servers::Both,
-        threads: 2,
+        threads: 1,
     };
     let summary = batch.run(|progress| println!("{progress}"));
     assert!(summary.wrong.is_empty(), "{summary}");
@@ -30,7 +35,7 @@ fn nothing_goes_wrong_in_a_few_hundred_runs() {
 #[test]
 fn a_seed_gives_the_same_run_again() {
     for servers in [1, 5] {
-        for seed in 0..6 {
+        for seed in 0..SCALE {
             let (first, second) = (run(seed, servers, false), run(seed, servers, false));
             assert!(first.events > 50, "{first:?}");
             assert_eq!(

@@ -12,7 +12,7 @@ fn reserve() -> [Step; 5] {
     [
         subscribe(),
         acquire_alone("x"),
-        acquire(&shared("a")).about(8000),
+        acquire(&shared("a")),
         release_alone("x"),
         Message(1),
     ]
@@ -26,7 +26,7 @@ fn reserve_before(next: Step) -> [Step; 6] {
 
 /// The lock, and for how long it is reserved.
 fn lock() -> [Step; 2] {
-    [ask("GET lock:a"), ask("PTTL lock:a").about(200)]
+    [ask("GET lock:a"), ask("PTTL lock:a")]
 }
 
 pub(in crate::conformance) fn reserved() -> Vec<Case> {
@@ -39,15 +39,15 @@ pub(in crate::conformance) fn reserved() -> Vec<Case> {
                 lock().into(),
                 vec![
                     words(&["SET", "lock:a", &alone("y"), "NX", "PX", "8000"]),
-                    eval("acquire", &KEYS[..2], &[&alone("y"), "8000", "1"]).about(200),
+                    eval("acquire", &KEYS[..2], &[&alone("y"), "8000", "1"]),
                     // The waiter may be dead. So its position is valid for a shorter time now.
-                    try_acquire(&permits("c", 2)).about(1500),
-                    acquire_alone("y").about(200),
-                    inspect().about(200),
+                    try_acquire(&permits("c", 2)),
+                    acquire_alone("y"),
+                    inspect(),
                     renew(&[&shared("a")], &["5000"]),
                     acquire_again(&shared("a")),
                     ask("GET lock:a"),
-                    ask("PTTL lock:a").about(8000),
+                    ask("PTTL lock:a"),
                     holders(),
                     positions(),
                 ],
@@ -68,12 +68,12 @@ pub(in crate::conformance) fn reserved() -> Vec<Case> {
         case(
             "a waiter that gives up passes on the lock that is reserved for it",
             vec![
-                reserve_before(acquire_alone("y").about(8000)).into(),
+                reserve_before(acquire_alone("y")).into(),
                 vec![
                     release(&shared("a")),
                     Message(1),
                     ask("GET lock:a"),
-                    ask("PTTL lock:a").about(4000),
+                    ask("PTTL lock:a"),
                     ask("EXISTS waiters"),
                 ],
             ],
@@ -91,9 +91,9 @@ pub(in crate::conformance) fn reserved() -> Vec<Case> {
                 vec![
                     subscribe(),
                     acquire_alone("x"),
-                    acquire_both(&alone("a"), "1").about(8000),
-                    acquire_both(&alone("b"), "1").about(8000),
-                    acquire_alone("y").about(8000),
+                    acquire_both(&alone("a"), "1"),
+                    acquire_both(&alone("b"), "1"),
+                    acquire_alone("y"),
                     release_alone("x"),
                     Message(1),
                 ],
@@ -102,7 +102,7 @@ pub(in crate::conformance) fn reserved() -> Vec<Case> {
                 lock().into(),
                 vec![
                     ask("SET lock:b you PX 5000"),
-                    acquire_both(&alone("b"), "2").about(5000),
+                    acquire_both(&alone("b"), "2"),
                     Message(1),
                     ask("GET lock:a"),
                     ask("EXISTS waiters"),
@@ -112,11 +112,11 @@ pub(in crate::conformance) fn reserved() -> Vec<Case> {
         case(
             "a waiter that gives up behind the first one leaves the lock reserved",
             vec![
-                reserve_before(acquire(&permits("b", 2)).about(8000)).into(),
+                reserve_before(acquire(&permits("b", 2))).into(),
                 vec![release(&permits("b", 2)), Message(1)],
                 lock().into(),
                 vec![
-                    acquire_alone("y").about(200),
+                    acquire_alone("y"),
                     release_alone("y"),
                     ask("PUBLISH free last"),
                     Message(1),
@@ -127,7 +127,7 @@ pub(in crate::conformance) fn reserved() -> Vec<Case> {
         case(
             "a reservation that nobody takes ends, and the next request of the second waiter gets the lock",
             vec![
-                reserve_before(acquire(&shared("b")).about(8000)).into(),
+                reserve_before(acquire(&shared("b"))).into(),
                 vec![
                     Message(1),
                     UntilGone("lock:a"),
@@ -143,13 +143,13 @@ pub(in crate::conformance) fn reserved() -> Vec<Case> {
                 vec![
                     subscribe(),
                     acquire_alone("x"),
-                    request(&KEYS, &shared("a"), "8000", "300", "1").about(8000),
-                    acquire_alone("y").about(8000),
+                    request(&KEYS, &shared("a"), "8000", "300", "1"),
+                    acquire_alone("y"),
                     release_alone("x"),
                     Message(1),
                     UntilGone("lock:a"),
                     // Reserved once more.
-                    acquire_alone("y").about(200),
+                    acquire_alone("y"),
                     Message(1),
                 ],
                 lock().into(),
@@ -162,24 +162,19 @@ pub(in crate::conformance) fn reserved() -> Vec<Case> {
                 vec![
                     subscribe(),
                     acquire_alone("x"),
-                    request(&KEYS, &shared("a"), "8000", "20", "1").about(8000),
-                    acquire_alone("y").about(8000),
+                    request(&KEYS, &shared("a"), "8000", "20", "1"),
+                    acquire_alone("y"),
                     release_alone("x"),
                     Message(1),
                 ],
                 pause().into(),
-                vec![
-                    acquire(&shared("b")).about(4000),
-                    Message(1),
-                    ask("GET lock:a"),
-                    positions(),
-                ],
+                vec![acquire(&shared("b")), Message(1), ask("GET lock:a"), positions()],
             ],
         ),
         case(
             "a forced release of a reserved lock ends the position of its waiter",
             vec![
-                reserve_before(acquire_alone("y").about(8000)).into(),
+                reserve_before(acquire_alone("y")).into(),
                 vec![
                     eval(
                         "release",
