@@ -1,57 +1,110 @@
-//! A database for one test, on a server that the tests of a process share: a new server takes a second.
+//! A database for one test, on a server that tests share: a new server takes a second.
 
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{LazyLock, Mutex};
+use std::ffi::OsString;
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::{LazyLock, OnceLock};
 
-use crate::server::{PgBouncer, PostgresServer, url};
+use crate::server::{PgBouncer, PostgresServer, TEMPLATE, TEMPLATE_VARIABLE, run_script, run_sql, url};
 
-static SERVER: LazyLock<PostgresServer> = LazyLock::new(PostgresServer::start);
-static COUNT: AtomicU32 = AtomicU32::new(0);
-/// The databases of tests that have ended. To empty one is much faster than to create one.
-static UNUSED: Mutex<Vec<String>> = Mutex::new(Vec::new());
+const PORT_VARIABLE: &str = "LOCK_TESTS_POSTGRES_PORT";
 
-/// An empty database. A test that changes its settings, or breaks its server, needs a [`PostgresServer`].
+/// The port of the server: that of the test runner, or else one of this process.
+static PORT: LazyLock<u16> = LazyLock::new(|| {
+    static OWN: OnceLock<SharedServer> = OnceLock::new();
+    match std::env::var(PORT_VARIABLE) {
+        Ok(port) => port.parse().expect("the variable is the port of a `SharedServer`"),
+        Err(_) => OWN.get_or_init(SharedServer::start).0.port(),
+    }
+});
+
+/// The server for all [`TestDatabase`]s. nextest runs each test in a process of its own, so its caller starts one for all.
+#[derive(Debug)]
+pub struct SharedServer(PostgresServer);
+
+impl SharedServer {
+    /// Starts the server, which ends when this is dropped.
+    #[must_use]
+    pub fn start() -> Self {
+        let mut server = PostgresServer::start();
+        // Statistics of one test's rows must not choose the next test's query plans.
+        server.sql("ALTER SYSTEM SET autovacuum = off");
+        server.set("shared_buffers", "128MB");
+        server.sql("CREATE TABLE unused (name text)");
+        Self(server)
+    }
+
+    /// The environment variables that make test processes use this server, and copy its template for servers of their own.
+    #[must_use]
+    pub fn environment(&self) -> [(&'static str, OsString); 2] {
+        [
+            (PORT_VARIABLE, self.0.port().to_string().into()),
+            (TEMPLATE_VARIABLE, TEMPLATE.clone().into()),
+        ]
+    }
+}
+
+/// A database for one test. A test that changes its settings, or breaks its server, needs a [`PostgresServer`].
 #[derive(Debug)]
 pub struct TestDatabase {
     name: String,
     pooler: Option<PgBouncer>,
+    is_recycled: bool,
 }
 
 impl TestDatabase {
-    /// A database that clients reach directly.
+    /// An empty database that clients reach directly.
     #[must_use]
     #[allow(clippy::new_without_default, reason = "it starts a server")]
     pub fn new() -> Self {
-        let name = format!("test_{}", COUNT.fetch_add(1, Ordering::Relaxed));
-        let unused = UNUSED.lock().unwrap().pop();
-        if let Some(old) = unused {
-            // With a new name, what is left of the earlier test cannot connect again.
-            SERVER.sql(&format!(
-                "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{old}';
-                 ALTER DATABASE {old} RENAME TO {name}; ALTER DATABASE {name} ALLOW_CONNECTIONS true"
-            ));
-            SERVER.sql_in(
-                &name,
-                "DROP SCHEMA IF EXISTS distributed_lock, public CASCADE; CREATE SCHEMA public AUTHORIZATION shop",
-            );
-        } else {
-            SERVER.sql(&format!("CREATE DATABASE {name} OWNER shop"));
+        let name = unique_name();
+        run_sql(*PORT, "shop", &format!("CREATE DATABASE {name} OWNER shop"));
+        Self {
+            name,
+            pooler: None,
+            is_recycled: false,
         }
-        Self { name, pooler: None }
+    }
+
+    /// A database that may have the library's schema from an earlier test, with empty tables. That is much cheaper than a new
+    /// one. The test must not create or alter anything by SQL of its own.
+    #[must_use]
+    pub fn recycled() -> Self {
+        let name = unique_name();
+        // With a new name, what is left of the earlier test cannot connect again.
+        let script = format!(
+            r"WITH taken AS (DELETE FROM unused WHERE name = (SELECT name FROM unused LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING name)
+            SELECT count(*) > 0 AS found, min(name) AS old FROM taken \gset
+            \if :found
+                SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = :'old';
+                ALTER DATABASE :old RENAME TO {name};
+                ALTER DATABASE {name} ALLOW_CONNECTIONS true;
+                \connect {name}
+                SELECT 'TRUNCATE ' || string_agg(oid::regclass::text, ',') FROM pg_class WHERE relkind = 'r' AND relname <> 'version'
+                    AND relnamespace = to_regnamespace('distributed_lock') AND pg_relation_size(oid) > 0 \gexec
+            \else
+                CREATE DATABASE {name} OWNER shop;
+            \endif"
+        );
+        run_script(*PORT, &script);
+        Self {
+            name,
+            pooler: None,
+            is_recycled: true,
+        }
     }
 
     /// A database behind a PgBouncer of its own.
     #[must_use]
     pub fn pooled() -> Self {
         let mut database = Self::new();
-        database.pooler = Some(PgBouncer::to(&SERVER));
+        database.pooler = Some(PgBouncer::to_port(*PORT));
         database
     }
 
     /// The port of the pooler if there is one, or else that of the server.
     #[must_use]
     pub fn port(&self) -> u16 {
-        self.pooler.as_ref().map_or(SERVER.port(), PgBouncer::port)
+        self.pooler.as_ref().map_or(*PORT, PgBouncer::port)
     }
 
     /// The URL with [`port`](Self::port).
@@ -63,7 +116,7 @@ impl TestDatabase {
     /// The URL without the pooler.
     #[must_use]
     pub fn direct_url(&self) -> String {
-        self.url_at(SERVER.port())
+        self.url_at(*PORT)
     }
 
     /// The URL with the port of a proxy.
@@ -74,18 +127,28 @@ impl TestDatabase {
 
     /// Runs SQL as the superuser. Returns a line for each row.
     pub fn sql(&self, sql: &str) -> String {
-        SERVER.sql_in(&self.name, sql)
+        run_sql(*PORT, &self.name, sql)
     }
 }
 
 impl Drop for TestDatabase {
     fn drop(&mut self) {
         self.pooler = None;
-        SERVER.sql(&format!(
-            "ALTER DATABASE {0} ALLOW_CONNECTIONS false; COMMIT;
-             SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{0}'",
-            self.name
-        ));
-        UNUSED.lock().unwrap().push(std::mem::take(&mut self.name));
+        let name = &self.name;
+        let script = if self.is_recycled {
+            format!(
+                "ALTER DATABASE {name} ALLOW_CONNECTIONS false;
+                 SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{name}';
+                 INSERT INTO unused VALUES ('{name}')"
+            )
+        } else {
+            format!("DROP DATABASE {name} WITH (FORCE)")
+        };
+        run_script(*PORT, &script);
     }
+}
+
+fn unique_name() -> String {
+    // Not from fastrand, which a test may have seeded.
+    format!("test_{:x}", RandomState::new().hash_one(std::process::id()))
 }

@@ -13,5 +13,5 @@ mod database;
 mod server;
 mod service;
 
-pub use database::TestDatabase;
+pub use database::{SharedServer, TestDatabase};
 pub use server::{PgBouncer, PostgresServer};

@@ -1,10 +1,28 @@
 //! The two servers. The role `shop` is no superuser, and owns the database `shop`.
 
+use std::ffi::OsStr;
+use std::io::Write as _;
 use std::path::PathBuf;
+use std::process::Command;
+use std::sync::LazyLock;
 
 use rustix::process::Signal;
 
-use crate::service::{Service, output};
+use crate::service::{Service, find_program, output};
+
+pub(crate) const TEMPLATE_VARIABLE: &str = "LOCK_TESTS_POSTGRES_TEMPLATE";
+
+/// A new data directory, which each server copies: `initdb` takes a second of processor time.
+pub(crate) static TEMPLATE: LazyLock<PathBuf> = LazyLock::new(|| {
+    static OWNER: LazyLock<Service> = LazyLock::new(Service::new);
+    std::env::var_os(TEMPLATE_VARIABLE)
+        .map(PathBuf::from)
+        .unwrap_or_else(|| {
+            let arguments = "-D data -U postgres -A trust -E UTF8 --no-locale --no-sync";
+            output(OWNER.command("initdb").args(arguments.split(' '))).unwrap();
+            OWNER.folder.join("data")
+        })
+});
 
 /// A PostgreSQL server on 127.0.0.1. Only the role `guarded` needs a password. All methods panic if they fail.
 #[derive(Debug)]
@@ -15,8 +33,7 @@ impl PostgresServer {
     #[must_use]
     pub fn start() -> Self {
         let service = Service::new();
-        let arguments = "-D data -U postgres -A trust -E UTF8 --no-locale --no-sync";
-        output(service.command("initdb").args(arguments.split(' '))).unwrap();
+        output(service.command("cp").arg("-Rp").arg(&*TEMPLATE).arg("data")).unwrap();
         service.write(
             "data/postgresql.conf",
             "listen_addresses = '127.0.0.1'\nfsync = off\nshared_buffers = 32MB\nmax_connections = 300\ndynamic_shared_memory_type = mmap\n",
@@ -52,6 +69,12 @@ impl PostgresServer {
         url(self.port(), "shop")
     }
 
+    /// The URL with the port of a proxy.
+    #[must_use]
+    pub fn url_at(&self, port: u16) -> String {
+        url(port, "shop")
+    }
+
     /// The TCP port.
     #[must_use]
     pub fn port(&self) -> u16 {
@@ -74,21 +97,10 @@ impl PostgresServer {
         self.sql_in("shop", sql)
     }
 
-    pub(crate) fn sql_in(&self, database: &str, sql: &str) -> String {
-        let mut psql = self.0.command("psql");
-        psql.arg("-h").arg(&self.0.folder);
-        psql.args([
-            "-XqAt",
-            "-U",
-            "postgres",
-            "-p",
-            &self.port().to_string(),
-            "-d",
-            database,
-            "-c",
-            sql,
-        ]);
-        output(&mut psql).unwrap_or_else(|error| panic!("{sql:.200}: {error}"))
+    fn sql_in(&self, database: &str, sql: &str) -> String {
+        // Over the socket, because a test may close TCP to everybody without TLS.
+        let mut psql = psql(&self.0.folder, self.port(), database);
+        output(psql.args(["-c", sql])).unwrap_or_else(|error| panic!("{sql:.200}: {error}"))
     }
 
     /// Changes a setting, and restarts the server.
@@ -133,14 +145,17 @@ impl PgBouncer {
     /// Starts it in front of all databases of `server`, for the roles `shop` and `limited`.
     #[must_use]
     pub fn to(server: &PostgresServer) -> Self {
+        Self::to_port(server.port())
+    }
+
+    pub(crate) fn to_port(port: u16) -> Self {
         let service = Service::new();
         service.write("users", "\"shop\" \"\"\n\"limited\" \"\"\n");
         let settings = format!(
             "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {}\nunix_socket_dir =\n\
              auth_type = trust\nauth_file = users\npool_mode = transaction\nserver_round_robin = 1\nserver_login_retry = 0.1\n\
              max_client_conn = 500\ndefault_pool_size = 30\nlog_connections = 0\n",
-            server.port(),
-            service.port
+            port, service.port
         );
         service.write("pgbouncer.ini", &settings);
         let mut pooler = Self(service);
@@ -175,4 +190,25 @@ impl Drop for PgBouncer {
 
 pub(crate) fn url(port: u16, database: &str) -> String {
     format!("postgres://shop@127.0.0.1:{port}/{database}")
+}
+
+/// Runs SQL as the superuser of the server at this port. Returns a line for each row.
+pub(crate) fn run_sql(port: u16, database: &str, sql: &str) -> String {
+    output(psql("127.0.0.1", port, database).args(["-c", sql])).unwrap_or_else(|error| panic!("{sql:.200}: {error}"))
+}
+
+/// Runs a short psql script, which begins in the database `shop`.
+pub(crate) fn run_script(port: u16, script: &str) {
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    writer.write_all(script.as_bytes()).unwrap();
+    drop(writer);
+    output(psql("127.0.0.1", port, "shop").stdin(reader)).unwrap_or_else(|error| panic!("{script}: {error}"));
+}
+
+fn psql(host: impl AsRef<OsStr>, port: u16, database: &str) -> Command {
+    let mut psql = Command::new(find_program("psql"));
+    psql.env_clear().arg("-h").arg(host);
+    psql.args(["-p", &port.to_string(), "-d", database]);
+    psql.args(["-XqAt", "-U", "postgres", "-v", "ON_ERROR_STOP=1"]);
+    psql
 }

@@ -287,7 +287,7 @@ mod tests {
     conformance!(fixture);
 
     async fn fixture() -> StoreFixture {
-        let database = TestDatabase::new();
+        let database = TestDatabase::recycled();
         let backend = PostgresBackend::new(&database.url(), &BackendSettings::default()).unwrap();
         let background = Arc::new(BackgroundRuntime::on_own_thread().unwrap());
         backend.start(&background);
