@@ -2,11 +2,12 @@
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use lock_runtime::{LockManager, LockManagerBuilder};
 use lock_test_postgres::TestDatabase;
 
-use crate::RedisServer;
+use crate::{Proxy, RedisServer, Remote, Topology};
 
 /// The environment variable that names the backends of [`each_backend`], with commas between them.
 pub const BACKENDS: &str = "LOCK_TESTS_BACKENDS";
@@ -18,12 +19,19 @@ pub struct Fixture {
     url: String,
     managers: [LockManager; 2],
     // After the managers: they do their last work on a living server.
-    server: Option<RedisServer>,
-    database: Option<TestDatabase>,
+    servers: Servers,
+}
+
+#[derive(Debug)]
+enum Servers {
+    None,
+    Redis(RedisServer),
+    Postgres(TestDatabase),
+    Remote(Remote),
 }
 
 impl Fixture {
-    /// The backend's name: `memory`, `redis`, `postgres` or `pgbouncer`.
+    /// The backend's name: `memory`, or a [`Topology::name`].
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.name
@@ -52,23 +60,41 @@ impl Fixture {
         &self.url
     }
 
-    /// The server behind it, if there is one.
+    /// The Redis server behind it, if there is exactly one.
     #[must_use]
     pub fn server(&self) -> Option<&RedisServer> {
-        self.server.as_ref()
+        match &self.servers {
+            Servers::Redis(server) | Servers::Remote(Remote::Redis(_, server)) => Some(server),
+            _ => None,
+        }
+    }
+
+    /// The proxies of a [remote](Fixture::remote) fixture; others have none.
+    #[must_use]
+    pub fn proxies(&self) -> &[Proxy] {
+        match &self.servers {
+            Servers::Remote(remote) => remote.proxies(),
+            _ => &[],
+        }
+    }
+
+    /// A fixture on servers of its own, which are a round trip of `rtt` away.
+    pub async fn remote(topology: Topology, rtt: Duration) -> Fixture {
+        let remote = Remote::start(topology, rtt);
+        Fixture::new(topology.name(), remote.url(), Servers::Remote(remote)).await
     }
 
     /// A fixture on a store in this process that nobody else has.
     pub async fn memory() -> Fixture {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let url = format!("memory://fixture-{}", COUNT.fetch_add(1, Ordering::Relaxed));
-        Fixture::new("memory", url, None).await
+        Fixture::new("memory", url, Servers::None).await
     }
 
     /// A fixture on a Redis server of its own.
     pub async fn redis() -> Fixture {
         let server = RedisServer::start();
-        Fixture::new("redis", server.url(), Some(server)).await
+        Fixture::new("redis", server.url(), Servers::Redis(server)).await
     }
 
     /// A fixture on a PostgreSQL database of its own.
@@ -84,18 +110,17 @@ impl Fixture {
     /// The PostgreSQL database behind it, if there is one.
     #[must_use]
     pub fn database(&self) -> Option<&TestDatabase> {
-        self.database.as_ref()
-    }
-
-    async fn on_database(name: &'static str, database: TestDatabase) -> Fixture {
-        let fixture = Fixture::new(name, database.url(), None).await;
-        Fixture {
-            database: Some(database),
-            ..fixture
+        match &self.servers {
+            Servers::Postgres(database) | Servers::Remote(Remote::Postgres(_, database)) => Some(database),
+            _ => None,
         }
     }
 
-    async fn new(name: &'static str, url: String, server: Option<RedisServer>) -> Fixture {
+    async fn on_database(name: &'static str, database: TestDatabase) -> Fixture {
+        Fixture::new(name, database.url(), Servers::Postgres(database)).await
+    }
+
+    async fn new(name: &'static str, url: String, servers: Servers) -> Fixture {
         let manager = async |owner: &str| {
             let builder = LockManager::builder().url(&url).owner(owner);
             builder
@@ -108,8 +133,7 @@ impl Fixture {
             name,
             url,
             managers,
-            server,
-            database: None,
+            servers,
         }
     }
 }
@@ -131,17 +155,20 @@ impl Fixture {
 /// When the test does; the backend is named on standard error.
 pub async fn each_backend(test: impl AsyncFn(Fixture)) {
     let chosen = std::env::var(BACKENDS);
-    on_backends(chosen.as_deref().unwrap_or("memory,redis,postgres"), test).await;
-}
-
-/// Runs `test` on the backends with these names, which have commas between them.
-///
-/// # Panics
-/// When the test does, or a name is unknown.
-pub async fn on_backends(names: &str, test: impl AsyncFn(Fixture)) {
-    for name in names.split(',') {
+    for name in chosen.as_deref().unwrap_or("memory,redis,postgres").split(',') {
         let _name = NamedInPanics(name);
         test(fixture_named(name).await).await;
+    }
+}
+
+/// Runs `test` on each [`Topology`], with the servers a round trip of `rtt` away.
+///
+/// # Panics
+/// When the test does; the topology is named on standard error.
+pub async fn each_topology(rtt: Duration, test: impl AsyncFn(Fixture)) {
+    for topology in Topology::ALL {
+        let _name = NamedInPanics(topology.name());
+        test(Fixture::remote(topology, rtt).await).await;
     }
 }
 
@@ -150,7 +177,7 @@ fn fixture_named(name: &str) -> Pin<Box<dyn Future<Output = Fixture> + Send>> {
     match name {
         "memory" => Box::pin(Fixture::memory()),
         "redis" => Box::pin(Fixture::redis()),
-        "postgres" => Box::pin(Fixture::postgres()),
+        "postgres" => Box::pin(Fixture::on_database("postgres", TestDatabase::recycled())),
         "pgbouncer" => Box::pin(Fixture::pgbouncer()),
         _ => panic!("there is no backend `{name}`; write memory, redis, postgres or pgbouncer"),
     }

@@ -105,6 +105,12 @@ impl ClusterGroup {
         &self.nodes
     }
 
+    /// All proxies; none unless it was started behind proxies.
+    #[must_use]
+    pub fn proxies(&self) -> &[Proxy] {
+        &self.proxies
+    }
+
     /// The proxy in front of a node.
     ///
     /// # Panics

@@ -2,8 +2,9 @@
 
 use std::fmt::Write as _;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 
-use crate::server::{HARNESS, is_before_7, log_file, socket};
+use crate::server::{HARNESS, IS_BEFORE_7, log_file, socket};
 
 /// Lines of redis.conf, beyond what every server of the harness has.
 #[derive(Debug, Default)]
@@ -78,7 +79,7 @@ impl Config {
         } else {
             format!("tls-port {tls}\n")
         };
-        let debug = if is_before_7() {
+        let debug = if IS_BEFORE_7.load(Ordering::SeqCst) {
             ""
         } else {
             "enable-debug-command yes\n"

@@ -49,16 +49,23 @@
     reason = "a test that cannot go on fails, and says why"
 )]
 
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+mod readme {}
+
 pub mod authority;
 pub mod backends;
+pub mod cancellation;
 pub mod cluster_group;
 pub mod config;
 pub mod history;
+pub mod load;
 pub mod migration;
 pub mod platform;
 pub mod process;
 pub mod proxy;
 pub mod redlock_group;
+pub mod remote;
 pub mod replication;
 pub mod resource;
 pub mod sentinel_group;
@@ -67,12 +74,15 @@ pub mod traces;
 pub mod waiting;
 
 pub use authority::Authority;
-pub use backends::{Fixture, each_backend};
+pub use backends::{Fixture, each_backend, each_topology};
+pub use cancellation::{DropPoint, drop_at, drop_at_each_await};
 pub use cluster_group::ClusterGroup;
+pub use load::at_rate;
 pub use migration::Migration;
 pub use proxy::Proxy;
 pub use redlock_group::RedlockGroup;
+pub use remote::{Remote, Topology};
 pub use replication::Replication;
 pub use sentinel_group::SentinelGroup;
 pub use server::RedisServer;
-pub use waiting::{Stalls, eventually, eventually_blocking, until_renewed, within};
+pub use waiting::{Stopwatch, eventually, eventually_blocking, poll_until, until_renewed, until_waited_for, within};

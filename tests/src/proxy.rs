@@ -41,13 +41,39 @@ struct Shared {
     accepted: AtomicUsize,
     /// How many connections were closed at once.
     refused: AtomicUsize,
-    /// What the clients sent, read by read.
-    requests: Mutex<Vec<Vec<u8>>>,
+    requests: Mutex<RequestLog>,
+}
+
+/// What the clients sent, read by read.
+#[derive(Debug, Default)]
+struct RequestLog {
+    reads: Vec<Vec<u8>>,
+    bytes: usize,
+}
+
+impl RequestLog {
+    /// A long chaos run or a benchmark must not fill the memory.
+    const MAX_BYTES: usize = 64 << 20;
+
+    fn record(&mut self, request: &[u8]) {
+        self.bytes += request.len();
+        if self.is_complete() {
+            self.reads.push(request.to_vec());
+        }
+    }
+
+    fn is_complete(&self) -> bool {
+        self.bytes <= Self::MAX_BYTES
+    }
 }
 
 #[derive(Debug, Default)]
 struct Rules {
+    rtt: Duration,
+    /// For replies, on top of `rtt`.
     delay: Duration,
+    /// Texts in replies, each with its replacement.
+    rewrites: Vec<(String, String)>,
     frozen: bool,
     refusing: bool,
     swallowing: Swallow,
@@ -102,6 +128,28 @@ impl Proxy {
             address: bound.recv().unwrap(),
             shared,
         }
+    }
+
+    /// Starts a proxy that puts a port of 127.0.0.1 a round trip of `rtt` away; see [`Proxy::set_rtt`].
+    #[must_use]
+    pub fn with_rtt(port: u16, rtt: Duration) -> Proxy {
+        let proxy = Proxy::to_port(port);
+        proxy.set_rtt(rtt);
+        proxy
+    }
+
+    /// Sets the round-trip time, also of open connections.
+    ///
+    /// Bytes and the end of a connection take half of `rtt` in each direction, rounded up to tokio's next millisecond.
+    /// Throughput is not limited. A new connection costs one more round trip, as TCP's handshake does.
+    pub fn set_rtt(&self, rtt: Duration) {
+        self.rules().rtt = rtt;
+    }
+
+    /// Replaces a bulk string in replies. Only for short replies in UTF-8, which arrive in one read.
+    pub(crate) fn rewrite_replies(&self, from: &str, to: &str) {
+        let bulk = |text: &str| format!("${}\r\n{text}\r\n", text.len());
+        self.rules().rewrites.push((bulk(from), bulk(to)));
     }
 
     /// `redis://127.0.0.1:<port of the proxy>`
@@ -179,10 +227,15 @@ impl Proxy {
     /// How many requests that contain `bytes` (the name of a key; all requests contain the empty
     /// text) came from clients so far, whether or not the server got them. (It counts reads; so requests sent in one go, which
     /// wait for no reply of each other, count once.)
+    ///
+    /// # Panics
+    /// When clients have sent more than 64 MiB.
     #[must_use]
     pub fn requests_with(&self, bytes: &str) -> usize {
         let requests = self.shared.requests.lock().unwrap();
+        assert!(requests.is_complete(), "too many requests to count");
         requests
+            .reads
             .iter()
             .filter(|request| aim::contains(request, bytes.as_bytes()))
             .count()

@@ -53,6 +53,12 @@ impl RedlockGroup {
         self.proxies.iter().map(Proxy::url).collect()
     }
 
+    /// All proxies; none unless it was started behind proxies.
+    #[must_use]
+    pub fn proxies(&self) -> &[Proxy] {
+        &self.proxies
+    }
+
     /// The proxy in front of a member.
     ///
     /// # Panics

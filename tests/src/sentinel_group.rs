@@ -20,6 +20,8 @@ pub struct SentinelGroup {
     pub sentinels: Vec<RedisServer>,
     /// All servers, the first master first; none of them changes its place.
     pub servers: Vec<RedisServer>,
+    /// None, or those of the sentinels and then those of the servers.
+    proxies: Vec<Proxy>,
 }
 
 /// What a group is made of.
@@ -76,10 +78,34 @@ impl SentinelGroup {
         let sentinels = start_all(sentinels, |_, config| watch(config));
         let mut servers = vec![master];
         servers.extend(followers);
-        let group = SentinelGroup { sentinels, servers };
+        let group = SentinelGroup {
+            sentinels,
+            servers,
+            proxies: Vec::new(),
+        };
         group.hurry();
         group.until_acquainted();
         group
+    }
+
+    /// Puts a proxy between clients and each process, which also holds after a failover. The processes still reach each other
+    /// directly.
+    #[must_use]
+    pub fn behind_proxies(mut self) -> SentinelGroup {
+        self.proxies = self.sentinels.iter().chain(&self.servers).map(Proxy::to).collect();
+        let (to_sentinels, to_servers) = self.proxies.split_at(self.sentinels.len());
+        for to_sentinel in to_sentinels {
+            for (server, to_server) in self.servers.iter().zip(to_servers) {
+                to_sentinel.rewrite_replies(&server.port().to_string(), &to_server.port().to_string());
+            }
+        }
+        self
+    }
+
+    /// The proxies of [`SentinelGroup::behind_proxies`].
+    #[must_use]
+    pub fn proxies(&self) -> &[Proxy] {
+        &self.proxies
     }
 
     /// `redis+sentinel://127.0.0.1:<port>,…/mymaster`
@@ -94,7 +120,9 @@ impl SentinelGroup {
         let addresses: Vec<_> = self
             .sentinels
             .iter()
-            .map(|sentinel| format!("127.0.0.1:{}", sentinel.port()))
+            .enumerate()
+            .map(|(number, sentinel)| self.proxies.get(number).map_or(sentinel.port(), Proxy::port))
+            .map(|port| format!("127.0.0.1:{port}"))
             .collect();
         format!("redis+sentinel://{credentials}{}{rest}", addresses.join(","))
     }

@@ -5,7 +5,7 @@ use std::net::{TcpListener, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
@@ -288,20 +288,9 @@ pub fn installed() -> Option<PathBuf> {
         .or_else(|| find_program("redis-server"))
 }
 
-/// Whether the installed server is older than Redis 7, which made `DEBUG` something to be allowed.
-pub(crate) fn is_before_7() -> bool {
-    static OLD: OnceLock<bool> = OnceLock::new();
-    *OLD.get_or_init(|| {
-        let output = std::process::Command::new(installed().expect(MISSING))
-            .arg("--version")
-            .output();
-        let text = String::from_utf8(output.unwrap().stdout).unwrap();
-        // "Redis server v=6.2.5 sha=…"
-        let major = text.split_once("v=").and_then(|(_, version)| version.split('.').next());
-        let major: u32 = major.and_then(|major| major.parse().ok()).expect("it says its version");
-        major < 7
-    })
-}
+/// Whether the server has refused `enable-debug-command`, which came with Redis 7. Asking for its version first would cost
+/// each test one more process.
+pub(crate) static IS_BEFORE_7: AtomicBool = AtomicBool::new(false);
 
 /// A TCP port of 127.0.0.1 that nobody listens on. Outside the range from which the kernel takes
 /// the ports of outgoing connections: there, a client that reconnects to a dead server can meet
@@ -350,7 +339,7 @@ fn launch(folder: &Path, port: u16, config: &Config, for_this_life: &Config) -> 
         .current_dir(folder)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
-        .stderr(Stdio::null());
+        .stderr(std::fs::File::create(folder.join("stderr")).unwrap());
     if config.role() == Role::Sentinel {
         command.arg("--sentinel");
     }
@@ -362,6 +351,12 @@ fn launch(folder: &Path, port: u16, config: &Config, for_this_life: &Config) -> 
             return (process, true);
         }
         if process.ended().is_some() {
+            let errors = std::fs::read_to_string(folder.join("stderr")).unwrap();
+            if errors.contains("enable-debug-command") {
+                IS_BEFORE_7.store(true, Ordering::SeqCst);
+                return launch(folder, port, config, for_this_life);
+            }
+            eprint!("{errors}");
             return (process, false);
         }
         std::thread::sleep(Duration::from_millis(5));

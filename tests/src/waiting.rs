@@ -4,63 +4,83 @@ use std::sync::Once;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use lock_runtime::Lease;
+use lock_runtime::{Lease, LockManager};
 
-/// How long to wait between two looks at the condition.
-const STEP: Duration = Duration::from_millis(5);
+/// The most by which stalls extend a deadline.
+const MAX_STALL: Duration = Duration::from_secs(20);
 /// For what only has to happen some time.
 const LATE: Duration = Duration::from_secs(20);
 
 /// Waits until `condition` is true; panics with `what` when it is not within `deadline`.
 ///
-/// The deadline is the wall clock's, whatever tokio's clock does. The last look happens after the
+/// The deadline is the wall clock's, whatever tokio's clock does, and stalls of the machine extend it. The last look happens after the
 /// deadline, so that a machine that stood still gets one.
 ///
 /// ```text
 /// eventually("the lock is free", SECOND, async || manager.inspect("job").await.unwrap().is_none()).await;
 /// ```
 pub async fn eventually(what: &str, deadline: Duration, mut condition: impl AsyncFnMut() -> bool) {
-    let start = Instant::now();
+    let stopwatch = Stopwatch::start();
     loop {
-        let last = start.elapsed() > deadline;
+        let last = stopwatch.is_past(deadline);
         if condition().await {
             return;
         }
         assert!(!last, "not within {deadline:?}: {what}");
-        tokio::time::sleep(STEP).await;
+        tokio::time::sleep(stopwatch.poll_interval()).await;
     }
 }
 
 /// [`eventually`] for code outside a runtime.
 pub fn eventually_blocking(what: &str, deadline: Duration, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
+    let stopwatch = Stopwatch::start();
     loop {
-        let last = start.elapsed() > deadline;
+        let last = stopwatch.is_past(deadline);
         if condition() {
             return;
         }
         assert!(!last, "not within {deadline:?}: {what}");
-        std::thread::sleep(STEP);
+        std::thread::sleep(stopwatch.poll_interval());
     }
 }
 
-/// Measures how long this machine stood still. Tests hold the library to the exact limits of its contract, on top of that.
+/// Measures time without the stalls of a busy machine, for the time limits that the library promises on a real server.
 #[derive(Debug)]
-pub struct Stalls {
-    before: Duration,
+pub struct Stopwatch {
+    start: Instant,
+    stalled_before: Duration,
 }
 
-impl Stalls {
+impl Stopwatch {
     /// Measures from now on.
     #[must_use]
-    pub fn watch() -> Stalls {
-        Stalls { before: stood_still() }
+    pub fn start() -> Stopwatch {
+        Stopwatch {
+            stalled_before: stood_still(),
+            start: Instant::now(),
+        }
+    }
+
+    /// The time since the start, less [`Stopwatch::stalled`]. Only for upper bounds.
+    #[must_use]
+    pub fn elapsed(&self) -> Duration {
+        self.start.elapsed().saturating_sub(self.stalled())
+    }
+
+    /// Grows with the time waited: each look may cost a request, and many tests wait for seconds.
+    fn poll_interval(&self) -> Duration {
+        (self.start.elapsed() / 8).clamp(Duration::from_millis(5), Duration::from_millis(40))
+    }
+
+    /// On a very busy machine [`Stopwatch::elapsed`] stays at zero, and a test that fails must still end.
+    fn is_past(&self, deadline: Duration) -> bool {
+        self.elapsed() > deadline || self.start.elapsed() > deadline + MAX_STALL
     }
 
     /// Three times what one thread saw: the test, the library and the server each had their own delays.
     #[must_use]
-    pub fn total(&self) -> Duration {
-        3 * stood_still().saturating_sub(self.before)
+    pub fn stalled(&self) -> Duration {
+        3 * stood_still().saturating_sub(self.stalled_before)
     }
 }
 
@@ -87,9 +107,9 @@ fn stood_still() -> Duration {
 /// # Panics
 /// With `what`, when it takes longer; with the time that it took, if it does not take much longer.
 pub async fn within<T>(bound: Duration, what: &str, future: impl Future<Output = T>) -> T {
-    let (start, stalls) = (Instant::now(), Stalls::watch());
-    let output = tokio::time::timeout(bound + LATE, future).await;
-    let took = start.elapsed().saturating_sub(stalls.total());
+    let start = Stopwatch::start();
+    let output = tokio::time::timeout(bound + MAX_STALL, future).await;
+    let took = start.elapsed();
     let output = output.unwrap_or_else(|_| panic!("{what}: no answer after {took:?}, not within {bound:?}"));
     assert!(took <= bound, "{what}: took {took:?}, not within {bound:?}");
     output
@@ -110,4 +130,31 @@ pub async fn until_renewed(lease: &Lease) {
         renewals == 2
     })
     .await;
+}
+
+/// Polls `call` until `reached` has ended. A timeout in its place would assume how far a call gets in that time.
+///
+/// # Panics
+/// When `call` ends first.
+pub async fn poll_until(call: impl Future, reached: impl Future<Output = ()>) {
+    tokio::select! {
+        biased;
+        _ = call => panic!("the call has ended too early"),
+        () = reached => {}
+    }
+}
+
+/// Waits until the backend lists a waiter for `key`.
+///
+/// # Panics
+/// When it does not.
+pub async fn until_waited_for(locks: &LockManager, key: &str) {
+    let has_waiter = async || {
+        locks
+            .inspect(key)
+            .await
+            .unwrap()
+            .is_some_and(|holder| holder.waiters() > 0)
+    };
+    eventually("a call waits", LATE, has_waiter).await;
 }

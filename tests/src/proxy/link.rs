@@ -1,11 +1,12 @@
 //! One connection through a proxy, in both directions.
 
-use std::collections::VecDeque;
+use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::Instant;
 
 use super::Shared;
@@ -18,7 +19,7 @@ struct Link {
     lose_next_reply: AtomicBool,
 }
 
-/// Ends when either side does; both are closed then.
+/// Ends when one side has closed and all that it sent has arrived; both are closed then.
 pub(super) async fn connection(client: TcpStream, number: usize, shared: &Shared) {
     let upstream = *shared.upstream.lock().unwrap();
     let Ok(server) = TcpStream::connect(upstream).await else {
@@ -39,52 +40,89 @@ pub(super) async fn connection(client: TcpStream, number: usize, shared: &Shared
 }
 
 async fn requests(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: &Link, shared: &Shared) {
-    let mut buffer = vec![0; 64 * 1024];
-    while let Ok(length @ 1..) = from.read(&mut buffer).await {
-        let request = &buffer[..length];
-        shared.requests.lock().unwrap().push(request.to_vec());
-        shared.until_let_through(link.number).await;
-        match shared.takes_aim_at(request) {
-            Some(Then::LoseReply | Then::LoseReplyAndFreeze) => link.lose_next_reply.store(true, Ordering::SeqCst),
-            Some(Then::FreezeBefore) => shared.until_let_through(link.number).await,
-            None => {}
+    let established = Instant::now() + shared.rules().rtt;
+    let (sent, mut in_flight) = unbounded_channel();
+    let send = async {
+        let mut buffer = vec![0; 64 * 1024];
+        loop {
+            let request = read(&mut from, &mut buffer).await;
+            let arrival = Instant::now().max(established) + shared.rules().rtt / 2;
+            sent.send((arrival, request.map(<[u8]>::to_vec))).unwrap();
+            match request {
+                Some(request) => shared.requests.lock().unwrap().record(request),
+                None => pending().await,
+            }
         }
-        if to.write_all(request).await.is_err() {
-            return;
+    };
+    let deliver = async {
+        while let Some(request) = arrive(in_flight.recv().await).await {
+            shared.until_let_through(link.number).await;
+            match shared.takes_aim_at(&request) {
+                Some(Then::LoseReply | Then::LoseReplyAndFreeze) => link.lose_next_reply.store(true, Ordering::SeqCst),
+                Some(Then::FreezeBefore) => shared.until_let_through(link.number).await,
+                None => {}
+            }
+            write(&mut to, &request).await;
         }
+    };
+    tokio::select! {
+        () = send => {}
+        () = deliver => {}
     }
 }
 
 async fn replies(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: &Link, shared: &Shared) {
-    let mut buffer = vec![0; 64 * 1024];
-    // What is on its way to the client, and when it arrives.
-    let mut under_way: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
-    loop {
-        let arrival = under_way.front().map(|(arrival, _)| *arrival);
-        tokio::select! {
-            read = from.read(&mut buffer) => {
-                let Ok(length @ 1..) = read else { return };
-                let (delay, swallowing) = {
-                    let rules = shared.rules();
-                    (rules.delay, rules.swallowing.takes(&buffer[..length]))
-                };
-                if link.lose_next_reply.load(Ordering::SeqCst) {
-                    shared.lost.fetch_add(1, Ordering::SeqCst);
-                    return;
-                }
-                if swallowing {
-                    shared.lost.fetch_add(1, Ordering::SeqCst);
-                    continue;
-                }
-                under_way.push_back((Instant::now() + delay, buffer[..length].to_vec()));
+    let (sent, mut in_flight) = unbounded_channel();
+    let send = async {
+        let mut buffer = vec![0; 64 * 1024];
+        while let Some(reply) = read(&mut from, &mut buffer).await {
+            let rules = shared.rules();
+            if link.lose_next_reply.load(Ordering::SeqCst) {
+                shared.lost.fetch_add(1, Ordering::SeqCst);
+                return;
             }
-            () = tokio::time::sleep_until(arrival.unwrap_or_else(Instant::now)), if arrival.is_some() => {
-                shared.until_thawed().await;
-                let Some((_, reply)) = under_way.pop_front() else { continue };
-                if to.write_all(&reply).await.is_err() {
-                    return;
-                }
+            if rules.swallowing.takes(reply) {
+                shared.lost.fetch_add(1, Ordering::SeqCst);
+                continue;
             }
+            let reply = rules.rewrites.iter().fold(reply.to_vec(), |reply, (from, to)| {
+                String::from_utf8_lossy(&reply).replace(from, to).into_bytes()
+            });
+            sent.send((Instant::now() + rules.rtt / 2 + rules.delay, Some(reply)))
+                .unwrap();
         }
+        sent.send((Instant::now() + shared.rules().rtt / 2, None)).unwrap();
+        pending().await
+    };
+    let deliver = async {
+        while let Some(reply) = arrive(in_flight.recv().await).await {
+            shared.until_thawed().await;
+            write(&mut to, &reply).await;
+        }
+    };
+    tokio::select! {
+        () = send => {}
+        () = deliver => {}
     }
+}
+
+/// `None` at the end of the stream, and after a reset.
+async fn read<'a>(from: &mut OwnedReadHalf, buffer: &'a mut [u8]) -> Option<&'a [u8]> {
+    let length = from.read(buffer).await.ok()?;
+    (length > 0).then(|| &buffer[..length])
+}
+
+async fn write(to: &mut OwnedWriteHalf, bytes: &[u8]) {
+    // What a closed peer has sent may still be in flight. The other direction delivers it, and then ends the connection.
+    let _peer_has_closed = to.write_all(bytes).await;
+}
+
+/// Waits for the time at which the next bytes arrive. `None` is the end of the stream.
+async fn arrive(next: Option<(Instant, Option<Vec<u8>>)>) -> Option<Vec<u8>> {
+    let (arrival, bytes) = next?;
+    // Even a sleep until now lasts until the timer's next tick.
+    if arrival > Instant::now() {
+        tokio::time::sleep_until(arrival).await;
+    }
+    bytes
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager};
-use lock_tests::{Fixture, RedlockGroup, each_backend};
+use lock_tests::{Fixture, RedlockGroup, each_backend, poll_until, until_waited_for};
 
 use crate::support::ms;
 
@@ -83,8 +83,8 @@ async fn a_waiter_behind_others_learns_the_last_holder() {
         let locks = fixture.manager();
         let held = locks.lock("job").ttl(TTL).acquire().await.unwrap();
         let mut first = Box::pin(locks.lock("job").ttl(TTL).wait(TTL).acquire());
-        assert!(tokio::time::timeout(ms(100), &mut first).await.is_err());
-        let second = locks.lock("job").ttl(TTL).wait(ms(700)).acquire();
+        poll_until(&mut first, until_waited_for(locks, "job")).await;
+        let second = locks.lock("job").ttl(TTL).wait(ms(2_000)).acquire();
         let released = async {
             held.release().await.unwrap();
             first.await.unwrap()

@@ -1,10 +1,10 @@
 //! Section 8: what an error says, and sections 4 and 8: a backend that is not there is no conflict.
 
 use std::error::Error as _;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lock_runtime::{Key, LockError, LockManager, LostReason, distributed_lock};
-use lock_tests::{Fixture, RedisServer, Stalls, each_backend};
+use lock_tests::{Fixture, RedisServer, Stopwatch, each_backend};
 
 use crate::support::{Count, ms, soon};
 
@@ -40,9 +40,9 @@ async fn assert_unavailable(locks: &LockManager) {
 }
 
 async fn unavailable(call: impl Future<Output = Result<(), LockError>>, allowed: Duration) {
-    let (begun, stalls) = (Instant::now(), Stalls::watch());
+    let begun = Stopwatch::start();
     let error = call.await.unwrap_err();
-    let took = begun.elapsed().saturating_sub(stalls.total());
+    let took = begun.elapsed();
     assert!(error.is_unavailable(), "{error:?}");
     assert!(matches!(error, LockError::Unavailable { .. }), "{error:?}");
     assert!(
@@ -213,12 +213,12 @@ async fn an_error_names_only_what_it_is_about() {
 async fn a_server_that_hangs_while_a_call_waits_is_unavailable_in_time() {
     let fixture = Fixture::redis().await;
     let _held = fixture.another_manager().lock("job").acquire().await.unwrap();
-    let (begun, stalls, ran) = (Instant::now(), Stalls::watch(), Count::default());
+    let (begun, ran) = (Stopwatch::start(), Count::default());
     let mut call = std::pin::pin!(retries(fixture.manager(), &ran));
     assert!(tokio::time::timeout(ms(300), call.as_mut()).await.is_err(), "it waits");
     fixture.server().unwrap().pause();
     let error = call.await.unwrap_err();
-    let took = begun.elapsed().saturating_sub(stalls.total());
+    let took = begun.elapsed();
     fixture.server().unwrap().resume();
     assert!(error.is_unavailable(), "{error:?}");
     assert!(took < ms(3000), "after {took:?}");

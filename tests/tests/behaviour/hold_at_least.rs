@@ -50,10 +50,7 @@ async fn nobody_gets_the_lock_meanwhile() {
         Ok(())
     }
     each_backend(async |fixture: Fixture| {
-        let call = short(fixture.manager());
-        let mut call = std::pin::pin!(call);
-        // Whether the call itself returns at once or waits is not what is tested here.
-        let _ = tokio::time::timeout(ms(500), call.as_mut()).await;
+        short(fixture.manager()).await.unwrap();
         assert!(held(fixture.another_manager(), "job").await);
         assert!(
             fixture

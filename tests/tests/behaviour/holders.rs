@@ -3,7 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use futures_util::TryStreamExt as _;
-use lock_runtime::{Holder, LockError, LockManager, distributed_lock};
+use futures_util::future::try_join_all;
+use lock_runtime::{Holder, LockError, LockGuard, LockManager, LockRequest, distributed_lock};
 use lock_tests::traces::Traces;
 use lock_tests::{Fixture, each_backend, eventually};
 
@@ -26,8 +27,11 @@ async fn every_held_lock_whose_key_begins_so_is_listed_once() {
     each_backend(async |fixture: Fixture| {
         let locks = fixture.manager();
         let mut guards = Vec::new();
-        for number in 0..1_234 {
-            guards.push(locks.lock(format!("order:{number:04}")).acquire().await.unwrap());
+        for numbers in Vec::from_iter(0..1_234).chunks(50) {
+            let requests = numbers
+                .iter()
+                .map(|number| locks.lock(format!("order:{number:04}")).ttl(ms(600_000)));
+            guards.extend(try_join_all(requests.map(LockRequest::acquire)).await.unwrap());
         }
         for other in ["order", "orders:1", "o*:1", "[o]:1", "order:\\:?"] {
             guards.push(locks.lock(other).acquire().await.unwrap());
@@ -43,8 +47,10 @@ async fn every_held_lock_whose_key_begins_so_is_listed_once() {
             assert_eq!(keys(locks, key).await, [key]);
         }
         assert_eq!(keys(locks, "").await.len(), guards.len());
-        for guard in guards {
-            guard.release().await.unwrap();
+        while !guards.is_empty() {
+            try_join_all(guards.drain(..guards.len().min(50)).map(LockGuard::release))
+                .await
+                .unwrap();
         }
         assert_eq!(keys(locks, "").await, [] as [&str; 0]);
     })

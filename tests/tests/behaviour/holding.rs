@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{Lease, LockError, LockManager, LostReason, distributed_lock};
-use lock_tests::{Fixture, Stalls, each_backend, eventually};
+use lock_tests::{Fixture, Stopwatch, each_backend, eventually};
 
 use crate::support::{Count, SOON, drift, free_soon, held, lease_here, ms, soon};
 
@@ -68,7 +68,7 @@ async fn renew_says_how_often_the_lease_is_renewed() {
 async fn without_renew_a_lease_is_renewed_well_before_it_ends() {
     #[distributed_lock(key = "job", ttl = "2s", manager = locks)]
     async fn holds(locks: &LockManager) -> Result<Duration, LockError> {
-        let (lease, stalls) = (lease_here(), Stalls::watch());
+        let (lease, stopwatch) = (lease_here(), Stopwatch::start());
         let mut lowest = lease.remaining();
         soon("three renewals", async {
             let mut watch = std::pin::pin!(renewed(&lease, 3));
@@ -78,7 +78,7 @@ async fn without_renew_a_lease_is_renewed_well_before_it_ends() {
             }
         })
         .await;
-        Ok(lowest + stalls.total())
+        Ok(lowest + stopwatch.stalled())
     }
     each_backend(async |fixture: Fixture| {
         let lowest = holds(fixture.manager()).await.unwrap();

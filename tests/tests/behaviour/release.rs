@@ -232,39 +232,35 @@ async fn no_lease_is_renewed_after_its_body_is_gone() {
     }
 }
 
-#[tokio::test]
-async fn a_dropped_or_panicking_body_frees_its_lock_within_milliseconds() {
+/// Ends one body by a drop and one by a panic, and waits each time until the lock is free.
+async fn drop_one_body_and_let_one_panic(fixture: Fixture) {
     #[distributed_lock(key = "job", ttl = "90s", manager = locks)]
     async fn panics(locks: LockManager, gate: Gate) -> Result<u8, LockError> {
         gate.pass().await;
         panic!("this body panics because the test wants it to")
     }
-    each_backend(async |fixture: Fixture| {
-        for drops in [true, false] {
-            let mut best = SOON;
-            for _ in 0..20 {
-                let (locks, gate) = (fixture.manager().clone(), Gate::default());
-                let call = if drops {
-                    tokio::spawn(job(locks, gate.clone()))
-                } else {
-                    tokio::spawn(panics(locks, gate.clone()))
-                };
-                gate.entered().await;
-                let ended = Instant::now();
-                if drops {
-                    call.abort()
-                } else {
-                    gate.open()
-                }
-                while held(fixture.another_manager(), "job").await {
-                    assert!(ended.elapsed() < SOON, "it is still held");
-                    tokio::task::yield_now().await;
-                }
-                best = best.min(ended.elapsed());
-            }
-            // The best of many, because this machine may have other work.
-            assert!(best < ms(50), "only after {best:?}");
+    for drops in [true, false] {
+        let gate = Gate::default();
+        let call = tokio::spawn(panics(fixture.manager().clone(), gate.clone()));
+        gate.entered().await;
+        if drops {
+            call.abort()
+        } else {
+            gate.open()
         }
-    })
-    .await;
+        assert_eq!(call.await.unwrap_err().is_cancelled(), drops);
+        free_soon(fixture.another_manager(), "job").await;
+    }
+}
+
+#[tokio::test]
+async fn a_dropped_or_panicking_body_frees_its_lock_long_before_its_ttl() {
+    each_backend(drop_one_body_and_let_one_panic).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dropped_or_panicking_body_frees_its_lock_within_milliseconds() {
+    let start = tokio::time::Instant::now();
+    drop_one_body_and_let_one_panic(Fixture::memory().await).await;
+    assert!(start.elapsed() <= ms(10), "after {:?}", start.elapsed());
 }

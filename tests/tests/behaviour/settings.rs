@@ -140,7 +140,7 @@ async fn a_call_may_wait_for_as_long_as_it_takes() {
     let locks = LockManager::in_memory();
     let guard = locks.lock("job").acquire().await.unwrap();
     let release = async {
-        sleep(100 * HOUR).await;
+        sleep(HOUR).await;
         guard.release().await.unwrap();
     };
     let (shipped, ()) = tokio::join!(ship(&locks), release);

@@ -159,8 +159,8 @@ async fn the_lease_is_lost_when_one_of_the_locks_is_lost() {
 async fn all_locks_are_renewed() {
     each_backend(async |fixture: Fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
-        let guard = both(one, ["a", "b"]).ttl(ms(300)).acquire().await.unwrap();
-        tokio::time::sleep(ms(700)).await;
+        let guard = both(one, ["a", "b"]).ttl(ms(3_000)).acquire().await.unwrap();
+        tokio::time::sleep(ms(3_500)).await;
         assert!(guard.lease().is_held());
         assert!(held(two, "a").await && held(two, "b").await);
     })

@@ -187,12 +187,12 @@ async fn one_permit_is_a_plain_lock_and_shared_calls_and_permits_exclude_each_ot
 async fn a_holder_that_does_not_renew_loses_its_permit_and_no_other() {
     each_backend(async |fixture: Fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
-        let renewed = one.lock(KEY).permits(2).ttl(ms(300)).acquire().await.unwrap();
+        let renewed = one.lock(KEY).permits(2).ttl(ms(3_000)).acquire().await.unwrap();
         let began = Instant::now();
         let dies = one
             .lock(KEY)
             .permits(2)
-            .ttl(ms(300))
+            .ttl(ms(3_000))
             .never_renew()
             .acquire()
             .await
@@ -201,7 +201,7 @@ async fn a_holder_that_does_not_renew_loses_its_permit_and_no_other() {
         let next = soon("a permit", two.lock(KEY).permits(2).wait(SOON).acquire())
             .await
             .unwrap();
-        assert!(began.elapsed() >= ms(250), "after {:?}", began.elapsed());
+        assert!(began.elapsed() >= ms(2_950), "after {:?}", began.elapsed());
         assert_eq!(soon("a loss", dies.lease().lost()).await, LostReason::Expired);
         tokio::time::sleep(ms(600)).await;
         assert!(renewed.lease().is_held() && next.lease().is_held());
@@ -216,7 +216,7 @@ async fn whoever_waits_is_woken_when_the_first_of_several_leases_expires() {
     each_backend(async |fixture: Fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let _lives = try_now(one.lock(KEY).permits(2)).await.unwrap();
-        let _dies = try_now(one.lock(KEY).permits(2).ttl(ms(500)).never_renew())
+        let _dies = try_now(one.lock(KEY).permits(2).ttl(ms(3_000)).never_renew())
             .await
             .unwrap();
         drop(granted(waiting(one, woken(two).permits(2)).await).await);
@@ -228,7 +228,7 @@ async fn whoever_waits_is_woken_when_the_first_of_several_leases_expires() {
 async fn whoever_waits_learns_that_the_lock_ends_earlier_when_a_holder_releases_it() {
     each_backend(async |fixture: Fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
-        let _dies = try_now(reader(one).ttl(ms(1_500)).never_renew()).await.unwrap();
+        let _dies = try_now(reader(one).ttl(ms(3_000)).never_renew()).await.unwrap();
         let releases = try_now(reader(one)).await.unwrap();
         let writer = waiting(one, woken(two)).await;
         releases.release().await.unwrap();

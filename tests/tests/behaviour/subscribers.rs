@@ -57,7 +57,8 @@ fn panics_at_warnings() -> (DefaultGuard, Count) {
     let count = panics.clone();
     let here = at_a_warning(move || {
         count.add();
-        panic!("this subscriber panics because the test wants it to");
+        // Without the panic hook: printing a backtrace would hold up the library's thread until its requests time out.
+        std::panic::resume_unwind(Box::new("this subscriber panics because the test wants it to"));
     });
     (here, panics)
 }

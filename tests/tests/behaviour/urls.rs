@@ -1,18 +1,18 @@
 //! Section 8: the URLs, and what `connect` says when it cannot.
 
 use std::net::TcpListener;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager};
 use lock_tests::server::unused_port;
-use lock_tests::{RedisServer, Stalls};
+use lock_tests::{RedisServer, Stopwatch};
 
 use crate::support::held;
 
 async fn refused(url: &str) -> LockError {
-    let (begun, stalls) = (Instant::now(), Stalls::watch());
+    let begun = Stopwatch::start();
     let error = LockManager::connect(url).await.expect_err(url);
-    let took = begun.elapsed().saturating_sub(stalls.total());
+    let took = begun.elapsed();
     assert!(took < Duration::from_secs(5), "{url}: after {took:?}");
     assert!(!error.is_conflict() && !error.is_lost(), "{url}: {error:?}");
     error

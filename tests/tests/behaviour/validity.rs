@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockManager, LostReason};
-use lock_tests::{Fixture, Proxy, Stalls, each_backend};
+use lock_tests::{Fixture, Proxy, Stopwatch, each_backend};
 
 use crate::support::{drift, free_soon, ms, soon};
 
@@ -91,9 +91,9 @@ async fn loss_is_decided_on_time_even_if_the_backend_hangs() {
     let ttl = ms(1000);
     let guard = fixture.manager().lock("job").ttl(ttl).acquire().await.unwrap();
     fixture.server().unwrap().pause();
-    let (paused, stalls) = (Instant::now(), Stalls::watch());
+    let paused = Stopwatch::start();
     let reason = soon("the lease is lost", guard.lease().lost()).await;
-    let lost = paused.elapsed().saturating_sub(stalls.total());
+    let lost = paused.elapsed();
     fixture.server().unwrap().resume();
     assert_eq!(reason, LostReason::Expired);
     assert!(!guard.lease().is_held());

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockGuard, LockManager, distributed_lock};
-use lock_tests::{Fixture, each_backend};
+use lock_tests::{Fixture, each_backend, poll_until};
 use tokio::task::JoinHandle;
 
 use crate::support::{Count, SOON, drift, free_soon, ms, soon};
@@ -90,7 +90,8 @@ async fn retry_is_woken_when_the_holders_body_ends() {
     each_backend(async |fixture: Fixture| {
         let release = Arc::new(tokio::sync::Notify::new());
         let mut holder = Box::pin(holds(fixture.another_manager().clone(), release.clone()));
-        assert!(tokio::time::timeout(ms(200), holder.as_mut()).await.is_err());
+        let is_held = async || fixture.manager().inspect("job").await.unwrap().is_some();
+        poll_until(&mut holder, lock_tests::eventually("it is held", SOON, is_held)).await;
         let holder = tokio::spawn(holder);
         let waiter = waiting(fixture.manager()).await;
         release.notify_one();

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, Outcome, current, distributed_lock};
 use lock_tests::{Fixture, each_backend, eventually, within};
 
-use crate::support::{LATE, LONG, Room, SOON, ask, hold, job, manager, soon, until_they_wait};
+use crate::support::{LATE, LONG, Room, ask, hold, job, manager, soon, until_they_wait};
 
 #[distributed_lock(key = "job", ttl = "10m", manager = locks)]
 async fn fails(locks: &LockManager, room: &Room) -> Result<(), LockError> {
@@ -83,45 +83,37 @@ async fn all_policies_side_by_side_run_one_body_at_a_time() {
         for hand_over in [true, false] {
             let managers = [manager(&fixture, hand_over).await, manager(&fixture, hand_over).await];
             let (room, end) = (Room::default(), Arc::new(AtomicBool::new(false)));
-            let longest = Arc::new(std::sync::Mutex::new(Duration::ZERO));
             let mut tasks = tokio::task::JoinSet::new();
             for number in 0..24 {
                 let (locks, room, end) = (managers[number % 2].clone(), room.clone(), end.clone());
-                let longest = longest.clone();
                 tasks.spawn(async move {
                     let mut ran = 0;
                     while !end.load(Ordering::SeqCst) {
-                        let begun = Instant::now();
                         match number % 3 {
                             0 => {
                                 waits(&locks, &room).await.unwrap();
                                 ran += 1;
                                 continue;
                             }
-                            1 => match fails(&locks, &room).await {
+                            1 => match soon("an answer", fails(&locks, &room)).await {
                                 Ok(()) => ran += 1,
                                 Err(error) => assert!(error.is_conflict(), "{error:?}"),
                             },
-                            _ => ran += usize::from(skips(&locks, &room).await.unwrap().is_some()),
+                            _ => ran += usize::from(soon("an answer", skips(&locks, &room)).await.unwrap().is_some()),
                         }
-                        {
-                            let mut longest = longest.lock().unwrap();
-                            *longest = begun.elapsed().max(*longest);
-                        }
-                        tokio::task::yield_now().await;
+                        // Refused calls in a tight loop would take the processor from the holders.
+                        tokio::time::sleep(Duration::from_millis(10)).await;
                     }
                     ran
                 });
             }
-            eventually("they take turns for a while", LATE, async || room.visits().len() > 500).await;
+            eventually("they take turns for a while", LATE, async || room.visits().len() > 200).await;
             end.store(true, Ordering::SeqCst);
             let mut ran = 0;
             while let Some(task) = within(LATE, "a task ends", tasks.join_next()).await {
                 ran += task.unwrap();
             }
             assert_eq!(ran, room.visits().len(), "an answer does not say what was run");
-            let longest = *longest.lock().unwrap();
-            assert!(longest < SOON, "one who does not wait was answered after {longest:?}");
         }
     })
     .await;

@@ -1,14 +1,10 @@
 //! Between processes: who came first is served first, and nobody gets more than the others.
 
-use std::time::{Duration, Instant};
-
-use lock_tests::{Fixture, RedisServer, eventually};
+use lock_tests::{Fixture, RedisServer};
 
 use crate::neighbour::{Hold, Neighbour, holds};
-use crate::support::{LATE, Room, Waiting, ask, ask_all, hold, job, manager, served, until_queued, until_they_wait};
+use crate::support::{Room, Waiting, ask, ask_all, hold, job, manager, served, until_queued, until_they_wait};
 
-/// How long all processes want the lock.
-const TOGETHER: Duration = Duration::from_secs(3);
 const PROCESSES: usize = 4;
 
 /// All holds of four processes with eight tasks each, from when all were there to when the first stopped.
@@ -20,12 +16,9 @@ async fn together(hand_over: bool) -> Vec<Hold> {
     }
     for neighbour in &mut neighbours {
         neighbour.tell("loop job 8 1");
+        neighbour.until_more_holds(1).await;
     }
-    let start = Instant::now();
-    eventually("they had some time", TOGETHER + LATE, async || {
-        start.elapsed() > TOGETHER
-    })
-    .await;
+    neighbours[0].until_more_holds(if hand_over { 500 } else { 150 }).await;
     let holds = holds(&mut neighbours.iter_mut().collect::<Vec<_>>()).await;
     let first = |process| holds.iter().find(|hold| hold.process == process).map(|hold| hold.began);
     let last = |process| {
@@ -69,10 +62,11 @@ async fn without_hand_over_processes_take_turns() {
 
 #[tokio::test]
 async fn with_hand_over_processes_get_the_lock_equally_often() {
-    let holds = together(true).await;
-    let (counts, spread) = (counts(&holds), spread(&counts(&holds)));
-    println!("holds of each process {counts:?}, spread {spread} %");
-    assert!(spread <= 30, "{counts:?}");
+    let mut turns = together(true).await;
+    // How many holds fit into a turn depends on the processor time that its process gets.
+    turns.dedup_by_key(|hold| hold.process);
+    let counts = counts(&turns);
+    assert!(spread(&counts) <= 30, "turns of each process: {counts:?}");
 }
 
 /// Calls of these managers, which come one after the other, are served in this order.

@@ -6,21 +6,22 @@ use lock_runtime::LockRequest;
 use lock_tests::{Fixture, each_backend, within};
 
 use crate::support::{
-    LATE, LONG, Room, SOON, all_served, ask, helper_keys, hold, job, manager, ms, soon, until_only, until_queued,
+    LONG, Room, SOON, all_served, ask, helper_keys, hold, job, manager, ms, soon, until_only, until_queued,
     until_they_wait,
 };
 
 /// How late a conflict may come.
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Waits in vain; how long that took.
-async fn in_vain(request: LockRequest, wait: Duration) -> Duration {
+/// Waits for a lock that stays taken. The conflict comes on time.
+async fn in_vain(request: LockRequest, wait: Duration) {
     let begun = Instant::now();
-    let error = request.wait(wait).acquire().await.unwrap_err();
+    let error = within(wait + SECOND, "the conflict", request.wait(wait).acquire())
+        .await
+        .unwrap_err();
     let took = begun.elapsed();
     assert!(error.is_conflict(), "{error:?}");
     assert!(took >= wait, "it gave up after {took:?}, and was to wait {wait:?}");
-    took
 }
 
 #[tokio::test]
@@ -31,12 +32,9 @@ async fn each_call_waits_for_its_own_time_and_no_longer() {
             let _guard = hold(fixture.another_manager()).await;
             let calls = (0..30).map(|number| {
                 let wait = ms([1500, 100, 700, 300, 0, 1000][number % 6]);
-                let request = job(&locks);
-                async move { in_vain(request, wait).await - wait }
+                in_vain(job(&locks), wait)
             });
-            let late = within(LATE, "all give up", futures_util::future::join_all(calls)).await;
-            let latest = late.iter().max().unwrap();
-            assert!(*latest < SECOND, "it gave up {latest:?} after its time");
+            futures_util::future::join_all(calls).await;
         }
     })
     .await;
@@ -53,13 +51,7 @@ async fn a_thousand_that_give_up_at_once_do_so_on_time_and_leave_nothing_behind(
         let guard = hold(fixture.another_manager()).await;
         let wait = Duration::from_secs(2);
         let calls = (0..1000).map(|_| in_vain(job(&locks), wait));
-        let took = within(LATE, "all give up", futures_util::future::join_all(calls)).await;
-        let latest = *took.iter().max().unwrap() - wait;
-        println!(
-            "on {}: the last of a thousand gave up {latest:?} after its time",
-            fixture.name()
-        );
-        assert!(latest < SECOND, "it gave up {latest:?} after its time");
+        futures_util::future::join_all(calls).await;
         guard.release().await.unwrap();
         assert!(soon("a look", locks.inspect("job")).await.unwrap().is_none());
         if let Some(server) = fixture.server() {

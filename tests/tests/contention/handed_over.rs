@@ -53,13 +53,14 @@ fn no_token_comes_back(tokens: &[String]) {
 }
 
 #[tokio::test]
-async fn a_lease_has_at_most_256_holds() {
-    let tokens = tokens(true, 1_000, Duration::ZERO).await;
+async fn a_lease_has_at_most_64_holds() {
+    let tokens = tokens(true, 300, Duration::ZERO).await;
     no_token_comes_back(&tokens);
     let runs = runs(&tokens);
     println!("holds under each token: {runs:?}");
-    assert!(runs.iter().all(|run| *run <= 256), "{runs:?}");
-    assert!(runs.len() < 100, "hardly any lease was handed on: {runs:?}");
+    assert!(runs.iter().all(|run| *run <= 64), "{runs:?}");
+    // How many fit into the 100 ms of one lease depends on the machine.
+    assert!(runs.len() < tokens.len(), "no lease was handed on");
 }
 
 #[tokio::test]

@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, SentinelGroup, eventually};
+use futures_util::future::join_all;
+use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, SentinelGroup};
+use tokio::time::sleep;
 
 use crate::neighbour::Neighbour;
-use crate::support::LATE;
 
 /// What is looked at.
 const WINDOW: Duration = Duration::from_secs(20);
@@ -34,48 +35,32 @@ async fn wakes_seldom(url: &str) {
     program.tell("use");
     program.says("used").await;
     // What was begun may come to rest first.
-    let rest = Duration::from_secs(2);
+    sleep(Duration::from_secs(2)).await;
     let start = Instant::now();
-    eventually("it comes to rest", rest + LATE, async || start.elapsed() > rest).await;
     let before = switches(program.id());
-    let start = Instant::now();
-    eventually("a while passed", WINDOW + LATE, async || start.elapsed() > WINDOW).await;
+    sleep(WINDOW).await;
     let after = switches(program.id());
     let woken = |(thread, count): (&String, &u64)| {
         let woken = count - before.get(thread).copied().unwrap_or(0);
         (woken > 0).then(|| (thread.clone(), woken))
     };
     let woken: HashMap<_, _> = after.iter().filter_map(woken).collect();
-    println!("{url}: woken in {WINDOW:?}: {woken:?}");
+    let window = start.elapsed();
     let all: u64 = woken.values().sum();
-    assert!(all <= WINDOW.as_secs() + 2, "woken in {WINDOW:?}: {woken:?}");
+    assert!(all <= window.as_secs() + 2, "{url}: woken in {window:?}: {woken:?}");
 }
 
+/// One test for all topologies, so that they share the window.
 #[tokio::test]
-async fn an_idle_program_on_redis_wakes_at_most_once_a_second() {
-    let server = RedisServer::start();
-    wakes_seldom(&server.url()).await;
-}
-
-#[tokio::test]
-async fn an_idle_program_on_the_in_process_backend_wakes_at_most_once_a_second() {
-    wakes_seldom("memory://idle").await;
-}
-
-#[tokio::test]
-async fn an_idle_program_behind_sentinels_wakes_at_most_once_a_second() {
-    let group = SentinelGroup::start();
-    wakes_seldom(&group.url()).await;
-}
-
-#[tokio::test]
-async fn an_idle_program_on_a_cluster_wakes_at_most_once_a_second() {
-    let cluster = ClusterGroup::start();
-    wakes_seldom(&cluster.url()).await;
-}
-
-#[tokio::test]
-async fn an_idle_program_on_independent_servers_wakes_at_most_once_a_second() {
-    let group = RedlockGroup::start(5);
-    wakes_seldom(&group.url()).await;
+async fn an_idle_program_wakes_at_most_once_a_second() {
+    let (server, sentinels) = (RedisServer::start(), SentinelGroup::start());
+    let (cluster, redlock) = (ClusterGroup::start(), RedlockGroup::start(5));
+    let urls = [
+        "memory://idle".to_owned(),
+        server.url(),
+        sentinels.url(),
+        cluster.url(),
+        redlock.url(),
+    ];
+    join_all(urls.iter().map(|url| wakes_seldom(url))).await;
 }

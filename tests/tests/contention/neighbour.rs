@@ -44,6 +44,12 @@ impl Neighbour {
         found.unwrap()
     }
 
+    /// Waits until its loops have held the lock so many more times. Each number can be waited for once.
+    pub(crate) async fn until_more_holds(&mut self, more: usize) {
+        self.tell(&format!("count {more}"));
+        self.says(&format!("counted {more}.")).await;
+    }
+
     /// Waits until it has the lock that it was told to keep, and gives the fence.
     pub(crate) async fn got(&self) -> u64 {
         let line = self.says("got ").await;

@@ -6,11 +6,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_tests::{Fixture, Proxy, RedisServer, each_backend, eventually};
+use lock_tests::{
+    DropPoint, Fixture, RedisServer, drop_at, drop_at_each_await, each_backend, each_topology, eventually, poll_until,
+};
 
-use crate::support::{CountsItsDrop, LATE, LONG, SOON, polled};
+use crate::support::{CountsItsDrop, LATE, LONG, SOON};
 
-/// More polls than any of the futures here needs.
+/// More drop points than a release has.
 const MANY: usize = 200;
 
 /// Nobody holds `key`, soon.
@@ -36,17 +38,10 @@ async fn annotated(locks: &LockManager, runs: &AtomicUsize) -> Result<(), LockEr
     Ok(())
 }
 
-/// Gives `call` up after 0, 1, 2, … polls, until one gets through. Each time the lock is free soon.
+/// Drops `call` at each await, until one gets through. Each time the lock is free soon.
 async fn given_up_anywhere<F: Future>(fixture: &Fixture, call: impl Fn() -> F) {
-    for polls in 0..MANY {
-        let done = polled(polls, call()).await.is_some();
-        is_free_soon(fixture, "job").await;
-        if done {
-            assert!(polls > 0);
-            return;
-        }
-    }
-    panic!("the call was not done after {MANY} polls");
+    drop_at_each_await(call, async || is_free_soon(fixture, "job").await).await;
+    is_free_soon(fixture, "job").await;
 }
 
 #[tokio::test]
@@ -81,43 +76,40 @@ async fn an_acquire_given_up_anywhere_leaves_the_lock_free() {
 #[tokio::test]
 async fn a_release_given_up_anywhere_leaves_the_lock_free() {
     each_backend(async |fixture| {
-        for polls in 0..MANY {
+        for point in DropPoint::all().take(MANY) {
             let guard = fixture.manager().lock("job").ttl(LONG).acquire().await.unwrap();
-            let done = polled(polls, guard.release()).await.is_some();
+            let done = drop_at(point, guard.release()).await.is_some();
             is_free_soon(&fixture, "job").await;
             if done {
                 return;
             }
         }
-        panic!("the release was not done after {MANY} polls");
+        panic!("the release was not done after {MANY} drop points");
     })
     .await;
 }
 
 #[tokio::test]
 async fn a_call_given_up_anywhere_over_a_slow_network_leaves_the_lock_free() {
-    let server = RedisServer::start();
-    let proxy = Proxy::to(&server);
-    let manager = LockManager::connect(&proxy.url()).await.unwrap();
-    proxy.delay(Duration::from_millis(20));
-    let runs = AtomicUsize::new(0);
-    for polls in 0..MANY {
-        let done = polled(polls, annotated(&manager, &runs)).await.is_some();
-        eventually("the lock is free", SOON, async || !server.exists("lock:job")).await;
-        if done {
-            return;
-        }
-    }
-    panic!("the call was not done after {MANY} polls");
+    each_topology(Duration::from_millis(20), async |fixture| {
+        let runs = AtomicUsize::new(0);
+        // A dropped request may still be in flight, so each call waits; but not as long as the ttl of a lock that was left behind.
+        let call = |locks: &LockManager| locks.lock("job").wait(LATE).run(body(&runs));
+        let another_gets_the_lock = async || call(fixture.another_manager()).await.unwrap();
+        drop_at_each_await(|| call(fixture.manager()), another_gets_the_lock)
+            .await
+            .unwrap();
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn a_waiting_call_given_up_anywhere_leaves_the_lock_to_the_others() {
     each_backend(async |fixture| {
-        for polls in 0..20 {
+        for point in DropPoint::all().take(20) {
             let guard = fixture.another_manager().lock("job").ttl(LONG).acquire().await.unwrap();
             let waiting = fixture.manager().lock("job").ttl(LONG).wait(LONG).acquire();
-            let given_up = tokio::time::timeout(Duration::from_millis(100), polled(polls, waiting));
+            let given_up = tokio::time::timeout(Duration::from_millis(100), drop_at(point, waiting));
             assert!(!matches!(given_up.await, Ok(Some(_))), "two hold the lock");
             guard.release().await.unwrap();
             is_free_soon(&fixture, "job").await;
@@ -215,13 +207,13 @@ async fn what_a_cancelled_body_owns_is_dropped_while_the_lock_is_held() {
     }
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
-    let seen = AtomicUsize::new(0);
+    let (seen, entered) = (AtomicUsize::new(0), tokio::sync::Notify::new());
     let call = fixture.manager().lock("job").run(async {
         let _looks = Looks(server, &seen);
+        entered.notify_one();
         std::future::pending::<()>().await;
     });
-    let cancelled = tokio::time::timeout(Duration::from_millis(300), call);
-    cancelled.await.unwrap_err();
+    poll_until(call, entered.notified()).await;
     assert_eq!(
         seen.load(Ordering::SeqCst),
         1,

@@ -1,9 +1,12 @@
 //! The harness does what the other tests take for granted.
 
-use std::time::Duration;
+use std::cell::Cell;
+use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::time::{Duration, Instant};
 
 use lock_tests::process::{self, Owned};
-use lock_tests::{Proxy, RedisServer, eventually_blocking};
+use lock_tests::{Proxy, RedisServer, at_rate, drop_at_each_await, eventually_blocking};
 
 use crate::support::LATE;
 
@@ -97,4 +100,70 @@ fn the_frozen_proxy_holds_back_and_loses_nothing() {
     assert!(!server.exists("mine"));
     proxy.thaw();
     eventually_blocking("the request arrives", LATE, || server.exists("mine"));
+}
+
+/// Both ends of a connection through a proxy.
+fn distant_sockets(rtt: Duration) -> (TcpStream, Proxy, TcpStream) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let proxy = Proxy::with_rtt(listener.local_addr().unwrap().port(), rtt);
+    let client = TcpStream::connect(("127.0.0.1", proxy.port())).unwrap();
+    (client, proxy, listener.accept().unwrap().0)
+}
+
+#[test]
+fn distance_delays_each_direction_without_limiting_throughput_or_losing_the_last_bytes() {
+    let rtt = Duration::from_secs(2);
+    // At least 256 reads: with a delay after each of them, they would take minutes.
+    let sent: Vec<u8> = (0..=250).collect::<Vec<_>>().repeat(67_000);
+    for is_request in [true, false] {
+        let start = Instant::now();
+        let (client, _proxy, server) = distant_sockets(rtt);
+        let (mut from, mut to, least) = if is_request {
+            (client, server, rtt + rtt / 2)
+        } else {
+            (server, client, rtt / 2)
+        };
+        from.write_all(&sent).unwrap();
+        drop(from);
+        to.peek(&mut [0]).unwrap();
+        assert!(start.elapsed() >= least, "the first byte took {:?}", start.elapsed());
+        let mut received = Vec::new();
+        to.read_to_end(&mut received).unwrap();
+        assert!(received == sent, "{} of {} bytes", received.len(), sent.len());
+        assert!(start.elapsed() < 30 * rtt, "the last byte took {:?}", start.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_arrive_at_their_rate_although_earlier_ones_have_not_ended() {
+    let (start, server) = (tokio::time::Instant::now(), tokio::sync::Mutex::new(()));
+    let calls = at_rate(100, 4, async |_| {
+        let arrived = start.elapsed().as_millis();
+        let _busy = server.lock().await;
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        arrived
+    });
+    let calls: Vec<_> = calls
+        .await
+        .iter()
+        .map(|call| (call.output, call.latency.as_millis()))
+        .collect();
+    assert_eq!(calls, [(0, 50), (10, 90), (20, 130), (30, 170)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_is_dropped_at_the_beginning_and_at_the_end_of_each_await() {
+    let (reached, start) = (Cell::new(0), Cell::new(tokio::time::Instant::now()));
+    let call = async || {
+        start.set(tokio::time::Instant::now());
+        for step in 1..=2 {
+            reached.set(step);
+            tokio::time::sleep(Duration::from_secs(10)).await;
+        }
+        "done"
+    };
+    let mut drops = Vec::new();
+    let record = async || drops.push((reached.get(), start.get().elapsed().as_secs()));
+    assert_eq!(drop_at_each_await(call, record).await, "done");
+    assert_eq!(drops, [(0, 0), (1, 0), (1, 10), (2, 10), (2, 20)]);
 }

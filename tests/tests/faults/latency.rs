@@ -9,8 +9,7 @@ use crate::support::{LATE, LONG};
 
 async fn far_away() -> (RedisServer, Proxy, LockManager) {
     let server = RedisServer::start();
-    let proxy = Proxy::to(&server);
-    proxy.delay(Duration::from_millis(50));
+    let proxy = Proxy::with_rtt(server.port(), Duration::from_millis(50));
     // One connection, so that nobody opens another one meanwhile.
     let builder = LockManager::builder().url(proxy.url()).connection_per_runtime(false);
     let manager = builder.connect().await.unwrap();

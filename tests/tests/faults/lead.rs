@@ -16,7 +16,7 @@ async fn a_leader_comes_back_after_each_outage() {
     let locks = LockManager::builder().url(server.url()).connect_lazy().unwrap();
     let (began, mut leases) = unbounded_channel();
     let leading = tokio::spawn(async move {
-        let request = locks.lock("projector").ttl(Duration::from_millis(500));
+        let request = locks.lock("projector").ttl(Duration::from_secs(3));
         let lead = request.lead(|lease| {
             began.send(lease).unwrap();
             pending::<()>()

@@ -153,7 +153,7 @@ async fn the_guide_names_all_that_shared_locks_and_several_keys_need() {
     let two = user(&server, &commands, &[KEYS, CHANNELS]).await;
     server.allow_conditional_delete("locker");
     server.cli(&["ACL", "LOG", "RESET"]);
-    let ttl = Duration::from_millis(300);
+    let period = Duration::from_millis(100);
     for request in [
         one.lock("job").shared(),
         one.lock("job").permits(2),
@@ -167,14 +167,13 @@ async fn the_guide_names_all_that_shared_locks_and_several_keys_need() {
             })
             .await;
         };
-        let waiting = tokio::spawn(request.clone().ttl(ttl).wait(LATE).acquire());
+        let waiting = tokio::spawn(request.clone().renew_every(period).wait(LATE).acquire());
         until_waiting(1).await;
-        let another = tokio::spawn(two.lock("job").shared().ttl(ttl).wait(LATE).acquire());
+        let another = tokio::spawn(two.lock("job").shared().renew_every(period).wait(LATE).acquire());
         until_waiting(2).await;
         holder.release().await.unwrap();
         let guard = within(LATE, "the first", waiting).await.unwrap().unwrap();
-        tokio::time::sleep(ttl * 2).await;
-        assert!(guard.lease().is_held());
+        lock_tests::until_renewed(guard.lease()).await;
         guard.release().await.unwrap();
         drop(within(LATE, "the second", another).await.unwrap().unwrap());
     }

@@ -1,10 +1,6 @@
-//! What the modules share: annotated functions for each policy, bounds, futures that are polled a
-//! number of times.
+//! What the modules share: annotated functions for each policy, and bounds.
 
-use std::future::Future;
-use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::Poll;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
@@ -152,26 +148,6 @@ pub(crate) async fn is_unavailable_under_every_policy(manager: &LockManager) {
     };
     let [fail, skip, retry] = Policy::ALL;
     tokio::join!(call(fail), call(skip), call(retry));
-}
-
-/// Polls `future` whenever it wants to be, `times` times at most, then drops it. `Some`: it was
-/// done before.
-pub(crate) async fn polled<T>(times: usize, future: impl Future<Output = T>) -> Option<T> {
-    let mut future = pin!(future);
-    let mut polls = 0;
-    std::future::poll_fn(|context| {
-        if polls == times {
-            return Poll::Ready(None);
-        }
-        polls += 1;
-        match future.as_mut().poll(context) {
-            Poll::Ready(output) => Poll::Ready(Some(output)),
-            // The last poll was the last: nobody waits for the future to want another.
-            Poll::Pending if polls == times => Poll::Ready(None),
-            Poll::Pending => Poll::Pending,
-        }
-    })
-    .await
 }
 
 /// Adds one, wherever it is dropped.

@@ -2,7 +2,7 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use fantoccini::{Client, Locator};
 use lock_runtime::{LockManager, LostReason};
@@ -47,27 +47,20 @@ async fn run_script(page: &Client, script: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_on_the_server_is_on_the_page_within_two_seconds() {
+async fn the_page_polls_once_a_second_and_shows_a_new_lock() {
     let server = RedisServer::start();
     let locks = web_1(&server).await;
     let (served, browser) = (serve(&server, &[]), Browser::start(1000, 800, "light").await);
     let page = &browser.client;
     page.goto(&served.url).await.unwrap();
     until_shown(page, "Held: 0").await;
-    // The page does it each time; a loaded machine may need some tries.
-    let mut took = Vec::new();
-    for number in 0..5 {
-        let key = format!("order:{number}");
-        let _guard = locks.lock(&*key).name("ship").acquire().await.unwrap();
-        let began = Instant::now();
-        until_shown(page, &key).await;
-        took.push(began.elapsed());
-        if began.elapsed() <= Duration::from_secs(2) {
-            until_shown(page, "web-1 in ship").await;
-            return;
-        }
-    }
-    panic!("{took:?}");
+    let record_pauses = "const sleep = setTimeout; window.pauses = [];
+        window.setTimeout = (wake, ms) => { if (new Error().stack.includes(location.host)) pauses.push(ms); return sleep(wake, ms) }";
+    run_script(page, record_pauses).await;
+    let _guard = locks.lock("order:1").name("ship").acquire().await.unwrap();
+    until_shown(page, "order:1").await;
+    until_shown(page, "web-1 in ship").await;
+    assert_eq!(run_script(page, "return Math.max(...pauses)").await, 1_000);
 }
 
 #[tokio::test(flavor = "multi_thread")]

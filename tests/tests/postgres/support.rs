@@ -5,7 +5,6 @@ use std::time::Duration;
 use lock_runtime::postgres::Tie;
 use lock_runtime::{Lease, LockGuard, LockManager};
 use lock_test_postgres::{PgBouncer, PostgresServer};
-use lock_tests::backends::on_backends;
 use lock_tests::{Fixture, eventually};
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error, NoTls};
@@ -18,7 +17,9 @@ pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
 /// Runs the test directly, and behind PgBouncer.
 pub(crate) async fn each_way(test: impl AsyncFn(Fixture)) {
-    on_backends("postgres,pgbouncer", test).await;
+    test(Fixture::postgres().await).await;
+    println!("behind PgBouncer");
+    test(Fixture::pgbouncer().await).await;
 }
 
 /// The same with a server that the test may break. The test gets the URL.

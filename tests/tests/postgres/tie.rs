@@ -96,7 +96,7 @@ async fn a_tied_transaction_that_stands_still_is_ended_after_one_ttl() {
         let old = fixture
             .manager()
             .lock("a")
-            .ttl(SECOND)
+            .ttl(3 * SECOND)
             .never_renew()
             .acquire()
             .await
@@ -171,7 +171,7 @@ async fn a_tied_transaction_that_does_not_read_its_result_is_ended() {
         let old = fixture
             .manager()
             .lock("a")
-            .ttl(SECOND)
+            .ttl(3 * SECOND)
             .never_renew()
             .acquire()
             .await

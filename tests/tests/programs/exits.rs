@@ -3,8 +3,8 @@
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use lock_tests::RedisServer;
 use lock_tests::process::{self, Piped};
+use lock_tests::{RedisServer, Stopwatch};
 
 /// A process that holds the lock `job`, and ends in this way when it is told to.
 fn holder(how: &str, server: &RedisServer) -> Piped {
@@ -63,12 +63,12 @@ fn a_server_that_hangs_holds_up_the_exit_for_a_second_at_most() {
         let server = RedisServer::start();
         let process = holder(how, &server);
         server.pause();
-        let began = Instant::now();
+        let (began, stopwatch) = (Instant::now(), Stopwatch::start());
         process.finish();
         let took = began.elapsed();
         server.resume();
-        // Not less: it has tried. The rest is for a busy machine.
+        // Not less: it has tried.
         assert!(took >= Duration::from_millis(400), "{how}: {took:?}");
-        assert!(took < Duration::from_secs(3), "{how}: {took:?}");
+        assert!(stopwatch.elapsed() < Duration::from_secs(3), "{how}: {took:?}");
     }
 }

@@ -11,7 +11,7 @@ use lock_tests::history::{
 use lock_tests::platform;
 use lock_tests::process::{self, Piped};
 use lock_tests::resource::{Counter, Resource};
-use lock_tests::{RedisServer, eventually_blocking};
+use lock_tests::{RedisServer, Stopwatch, eventually_blocking};
 
 const PROCESSES: usize = 4;
 const TASKS: usize = 16;
@@ -267,7 +267,7 @@ fn a_waiter_gets_the_lock_of_a_killed_process_when_its_ttl_is_over() {
         .unwrap();
     runtime.block_on(async {
         let manager = LockManager::connect(&server.url()).await.unwrap();
-        let start = Instant::now();
+        let start = Stopwatch::start();
         let guard = manager.lock("job").wait(LATE).acquire().await.unwrap();
         let waited = start.elapsed();
         assert!(

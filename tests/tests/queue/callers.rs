@@ -1,31 +1,10 @@
 //! Who calls: callers that give up in the middle of it, on runtimes that end, with keys and namespaces of odd letters.
 
-use std::pin::pin;
-use std::task::Poll;
-
 use lock_runtime::LockManager;
-use lock_tests::{Fixture, each_backend, eventually};
+use lock_tests::{DropPoint, Fixture, drop_at, each_backend, eventually, poll_until};
 
 use crate::functions::{ship, ship_traced};
 use crate::support::{Act, SOON, Shop, counts, done, hold, hold_key, no_violation, waiting};
-
-/// Polls `future` whenever it wants to be, `times` times at most, then drops it.
-async fn polled<T>(times: usize, future: impl Future<Output = T>) -> Option<T> {
-    let mut future = pin!(future);
-    let mut polls = 0;
-    std::future::poll_fn(|context| {
-        if polls == times {
-            return Poll::Ready(None);
-        }
-        polls += 1;
-        match future.as_mut().poll(context) {
-            Poll::Ready(output) => Poll::Ready(Some(output)),
-            Poll::Pending if polls == times => Poll::Ready(None),
-            Poll::Pending => Poll::Pending,
-        }
-    })
-    .await
-}
 
 #[tokio::test]
 async fn a_caller_that_gives_up_has_stored_its_call_once_or_not_at_all() {
@@ -33,9 +12,9 @@ async fn a_caller_that_gives_up_has_stored_its_call_once_or_not_at_all() {
         let shop = Shop::on(fixture.manager());
         let guard = hold(fixture.another_manager(), 7).await;
         let (mut tickets, mut gave_up) = (0, 0);
-        for polls in 0..8 {
-            let call = ship(&shop, 7, format!("call {polls}"), Act::Note);
-            match polled(polls, call).await {
+        for point in DropPoint::all().take(15) {
+            let call = ship(&shop, 7, format!("call {point:?}"), Act::Note);
+            match drop_at(point, call).await {
                 Some(outcome) => tickets += u64::from(outcome.unwrap().ticket().is_some()),
                 None => gave_up += 1,
             }
@@ -61,8 +40,8 @@ async fn a_caller_that_gives_up_has_stored_its_call_once_or_not_at_all() {
 async fn a_caller_that_gives_up_leaves_the_lock_alone() {
     each_backend(async |fixture: Fixture| {
         let shop = Shop::on(fixture.manager());
-        for polls in 0..8 {
-            drop(polled(polls, ship(&shop, 7, "call".into(), Act::Linger { ms: 5 })).await);
+        for point in DropPoint::all().take(15) {
+            drop(drop_at(point, ship(&shop, 7, "call".into(), Act::Linger { ms: 5 })).await);
             // It waits for less than the ttl.
             hold(fixture.another_manager(), 7).await.release().await.unwrap();
         }
@@ -129,9 +108,7 @@ async fn keys_of_odd_letters_have_their_calls() {
             // Another call with that name says what its key is.
             let outcome = ship_traced(&shop, name.to_owned(), Act::Gate);
             let mut outcome = Box::pin(outcome);
-            let running = tokio::time::timeout(crate::support::ms(30), outcome.as_mut()).await;
-            assert!(running.is_err(), "{name:?}: {running:?}");
-            shop.until_inside(1).await;
+            poll_until(&mut outcome, shop.until_inside(1)).await;
             let stored = ship_traced(&shop, name.to_owned(), Act::Note).await.unwrap();
             let ticket = stored.ticket().unwrap_or_else(|| panic!("{name:?} is not taken"));
             shop.open(1);

@@ -1,10 +1,8 @@
 //! A server that answers, and refuses: storing is unavailable, and what runs can still be settled.
 
-use std::time::Instant;
-
 use lock_runtime::{CallEnd, LockManager};
 use lock_tests::server::unused_port;
-use lock_tests::{Fixture, RedisServer, eventually};
+use lock_tests::{Fixture, RedisServer, Stopwatch, eventually};
 
 use crate::functions::ship;
 use crate::support::{ANSWER, Act, LATE, SOON, Shop, ShopError, Working, counts, dead, done, end, hold, ms, waiting};
@@ -20,7 +18,7 @@ fn memory_again(server: &RedisServer) {
 
 /// A call is unavailable within 5 s, and its body does not run.
 async fn unavailable(shop: &Shop, order: u64) {
-    let begun = Instant::now();
+    let begun = Stopwatch::start();
     let error = ship(shop, order, "refused".into(), Act::Note).await.unwrap_err();
     assert!(begun.elapsed() <= ANSWER, "it took {:?}", begun.elapsed());
     assert!(
@@ -61,7 +59,7 @@ async fn a_server_that_refuses_the_storing_itself_is_unavailable() {
     command.extend(rules);
     server.cli(&command);
     let locks = fixture.builder().connect().await.unwrap();
-    let begun = Instant::now();
+    let begun = Stopwatch::start();
     let error = ship(&shop.at(&locks), 7, "refused".into(), Act::Note)
         .await
         .unwrap_err();

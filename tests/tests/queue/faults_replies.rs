@@ -1,10 +1,10 @@
 //! The server acted and its reply never came, at each request of a call's life and of each thing an operator does:
 //! stored once, run once, ended as it was.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lock_runtime::{CallEnd, CallState, Cancellation, LockManager, Ticket};
-use lock_tests::{Proxy, RedisServer};
+use lock_tests::{Proxy, RedisServer, Stopwatch};
 
 use crate::functions::{ship, ship_soon, ship_stubbornly};
 use crate::support::{ANSWER, Act, SOON, Shop, Working, counts, dead, end, hold, ms, no_violation, soon, waiting};
@@ -58,7 +58,7 @@ async fn life(server: &RedisServer, number: usize, act: Act, good: bool) -> usiz
     if number > 0 {
         ways.proxy.lose_reply_to_the(number, &namespace);
     }
-    let begun = Instant::now();
+    let begun = Stopwatch::start();
     let outcome = if good {
         ship_stubbornly(&shop, 7, "call".into(), act).await
     } else {
@@ -248,7 +248,7 @@ async fn storing_that_is_never_answered_is_unavailable_within_5_s() {
     let _held = hold(&ways.direct, 7).await;
     // The refusal is answered, the storing is not.
     ways.proxy.freeze_after_the(1, "{queue:");
-    let begun = Instant::now();
+    let begun = Stopwatch::start();
     let error = ship(&shop, 7, "call".into(), Act::Note).await.unwrap_err();
     assert!(begun.elapsed() <= ANSWER, "it took {:?}", begun.elapsed());
     assert!(

@@ -1,10 +1,10 @@
 //! Looking at stored calls: how many, which, where they stand, and how one ended.
 
 use std::collections::HashSet;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use lock_runtime::{CallEnd, CallState, Cancellation, DeathCause, LockManager, Ticket};
-use lock_tests::{Fixture, each_backend, eventually};
+use lock_tests::{Fixture, Stopwatch, each_backend, eventually};
 
 use crate::functions::ship_soon;
 use crate::support::{Act, SOON, Shop, counts, dead, done, end, hold, key, ms, soon};
@@ -244,9 +244,9 @@ async fn waiting_for_a_call_returns_at_once_when_it_ends() {
         for _ in 0..ROUNDS {
             let guard = hold(fixture.another_manager(), 7).await;
             let ticket = shop.store(7, "call", Act::Note).await;
-            let mut released = Instant::now();
+            let mut released = Stopwatch::start();
             let end = waited_for(fixture.another_manager(), ticket, async {
-                released = Instant::now();
+                released = Stopwatch::start();
                 guard.release().await.unwrap();
             });
             assert_eq!(end.await, CallEnd::Done);

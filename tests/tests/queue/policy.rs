@@ -1,9 +1,7 @@
 //! Section 4: a call that meets a taken lock is stored, and no other call is.
 
-use std::time::Instant;
-
 use lock_runtime::{CallState, LockManager, Outcome};
-use lock_tests::{Fixture, RedisServer, each_backend, eventually};
+use lock_tests::{Fixture, RedisServer, Stopwatch, each_backend, eventually};
 
 use crate::functions::{Receipt, ship, ship_by_default, ship_soon, ship_unspeakable, ship_with_receipt, ship_within};
 use crate::support::{ANSWER, Act, LATE, SOON, Shop, ShopError, counts, dead, done, hold, key, soon, stored, waiting};
@@ -44,7 +42,7 @@ async fn an_error_of_a_body_that_runs_at_once_is_the_callers_and_no_dead_letter(
 #[tokio::test]
 async fn a_taken_lock_stores_the_call_at_once_and_the_body_does_not_run() {
     each_backend(async |fixture: Fixture| {
-        let (shop, begun) = (Shop::on(fixture.manager()), Instant::now());
+        let (shop, begun) = (Shop::on(fixture.manager()), Stopwatch::start());
         let _held = hold(fixture.another_manager(), 7).await;
         let ticket = shop.store(7, "later", Act::Note).await;
         assert!(begun.elapsed() < SOON);
@@ -191,7 +189,7 @@ async fn a_backend_that_hangs_is_unavailable_within_5_s_and_nothing_is_stored() 
     let (server, shop) = (fixture.server().unwrap(), Shop::on(fixture.manager()));
     let _held = hold(fixture.another_manager(), 7).await;
     server.pause();
-    let begun = Instant::now();
+    let begun = Stopwatch::start();
     let error = ship(&shop, 7, "hopeless".into(), Act::Note).await.unwrap_err();
     assert!(begun.elapsed() <= ANSWER, "it took {:?}", begun.elapsed());
     assert!(
@@ -211,7 +209,7 @@ async fn a_backend_that_is_gone_is_unavailable_within_5_s() {
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::on(&locks);
     server.kill();
-    let begun = Instant::now();
+    let begun = Stopwatch::start();
     let error = ship(&shop, 7, "hopeless".into(), Act::Note).await.unwrap_err();
     assert!(begun.elapsed() <= ANSWER, "it took {:?}", begun.elapsed());
     assert!(
@@ -219,7 +217,7 @@ async fn a_backend_that_is_gone_is_unavailable_within_5_s() {
         "{error:?}"
     );
     assert_eq!(shop.begun(), [""; 0]);
-    let begun = Instant::now();
+    let begun = Stopwatch::start();
     let error = locks.queue().counts().await.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     assert!(begun.elapsed() <= ANSWER, "it took {:?}", begun.elapsed());

@@ -84,16 +84,24 @@ async fn a_thousand_new_calls_hold_up_neither_an_old_worker_nor_a_new_one() {
         }
         let known = store_bill(&shop, locks, 7).await;
         let old = Working::start(old_worker(&shop, locks));
+        // Deadlines for progress, not for all of the work.
+        for goal in (50..=CALLS).step_by(50) {
+            let unsupported = async || locks.queue().counts().await.unwrap().unsupported;
+            eventually("more are set aside", LATE, async || unsupported().await >= goal).await;
+        }
         done(locks, known).await;
         until_unsupported(locks, CALLS).await;
         // Behind all of them.
         done(locks, store_bill(&shop, locks, 8).await).await;
 
         let new = shop.work(fixture.another_manager());
-        eventually("all have run", LATE, async || shop.runs("new") == orders.len()).await;
-        for ticket in tickets {
-            assert_eq!(locks.queue().wait(ticket).await.unwrap(), CallEnd::Done);
+        for goal in (50..=orders.len()).step_by(50) {
+            eventually("more have run", LATE, async || shop.runs("new") >= goal).await;
         }
+        for some in tickets.chunks(50) {
+            join_all(some.iter().map(|ticket| done(locks, *ticket))).await;
+        }
+        assert_eq!(shop.runs("new"), orders.len());
         old.stop().await;
         new.stop().await;
     })

@@ -16,6 +16,7 @@ mod cluster;
 mod cluster_failover;
 mod cluster_migration;
 mod collector;
+mod distance;
 mod forger;
 mod harness;
 mod holders;

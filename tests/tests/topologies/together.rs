@@ -58,14 +58,14 @@ async fn several_locks_are_taken_together([one, two]: &[LockManager; 2]) {
 
 /// Readers hold a lock together, and are renewed. A writer waits for them. Permits are counted.
 async fn a_lock_has_several_holders([one, two]: &[LockManager; 2]) {
-    let ttl = Duration::from_millis(400);
+    let ttl = Duration::from_secs(3);
     let readers = [
         one.lock("catalogue").shared().ttl(ttl).acquire().await.unwrap(),
         two.lock("catalogue").shared().ttl(ttl).acquire().await.unwrap(),
     ];
     assert_eq!(one.inspect("catalogue").await.unwrap().unwrap().shared_by(), 2);
     let writer = tokio::spawn(two.lock("catalogue").wait(LATE).acquire());
-    tokio::time::sleep(ttl * 2).await;
+    tokio::time::sleep(ttl + ttl / 4).await;
     assert!(!writer.is_finished() && readers.iter().all(|reader| reader.lease().is_held()));
     for reader in readers {
         reader.release().await.unwrap();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lock_runtime::{LockManager, current};
 use lock_tests::history::now;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 /// Longer than any test.
@@ -23,6 +23,8 @@ type Hold = (u64, u64, u64, u64);
 struct Child {
     manager: LockManager,
     end: Arc<AtomicBool>,
+    /// How many holds the loops have had.
+    count: watch::Sender<usize>,
     loops: JoinSet<Vec<Hold>>,
 }
 
@@ -35,6 +37,7 @@ pub(crate) async fn run(arguments: &[&str]) {
     let mut child = Child {
         manager: builder.connect().await.unwrap(),
         end: Arc::default(),
+        count: watch::Sender::new(0),
         loops: JoinSet::new(),
     };
     println!("ready");
@@ -53,9 +56,15 @@ impl Child {
                 for _ in 0..tasks.parse().unwrap() {
                     let (manager, end) = (self.manager.clone(), Arc::clone(&self.end));
                     let (key, body) = ((*key).to_owned(), milliseconds(body));
-                    self.loops.spawn(repeat(manager, key, body, end));
+                    self.loops.spawn(repeat(manager, key, body, end, self.count.clone()));
                 }
                 println!("looping");
+            }
+            // Says `counted N.` when the loops have had N more holds.
+            ["count", more] => {
+                let goal = *self.count.borrow() + more.parse::<usize>().unwrap();
+                self.count.subscribe().wait_for(|count| *count >= goal).await.unwrap();
+                println!("counted {more}.");
             }
             // Says every hold: `hold FENCE ASKED BEGAN ENDED`.
             ["stop"] => self.stop().await,
@@ -97,7 +106,13 @@ impl Child {
     }
 }
 
-async fn repeat(manager: LockManager, key: String, body: Duration, end: Arc<AtomicBool>) -> Vec<Hold> {
+async fn repeat(
+    manager: LockManager,
+    key: String,
+    body: Duration,
+    end: Arc<AtomicBool>,
+    count: watch::Sender<usize>,
+) -> Vec<Hold> {
     let mut holds = Vec::new();
     while !end.load(Ordering::SeqCst) {
         let asked = now();
@@ -111,6 +126,7 @@ async fn repeat(manager: LockManager, key: String, body: Duration, end: Arc<Atom
             (fence_here(), asked, began, now())
         };
         holds.push(manager.lock(&*key).ttl(LONG).wait(WAIT).run(body).await.unwrap());
+        count.send_modify(|count| *count += 1);
     }
     holds
 }

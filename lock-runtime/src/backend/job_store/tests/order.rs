@@ -180,15 +180,21 @@ pub(in crate::backend) async fn the_next_call_can_be_leased_when_the_one_before_
 
 pub(in crate::backend) async fn the_first_try_after_another_call_is_early_and_costs_no_attempt(fixture: StoreFixture) {
     fixture.due("a").await;
-    let delay = SHORT;
+    let delay = Duration::from_secs(1);
     let second = fixture.stored(NewJob { delay, ..call("a") }).await;
     let first = fixture.lease_one().await;
     // The planned time of the second call is over.
-    fixture.after(SHORT * 2).await;
+    fixture.after(delay + SHORT).await;
+    let settled = Instant::now();
     fixture.settle(&first, JobResult::Done).await;
     let job = fixture.lease_one().await;
     assert_eq!(job.id, second);
-    assert!(job.early > Duration::ZERO && job.early <= delay, "{:?}", job.early);
+    // Its delay has begun again.
+    assert!(
+        job.early + settled.elapsed() + SHORT >= delay && job.early <= delay,
+        "{:?}",
+        job.early
+    );
 }
 
 pub(in crate::backend) async fn cancelling_a_call_in_the_middle_does_not_start_the_next_one(fixture: StoreFixture) {

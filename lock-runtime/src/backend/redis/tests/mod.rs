@@ -20,7 +20,7 @@ use crate::key::Key;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const LONG: Duration = Duration::from_secs(3_600);
-const SHORT: Duration = Duration::from_millis(50);
+const SHORT: Duration = Duration::from_secs(2);
 const NAME: &str = "lock:job";
 const QUEUE_KEY: &str = "lock:distributed-lock:waiters:{201312}:job";
 

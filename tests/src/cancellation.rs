@@ -1,0 +1,60 @@
+//! Drops a call at each of its await points, as a server does whose client hangs up.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+
+/// A call that is suspended more often than this is taken to have no end.
+const MAX_AWAITS: usize = 200;
+
+/// When a future is dropped. Only awaits that suspend it count, from 1; it cannot be dropped at the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DropPoint {
+    /// Before its first poll.
+    Unpolled,
+    /// As soon as it is suspended for the n-th time: its request is in flight.
+    Suspended(usize),
+    /// When its task is woken after that, in place of the next poll: the reply has arrived, and nobody reads it.
+    Woken(usize),
+}
+
+impl DropPoint {
+    /// All points in their order, without an end.
+    pub fn all() -> impl Iterator<Item = Self> {
+        let awaits = (1..).flat_map(|nth| [Self::Suspended(nth), Self::Woken(nth)]);
+        [Self::Unpolled].into_iter().chain(awaits)
+    }
+}
+
+/// Runs `future` up to `point` and drops it there. Returns its output if it has ended before.
+pub async fn drop_at<F: Future>(point: DropPoint, future: F) -> Option<F::Output> {
+    let mut future = pin!(future);
+    let mut polls = 0;
+    poll_fn(|context| {
+        if point == DropPoint::Unpolled || point == DropPoint::Woken(polls) {
+            return Poll::Ready(None);
+        }
+        polls += 1;
+        match future.as_mut().poll(context) {
+            Poll::Pending if point == DropPoint::Suspended(polls) => Poll::Ready(None),
+            poll => poll.map(Some),
+        }
+    })
+    .await
+}
+
+/// Makes a new call for each [`DropPoint`], drops it there and awaits `check`. Returns the output of the first call that ends
+/// before its point. Each point is printed, so the output of a failed test names it.
+///
+/// # Panics
+/// When the call has not ended after 200 awaits.
+pub async fn drop_at_each_await<F: Future>(mut call: impl FnMut() -> F, mut check: impl AsyncFnMut()) -> F::Output {
+    for point in DropPoint::all().take(1 + 2 * MAX_AWAITS) {
+        println!("dropping the call at {point:?}");
+        match drop_at(point, call()).await {
+            Some(output) => return output,
+            None => check().await,
+        }
+    }
+    panic!("the call has not ended after {MAX_AWAITS} awaits");
+}

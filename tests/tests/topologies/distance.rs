@@ -1,0 +1,55 @@
+//! Every topology, 40 ms away.
+
+use std::time::{Duration, Instant};
+
+use lock_runtime::LockManager;
+use lock_tests::{Fixture, Proxy, Remote, Topology, at_rate, each_topology};
+
+use crate::support::LATE;
+
+const RTT: Duration = Duration::from_millis(40);
+
+/// Uses enough keys to reach every node of a cluster.
+async fn assert_calls_go_the_distance(locks: &LockManager, proxies: &[Proxy]) {
+    for key in ('a'..='h').map(|letter| format!("far:{letter}")) {
+        let start = Instant::now();
+        locks.lock(&*key).wait(LATE).run(async {}).await.unwrap();
+        assert!(start.elapsed() >= 2 * RTT, "{key}: {:?}", start.elapsed());
+        assert!(proxies.iter().any(|proxy| proxy.requests_with(&key) > 0), "{key}");
+    }
+}
+
+#[tokio::test]
+async fn an_acquire_and_a_release_each_take_a_round_trip() {
+    each_topology(RTT, async |fixture| {
+        assert_calls_go_the_distance(fixture.manager(), fixture.proxies()).await
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_new_master_is_as_far_away_as_the_old_one() {
+    let Remote::Sentinel(mut group) = Remote::start(Topology::Sentinel, RTT) else {
+        panic!("another topology");
+    };
+    let locks = LockManager::connect(&group.url()).await.unwrap();
+    group.fail_over();
+    assert_calls_go_the_distance(&locks, group.proxies()).await;
+}
+
+#[tokio::test]
+async fn a_thousand_calls_for_their_own_keys_all_run() {
+    for topology in [Topology::Redis, Topology::Postgres] {
+        let fixture = Fixture::remote(topology, RTT).await;
+        let call = |order| {
+            fixture
+                .manager()
+                .lock(format!("order:{order}"))
+                .wait(LATE)
+                .run(async {})
+        };
+        let calls = at_rate(200, 1_000, call).await;
+        let failed: Vec<_> = calls.iter().filter(|call| call.output.is_err()).collect();
+        assert!(failed.is_empty(), "{topology:?}: {failed:?}");
+    }
+}
