@@ -4,6 +4,8 @@
 //! nemesis kills, pauses, empties, fills and cuts off the servers, and kills and pauses the clients. The counters are
 //! kept on a server that nobody disturbs, which checks fences. At the end there is a table; an update that was lost in
 //! spite of the fences, or a lock that is left over, makes the program fail.
+//!
+//! [`postgres`] and [`soak`] have the subcommands.
 
 mod client;
 mod clients;
@@ -11,21 +13,31 @@ mod clock;
 mod flags;
 mod holds;
 mod nemesis;
+mod postgres;
 mod protocol;
 mod record;
 mod resource;
 mod run;
 mod servers;
+mod soak;
 mod table;
 
 use std::process::ExitCode;
 
-use flags::Task;
+use clap::Parser as _;
+
+use crate::flags::{Flags, Task};
 
 fn main() -> ExitCode {
-    let passed = match flags::parse() {
-        Task::Run(plan) => run::run(&plan),
-        Task::Client(work) => client::run(&work).map(|()| true),
+    let flags = Flags::parse();
+    let passed = match flags.task {
+        None => run::run(&flags.plan),
+        Some(Task::Postgres(plan)) => postgres::run(&plan).map(|()| true),
+        Some(Task::Soak(plan)) => soak::run::run(&plan),
+        Some(Task::Scale(plan)) => soak::scale::run(&plan).map(|()| true),
+        Some(Task::Client(work)) => client::run(&work).map(|()| true),
+        Some(Task::PostgresClient(work)) => postgres::client(&work).map(|()| true),
+        Some(Task::Worker(work)) => soak::worker::run(&work).map(|()| true),
     };
     match passed {
         Ok(true) => ExitCode::SUCCESS,

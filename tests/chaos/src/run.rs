@@ -30,7 +30,7 @@ pub(crate) fn run(plan: &Plan) -> Result<bool> {
     println!("topology {}, seed {}", plan.topology, plan.seed);
     let mut seeds = Rng::with_seed(plan.seed);
     let counters = RedisServer::start();
-    let mut servers = plan.topology.start()?;
+    let mut servers = plan.topology.start(plan.distance.rtt)?;
     let record = Arc::new(Shared::default());
     let mut clients = Clients::new(plan, &servers.url(), &counters.url(), seeds.fork(), Arc::clone(&record))?;
     for _ in 0..plan.clients {
@@ -66,7 +66,7 @@ fn broken_for(
     seeds: &mut Rng,
     record: &Shared,
 ) -> Result<()> {
-    let length = plan.length;
+    let length = plan.length.get();
     let mut faults = servers.faults().to_vec();
     faults.retain(|fault| plan.faults.is_empty() || plan.faults.contains(fault));
     ensure!(!faults.is_empty(), "none of these faults happens to this topology");

@@ -11,6 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
+use clap::ValueEnum;
 use fastrand::Rng;
 use lock_tests::RedisServer;
 
@@ -23,7 +24,7 @@ pub(crate) use single::Single;
 const WELL: Duration = Duration::from_secs(60);
 
 /// Where the locks are kept.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Topology {
     Single,
     Sentinel,
@@ -32,28 +33,16 @@ pub(crate) enum Topology {
 }
 
 impl Topology {
-    /// The topology of this name.
-    pub(crate) fn named(name: &str) -> Option<Topology> {
-        [
-            Topology::Single,
-            Topology::Sentinel,
-            Topology::Cluster,
-            Topology::Redlock,
-        ]
-        .into_iter()
-        .find(|topology| topology.to_string() == name)
-    }
-
-    /// Starts its servers.
+    /// Starts its servers, a round trip of `rtt` away from the clients.
     ///
     /// # Errors
     /// When they do not get well.
-    pub(crate) fn start(self) -> Result<Box<dyn Servers>> {
+    pub(crate) fn start(self, rtt: Duration) -> Result<Box<dyn Servers>> {
         Ok(match self {
-            Topology::Single => Box::new(Single::start()),
-            Topology::Sentinel => Box::new(Sentinel::start()),
-            Topology::Cluster => Box::new(Cluster::start()?),
-            Topology::Redlock => Box::new(Redlock::start()),
+            Topology::Single => Box::new(Single::start(rtt)),
+            Topology::Sentinel => Box::new(Sentinel::start(rtt)),
+            Topology::Cluster => Box::new(Cluster::start(rtt)?),
+            Topology::Redlock => Box::new(Redlock::start(rtt)),
         })
     }
 }
@@ -70,7 +59,7 @@ impl fmt::Display for Topology {
 }
 
 /// What may happen to servers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Fault {
     /// Killed, and started without data some time later.
     Kill,
@@ -121,11 +110,6 @@ impl Fault {
             .iter()
             .find(|(fault, _)| *fault == self)
             .map_or("", |(_, name)| name)
-    }
-
-    /// The fault of this name.
-    pub(crate) fn named(name: &str) -> Option<Fault> {
-        FAULTS.iter().find(|(_, other)| *other == name).map(|(fault, _)| *fault)
     }
 }
 

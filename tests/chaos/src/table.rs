@@ -41,6 +41,10 @@ pub(crate) fn table(plan: &Plan, took: Duration, record: &Record, findings: &Fin
     let (counted, holds) = (&findings.counted, &findings.holds);
     let rows = [
         ("topology", plan.topology.to_string()),
+        (
+            "round-trip time",
+            humantime::format_duration(plan.distance.rtt).to_string(),
+        ),
         ("seed", plan.seed.to_string()),
         (
             "fences",

@@ -13,12 +13,18 @@ use std::sync::{Mutex, PoisonError};
 /// One at a time: each has up to nine servers and several clients, and measures how they get on.
 static ALONE: Mutex<()> = Mutex::new(());
 
-/// Runs the program for some seconds, and gives its table. The seed decides what happens first.
+/// Breaks Redis for some seconds. The seed decides what happens first.
 fn table_of(topology: &str, seed: u32) -> Table {
+    run(&format!(
+        "--topology {topology} --seed {seed} --seconds 9 --clients 3 --tasks 6"
+    ))
+}
+
+/// Runs the program, which must succeed.
+fn run(arguments: &str) -> Table {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let output = Command::new(env!("CARGO_BIN_EXE_lock-chaos"))
-        .args(["--topology", topology, "--seed", &seed.to_string()])
-        .args(["--seconds", "9", "--clients", "3", "--tasks", "6"])
+        .args(arguments.split(' '))
         .output()
         .unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -86,11 +92,22 @@ fn nothing_is_lost_with_independent_servers() {
     table_of("redlock", 1872).shows_that_nothing_was_lost_in_spite_of(&["restart", "kill"]);
 }
 
+#[test]
+fn nothing_is_lost_with_a_distant_server() {
+    run("--rtt 20ms --seed 2093 --seconds 9 --clients 3").shows_that_nothing_was_lost_in_spite_of(&["flush", "kill"]);
+}
+
 /// The program fails if a tied transaction did harm, and also if no other one did.
 #[test]
 fn only_transactions_without_a_tie_do_harm_on_postgres() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut program = Command::new(env!("CARGO_BIN_EXE_chaos-postgres"));
-    let output = program.args(["--seconds", "12", "--pgbouncer"]).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
+    run("postgres --seconds 12 --pgbouncer");
+}
+
+#[test]
+fn every_call_runs_at_least_once_in_its_order_and_under_its_lock_though_workers_are_killed() {
+    let table = run("soak --calls 4000 --keys 200");
+    assert!(
+        table.number("runs that a kill cut off") >= 4,
+        "too few workers were killed during a job"
+    );
 }

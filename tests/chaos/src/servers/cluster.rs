@@ -19,9 +19,13 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// # Errors
     /// When the nodes do not agree on where clients find them.
-    pub(crate) fn start() -> Result<Cluster> {
+    pub(crate) fn start(rtt: Duration) -> Result<Cluster> {
         let group = ClusterGroup::with_replicas();
-        let links: Vec<Proxy> = group.nodes().iter().map(Proxy::to).collect();
+        let links: Vec<Proxy> = group
+            .nodes()
+            .iter()
+            .map(|node| Proxy::with_rtt(node.port(), rtt))
+            .collect();
         for (node, link) in group.nodes().iter().zip(&links) {
             announce(node, link)?;
         }

@@ -17,10 +17,10 @@ pub(crate) struct Redlock {
 }
 
 impl Redlock {
-    pub(crate) fn start() -> Redlock {
-        Redlock {
-            group: RedlockGroup::behind_proxies(MEMBERS),
-        }
+    pub(crate) fn start(rtt: Duration) -> Redlock {
+        let group = RedlockGroup::behind_proxies(MEMBERS);
+        group.proxies().iter().for_each(|proxy| proxy.set_rtt(rtt));
+        Redlock { group }
     }
 
     fn begin(&mut self, member: usize, fault: Fault, random: &mut Rng) -> Result<()> {

@@ -1,7 +1,6 @@
 //! A master with two replicas, and three sentinels.
 //!
-//! Sentinels send clients to the servers' own ports, so there is no proxy between: connections are cut, and requests
-//! are held up, by the server itself.
+//! Proxies only add distance here: connections are cut, and requests are held up, by the server itself.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -19,14 +18,17 @@ pub(crate) struct Sentinel {
 }
 
 impl Sentinel {
-    pub(crate) fn start() -> Sentinel {
-        Sentinel {
-            group: SentinelGroup::start_with(SentinelSetup {
-                replicas: Some(2),
-                sentinels: Some(3),
-                ..SentinelSetup::default()
-            }),
+    pub(crate) fn start(rtt: Duration) -> Sentinel {
+        let mut group = SentinelGroup::start_with(SentinelSetup {
+            replicas: Some(2),
+            sentinels: Some(3),
+            ..SentinelSetup::default()
+        });
+        if !rtt.is_zero() {
+            group = group.behind_proxies();
+            group.proxies().iter().for_each(|proxy| proxy.set_rtt(rtt));
         }
+        Sentinel { group }
     }
 
     /// The server that all sentinels name, and that agrees.

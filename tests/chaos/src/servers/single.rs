@@ -16,10 +16,10 @@ pub(crate) struct Single {
 }
 
 impl Single {
-    pub(crate) fn start() -> Single {
+    pub(crate) fn start(rtt: Duration) -> Single {
         let server = RedisServer::start();
         Single {
-            link: Proxy::to(&server),
+            link: Proxy::with_rtt(server.port(), rtt),
             server,
         }
     }

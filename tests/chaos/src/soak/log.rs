@@ -2,9 +2,12 @@
 
 use anyhow::{Context, Result};
 use redis::aio::MultiplexedConnection;
+use redis::{AsyncConnectionConfig, AsyncTypedCommands as _};
 
 /// The list's name.
 const LIST: &str = "log";
+/// The workers that wait to be killed.
+const VICTIMS: &str = "victims";
 
 /// What was done, in the order in which the server heard of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,7 +38,11 @@ pub(crate) struct Log {
 impl Log {
     pub(crate) async fn open(url: &str, life: u32) -> Result<Self> {
         let client = redis::Client::open(url).context("the log's URL")?;
-        let connection = client.get_multiplexed_async_connection().await;
+        // With the client's default timeouts, a busy machine would make healthy jobs fail.
+        let config = AsyncConnectionConfig::new()
+            .set_connection_timeout(None)
+            .set_response_timeout(None);
+        let connection = client.get_multiplexed_async_connection_with_config(&config).await;
         Ok(Self {
             connection: connection.context("the log's server")?,
             life,
@@ -52,6 +59,21 @@ impl Log {
 
     pub(crate) async fn killed(&self, life: u32) -> Result<(), redis::RedisError> {
         self.push(format!("k {life}")).await
+    }
+
+    /// Asks for this worker to be killed, unless the job has asked before. Returns whether it has asked now.
+    pub(crate) async fn request_kill(&self, key: u32, number: u32) -> Result<bool, redis::RedisError> {
+        let mut connection = self.connection.clone();
+        let is_first = connection.set_nx(format!("asked {key} {number}"), 1).await?;
+        if is_first {
+            connection.rpush(VICTIMS, self.life).await?;
+        }
+        Ok(is_first)
+    }
+
+    /// The life of the next worker that has asked to be killed.
+    pub(crate) async fn next_victim(&self) -> Result<Option<u32>, redis::RedisError> {
+        self.connection.clone().lpop(VICTIMS, None).await
     }
 
     async fn push(&self, line: String) -> Result<(), redis::RedisError> {

@@ -1,4 +1,4 @@
-//! Breaks PostgreSQL and its clients while they count under locks in the same database: `cargo xtask chaos-postgres`.
+//! Breaks PostgreSQL and its clients while they count under locks in the same database: `cargo xtask chaos postgres`.
 //!
 //! There is a counter for each isolation level, with and without the tie. A transaction reads the largest value and inserts the
 //! next one. A value that is there twice is a lost update. The clients never look at their leases, so only the tie protects them.
@@ -8,16 +8,19 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use clap::{Command, arg, value_parser};
+use clap::Args;
 use lock_runtime::LockManager;
 use lock_runtime::postgres::Tie;
 use lock_test_postgres::{PgBouncer, PostgresServer};
+use lock_tests::Proxy;
 use lock_tests::process::{Owned, command};
 use tokio_postgres::NoTls;
 use tokio_postgres::types::Type;
 
+use crate::flags::{Distance, Length};
+
 const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
-const TTL: Duration = Duration::from_millis(300);
+const LOOPBACK_TTL: Duration = Duration::from_millis(300);
 const CLIENTS: usize = 4;
 
 /// A commit is late if a holder with a larger fence had begun its transaction before.
@@ -26,39 +29,50 @@ const RESULT: &str = "SELECT counter, count(*), count(value) - count(DISTINCT va
         OVER (PARTITION BY counter ORDER BY fence DESC ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS next_began FROM updates) u
     GROUP BY counter ORDER BY counter";
 
-fn main() -> Result<()> {
-    let flags = Command::new("cargo xtask chaos-postgres")
-        .arg(
-            arg!(--seconds <N> "How long things are broken")
-                .value_parser(value_parser!(u64))
-                .default_value("600"),
-        )
-        .arg(arg!(--pgbouncer "Locks and transactions go through PgBouncer in transaction mode"))
-        .arg(arg!(--client <URL>).hide(true))
-        .get_matches();
-    if let Some(url) = flags.get_one::<String>("client") {
-        return client(url);
-    }
+/// A run on PostgreSQL.
+#[derive(Args)]
+pub(crate) struct Plan {
+    #[command(flatten)]
+    length: Length,
+    /// Locks and transactions go through PgBouncer in transaction mode
+    #[arg(long)]
+    pgbouncer: bool,
+    #[command(flatten)]
+    distance: Distance,
+}
+
+/// What a client process needs to know.
+#[derive(Args)]
+pub(crate) struct Work {
+    url: String,
+    #[arg(value_parser = humantime::parse_duration)]
+    ttl: Duration,
+}
+
+/// # Errors
+/// When a tied transaction did harm, or too little has happened to tell.
+pub(crate) fn run(plan: &Plan) -> Result<()> {
     let mut server = PostgresServer::start();
     server.set("track_commit_timestamp", "on");
     server.sql(
         "SET ROLE shop; CREATE TABLE updates (counter text, value bigint, fence bigint, began timestamptz DEFAULT now());
          CREATE INDEX ON updates (counter, value)",
     );
-    let pooler = flags.get_flag("pgbouncer").then(|| PgBouncer::to(&server));
-    let length = Duration::from_secs(*flags.get_one("seconds").context("it has a default")?);
-    break_things(&mut server, pooler, length)?;
+    break_things(&mut server, plan)?;
     report(&server)
 }
 
-fn break_things(server: &mut PostgresServer, mut pooler: Option<PgBouncer>, length: Duration) -> Result<()> {
-    let (program, url) = (
-        std::env::current_exe()?,
-        pooler.as_ref().map_or(server.url(), PgBouncer::url),
-    );
+fn break_things(server: &mut PostgresServer, plan: &Plan) -> Result<()> {
+    let mut pooler = plan.pgbouncer.then(|| PgBouncer::to(server));
+    let port = pooler.as_ref().map_or(server.port(), PgBouncer::port);
+    let proxy = plan.distance.proxy_to(port);
+    let url = server.url_at(proxy.as_ref().map_or(port, Proxy::port));
+    // A lease must outlive its own grant and the first renewal.
+    let ttl = LOOPBACK_TTL + 4 * plan.distance.rtt;
+    let (program, length) = (std::env::current_exe()?, plan.length.get());
     let start = || {
         let mut client = command(&program);
-        client.args(["--client", &url]);
+        client.args(["postgres-client", &url, &humantime::format_duration(ttl).to_string()]);
         Owned::spawn(client)
     };
     let mut clients: [Owned; CLIENTS] = std::array::from_fn(|_| start());
@@ -70,7 +84,7 @@ fn break_things(server: &mut PostgresServer, mut pooler: Option<PgBouncer>, leng
     };
     while goes_on(server) {
         sleep(Duration::from_millis(fastrand::u64(200..900)));
-        let (client, pause) = (&mut clients[fastrand::usize(..CLIENTS)], TTL * fastrand::u32(1..5));
+        let (client, pause) = (&mut clients[fastrand::usize(..CLIENTS)], ttl * fastrand::u32(1..5));
         ensure!(client.ended().is_none(), "a client has crashed");
         let fault = match (fastrand::u32(..20), &mut pooler) {
             (0, _) => {
@@ -111,7 +125,11 @@ fn break_things(server: &mut PostgresServer, mut pooler: Option<PgBouncer>, leng
         };
         *faults.entry(fault).or_default() += 1;
     }
-    println!("after {:.0?}: {faults:?}\n", began.elapsed());
+    println!(
+        "after {:.0?} at a round-trip time of {:?}: {faults:?}\n",
+        began.elapsed(),
+        plan.distance.rtt
+    );
     Ok(())
 }
 
@@ -167,8 +185,8 @@ fn report(server: &PostgresServer) -> Result<()> {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn client(url: &str) -> Result<()> {
-    let locks = LockManager::builder().url(url).default_ttl(TTL).connect_lazy()?;
+pub(crate) async fn client(Work { url, ttl }: &Work) -> Result<()> {
+    let locks = LockManager::builder().url(url).default_ttl(*ttl).connect_lazy()?;
     let mut tasks = tokio::task::JoinSet::new();
     for (level, kind) in LEVELS
         .into_iter()

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::flags::Plan;
-use crate::judge::Findings;
+use super::flags::Plan;
+use super::judge::Findings;
 
 pub(crate) struct Table {
     pub(crate) plan: Plan,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use crate::log::Event;
+use super::log::Event;
 
 /// A call by its lock and its place among the calls that were stored for that lock, from 1.
 pub(crate) type Call = (u32, u32);
@@ -12,7 +12,7 @@ pub(crate) type Call = (u32, u32);
 pub(crate) struct Findings {
     /// Runs that came to their end.
     pub(crate) runs: u64,
-    /// Runs that were cut off by a kill.
+    /// Runs that were cut off by a kill. Poison does not count: it takes its worker down by itself.
     pub(crate) interrupted: u64,
     /// Calls that ran to their end more than once, each time because the worker was killed that had run them.
     pub(crate) duplicates: u64,
@@ -48,10 +48,9 @@ pub(crate) fn judge(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSe
         match *event {
             Event::Killed { life } => {
                 killed.insert(life);
-                for lane in lanes.values_mut() {
-                    if lane.open.is_some_and(|(_, by)| by == life) {
-                        lane.open = None;
-                        findings.interrupted += 1;
+                for (key, lane) in &mut lanes {
+                    if let Some((number, _)) = lane.open.take_if(|(_, by)| *by == life) {
+                        findings.interrupted += u64::from(!poison.contains(&(*key, number)));
                     }
                 }
             }
@@ -82,7 +81,7 @@ pub(crate) fn judge(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSe
                 }
                 // What a dead process has sent may be read after the news of its death.
                 if killed.contains(&life) {
-                    findings.interrupted += 1;
+                    findings.interrupted += u64::from(!poison.contains(&(key, number)));
                 } else {
                     lane.open = Some((number, life));
                 }
@@ -199,7 +198,7 @@ mod tests {
         let findings = judge(&events, &HashMap::from([(7, 2)]), &crashing);
         assert_eq!(
             (findings.order_violations, findings.missing, findings.interrupted),
-            (0, 0, 2)
+            (0, 0, 0)
         );
     }
 

@@ -2,7 +2,7 @@
 
 use lock_runtime::{LockError, Outcome, distributed_lock};
 
-use crate::log::Log;
+use super::log::Log;
 
 #[derive(Debug)]
 #[allow(dead_code, reason = "what is in them is printed by `Debug`")]
@@ -38,8 +38,16 @@ async fn work(number: u32) {
     delay = "200ms",
     attempts = 1000
 )]
-pub(crate) async fn step(#[state] log: &Log, key: u32, number: u32) -> Result<Outcome<()>, SoakError> {
+pub(crate) async fn step(
+    #[state] log: &Log,
+    key: u32,
+    number: u32,
+    is_killed_once: bool,
+) -> Result<Outcome<()>, SoakError> {
     log.started(key, number).await?;
+    if is_killed_once && log.request_kill(key, number).await? {
+        std::future::pending::<()>().await;
+    }
     work(number).await;
     log.ended(key, number).await?;
     Ok(Outcome::Done(()))

@@ -7,8 +7,8 @@ use anyhow::{Context, Result};
 use lock_runtime::LockManager;
 use tokio::sync::oneshot;
 
-use crate::flags::Work;
-use crate::log::Log;
+use super::flags::Work;
+use super::log::Log;
 
 /// How soon the calls of a killed worker come back.
 const LEASE: Duration = Duration::from_secs(2);

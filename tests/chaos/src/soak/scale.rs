@@ -8,7 +8,7 @@ use lock_runtime::{CallState, LockError, LockManager, Outcome, distributed_lock}
 use lock_tests::RedisServer;
 use tokio::sync::oneshot;
 
-use crate::flags::Scale;
+use super::flags::Scale;
 
 /// How many callers fill a queue at a time.
 const CALLERS: u32 = 64;

@@ -3,22 +3,24 @@
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
 use lock_runtime::{LockGuard, LockManager, Outcome, Ticket};
-use lock_tests::RedisServer;
+use lock_tests::{Proxy, RedisServer};
 
-use crate::flags::Plan;
-use crate::functions::{crash, fail, step};
-use crate::judge::{Call, judge};
-use crate::log::Log;
-use crate::table::Table;
-use crate::workers::Workers;
+use super::flags::Plan;
+use super::functions::{crash, fail, step};
+use super::judge::{Call, judge};
+use super::log::Log;
+use super::table::Table;
+use super::workers::Workers;
 
 /// How many callers store at a time.
 const CALLERS: u32 = 64;
 /// One call in so many fails, and one panics.
 const POISON: u32 = 500;
+/// One call in so many has its worker killed during its first run: in a short soak, random kills may hit no job.
+const KILLED: u32 = 1_000;
 /// So many calls take down their workers.
 const CRASHES: u32 = 2;
 /// A soak that takes longer hangs.
@@ -37,12 +39,10 @@ struct Stored {
 pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     // The log is kept on a server of its own, so that it costs the other one nothing.
     let (server, log_server) = (RedisServer::start(), RedisServer::start());
+    let proxy = plan.distance.proxy_to(server.port());
+    let url = proxy.as_ref().map_or(server.url(), Proxy::url);
     let log = Log::open(&log_server.url(), 0).await?;
-    let locks = LockManager::builder()
-        .url(server.url())
-        .owner("callers")
-        .connect()
-        .await?;
+    let locks = LockManager::builder().url(&url).owner("callers").connect().await?;
     locks.install()?;
 
     let started = Instant::now();
@@ -58,7 +58,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
         plan.calls
     );
 
-    let mut workers = Workers::start(plan.workers, server.url(), log_server.url(), log.clone())?;
+    let mut workers = Workers::start(plan.workers, url, log_server.url(), log.clone())?;
     let started = Instant::now();
     for guard in guards {
         guard.release().await?;
@@ -86,7 +86,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
         dead: dead.len(),
         poison: wanted.len(),
         dead_are_the_poison: dead == wanted,
-        left_over: left_over(&server).await?,
+        left_over: left_over(&server).await,
     };
     println!("\n{table}");
     Ok(table.is_good())
@@ -129,7 +129,7 @@ async fn store_one(plan: &Plan, log: &Log, call: Call, stored: &mut Stored) -> R
         _ if crashes => (crash(log, key, number).await, true),
         101 => (fail(log, key, number, false).await, true),
         351 => (fail(log, key, number, true).await, true),
-        _ => (step(log, key, number).await, false),
+        _ => (step(log, key, number, index % KILLED == KILLED / 2).await, false),
     };
     let ticket = match outcome {
         Ok(Outcome::Queued(ticket)) => ticket,
@@ -158,6 +158,7 @@ async fn drain(plan: &Plan, locks: &LockManager, workers: &mut Workers, started:
     loop {
         tokio::time::sleep(LOOK).await;
         workers.look().await?;
+        workers.kill_victims().await?;
         let counts = queue.counts().await?;
         let left = counts.due + counts.delayed + counts.running;
         if left == 0 {
@@ -197,15 +198,13 @@ async fn dead(locks: &LockManager) -> Result<HashSet<Ticket>> {
 }
 
 /// Locks that nobody holds any more, after the ttl of the workers that were killed.
-async fn left_over(server: &RedisServer) -> Result<usize> {
-    let client = redis::Client::open(server.url())?;
-    let mut connection = client.get_multiplexed_async_connection().await.context("the server")?;
+async fn left_over(server: &RedisServer) -> usize {
     let start = Instant::now();
     loop {
-        let mut keys: Vec<String> = redis::cmd("KEYS").arg("lock:*").query_async(&mut connection).await?;
+        let mut keys = server.keys();
         keys.retain(|key| !key.starts_with("lock:distributed-lock:"));
         if keys.is_empty() || start.elapsed() > Duration::from_secs(5) {
-            return Ok(keys.len());
+            return keys.len();
         }
         tokio::time::sleep(LOOK).await;
     }

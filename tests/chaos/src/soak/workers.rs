@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use lock_tests::process::{self, Owned};
 
-use crate::log::Log;
+use super::log::Log;
 
 pub(crate) struct Workers {
     locks: String,
@@ -58,7 +58,21 @@ impl Workers {
 
     /// Kills one of them, whichever, and starts another.
     pub(crate) async fn kill_one(&mut self) -> Result<()> {
-        let (life, mut process) = self.alive.swap_remove(fastrand::usize(..self.alive.len()));
+        self.kill(fastrand::usize(..self.alive.len())).await
+    }
+
+    /// Kills those that wait for it in the middle of a job.
+    pub(crate) async fn kill_victims(&mut self) -> Result<()> {
+        while let Some(victim) = self.log.next_victim().await? {
+            if let Some(index) = self.alive.iter().position(|(life, _)| *life == victim) {
+                self.kill(index).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn kill(&mut self, index: usize) -> Result<()> {
+        let (life, mut process) = self.alive.swap_remove(index);
         process.kill();
         self.kills += 1;
         self.log.killed(life).await?;
