@@ -1,0 +1,318 @@
+//! What all rows share: options, rounds, and how a variant is run once.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Result;
+
+use crate::clock;
+use crate::flags::Options;
+use crate::job::{Job, Kind, Outcome, Task};
+use crate::report::{Failures, Progress, Row, save, statistics, table};
+use crate::server::{Server, Usage, can_pin};
+use crate::worker::Worker;
+
+/// The longest that one process of a round may take.
+pub(crate) const LIMIT: Duration = Duration::from_secs(120);
+/// A median needs a few samples, however long they take.
+const MIN_STEPS: u32 = 5;
+/// Behind the proxy the delay dominates, and more rounds would add time but no precision.
+const MAX_ROUNDS_WITH_RTT: usize = 3;
+
+/// One run of the bench.
+pub(crate) struct Bench {
+    options: Options,
+    pub(crate) progress: Progress,
+}
+
+impl Bench {
+    pub(crate) fn new(options: Options) -> Bench {
+        Bench {
+            options,
+            progress: Progress::new(),
+        }
+    }
+
+    /// Whether this row is asked for.
+    pub(crate) fn wants(&self, row: &str) -> bool {
+        self.options.only.as_deref().is_none_or(|only| row.starts_with(only))
+    }
+
+    /// Whether this row is asked for and can be had: a pinned one needs `taskset`, two processors, and loopback.
+    pub(crate) fn wants_pinned(&self, row: &str, pinned: bool) -> Result<bool> {
+        if !pinned {
+            return Ok(self.wants(row));
+        }
+        if !can_pin() {
+            self.skip(row, "it needs `taskset` and two processors")?;
+            return Ok(false);
+        }
+        self.wants_without_rtt(
+            row,
+            "it measures the code path on one processor, which --rtt would hide",
+        )
+    }
+
+    /// Whether this row, which has no server, is to be measured.
+    pub(crate) fn wants_serverless(&self, row: &str) -> Result<bool> {
+        self.wants_without_rtt(row, "it has no server, so --rtt does not apply")
+    }
+
+    /// Whether this row is to be measured. With `--rtt` it is not, and the results say why.
+    pub(crate) fn wants_without_rtt(&self, row: &str, why: &str) -> Result<bool> {
+        if self.rtt().is_some() {
+            self.skip(row, why)?;
+            return Ok(false);
+        }
+        Ok(self.wants(row))
+    }
+
+    fn skip(&self, name: &str, why: &str) -> Result<()> {
+        if !self.wants(name) {
+            return Ok(());
+        }
+        self.progress.say(&format!("{name} is skipped: {why}"));
+        let mut row = Row::skipped(name, why);
+        row.rtt = self.rtt();
+        save(self.folder(), &row)
+    }
+
+    /// Where the results are, and what the peers of other languages need.
+    pub(crate) fn folder(&self) -> &Path {
+        &self.options.folder
+    }
+
+    /// The round-trip time to the servers; `None` on loopback.
+    pub(crate) fn rtt(&self) -> Option<Duration> {
+        self.options.rtt
+    }
+
+    /// Starts an empty Redis server, behind a proxy if there is a round-trip time.
+    pub(crate) fn server(&self, pinned: bool) -> Result<Server> {
+        Server::start(pinned, self.rtt())
+    }
+
+    /// The first of two numbers; the second where it has to be quick.
+    pub(crate) fn size<T>(&self, full: T, quick: T) -> T {
+        if self.options.quick { quick } else { full }
+    }
+
+    /// How many sequential steps of so many round trips to run: `count`, or fewer if the delay would add up to more
+    /// than a few seconds.
+    pub(crate) fn steps(&self, count: u32, round_trips: u32) -> u32 {
+        let Some(rtt) = self.rtt() else {
+            return count;
+        };
+        let budget = Duration::from_secs(self.size(3, 1));
+        let affordable = budget.div_duration_f64(rtt * round_trips) as u32;
+        affordable.max(MIN_STEPS).min(count)
+    }
+
+    /// How many calls warm a client up. Behind the proxy only connections and scripts matter, not the caches.
+    pub(crate) fn warm_up(&self, count: u32) -> u32 {
+        if self.rtt().is_some() { 2 } else { count }
+    }
+
+    /// How long a round lasts that measures throughput: long enough for several calls of each task.
+    pub(crate) fn window(&self) -> Duration {
+        let calls = self.rtt().unwrap_or_default() * 2 * MIN_STEPS;
+        Duration::from_millis(self.size(1000, 500)).max(calls)
+    }
+
+    /// Runs each variant once in each round. One that fails is left out from then on, and the row says so.
+    pub(crate) fn rounds(
+        &self,
+        row: &mut Row,
+        rounds: usize,
+        variants: &[&'static str],
+        mut run: impl FnMut(&'static str) -> Result<Measured>,
+    ) {
+        let rounds = self.rtt().map_or(rounds, |_| rounds.min(MAX_ROUNDS_WITH_RTT));
+        for round in 1..=rounds {
+            // There and back, so that none has always the same neighbour.
+            let mut order = variants.to_vec();
+            if round % 2 == 0 {
+                order.reverse();
+            }
+            for name in order {
+                if row.variant(name).failed.is_some() {
+                    continue;
+                }
+                let outcome = match run(name) {
+                    Ok(measured) => {
+                        let variant = row.variant(name);
+                        variant.round(&measured.figures);
+                        variant.sample(&measured.samples);
+                        variant.failures.add(&measured.failures);
+                        measured.words()
+                    }
+                    Err(error) => {
+                        row.variant(name).fail(format!("{error:#}"));
+                        format!("FAILED: {error:#}")
+                    }
+                };
+                self.progress.step(&row.name, (round, rounds), name, &outcome);
+            }
+        }
+    }
+
+    /// Writes the row and prints it.
+    pub(crate) fn finish(&self, mut row: Row) -> Result<()> {
+        row.rtt = self.rtt();
+        println!("\n{}", table(&row));
+        save(self.folder(), &row)
+    }
+}
+
+/// The figures of one variant in one round.
+#[derive(Default)]
+pub(crate) struct Measured {
+    pub(crate) figures: Vec<(&'static str, f64)>,
+    pub(crate) samples: Vec<f64>,
+    pub(crate) failures: Failures,
+}
+
+impl Measured {
+    /// Figures without samples.
+    pub(crate) fn of(figures: &[(&'static str, f64)]) -> Measured {
+        Measured {
+            figures: figures.to_vec(),
+            ..Measured::default()
+        }
+    }
+
+    /// p50, p99 and the mean of these samples.
+    pub(crate) fn distribution(samples: Vec<f64>, failures: Failures) -> Measured {
+        let part = |part| statistics::percentile(&samples, part).unwrap_or(f64::NAN);
+        let mean = statistics::mean(&samples).unwrap_or(f64::NAN);
+        Measured {
+            figures: vec![("p50", part(0.5)), ("p99", part(0.99)), ("mean", mean)],
+            samples,
+            failures,
+        }
+    }
+
+    /// With what one of so many calls has cost the server.
+    pub(crate) fn on_server(mut self, used: Usage, calls: f64) -> Measured {
+        self.figures.push(("server CPU", used.processor / 1e3 / calls));
+        self.figures.push(("reads", used.reads / calls));
+        self
+    }
+
+    fn words(&self) -> String {
+        let shown = self.figures.iter().take(3);
+        let mut words: Vec<_> = shown.map(|(name, value)| format!("{name} {value:.2}")).collect();
+        if !self.failures.is_empty() {
+            words.push(self.failures.to_string());
+        }
+        words.join(", ")
+    }
+}
+
+/// Runs one process on a cleared server; gives the outcome, and what the server did for it.
+pub(crate) fn once(server: &Server, kind: Kind, task: Task, pinned: bool) -> Result<(Outcome, Usage)> {
+    finish(server, start(std::slice::from_ref(server), kind, task, pinned)?)
+}
+
+/// The same by the program that was built with metrics.
+pub(crate) fn once_with_metrics(server: &Server, kind: Kind, task: Task, pinned: bool) -> Result<(Outcome, Usage)> {
+    server.clear();
+    let job = job(std::slice::from_ref(server), kind, task);
+    finish(server, Worker::start_with_metrics(&job, pinned, LIMIT)?)
+}
+
+/// Runs a process that has been started; the usage leaves out its warm-up.
+pub(crate) fn finish(server: &Server, mut worker: Worker) -> Result<(Outcome, Usage)> {
+    worker.ready()?;
+    let before = server.usage();
+    worker.go(clock::now())?;
+    let outcome = worker.outcome()?;
+    Ok((outcome, server.usage().since(before)))
+}
+
+/// Starts one process on cleared servers.
+pub(crate) fn start(servers: &[Server], kind: Kind, task: Task, pinned: bool) -> Result<Worker> {
+    servers.iter().for_each(Server::clear);
+    launch(servers, kind, task, pinned)
+}
+
+/// Starts one of several processes; the server stays as it is.
+pub(crate) fn start_on(server: &Server, kind: Kind, task: Task) -> Result<Worker> {
+    launch(std::slice::from_ref(server), kind, task, false)
+}
+
+fn launch(servers: &[Server], kind: Kind, task: Task, pinned: bool) -> Result<Worker> {
+    Worker::start(&job(servers, kind, task), pinned, LIMIT)
+}
+
+fn job(servers: &[Server], kind: Kind, task: Task) -> Job {
+    Job {
+        client: kind,
+        servers: servers.iter().map(Server::url).collect(),
+        direct: servers.iter().map(|server| server.redis.url()).collect(),
+        rtt: servers.first().and_then(|server| server.rtt).unwrap_or_default(),
+        task,
+    }
+}
+
+/// p50, p99, mean and the client's processor time of a call.
+pub(crate) fn latency(outcome: &Outcome) -> Measured {
+    let mut measured = Measured::distribution(outcome.samples.clone(), outcome.failures.clone());
+    let processor = float(outcome.processor) / 1e3 / count(outcome);
+    measured.figures.push(("client CPU", processor));
+    measured
+}
+
+/// The calls of an outcome that succeeded.
+pub(crate) fn count(outcome: &Outcome) -> f64 {
+    float(outcome.count)
+}
+
+#[allow(clippy::cast_precision_loss, reason = "nanoseconds of an hour fit")]
+pub(crate) fn float(number: u64) -> f64 {
+    number as f64
+}
+
+#[cfg(test)]
+mod tests {
+    //! What a round-trip time changes.
+
+    use std::time::Duration;
+
+    use anyhow::anyhow;
+
+    use super::{Bench, MIN_STEPS, Measured};
+    use crate::flags::Options;
+    use crate::report::{Check, Failures, Row, table};
+
+    fn bench(milliseconds: Option<u64>) -> Bench {
+        Bench::new(Options {
+            folder: "unused".into(),
+            only: None,
+            quick: false,
+            rtt: milliseconds.map(Duration::from_millis),
+        })
+    }
+
+    #[test]
+    fn sequential_steps_become_fewer_as_the_round_trip_time_grows() {
+        let steps = [None, Some(0), Some(40), Some(1000)].map(|rtt| bench(rtt).steps(3000, 2));
+        assert_eq!(steps, [3000, 3000, 37, MIN_STEPS]);
+    }
+
+    #[test]
+    fn failed_calls_are_reported_in_the_row_and_miss_the_target() {
+        let mut row = Row::new(1, "row", "what").check(Check::value("", "ours", "p50").at_most(2.0));
+        // In one of the rounds no call succeeds.
+        let mut samples = vec![vec![1.0], Vec::new()];
+        bench(None).rounds(&mut row, 2, &["ours"], |_| {
+            let mut failures = Failures::default();
+            failures.record::<()>(Err(anyhow!("timed out")));
+            Ok(Measured::distribution(samples.pop().unwrap(), failures))
+        });
+        let row: Row = serde_json::from_str(&serde_json::to_string(&row).unwrap()).unwrap();
+        assert!(table(&row).contains("ours: 2 of its calls failed, for example: timed out"));
+        let verdict = &row.verdicts()[0];
+        assert_eq!((verdict.measured, verdict.reached), (Some(1.0), false));
+    }
+}

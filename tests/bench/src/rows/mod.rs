@@ -1,0 +1,49 @@
+//! The rows, in the order of the table.
+
+mod compile;
+mod counts;
+mod expiry;
+mod future_size;
+mod handoff;
+mod in_process;
+mod memory;
+mod one_key;
+pub(crate) mod postgres;
+mod redlock;
+mod renewal;
+mod uncontended;
+
+use anyhow::{Context, Result};
+
+use crate::bench::Bench;
+
+pub(crate) use uncontended::own_keys;
+
+/// Measures the rows that run once, however many servers there are.
+pub(crate) fn run(bench: &Bench) -> Result<()> {
+    uncontended::run(bench)?;
+    uncontended::with_metrics(bench)?;
+    one_key::run(bench)?;
+    one_key::permits(bench)?;
+    uncontended::shared(bench)?;
+    handoff::run(bench)?;
+    expiry::run(bench)?;
+    redlock::run(bench)?;
+    renewal::run(bench)?;
+    in_process::run(bench)?;
+    memory::run(bench)?;
+    counts::run(bench)?;
+    compile::run(bench)?;
+    future_size::run(bench)
+}
+
+/// The names of variants, in the order in which they run.
+fn names<T>(variants: &[(&'static str, T)]) -> Vec<&'static str> {
+    variants.iter().map(|(name, _)| *name).collect()
+}
+
+/// What the name of a variant stands for, such as its client.
+fn kind<T: Copy>(variants: &[(&'static str, T)], name: &str) -> Result<T> {
+    let found = variants.iter().find(|(variant, _)| *variant == name);
+    found.map(|(_, kind)| *kind).context("a variant of this row")
+}

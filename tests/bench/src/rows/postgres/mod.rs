@@ -1,0 +1,229 @@
+//! Rows `postgres-*`: what a lock costs on PostgreSQL, beside statements by hand over the same client.
+
+mod by_hand;
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use futures_util::future::{join_all, try_join_all};
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_test_postgres::PostgresServer;
+use lock_tests::Proxy;
+use tokio::runtime::{Builder, Runtime};
+use tokio::time::{sleep, timeout};
+
+use self::by_hand::{ByHand, Protocol};
+use crate::bench::{Bench, LIMIT, Measured};
+use crate::report::{Check, Failures, Row};
+use crate::work::repeat_until;
+
+const OURS: &str = "ours";
+const BY_HAND: &str = "by hand";
+const VARIANTS: [(&str, Option<Protocol>); 3] = [
+    (BY_HAND, Some(Protocol::Unprepared)),
+    ("by hand, prepared", Some(Protocol::Prepared)),
+    (OURS, None),
+];
+/// The default of `checkpoint_timeout`. After a checkpoint, the first change of each page logs the whole page.
+const CHECKPOINT_PERIOD: Duration = Duration::from_secs(300);
+
+/// Measures the rows that are asked for.
+pub(crate) fn run(bench: &Bench) -> Result<()> {
+    let mut server = PostgresServer::start();
+    server.set("fsync", "on");
+    server.sql(by_hand::TABLE);
+    let proxy = bench.rtt().map(|rtt| Proxy::with_rtt(server.port(), rtt));
+    let port = proxy.as_ref().map_or(server.port(), Proxy::port);
+    let url = server
+        .url()
+        .replace(&format!(":{}/", server.port()), &format!(":{port}/"));
+    let version = server.sql("SHOW server_version");
+    let major = server.sql("SHOW server_version_num").parse::<u32>()? / 10_000;
+    let row = |line, name: &str, what: &str| {
+        Row::new(line, &format!("postgres-{name}-{major}"), what).note(format!("PostgreSQL {version}, with `fsync`."))
+    };
+
+    let alone = row(16, "uncontended", "uncontended call")
+        .figures(&[("p50", "µs"), ("p99", "µs"), ("mean", "µs")])
+        .check(Check::ratio("p50 against by hand", OURS, BY_HAND, "p50").at_most(1.15));
+    own_keys(bench, alone, &url, 1)?;
+    let many = row(17, "own-keys", "64 tasks with own keys")
+        .figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")])
+        .check(Check::ratio("throughput against by hand", OURS, BY_HAND, "calls").at_least(1.0));
+    own_keys(bench, many, &url, 64)?;
+    let handoff = row(18, "handoff", "from a release to the body of another manager")
+        .figures(&[("p50", "ms"), ("p99", "ms"), ("mean", "ms")])
+        .samples("ms from the start of the release to the body")
+        .check(Check::value("p50 (ms)", OURS, "p50").at_most(2.0));
+    let times = bench.steps(bench.size(500, 100), 6);
+    once(bench, handoff, LIMIT, async || next_holder(&url, times).await)?;
+
+    // Nothing else must write from here on.
+    server.set("autovacuum", "off");
+    server.set("track_functions", "pl");
+    let waiting = row(19, "waiters", "100 waiters in 20 managers")
+        .figures(&[("writes", "")])
+        .check(Check::worst("writes in 10 s", OURS, "writes").at_most(0.0));
+    once(bench, waiting, LIMIT, async || waiters(&server, &url).await)?;
+    let time = bench.size(CHECKPOINT_PERIOD, Duration::from_secs(10));
+    let what = format!("1,000 leases of 30 s, held for {} s", time.as_secs());
+    let renewal = row(20, "renewal", &what)
+        .figures(&[("statements", "/s"), ("log", "GB/day")])
+        .check(Check::value("statements a second", OURS, "statements").at_most(5.0))
+        .check(Check::value("write-ahead log a day (GB)", OURS, "log").at_most(1.5));
+    once(bench, renewal, LIMIT + time, async || {
+        renewals(&server, &url, time).await
+    })
+}
+
+#[distributed_lock(key = "order:<id>", manager = locks)]
+async fn call(locks: &LockManager, id: usize) -> Result<(), LockError> {
+    Ok(())
+}
+
+fn runtime() -> Result<Runtime> {
+    Ok(Builder::new_current_thread().enable_all().build()?)
+}
+
+/// These rows have no process that could be killed, so a call that hangs is cancelled.
+async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T> {
+    timeout(limit, work).await.context("did not finish in time")
+}
+
+/// Measures a row that has one round of the library alone.
+fn once(bench: &Bench, mut row: Row, limit: Duration, work: impl AsyncFn() -> Result<Measured>) -> Result<()> {
+    if !bench.wants(&row.name) {
+        return Ok(());
+    }
+    // Its one round can take minutes.
+    bench.progress.say(&format!("{}: {}", row.name, row.what));
+    bench.rounds(&mut row, 1, &[OURS], |_| runtime()?.block_on(within(limit, work()))?);
+    bench.finish(row)
+}
+
+fn own_keys(bench: &Bench, row: Row, url: &str, tasks: usize) -> Result<()> {
+    if !bench.wants(&row.name) {
+        return Ok(());
+    }
+    let mut row = row.base(BY_HAND).samples("µs for a call");
+    let runtime = runtime()?;
+    // All rounds use the same connections, because a new server process has cold caches.
+    let connections = runtime.block_on(try_join_all((0..tasks).map(|_| ByHand::connect(url))))?;
+    let locks = runtime.block_on(LockManager::connect(url));
+    bench.rounds(&mut row, bench.size(7, 2), &super::names(&VARIANTS), |variant| {
+        let protocol = super::kind(&VARIANTS, variant)?;
+        let cycle = &async |id: usize| match (protocol, &locks) {
+            (Some(protocol), _) => connections[id].cycle(protocol, id).await,
+            (None, Ok(locks)) => Ok(call(locks, id).await?),
+            (None, Err(error)) => Err(anyhow!("cannot connect: {error}")),
+        };
+        // A client that cannot make a single call fails here, and not in a busy loop.
+        runtime.block_on(within(LIMIT, cycle(0)))??;
+        let began = Instant::now();
+        let all = join_all((0..tasks).map(|id| repeat_until(began + bench.window(), move || cycle(id))));
+        let (samples, failures) = Failures::merge(runtime.block_on(within(LIMIT, all))?);
+        let calls = samples.len() as f64 / began.elapsed().as_secs_f64();
+        let mut measured = Measured::distribution(samples, failures);
+        measured.figures.push(("calls", calls));
+        Ok(measured)
+    });
+    bench.finish(row)
+}
+
+async fn until_waiting(locks: &LockManager, key: &str, count: u64) -> Result<()> {
+    while locks.inspect(key).await?.is_none_or(|holder| holder.waiters() < count) {
+        sleep(Duration::from_millis(2)).await;
+    }
+    Ok(())
+}
+
+/// Two managers share nothing but the server, as two processes do.
+async fn next_holder(url: &str, times: u32) -> Result<Measured> {
+    const KEY: &str = "handoff";
+    let (locks, other) = (LockManager::connect(url).await?, LockManager::connect(url).await?);
+    let mut samples = Vec::new();
+    for _ in 0..times {
+        let guard = locks.lock(KEY).acquire().await?;
+        let release = async {
+            until_waiting(&locks, KEY, 1).await?;
+            let released = Instant::now();
+            guard.release().await?;
+            anyhow::Ok(released)
+        };
+        let acquire = async { Ok(other.lock(KEY).run(async { Instant::now() }).await?) };
+        let (released, acquired) = tokio::try_join!(release, acquire)?;
+        samples.push((acquired - released).as_secs_f64() * 1e3);
+    }
+    Ok(Measured::distribution(samples, Failures::default()))
+}
+
+async fn waiters(server: &PostgresServer, url: &str) -> Result<Measured> {
+    const KEY: &str = "contended";
+    let long = Duration::from_secs(3_600);
+    let locks = LockManager::connect(url).await?;
+    let _guard = locks.lock(KEY).ttl(long).acquire().await?;
+    let mut waiting = tokio::task::JoinSet::new();
+    for manager in try_join_all((0..20).map(|_| LockManager::connect(url))).await? {
+        for manager in vec![manager; 5] {
+            waiting.spawn(async move { manager.lock(KEY).wait(long).acquire().await });
+        }
+    }
+    // Only a transaction that writes, or locks a row, gets an id.
+    let next_id = || {
+        server
+            .sql("SELECT pg_snapshot_xmax(pg_current_snapshot())")
+            .parse::<f64>()
+    };
+    let count = async {
+        until_waiting(&locks, KEY, 100).await?;
+        let before = next_id()?;
+        sleep(Duration::from_secs(10)).await;
+        anyhow::Ok(next_id()? - before)
+    };
+    // If a waiter fails, there are never a hundred, and its error says more than a timeout.
+    let writes = tokio::select! {
+        writes = count => writes?,
+        Some(ended) = waiting.join_next() => {
+            drop(ended?.context("a waiter failed")?);
+            bail!("a waiter acquired a lock that is held");
+        }
+    };
+    waiting.shutdown().await;
+    Ok(Measured::of(&[("writes", writes)]))
+}
+
+async fn renewals(server: &PostgresServer, url: &str, time: Duration) -> Result<Measured> {
+    let locks = LockManager::connect(url).await?;
+    let guards = try_join_all((0..1_000).map(async |id| {
+        // Spread over the renewal period, which is the worst case for batches, whatever the round-trip time is.
+        sleep(Duration::from_millis(10) * id).await;
+        locks
+            .lock(format!("order:{id}"))
+            .ttl(Duration::from_secs(30))
+            .acquire()
+            .await
+    }))
+    .await?;
+    // The server updates its statistics once a second, and the acquisitions must not be counted.
+    sleep(Duration::from_secs(2)).await;
+    let totals = || -> Result<(f64, f64)> {
+        let statements = server.sql("SELECT calls FROM pg_stat_user_functions WHERE funcname = 'apply'");
+        Ok((
+            statements.parse()?,
+            server.sql("SELECT pg_current_wal_insert_lsn() - '0/0'").parse()?,
+        ))
+    };
+    server.sql("CHECKPOINT");
+    let before = totals()?;
+    sleep(time).await;
+    let (after, seconds) = (totals()?, time.as_secs_f64());
+    let lost = guards.iter().filter(|guard| !guard.lease().is_held()).count();
+    ensure!(lost == 0, "{lost} leases were lost");
+    let mut measured = Measured::of(&[("statements", (after.0 - before.0) / seconds)]);
+    // In a shorter time the whole pages after the checkpoint would weigh too much.
+    if time == CHECKPOINT_PERIOD {
+        let log = (after.1 - before.1) / seconds * 86_400.0 / 1e9;
+        measured.figures.push(("log", log));
+    }
+    Ok(measured)
+}

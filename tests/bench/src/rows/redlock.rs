@@ -1,0 +1,53 @@
+//! A majority of five servers, and one of them that hangs.
+
+use anyhow::Result;
+
+use crate::bench::{self, Bench};
+use crate::job::{Kind, Task};
+use crate::report::{Check, Row};
+
+const NAME: &str = "redlock";
+const RAW: &str = "raw redis, all asked, all waited for";
+const OURS: &str = "ours, annotated";
+const OURS_HUNG: &str = "ours, one server hangs";
+const VARIANTS: [(&str, Kind); 6] = [
+    (RAW, Kind::Raw),
+    (OURS, Kind::Ours),
+    (OURS_HUNG, Kind::Ours),
+    ("rslock", Kind::Rslock),
+    ("raw redis, one server hangs", Kind::Raw),
+    ("rslock, one server hangs", Kind::Rslock),
+];
+
+pub(crate) fn run(bench: &Bench) -> Result<()> {
+    if !bench.wants(NAME) {
+        return Ok(());
+    }
+    let servers = (0..5).map(|_| bench.server(false)).collect::<Result<Vec<_>>>()?;
+    let mut row = Row::new(7, NAME, "Redlock with 5 servers")
+        .base(RAW)
+        .figures(&[("p50", "µs"), ("p99", "µs"), ("mean", "µs"), ("client CPU", "µs/call")])
+        .samples("µs for a call")
+        .check(Check::ratio("p50 against raw", OURS, RAW, "p50").at_most(1.1))
+        .check(Check::ratio("p50 with one server hung against none", OURS_HUNG, OURS, "p50").at_most(1.1));
+    let (warm, cycles) = (bench.warm_up(500), bench.steps(bench.size(3000, 1000), 2));
+    let mut round = 0;
+    bench.rounds(&mut row, bench.size(5, 1), &super::names(&VARIANTS), |variant| {
+        let kind = super::kind(&VARIANTS, variant)?;
+        let hung = variant.contains("hangs");
+        // A client that waits for all waits for its time-out each time.
+        let cycles = if hung && kind != Kind::Ours { 2 } else { cycles };
+        let mut worker = bench::start(&servers, kind, Task::Sequential { warm, cycles }, false)?;
+        worker.ready()?;
+        // Each time another one: none is always the fastest.
+        let broken = &servers[round % servers.len()].redis;
+        round += usize::from(variant == RAW);
+        if hung {
+            broken.pause();
+        }
+        let outcome = worker.go(crate::clock::now()).and_then(|()| worker.outcome());
+        broken.resume();
+        Ok(bench::latency(&outcome?))
+    });
+    bench.finish(row)
+}

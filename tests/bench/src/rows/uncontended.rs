@@ -1,0 +1,178 @@
+//! Calls whose lock nobody else wants: many at once, and one after the other.
+
+use anyhow::Result;
+
+use crate::bench::{self, Bench, float};
+use crate::job::{Kind, Task};
+use crate::peers;
+use crate::report::{Check, Row};
+
+const RAW: &str = "raw redis";
+const OURS: &str = "ours, annotated";
+const CLIENTS: [(&str, Kind); 6] = [
+    (RAW, Kind::Raw),
+    ("raw redis, our commands", Kind::Commands),
+    (OURS, Kind::Ours),
+    ("ours, acquire and release", Kind::OursByHand),
+    ("rslock", Kind::Rslock),
+    ("distributed-lock-redis", Kind::DistributedLock),
+];
+
+/// 64 tasks, each with its own key, as fast as they can.
+pub(crate) fn own_keys(bench: &Bench) -> Result<()> {
+    let server = bench.server(false)?;
+    let kind = server.name()?;
+    let name = format!("own-keys-{kind}");
+    if !bench.wants(&name) {
+        return Ok(());
+    }
+    // On an older server a release is still a script.
+    let (processor, calls) = match server.deletes_by_value() {
+        true => (0.9, 1.15),
+        false => (1.25, 0.95),
+    };
+    let mut row = Row::new(1, &name, &format!("64 tasks with own keys on {kind}"))
+        .base(RAW)
+        .figures(&[
+            ("server CPU", "µs/call"),
+            ("calls", "/s"),
+            ("reads", "/call"),
+            ("p50", "µs"),
+            ("p99", "µs"),
+            ("client CPU", "µs/call"),
+        ])
+        .samples("µs for a call")
+        .check(
+            Check::ratio(
+                "server's processor time for a call, against raw",
+                OURS,
+                RAW,
+                "server CPU",
+            )
+            .at_most(processor),
+        )
+        .check(Check::ratio("throughput against raw", OURS, RAW, "calls").at_least(calls));
+    let task = Task::OwnKeys {
+        tasks: 64,
+        time: bench.window(),
+    };
+    bench.rounds(&mut row, bench.size(5, 2), &super::names(&CLIENTS), |variant| {
+        let (outcome, used) = bench::once(&server, super::kind(&CLIENTS, variant)?, task.clone(), false)?;
+        let count = bench::count(&outcome);
+        let mut measured = bench::latency(&outcome).on_server(used, count);
+        measured.figures.push(("calls", count / (float(outcome.wall) / 1e9)));
+        Ok(measured)
+    });
+    bench.finish(row)
+}
+
+/// 64 tasks that share one key, against as many that have a key each.
+pub(crate) fn shared(bench: &Bench) -> Result<()> {
+    const ONE: &str = "`shared()`, one key";
+    const EACH: &str = "`shared()`, own keys";
+    const VARIANTS: [(&str, Kind); 2] = [(EACH, Kind::OursSharedKeys), (ONE, Kind::OursSharedKey)];
+    if !bench.wants("shared") {
+        return Ok(());
+    }
+    let server = bench.server(false)?;
+    let mut row = Row::new(5, "shared", "64 tasks that share one key")
+        .base(EACH)
+        .figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs"), ("server CPU", "µs/call")])
+        .samples("µs for a call")
+        .check(Check::ratio("throughput against own keys", ONE, EACH, "calls").at_least(0.8));
+    let task = Task::OwnKeys {
+        tasks: 64,
+        time: bench.window(),
+    };
+    bench.rounds(&mut row, bench.size(5, 2), &super::names(&VARIANTS), |variant| {
+        let (outcome, used) = bench::once(&server, super::kind(&VARIANTS, variant)?, task.clone(), false)?;
+        let count = bench::count(&outcome);
+        let mut measured = bench::latency(&outcome).on_server(used, count);
+        measured.figures.push(("calls", count / (float(outcome.wall) / 1e9)));
+        Ok(measured)
+    });
+    bench.finish(row)
+}
+
+/// One task, one call after the other.
+pub(crate) fn run(bench: &Bench) -> Result<()> {
+    let rows = [("uncontended-pinned", true), ("uncontended-natural", false)];
+    if rows.iter().any(|(name, _)| bench.wants(name)) {
+        let peers = peers::available(bench);
+        for (name, pinned) in rows {
+            if bench.wants_pinned(name, pinned)? {
+                sequential(bench, name, pinned, &peers)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn sequential(bench: &Bench, name: &str, pinned: bool, peers: &[&'static str]) -> Result<()> {
+    let server = bench.server(pinned)?;
+    let place = match pinned {
+        true => "server and client on one processor",
+        false => "natural",
+    };
+    let mut row = Row::new(3, name, &format!("uncontended call, {place}"))
+        .base(RAW)
+        .figures(&[
+            ("p50", "µs"),
+            ("p99", "µs"),
+            ("mean", "µs"),
+            ("client CPU", "µs/call"),
+            ("server CPU", "µs/call"),
+            ("reads", "/call"),
+        ])
+        .samples("µs for a call");
+    if pinned {
+        row = row
+            .check(Check::ratio("p50 against raw", OURS, RAW, "p50").at_most(1.05))
+            // A tenth for what is no call: the harness asks the server, too.
+            .check(Check::value("round trips", OURS, "reads").at_most(2.1));
+    }
+    let (warm, cycles) = (bench.warm_up(500), bench.steps(bench.size(3_000, 2_000), 2));
+    let variants: Vec<_> = super::names(&CLIENTS)
+        .into_iter()
+        .chain(peers.iter().copied())
+        .collect();
+    bench.rounds(&mut row, bench.size(7, 3), &variants, |variant| {
+        let (outcome, used) = if peers.contains(&variant) {
+            peers::sequential(bench, variant, &server, cycles, pinned)?
+        } else {
+            let task = Task::Sequential { warm, cycles };
+            bench::once(&server, super::kind(&CLIENTS, variant)?, task, pinned)?
+        };
+        Ok(bench::latency(&outcome).on_server(used, bench::count(&outcome)))
+    });
+    bench.finish(row)
+}
+
+/// What the feature `metrics` costs, with a recorder.
+pub(crate) fn with_metrics(bench: &Bench) -> Result<()> {
+    const NAME: &str = "metrics-pinned";
+    const WITH: &str = "with metrics";
+    if !bench.wants_pinned(NAME, true)? {
+        return Ok(());
+    }
+    let server = bench.server(true)?;
+    let mut row = Row::new(
+        3,
+        NAME,
+        "uncontended call with metrics; server and client on one processor",
+    )
+    .base(OURS)
+    .figures(&[("p50", "µs"), ("p99", "µs"), ("mean", "µs"), ("client CPU", "µs/call")])
+    .samples("µs for a call")
+    .check(Check::ratio("p50 with metrics against without", WITH, OURS, "p50").at_most(1.03));
+    let (warm, cycles) = (bench.warm_up(500), bench.steps(bench.size(3_000, 2_000), 2));
+    bench.rounds(&mut row, bench.size(15, 3), &[OURS, WITH], |variant| {
+        let task = Task::Sequential { warm, cycles };
+        let (outcome, _) = match variant {
+            WITH => bench::once_with_metrics(&server, Kind::Ours, task, true)?,
+            _ => bench::once(&server, Kind::Ours, task, true)?,
+        };
+        Ok(bench::latency(&outcome))
+    });
+    bench.finish(row)
+}

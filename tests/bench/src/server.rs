@@ -1,0 +1,142 @@
+//! The Redis servers of a row, and what they say about themselves.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use lock_tests::process::find_program;
+use lock_tests::{Proxy, RedisServer};
+
+/// The processor that everything of a pinned row runs on.
+pub(crate) const PINNED_TO: &str = "1";
+
+/// Whether something can be kept on one processor of several here.
+pub(crate) fn can_pin() -> bool {
+    let several = std::thread::available_parallelism().is_ok_and(|count| count.get() > 1);
+    several && find_program("taskset").is_some()
+}
+
+/// One server, empty.
+pub(crate) struct Server {
+    /// The harness talks to it directly.
+    pub(crate) redis: RedisServer,
+    /// `None` on loopback.
+    pub(crate) rtt: Option<Duration>,
+    /// Adds the round-trip time for the clients that are measured.
+    proxy: Option<Proxy>,
+}
+
+/// What a server has done, since it started or since another moment.
+#[derive(Clone, Copy)]
+pub(crate) struct Usage {
+    /// Nanoseconds of processor time: with what it takes to read requests and to write answers, which the times in
+    /// `INFO commandstats` leave out.
+    pub(crate) processor: f64,
+    /// How often it has read from a socket. What a client sends in one write is one.
+    pub(crate) reads: f64,
+}
+
+impl Server {
+    pub(crate) fn start(pinned: bool, rtt: Option<Duration>) -> Result<Server> {
+        let redis = RedisServer::start();
+        let proxy = rtt.map(|rtt| Proxy::with_rtt(redis.port(), rtt));
+        let server = Server { redis, rtt, proxy };
+        if pinned {
+            let id = server
+                .info("server")
+                .get("process_id")
+                .cloned()
+                .context("the server's id")?;
+            let moved = Command::new("taskset")
+                .args(["-a", "-p", "-c", PINNED_TO, &id])
+                .output()?;
+            ensure!(
+                moved.status.success(),
+                "taskset: {}",
+                String::from_utf8_lossy(&moved.stderr)
+            );
+        }
+        Ok(server)
+    }
+
+    /// The URL for the clients that are measured.
+    pub(crate) fn url(&self) -> String {
+        self.proxy.as_ref().map_or_else(|| self.redis.url(), Proxy::url)
+    }
+
+    /// The port of that URL.
+    pub(crate) fn port(&self) -> u16 {
+        self.proxy.as_ref().map_or_else(|| self.redis.port(), Proxy::port)
+    }
+
+    /// Empty, with all counters at zero.
+    pub(crate) fn clear(&self) {
+        // Requests of the last client may still be in the proxy, and would leave keys behind.
+        std::thread::sleep(self.rtt.unwrap_or_default());
+        self.redis.cli(&["FLUSHALL"]);
+        self.reset_counters();
+    }
+
+    pub(crate) fn reset_counters(&self) {
+        self.redis.cli(&["CONFIG", "RESETSTAT"]);
+    }
+
+    /// What it is and its version, as `cargo xtask test --server` names it.
+    pub(crate) fn name(&self) -> Result<String> {
+        let info = self.info("server");
+        // Valkey says which version of Redis it stands for, too.
+        let (kind, version) = ["valkey", "redis"]
+            .into_iter()
+            .find_map(|kind| Some((kind, info.get(&format!("{kind}_version"))?)))
+            .context("the server's version")?;
+        let release: Vec<_> = version.split('.').take(2).collect();
+        Ok(format!("{kind}-{}", release.join(".")))
+    }
+
+    /// Whether it needs no script to delete a key if that has a given value.
+    pub(crate) fn deletes_by_value(&self) -> bool {
+        [
+            &["DELIFEQ", "no such key", ""][..],
+            &["DELEX", "no such key", "IFEQ", ""],
+        ]
+        .into_iter()
+        .any(|command| self.redis.try_cli(command).is_ok())
+    }
+
+    /// Since it started.
+    pub(crate) fn usage(&self) -> Usage {
+        let number = |info: &BTreeMap<String, String>, name: &str| -> f64 {
+            info.get(name).and_then(|text| text.parse().ok()).unwrap_or(0.0)
+        };
+        let (cpu, stats) = (self.info("cpu"), self.info("stats"));
+        Usage {
+            processor: (number(&cpu, "used_cpu_user") + number(&cpu, "used_cpu_sys")) * 1e9,
+            reads: number(&stats, "total_reads_processed"),
+        }
+    }
+
+    /// How often a command ran, in scripts too.
+    pub(crate) fn calls(&self, command: &str) -> u64 {
+        let info = self.info("commandstats");
+        let stats = info.get(&format!("cmdstat_{command}"));
+        let calls = stats.and_then(|stats| stats.strip_prefix("calls=")?.split(',').next()?.parse().ok());
+        calls.unwrap_or(0)
+    }
+
+    fn info(&self, section: &str) -> BTreeMap<String, String> {
+        let text = self.redis.cli(&["INFO", section]);
+        let pairs = text.lines().filter_map(|line| line.trim().split_once(':'));
+        pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+    }
+}
+
+impl Usage {
+    /// What came after `before`.
+    pub(crate) fn since(self, before: Usage) -> Usage {
+        Usage {
+            processor: self.processor - before.processor,
+            reads: self.reads - before.reads,
+        }
+    }
+}
