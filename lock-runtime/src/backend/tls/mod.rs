@@ -65,12 +65,9 @@ impl fmt::Debug for Tls {
 
 /// An error that says what to write in Cargo.toml.
 fn missing_feature(what: &str) -> LockError {
-    let version = env!("CARGO_PKG_VERSION");
     invalid(
         "scheme",
-        format!(
-            "{what}; write in Cargo.toml `lock-runtime = {{ version = \"{version}\", features = [\"tls-ring\"] }}` (or `tls-aws-lc-rs`)"
-        ),
+        format!("{what}; in Cargo.toml, add `features = [\"tls-ring\"]` (or `tls-aws-lc-rs`) to `lock-runtime`"),
     )
 }
 
