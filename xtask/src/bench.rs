@@ -4,78 +4,126 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use clap::builder::PossibleValuesParser;
 
+use crate::servers::Kind;
 use crate::shell::Shell;
 use crate::{packages, servers};
 
-/// The programs of `tests/bench`, and their tasks. A row that differs between servers is a task of its own.
-const LOCKS: &str = "lock-bench";
-const LOCAL: &str = "local-bench";
-const OWN_KEYS: &str = "own-keys";
-const RUN: &str = "run";
+const PROGRAM: &str = "lock-bench";
 const MANIFEST: &str = "tests/bench/Cargo.toml";
+/// The subcommand for PostgreSQL, and the prefix of its rows.
+const POSTGRES: &str = "postgres";
 
-/// Builds and runs the programs, and prints what they have found.
+#[derive(clap::Args)]
+pub(crate) struct Flags {
+    /// Use this server in place of the installed one; may be repeated
+    ///
+    /// The rows `own-keys` and `postgres` run on each server of their kind, all others on the first Redis or Valkey.
+    #[arg(long = "server", value_name = "NAME", value_parser = PossibleValuesParser::new(servers::names()))]
+    servers: Vec<String>,
+    /// Measure only the rows whose name begins like this; BENCHMARKS.md lists them
+    #[arg(long, value_name = "ROW")]
+    only: Option<String>,
+    /// Use fewer rounds and smaller numbers: a look, not a measurement
+    #[arg(long)]
+    quick: bool,
+    /// Reach the servers through a proxy with this round-trip time, such as 40ms
+    #[arg(long, value_name = "DURATION")]
+    rtt: Option<humantime::Duration>,
+}
+
+impl Flags {
+    /// Whether `--only` can match a row whose name has this prefix.
+    fn may_select(&self, prefix: &str) -> bool {
+        let only = self.only.as_deref().unwrap_or_default();
+        prefix.starts_with(only) || only.starts_with(prefix)
+    }
+}
+
+/// Builds and runs the benchmark, and prints its results.
 ///
 /// # Errors
 /// When there is no server, something cannot be built, or no row has that name.
-pub(crate) fn run(shell: &Shell, servers: &[String], only: Option<&str>, quick: bool) -> Result<()> {
-    let servers = provide(shell, servers)?;
+pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
+    let named = flags.servers.iter().map(|name| servers::provide(shell, name));
+    let named = named.collect::<Result<Vec<_>>>()?;
+    let redis = match &flags.only {
+        Some(only) if only.starts_with(POSTGRES) => Vec::new(),
+        _ => of_kind(shell, &named, Kind::Redis)?,
+    };
+    let postgres = match flags.may_select(POSTGRES) {
+        true => of_kind(shell, &named, Kind::Postgres)?,
+        false => Vec::new(),
+    };
     let folder = shell.target().join("bench");
     std::fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
     forget(&folder)?;
+
     shell.run(cargo(shell, "build").arg("--release"))?;
     let with_metrics = shell.target().join("bench-metrics");
-    let arguments = ["--release", "--package", LOCKS, "--features", "metrics"];
-    let mut build = cargo(shell, "build");
-    shell.run(build.args(arguments).env("CARGO_TARGET_DIR", &with_metrics))?;
-    let measure = |server: &Path, program: &str, task: &str| {
-        let mut command = program_of(shell, program);
+    // Only one row needs the second build, and `--rtt` skips that row.
+    if flags.may_select("metrics") && flags.rtt.is_none() {
+        let arguments = ["--release", "--bin", PROGRAM, "--features", "metrics"];
+        let mut build = cargo(shell, "build");
+        shell.run(build.args(arguments).env("CARGO_TARGET_DIR", &with_metrics))?;
+    }
+
+    let program = |task: &str| {
+        let mut command = shell.command(built(shell).join("release").join(PROGRAM));
         command.arg(task).arg("--folder").arg(&folder);
-        if let Some(row) = only {
+        command
+    };
+    let measure = |task: &str, kind: Kind, server: &Option<PathBuf>| {
+        let mut command = program(task);
+        if let Some(row) = &flags.only {
             command.args(["--only", row]);
         }
-        if quick {
+        if flags.quick {
             command.arg("--quick");
         }
-        command.env("BENCH_WITH_METRICS", with_metrics.join("release").join(LOCKS));
-        shell.run(command.env("REDIS_SERVER", server))
+        if let Some(rtt) = flags.rtt {
+            command.args(["--rtt", &rtt.to_string()]);
+        }
+        if let Some(path) = server {
+            command.env(kind.variable(), path);
+        }
+        shell.run(command.env("BENCH_WITH_METRICS", with_metrics.join("release").join(PROGRAM)))
     };
-    for server in &servers {
-        measure(server, LOCKS, OWN_KEYS)?;
+    for server in &redis {
+        measure("own-keys", Kind::Redis, server)?;
     }
-    if let Some(first) = servers.first() {
-        measure(first, LOCKS, RUN)?;
-        measure(first, LOCAL, RUN)?;
+    if let Some(first) = redis.first() {
+        measure("run", Kind::Redis, first)?;
     }
-    let mut table = program_of(shell, LOCKS);
-    table.arg("table").arg("--folder").arg(&folder);
-    for server in &servers {
-        table.arg("--server").arg(server);
+    for server in &postgres {
+        measure(POSTGRES, Kind::Postgres, server)?;
+    }
+    let mut table = program("table");
+    for server in redis {
+        table
+            .arg("--server")
+            .arg(server.unwrap_or_else(|| "redis-server".into()));
     }
     shell.run(&mut table)
 }
 
-/// Builds and runs the program for PostgreSQL.
-///
-/// # Errors
-/// When there is no PostgreSQL, or the program cannot be built.
-pub(crate) fn postgres(shell: &Shell) -> Result<()> {
-    packages::missing(shell, packages::POSTGRES).provide(shell)?;
-    shell.run(cargo(shell, "run").args(["--release", "--package", "postgres-bench"]))
-}
-
-/// The programs of the named servers; of the installed one where none is named.
-fn provide(shell: &Shell, names: &[String]) -> Result<Vec<PathBuf>> {
-    if !names.is_empty() {
-        let program = |name: &String| Ok(servers::provide(shell, name)?.0);
-        return names.iter().map(program).collect();
+/// The values for the variable of this kind, one for each server. `None` stands for the system's server.
+fn of_kind(shell: &Shell, named: &[servers::Installed], kind: Kind) -> Result<Vec<Option<PathBuf>>> {
+    let named = named.iter().filter(|server| server.kind == kind);
+    let paths: Vec<_> = named.map(|server| Some(server.path.clone())).collect();
+    if !paths.is_empty() {
+        return Ok(paths);
     }
-    if let Some(server) = std::env::var_os("REDIS_SERVER") {
-        return Ok(vec![server.into()]);
+    if let Some(path) = std::env::var_os(kind.variable()) {
+        return Ok(vec![Some(path.into())]);
     }
-    packages::missing(shell, packages::REDIS).provide(shell)?;
-    Ok(vec!["redis-server".into()])
+    let needed = match kind {
+        Kind::Redis => packages::REDIS,
+        Kind::Postgres => packages::POSTGRES,
+    };
+    packages::missing(shell, needed).provide(shell)?;
+    Ok(vec![None])
 }
 
 /// The workspace of the bench as the root's, because that does not know it: format, clippy, tests.
@@ -83,11 +131,7 @@ fn provide(shell: &Shell, names: &[String]) -> Result<Vec<PathBuf>> {
 /// # Errors
 /// When one of them has something to say.
 pub(crate) fn check(shell: &Shell) -> Result<()> {
-    shell.run(
-        shell
-            .cargo(["fmt", "--all", "--check", "--manifest-path"])
-            .arg(MANIFEST),
-    )?;
+    shell.run(shell.cargo(["fmt", "--check", "--manifest-path"]).arg(MANIFEST))?;
     let warnings = ["--locked", "--all-targets", "--", "-D", "warnings"];
     shell.run(cargo(shell, "clippy").args(warnings))?;
     shell.run(cargo(shell, "test").arg("--locked"))
@@ -111,10 +155,6 @@ fn cargo(shell: &Shell, task: &str) -> Command {
     let mut command = shell.cargo([task, "--manifest-path", MANIFEST]);
     command.env("CARGO_TARGET_DIR", built(shell));
     command
-}
-
-fn program_of(shell: &Shell, name: &str) -> Command {
-    shell.command(built(shell).join("release").join(name))
 }
 
 /// Where the workspace of the bench is built.

@@ -5,62 +5,83 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 
 use crate::shell::Shell;
-use crate::{bench, dependencies, instructions, packages, test};
+use crate::{bench, changes, dependencies, instructions, packages, readme, test};
 
 /// The oldest toolchain that the packages promise to work with.
 const OLDEST: &str = env!("CARGO_PKG_RUST_VERSION");
 
-type Step = (&'static str, fn(&Shell) -> Result<()>);
-
-/// For every change, in the order in which they fail soonest.
-const STEPS: [Step; 7] = [
-    ("format", format),
-    ("clippy", clippy),
-    ("without features", clippy_without_features),
-    ("newest dependencies", dependencies::newest),
-    ("oldest dependencies", dependencies::oldest),
-    ("documentation", documentation),
-    ("test", test::run),
-];
-
-/// Slow, and they rarely fail where the others pass: before a release, and after a change of what they check.
-const THOROUGH: [Step; 7] = [
-    ("pgbouncer", test::behind_pgbouncer),
-    ("accounts", accounts),
-    ("bench", bench::check),
-    ("instructions", instructions::check),
-    ("examples", examples),
-    ("package", package),
-    ("oldest toolchain", oldest_toolchain),
-];
-
 /// Which steps are run.
-pub(crate) enum Steps {
-    /// Those for every change.
-    Usual,
-    /// All of them.
-    Thorough,
-    /// Those of all whose name begins like this.
-    Named(String),
+#[derive(clap::Args)]
+pub(crate) struct Flags {
+    /// The slow steps that rarely fail, too: before a release
+    #[arg(long)]
+    thorough: bool,
+    /// Only the steps whose name begins like this, such as `newest` or `package`
+    #[arg(long, value_name = "STEP", conflicts_with = "thorough")]
+    only: Option<String>,
 }
 
-impl Steps {
-    fn list(&self) -> Result<Vec<Step>> {
-        let all = || STEPS.into_iter().chain(THOROUGH);
-        match self {
-            Steps::Usual => Ok(STEPS.to_vec()),
-            Steps::Thorough => Ok(all().collect()),
-            Steps::Named(begin) => {
-                let named: Vec<_> = all().filter(|(name, _)| name.starts_with(begin)).collect();
-                let names: Vec<_> = all().map(|(name, _)| name).collect();
-                ensure!(
-                    !named.is_empty(),
-                    "there is no step `{begin}`; there are: {}",
-                    names.join(", ")
-                );
-                Ok(named)
-            }
+/// When a step runs. With `--thorough`, all do.
+enum When {
+    Always,
+    /// A file that matches one of these git pathspecs has changed.
+    Changed(&'static [&'static str]),
+    Thorough,
+}
+
+type Step = (&'static str, When, fn(&Shell) -> Result<()>);
+
+/// The manifests of what `dependencies` builds.
+const MANIFESTS: &[&str] = &["Cargo.toml", "lock-*/Cargo.toml", "tests/consumers/*/Cargo.toml"];
+
+/// The scripts, and the code that decides the order of requests.
+const SIMULATED: &[&str] = &[
+    "lock-runtime/src/backend/redis/scripts",
+    "lock-runtime/src/acquire",
+    "lock-runtime/src/lease",
+];
+
+/// In the order in which they fail soonest.
+const STEPS: [Step; 18] = [
+    ("format", When::Always, format),
+    ("clippy", When::Always, clippy),
+    ("without features", When::Always, clippy_without_features),
+    ("documentation", When::Always, documentation),
+    ("test", When::Always, test::run),
+    ("newest dependencies", When::Changed(MANIFESTS), dependencies::newest),
+    ("oldest dependencies", When::Changed(MANIFESTS), dependencies::oldest),
+    ("models", When::Changed(&["tests/models"]), models),
+    ("simulation", When::Changed(SIMULATED), simulation),
+    ("soak", When::Thorough, soak),
+    ("pgbouncer", When::Thorough, test::behind_pgbouncer),
+    ("aws-lc", When::Thorough, test::with_aws_lc),
+    ("accounts", When::Thorough, accounts),
+    ("bench", When::Thorough, bench::check),
+    ("instructions", When::Thorough, instructions::check),
+    ("readme", When::Thorough, readme::check),
+    ("package", When::Thorough, package),
+    ("oldest toolchain", When::Thorough, oldest_toolchain),
+];
+
+impl Flags {
+    fn steps(&self, shell: &Shell) -> Result<Vec<Step>> {
+        let mut steps = Vec::from(STEPS);
+        if let Some(prefix) = &self.only {
+            steps.retain(|(name, ..)| name.starts_with(prefix));
+            let names = STEPS.map(|(name, ..)| name).join(", ");
+            ensure!(!steps.is_empty(), "there is no step `{prefix}`; there are: {names}");
+        } else if !self.thorough {
+            let base = changes::base(shell);
+            steps.retain(|(name, when, _)| match when {
+                When::Changed(files) if !changes::touches(shell, &base, files) => {
+                    println!("{name}: skipped, no change since {base} in {}", files.join(", "));
+                    false
+                }
+                When::Always | When::Changed(_) => true,
+                When::Thorough => false,
+            });
         }
+        Ok(steps)
     }
 }
 
@@ -68,9 +89,9 @@ impl Steps {
 ///
 /// # Errors
 /// When a step failed, or none has that name.
-pub(crate) fn run(shell: &Shell, steps: &Steps) -> Result<()> {
+pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     let mut report = Vec::new();
-    for (name, step) in steps.list()? {
+    for (name, _, step) in flags.steps(shell)? {
         let start = Instant::now();
         let result = step(shell);
         if let Err(error) = &result {
@@ -89,6 +110,9 @@ pub(crate) fn run(shell: &Shell, steps: &Steps) -> Result<()> {
         .map(|(name, ..)| *name)
         .collect();
     ensure!(failed.is_empty(), "failed: {}", failed.join(", "));
+    if flags.only.is_none() {
+        changes::record_pass(shell)?;
+    }
     Ok(())
 }
 
@@ -144,11 +168,21 @@ fn documentation(shell: &Shell) -> Result<()> {
     shell.run(command.env("RUSTDOCFLAGS", "-D warnings"))
 }
 
-/// As the README types it; what the examples print and answer is checked by the tests.
-fn examples(shell: &Shell) -> Result<()> {
-    shell.run(&mut shell.cargo(["run", "--bin", "quickstart"]))?;
-    shell.run(&mut shell.cargo(["run", "--bin", "nightly"]))?;
-    shell.run(&mut shell.cargo(["run", "--bin", "queue_orders"]))
+fn models(shell: &Shell) -> Result<()> {
+    shell.run(&mut shell.cargo(["test", "--package", "lock-models"]))
+}
+
+/// Fifty times as many seeds as in the tests.
+fn simulation(shell: &Shell) -> Result<()> {
+    packages::missing(shell, packages::REDIS).provide(shell)?;
+    let mut command = shell.cargo(["test", "--release", "--package", "lock-sim"]);
+    shell.run(command.env("LOCK_SIM_THOROUGH", "1"))
+}
+
+/// Five times as many jobs as in the tests.
+fn soak(shell: &Shell) -> Result<()> {
+    packages::missing(shell, packages::REDIS).provide(shell)?;
+    shell.run(&mut shell.cargo("run --package lock-chaos -- soak --calls 20000 --keys 500".split(' ')))
 }
 
 /// The example with sqlx and diesel-async. It is a workspace of its own.

@@ -103,5 +103,9 @@ fn with_members(manifest: &str) -> Result<String> {
     let (_, after) = rest
         .split_once("]\n")
         .context("Cargo.toml's list of members has no end")?;
-    Ok(format!("{before}\n{MEMBERS}\n{after}"))
+    let after: Vec<_> = after
+        .lines()
+        .filter(|line| !line.starts_with("default-members"))
+        .collect();
+    Ok(format!("{before}\n{MEMBERS}\n{}\n", after.join("\n")))
 }

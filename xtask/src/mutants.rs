@@ -49,8 +49,7 @@ const GROUPS: [Group; 3] = [
                     "--package=lock-sim",
                     "--package=lock-tests",
                     "--lib",
-                    "--test=seeds",
-                    "--test=late",
+                    "--test=simulation",
                     "--test=behaviour",
                 ],
                 only: &[],
@@ -73,7 +72,7 @@ const GROUPS: [Group; 3] = [
         stages: &[
             UNITS,
             Stage {
-                tests: &["--package=lock-sim", "--lib", "--test=seeds"],
+                tests: &["--package=lock-sim", "--lib", "--test=simulation"],
                 only: &[],
                 without_redis: true,
             },

@@ -1,4 +1,4 @@
-//! `cargo xtask sim`, `chaos`, `soak` and `scale`: programs of the workspace with their own command lines.
+//! `cargo xtask sim` and `chaos`: programs of the workspace with their own command lines.
 
 use std::ffi::OsString;
 
@@ -12,47 +12,25 @@ use crate::shell::Shell;
 /// # Errors
 /// When it cannot be built, or finds something.
 pub(crate) fn simulation(shell: &Shell, arguments: &[OsString]) -> Result<()> {
-    run(shell, "lock-sim", &[], arguments)
+    run(shell, "lock-sim", arguments)
 }
 
 /// Real servers and processes, and what happens to them.
 ///
 /// # Errors
-/// When there is no `redis-server`, or anything is lost.
+/// When a server is missing, or anything is lost.
 pub(crate) fn chaos(shell: &Shell, arguments: &[OsString]) -> Result<()> {
-    packages::missing(shell, packages::REDIS).provide(shell)?;
-    run(shell, "lock-chaos", &[], arguments)
+    let on_postgres = arguments.first().is_some_and(|task| task == "postgres");
+    let servers = if on_postgres {
+        packages::POSTGRES
+    } else {
+        packages::REDIS
+    };
+    packages::missing(shell, servers).provide(shell)?;
+    run(shell, "lock-chaos", arguments)
 }
 
-/// PostgreSQL and its clients, with and without tied transactions.
-///
-/// # Errors
-/// When there is no PostgreSQL, or a tied transaction did harm.
-pub(crate) fn chaos_postgres(shell: &Shell, arguments: &[OsString]) -> Result<()> {
-    packages::missing(shell, packages::POSTGRES).provide(shell)?;
-    let mut command = shell.cargo(["run", "--bin", "chaos-postgres", "--"]);
-    shell.run(command.args(arguments))
-}
-
-/// Stored calls and killed workers.
-///
-/// # Errors
-/// When there is no `redis-server`, or a promise was not kept.
-pub(crate) fn soak(shell: &Shell, arguments: &[OsString]) -> Result<()> {
-    packages::missing(shell, packages::REDIS).provide(shell)?;
-    run(shell, "lock-soak", &["run"], arguments)
-}
-
-/// A short and a long queue, side by side.
-///
-/// # Errors
-/// When there is no `redis-server`.
-pub(crate) fn scale(shell: &Shell, arguments: &[OsString]) -> Result<()> {
-    packages::missing(shell, packages::REDIS).provide(shell)?;
-    run(shell, "lock-soak", &["scale"], arguments)
-}
-
-fn run(shell: &Shell, program: &str, task: &[&str], arguments: &[OsString]) -> Result<()> {
+fn run(shell: &Shell, program: &str, arguments: &[OsString]) -> Result<()> {
     let mut command = shell.cargo(["run", "--release", "--package", program, "--"]);
-    shell.run(command.args(task).args(arguments))
+    shell.run(command.args(arguments))
 }

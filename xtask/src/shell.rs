@@ -1,7 +1,6 @@
 //! The one place that runs commands: each is printed before it runs, and an error names it.
 
 use std::ffi::OsStr;
-use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 
@@ -81,52 +80,6 @@ impl Shell {
     pub(crate) fn status(&self, command: &mut Command) -> Result<ExitStatus> {
         let line = announce(command);
         command.status().with_context(|| format!("cannot start `{line}`"))
-    }
-
-    /// Prints and runs a command, passes its standard output through, and shows each line to `look`.
-    ///
-    /// # Errors
-    /// When it cannot be started or fails.
-    pub(crate) fn run_and_look(&self, command: &mut Command, mut look: impl FnMut(&str)) -> Result<()> {
-        let line = announce(command);
-        let mut child = command
-            .stdout(Stdio::piped())
-            .spawn()
-            .with_context(|| format!("cannot start `{line}`"))?;
-        let output = child.stdout.take().context("the output was asked for")?;
-        for text in BufReader::new(output).split(b'\n') {
-            let text = text.with_context(|| format!("cannot read what `{line}` prints"))?;
-            let text = String::from_utf8_lossy(&text);
-            println!("{text}");
-            look(&text);
-        }
-        let status = child.wait().with_context(|| format!("`{line}` cannot be waited for"))?;
-        succeeded(status, &line)
-    }
-
-    /// Runs a command beside another one: all that it prints is returned, so that the two do not mix.
-    pub(crate) fn collect(&self, mut command: Command) -> (String, Result<()>) {
-        let line = announce(&command);
-        let mut run = || {
-            let (mut output, input) = std::io::pipe()?;
-            command.stdout(input.try_clone()?).stderr(input);
-            let mut child = command.spawn()?;
-            // The command keeps its ends of the pipe open.
-            command.stdout(Stdio::null()).stderr(Stdio::null());
-            let mut text = Vec::new();
-            output.read_to_end(&mut text)?;
-            Ok((text, child.wait()?))
-        };
-        match run() {
-            Ok((text, status)) => (String::from_utf8_lossy(&text).into_owned(), succeeded(status, &line)),
-            Err(error) => {
-                let error: std::io::Error = error;
-                (
-                    String::new(),
-                    Err(error).with_context(|| format!("cannot run `{line}`")),
-                )
-            }
-        }
     }
 
     /// Prints and runs a command, and returns its standard output.
