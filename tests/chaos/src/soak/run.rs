@@ -20,7 +20,7 @@ const CALLERS: u32 = 64;
 /// One call in so many fails, and one panics.
 const POISON: u32 = 500;
 /// One call in so many has its worker killed during its first run: in a short soak, random kills may hit no job.
-const KILLED: u32 = 1_000;
+pub(crate) const KILLED: u32 = 1_000;
 /// So many calls take down their workers.
 const CRASHES: u32 = 2;
 /// A soak that takes longer hangs.
@@ -46,7 +46,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
     locks.install()?;
 
     let started = Instant::now();
-    let guards = hold(&locks, plan.keys).await?;
+    let mut guards = hold(&locks, plan.keys).await?;
     let stored = store(plan, &log).await?;
     let storing = started.elapsed();
     let counts = locks.queue().counts().await?;
@@ -58,11 +58,13 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
         plan.calls
     );
 
+    // Before the workers start: nobody would record their crashes meanwhile, and a held lock costs a job an attempt.
+    while !guards.is_empty() {
+        let some = guards.drain(..guards.len().min(CALLERS as usize));
+        try_join_all(some.map(LockGuard::release)).await?;
+    }
     let mut workers = Workers::start(plan.workers, url, log_server.url(), log.clone())?;
     let started = Instant::now();
-    for guard in guards {
-        guard.release().await?;
-    }
     drain(plan, &locks, &mut workers, started).await?;
     let running = started.elapsed();
     let (kills, crashes) = (workers.kills, workers.crashes);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::flags::Plan;
 use super::judge::Findings;
+use super::run::KILLED;
 
 pub(crate) struct Table {
     pub(crate) plan: Plan,
@@ -34,6 +35,8 @@ impl Table {
             && missing == 0
             && self.dead_are_the_poison
             && self.left_over == 0
+            // Otherwise the zeros show nothing.
+            && (self.findings.interrupted > 0 || self.plan.calls < 2 * KILLED)
     }
 }
 
@@ -46,6 +49,10 @@ impl fmt::Display for Table {
         let findings = &self.findings;
         let mut row = |name: &str, value: String| writeln!(f, "{name:<52}{value}");
         row("calls, locks, worker processes", format!("{calls}, {keys}, {workers}"))?;
+        row(
+            "round-trip time",
+            humantime::format_duration(self.plan.distance.rtt).to_string(),
+        )?;
         row("stored a second", format!("{:.0}", rate(self.storing)))?;
         row(
             "run a second",
