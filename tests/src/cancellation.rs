@@ -4,6 +4,8 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
 
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+
 /// A call that is suspended more often than this is taken to have no end.
 const MAX_AWAITS: usize = 200;
 
@@ -14,7 +16,7 @@ pub enum DropPoint {
     Unpolled,
     /// As soon as it is suspended for the n-th time: its request is in flight.
     Suspended(usize),
-    /// When its task is woken after that, in place of the next poll: the reply has arrived, and nobody reads it.
+    /// When it is woken after that, in place of the next poll: the reply has arrived, and nobody reads it.
     Woken(usize),
 }
 
@@ -30,7 +32,7 @@ impl DropPoint {
 pub async fn drop_at<F: Future>(point: DropPoint, future: F) -> Option<F::Output> {
     let mut future = pin!(future);
     let mut polls = 0;
-    poll_fn(|context| {
+    let counted = poll_fn(|context| {
         if point == DropPoint::Unpolled || point == DropPoint::Woken(polls) {
             return Poll::Ready(None);
         }
@@ -39,8 +41,9 @@ pub async fn drop_at<F: Future>(point: DropPoint, future: F) -> Option<F::Output
             Poll::Pending if point == DropPoint::Suspended(polls) => Poll::Ready(None),
             poll => poll.map(Some),
         }
-    })
-    .await
+    });
+    // With a waker of its own: the wake-ups of other futures in the same task must not count.
+    FuturesUnordered::from_iter([counted]).next().await.flatten()
 }
 
 /// Makes a new call for each [`DropPoint`], drops it there and awaits `check`. Returns the output of the first call that ends

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::{Lease, LockManager};
 
-/// The most by which stalls extend a deadline.
+/// The most by which stalls extend a deadline: a test must be able to fail on any machine.
 const MAX_STALL: Duration = Duration::from_secs(20);
 /// For what only has to happen some time.
 const LATE: Duration = Duration::from_secs(20);
@@ -22,7 +22,7 @@ const LATE: Duration = Duration::from_secs(20);
 pub async fn eventually(what: &str, deadline: Duration, mut condition: impl AsyncFnMut() -> bool) {
     let stopwatch = Stopwatch::start();
     loop {
-        let last = stopwatch.is_past(deadline);
+        let last = stopwatch.elapsed() > deadline;
         if condition().await {
             return;
         }
@@ -35,7 +35,7 @@ pub async fn eventually(what: &str, deadline: Duration, mut condition: impl Asyn
 pub fn eventually_blocking(what: &str, deadline: Duration, mut condition: impl FnMut() -> bool) {
     let stopwatch = Stopwatch::start();
     loop {
-        let last = stopwatch.is_past(deadline);
+        let last = stopwatch.elapsed() > deadline;
         if condition() {
             return;
         }
@@ -72,15 +72,10 @@ impl Stopwatch {
         (self.start.elapsed() / 8).clamp(Duration::from_millis(5), Duration::from_millis(40))
     }
 
-    /// On a very busy machine [`Stopwatch::elapsed`] stays at zero, and a test that fails must still end.
-    fn is_past(&self, deadline: Duration) -> bool {
-        self.elapsed() > deadline || self.start.elapsed() > deadline + MAX_STALL
-    }
-
     /// Three times what one thread saw: the test, the library and the server each had their own delays.
     #[must_use]
     pub fn stalled(&self) -> Duration {
-        3 * stood_still().saturating_sub(self.stalled_before)
+        (3 * stood_still().saturating_sub(self.stalled_before)).min(MAX_STALL)
     }
 }
 
@@ -110,7 +105,8 @@ pub async fn within<T>(bound: Duration, what: &str, future: impl Future<Output =
     let start = Stopwatch::start();
     let output = tokio::time::timeout(bound + MAX_STALL, future).await;
     let took = start.elapsed();
-    let output = output.unwrap_or_else(|_| panic!("{what}: no answer after {took:?}, not within {bound:?}"));
+    let output =
+        output.unwrap_or_else(|_| panic!("{what}: no answer after {:?}, not within {bound:?}", bound + MAX_STALL));
     assert!(took <= bound, "{what}: took {took:?}, not within {bound:?}");
     output
 }

@@ -17,7 +17,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const CLEAN_UP: &str = r#"read -r _
 if pid=$(cat "$1/pid"); then
     kill -CONT $pid $(pgrep -P $pid); kill -QUIT $pid
-    for _ in $(seq 100); do kill -0 $pid && sleep 0.05; done
+    for _ in $(seq 100); do kill -0 $pid && sleep 0.05 || break; done
+    # PgBouncer ignores SIGQUIT if a shell has started the tests in the background.
+    kill -0 $pid && kill -KILL $pid
 fi
 rm -rf "$1""#;
 

@@ -17,6 +17,8 @@ struct Link {
     /// Connections are counted from 1.
     number: usize,
     lose_next_reply: AtomicBool,
+    /// The server gets nothing more. Its earlier replies still arrive.
+    is_cut: AtomicBool,
 }
 
 /// Ends when one side has closed and all that it sent has arrived; both are closed then.
@@ -32,6 +34,7 @@ pub(super) async fn connection(client: TcpStream, number: usize, shared: &Shared
     let link = Link {
         number,
         lose_next_reply: AtomicBool::new(false),
+        is_cut: AtomicBool::new(false),
     };
     tokio::select! {
         () = requests(from_client, to_server, &link, shared) => {}
@@ -57,6 +60,9 @@ async fn requests(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: &Link, 
     let deliver = async {
         while let Some(request) = arrive(in_flight.recv().await).await {
             shared.until_let_through(link.number).await;
+            if link.is_cut.load(Ordering::SeqCst) {
+                continue;
+            }
             match shared.takes_aim_at(&request) {
                 Some(Then::LoseReply | Then::LoseReplyAndFreeze) => link.lose_next_reply.store(true, Ordering::SeqCst),
                 Some(Then::FreezeBefore) => shared.until_let_through(link.number).await,
@@ -79,7 +85,11 @@ async fn replies(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: &Link, s
             let rules = shared.rules();
             if link.lose_next_reply.load(Ordering::SeqCst) {
                 shared.lost.fetch_add(1, Ordering::SeqCst);
-                return;
+                if rules.frozen {
+                    return;
+                }
+                link.is_cut.store(true, Ordering::SeqCst);
+                break;
             }
             if rules.swallowing.takes(reply) {
                 shared.lost.fetch_add(1, Ordering::SeqCst);

@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use lock_tests::process::{self, Owned};
-use lock_tests::{Proxy, RedisServer, at_rate, drop_at_each_await, eventually_blocking};
+use lock_tests::{DropPoint, Proxy, RedisServer, at_rate, drop_at, drop_at_each_await, eventually_blocking};
 
 use crate::support::LATE;
 
@@ -166,4 +166,26 @@ async fn a_call_is_dropped_at_the_beginning_and_at_the_end_of_each_await() {
     let record = async || drops.push((reached.get(), start.get().elapsed().as_secs()));
     assert_eq!(drop_at_each_await(call, record).await, "done");
     assert_eq!(drops, [(0, 0), (1, 0), (1, 10), (2, 10), (2, 20)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn in_a_crowd_a_call_is_dropped_at_its_own_wake_up() {
+    let calls = at_rate(100, 10, |_| drop_at(DropPoint::Woken(1), tokio::time::sleep(LATE))).await;
+    assert!(
+        calls.iter().all(|call| call.output.is_none() && call.latency == LATE),
+        "{calls:?}"
+    );
+}
+
+#[test]
+fn replies_in_flight_arrive_although_the_next_one_is_lost() {
+    let (mut client, proxy, mut server) = distant_sockets(Duration::ZERO);
+    proxy.delay(Duration::from_secs(2));
+    proxy.set_rtt(Duration::from_secs(1));
+    proxy.lose_reply_to("!");
+    server.write_all(b"first").unwrap();
+    client.write_all(b"!").unwrap();
+    server.read_exact(&mut [0]).unwrap();
+    server.write_all(b"second").unwrap();
+    assert_eq!(std::io::read_to_string(client).unwrap(), "first");
 }
