@@ -129,7 +129,7 @@ async fn there_is_no_compensation_for_a_call_that_was_refused() {
 
 #[tokio::test]
 async fn the_error_of_the_compensation_is_the_functions_error() {
-    #[distributed_lock(key = "job", ttl = "300ms", renew = false, compensate = breaks(), manager = locks)]
+    #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = breaks(), manager = locks)]
     async fn endless(locks: &LockManager) -> Result<(), BodyError> {
         std::future::pending().await
     }
@@ -151,7 +151,7 @@ async fn why(reason: LostReason) -> Result<LostReason, LockError> {
 
 #[tokio::test]
 async fn the_compensation_learns_that_the_lease_expired() {
-    #[distributed_lock(key = "job", ttl = "300ms", renew = false, compensate = why(reason), manager = locks)]
+    #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = why(reason), manager = locks)]
     async fn expires(locks: &LockManager) -> Result<LostReason, LockError> {
         std::future::pending().await
     }
@@ -177,7 +177,7 @@ async fn the_compensation_learns_that_max_hold_was_over() {
     .await;
 }
 
-#[distributed_lock(key = "job", ttl = "20s", renew = "300ms", compensate = why(reason), manager = locks)]
+#[distributed_lock(key = "job", ttl = "20s", renew = "2s", compensate = why(reason), manager = locks)]
 async fn endless(locks: LockManager, gate: Gate) -> Result<LostReason, LockError> {
     gate.pass().await;
     std::future::pending().await
@@ -220,7 +220,7 @@ async fn what_the_compensation_names_is_cloned_before_the_body_starts() {
 
     #[distributed_lock(
         key = "job",
-        ttl = "300ms",
+        ttl = "1s",
         renew = false,
         compensate = give_back(basket, id),
         manager = locks
@@ -245,7 +245,7 @@ async fn what_the_compensation_names_is_cloned_before_the_body_starts() {
 async fn what_the_compensation_does_not_name_need_not_be_clone() {
     struct Unique(u8);
 
-    #[distributed_lock(key = "job", ttl = "300ms", renew = false, compensate = give_up(), manager = locks)]
+    #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = give_up(), manager = locks)]
     async fn keeps(locks: &LockManager, unique: Unique) -> Result<u8, LockError> {
         std::future::pending::<()>().await;
         Ok(unique.0)
@@ -262,7 +262,7 @@ async fn what_the_compensation_does_not_name_need_not_be_clone() {
 
 #[tokio::test]
 async fn the_compensation_runs_without_a_lease() {
-    #[distributed_lock(key = "job", ttl = "300ms", renew = false, compensate = looks(), manager = locks)]
+    #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = looks(), manager = locks)]
     async fn expires(locks: &LockManager) -> Result<bool, LockError> {
         std::future::pending().await
     }
@@ -303,7 +303,7 @@ async fn the_compensation_runs_without_the_lock() {
 
 #[tokio::test]
 async fn a_compensation_that_is_dropped_does_not_run_again() {
-    #[distributed_lock(key = "job", ttl = "300ms", renew = false, compensate = hangs(begun), manager = locks)]
+    #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = hangs(begun), manager = locks)]
     async fn expires(locks: LockManager, begun: Count) -> Result<(), LockError> {
         std::future::pending().await
     }
@@ -325,7 +325,7 @@ async fn a_compensation_that_is_dropped_does_not_run_again() {
 
 #[tokio::test]
 async fn a_body_that_finished_before_its_lease_would_have_been_lost_keeps_its_output() {
-    #[distributed_lock(key = "job", ttl = "300ms", renew = false, compensate = note_one(again), manager = locks)]
+    #[distributed_lock(key = "job", ttl = "1s", renew = false, compensate = note_one(again), manager = locks)]
     async fn quick(locks: &LockManager, again: Count) -> Result<u8, LockError> {
         Ok(1)
     }
@@ -337,7 +337,7 @@ async fn a_body_that_finished_before_its_lease_would_have_been_lost_keeps_its_ou
         let again = Count::default();
         assert_eq!(quick(fixture.manager(), again.clone()).await.unwrap(), 1);
         let begun = std::time::Instant::now();
-        while begun.elapsed() < ms(400) {
+        while begun.elapsed() < ms(1100) {
             tokio::time::sleep(ms(10)).await;
         }
         assert_eq!(again.get(), 0);

@@ -121,7 +121,7 @@ fn assert_helpful(error: &LockError, names: &str) {
 #[tokio::test]
 async fn the_text_of_a_loss_names_the_key_and_the_cause() {
     each_backend(async |fixture: Fixture| {
-        let lock = fixture.manager().lock("job:7").ttl(ms(300)).never_renew();
+        let lock = fixture.manager().lock("job:7").ttl(ms(1000)).never_renew();
         let error = soon("it expires", lock.run(std::future::pending::<()>()))
             .await
             .unwrap_err();

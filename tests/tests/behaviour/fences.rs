@@ -38,7 +38,7 @@ async fn fences_grow_after_an_expiry_and_after_an_operator_freed_the_lock() {
         let first = fixture
             .manager()
             .lock("job")
-            .ttl(ms(200))
+            .ttl(ms(1000))
             .never_renew()
             .acquire()
             .await

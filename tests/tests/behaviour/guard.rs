@@ -77,7 +77,7 @@ async fn the_release_of_a_lock_that_expired_is_an_error() {
         let guard = fixture
             .manager()
             .lock("job")
-            .ttl(ms(300))
+            .ttl(ms(1000))
             .never_renew()
             .acquire()
             .await
@@ -250,13 +250,13 @@ async fn run_does_what_the_attribute_does() {
 
         let lost = locks
             .lock("job")
-            .ttl(ms(300))
+            .ttl(ms(1000))
             .never_renew()
             .run(std::future::pending::<()>());
         let error = soon("the lease ends", lost).await.unwrap_err();
         assert_eq!(error.lost_reason(), Some(LostReason::Expired));
 
-        let lost = locks.lock("job").ttl(ms(300)).never_renew().continue_when_lost();
+        let lost = locks.lock("job").ttl(ms(1000)).never_renew().continue_when_lost();
         let body = async { lease_here().lost().await };
         assert_eq!(
             soon("the lease ends", lost.run(body)).await.unwrap(),

@@ -16,7 +16,7 @@ impl Drop for SaysDropped {
 }
 
 /// Begins, says so, and never ends.
-#[distributed_lock(key = "job", ttl = "6s", renew = "400ms", manager = locks)]
+#[distributed_lock(key = "job", ttl = "6s", renew = "2s", manager = locks)]
 async fn endless(locks: LockManager, gate: Gate, log: Log) -> Result<(), LockError> {
     let _says = SaysDropped(log.clone());
     gate.pass().await;
@@ -25,7 +25,7 @@ async fn endless(locks: LockManager, gate: Gate, log: Log) -> Result<(), LockErr
 }
 
 /// Begins, goes on when it is told to, and says what it then finds.
-#[distributed_lock(key = "job", ttl = "6s", renew = "400ms", on_lost = "continue", manager = locks)]
+#[distributed_lock(key = "job", ttl = "6s", renew = "2s", on_lost = "continue", manager = locks)]
 async fn goes_on(locks: LockManager, gate: Gate) -> Result<LostReason, LockError> {
     let lease = lease_here();
     assert!(lease.is_held());
@@ -134,10 +134,10 @@ async fn the_loss_of_a_lock_leaves_its_next_holder_alone() {
 
 #[tokio::test]
 async fn a_lost_body_is_not_polled_again() {
-    #[distributed_lock(key = "job", ttl = "300ms", renew = false, manager = locks)]
+    #[distributed_lock(key = "job", ttl = "1s", renew = false, manager = locks)]
     async fn blocks(locks: &LockManager, log: &Log) -> Result<(), LockError> {
         let begun = Instant::now();
-        while begun.elapsed() < ms(400) {
+        while begun.elapsed() < ms(1100) {
             std::thread::sleep(ms(5));
         }
         // Ready to be polled at once, at a moment when the lease is over.
@@ -156,7 +156,7 @@ async fn a_lost_body_is_not_polled_again() {
 
 #[tokio::test]
 async fn a_body_that_could_go_on_after_the_loss_is_not_polled_again() {
-    #[distributed_lock(key = "job", ttl = "300ms", renew = false, manager = locks)]
+    #[distributed_lock(key = "job", ttl = "1s", renew = false, manager = locks)]
     async fn waits(locks: &LockManager, gate: &Gate, log: &Log) -> Result<(), LockError> {
         gate.pass().await;
         log.say("polled after the loss");
@@ -167,7 +167,7 @@ async fn a_body_that_could_go_on_after_the_loss_is_not_polled_again() {
         let blocks_the_thread = async {
             gate.entered().await;
             let begun = Instant::now();
-            while begun.elapsed() < ms(400) {
+            while begun.elapsed() < ms(1100) {
                 std::thread::sleep(ms(5));
             }
             gate.open();
@@ -182,10 +182,10 @@ async fn a_body_that_could_go_on_after_the_loss_is_not_polled_again() {
 
 #[tokio::test]
 async fn a_body_that_ends_after_its_lease_is_over_was_lost() {
-    #[distributed_lock(key = "job", ttl = "300ms", renew = false, manager = locks)]
+    #[distributed_lock(key = "job", ttl = "1s", renew = false, manager = locks)]
     async fn ends_late(locks: &LockManager) -> Result<(), LockError> {
         let begun = Instant::now();
-        while begun.elapsed() < ms(400) {
+        while begun.elapsed() < ms(1100) {
             std::thread::sleep(ms(5));
         }
         Ok(())
@@ -217,7 +217,7 @@ async fn a_lost_body_that_gets_nothing_done_is_dropped_all_the_same() {
 
 #[tokio::test]
 async fn a_loss_is_an_error_under_skip_too() {
-    #[distributed_lock(key = "job", ttl = "300ms", renew = false, on_conflict = "skip", manager = locks)]
+    #[distributed_lock(key = "job", ttl = "1s", renew = false, on_conflict = "skip", manager = locks)]
     async fn skips(locks: &LockManager) -> Result<Option<u8>, LockError> {
         std::future::pending().await
     }
@@ -230,7 +230,7 @@ async fn a_loss_is_an_error_under_skip_too() {
 
 #[tokio::test]
 async fn a_loss_is_not_tried_again_under_retry() {
-    #[distributed_lock(key = "job", ttl = "300ms", renew = false, on_conflict = "retry", manager = locks)]
+    #[distributed_lock(key = "job", ttl = "1s", renew = false, on_conflict = "retry", manager = locks)]
     async fn retries(locks: &LockManager, ran: &Count) -> Result<(), LockError> {
         ran.add();
         std::future::pending().await
@@ -279,7 +279,7 @@ async fn with_continue_a_body_goes_on_and_learns_that_its_key_was_taken() {
 
 #[tokio::test]
 async fn with_continue_the_output_stands_after_the_lease_expired_and_at_max_hold() {
-    #[distributed_lock(key = "job", ttl = "300ms", renew = false, on_lost = "continue", manager = locks)]
+    #[distributed_lock(key = "job", ttl = "1s", renew = false, on_lost = "continue", manager = locks)]
     async fn expires(locks: &LockManager) -> Result<LostReason, LockError> {
         Ok(lease_here().lost().await)
     }

@@ -291,7 +291,7 @@ async fn a_loss_ends_every_level_and_is_seen_by_the_outermost() {
     async fn inner(locks: &LockManager) -> Result<(), LockError> {
         std::future::pending().await
     }
-    #[distributed_lock(key = "job", ttl = "300ms", renew = false, manager = locks)]
+    #[distributed_lock(key = "job", ttl = "1s", renew = false, manager = locks)]
     async fn outer(locks: &LockManager) -> Result<(), LockError> {
         inner(locks).await
     }

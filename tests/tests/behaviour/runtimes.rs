@@ -114,11 +114,11 @@ async fn everything(locks: LockManager, others: LockManager) {
         }
         Ok(lease.is_held())
     }
-    #[distributed_lock(key = "job", ttl = "300ms", renew = false, manager = locks)]
+    #[distributed_lock(key = "job", ttl = "1s", renew = false, manager = locks)]
     async fn expires(locks: &LockManager) -> Result<(), LockError> {
         std::future::pending().await
     }
-    let holder = others.lock("job").ttl(ms(300)).never_renew().acquire().await.unwrap();
+    let holder = others.lock("job").ttl(ms(1000)).never_renew().acquire().await.unwrap();
     assert!(renewed(&locks).await.unwrap());
     drop(holder);
     let error = expires(&locks).await.unwrap_err();

@@ -238,7 +238,7 @@ async fn shutdown_does_not_wait_for_guards_that_hold_nothing_any_more() {
         let locks = fixture.manager();
         let expired = locks
             .lock("expired")
-            .ttl(ms(200))
+            .ttl(ms(1000))
             .never_renew()
             .acquire()
             .await

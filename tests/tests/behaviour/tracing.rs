@@ -98,7 +98,7 @@ async fn the_outcome_of_a_lost_hold_is_another_than_that_of_a_good_one() {
     each_backend(async |fixture: Fixture| {
         let key = |kind: &str| format!("traced {kind}:{}", fixture.name());
         fixture.manager().lock(key("good")).run(async {}).await.unwrap();
-        let lock = fixture.manager().lock(key("lost")).ttl(ms(300)).never_renew();
+        let lock = fixture.manager().lock(key("lost")).ttl(ms(1000)).never_renew();
         let error = soon("it expires", lock.run(std::future::pending::<()>()))
             .await
             .unwrap_err();
@@ -115,7 +115,7 @@ async fn a_loss_is_a_warning_with_its_cause() {
     each_backend(async |fixture: Fixture| {
         let (locks, name) = (fixture.manager(), fixture.name());
         let expires = format!("traced expiry:{name}");
-        let lock = locks.lock(expires.clone()).ttl(ms(300)).never_renew();
+        let lock = locks.lock(expires.clone()).ttl(ms(1000)).never_renew();
         soon("it expires", lock.run(std::future::pending::<()>()))
             .await
             .unwrap_err();

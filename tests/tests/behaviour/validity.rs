@@ -33,7 +33,7 @@ async fn a_lease_is_valid_for_ttl_less_drift_from_before_the_request() {
 #[tokio::test]
 async fn the_remaining_time_falls_with_the_clock_until_it_is_nothing() {
     each_backend(async |fixture: Fixture| {
-        let ttl = ms(400);
+        let ttl = ms(1000);
         let before = Instant::now();
         let guard = fixture
             .manager()
@@ -62,7 +62,7 @@ async fn the_lock_in_the_backend_outlives_the_lease() {
             let guard = fixture
                 .manager()
                 .lock("job")
-                .ttl(ms(300))
+                .ttl(ms(1000))
                 .never_renew()
                 .acquire()
                 .await

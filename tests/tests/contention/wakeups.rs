@@ -52,12 +52,15 @@ impl Scene {
     /// Releases the lock, and waits until the proxy has kept back what the server says of it.
     async fn released_in_silence(self) -> (RedisServer, Proxy, Vec<Waiting>) {
         let lost = self.proxy.lost_replies();
+        // A re-check between the delete and the grant would take the lock, and no message would be sent.
+        self.proxy.freeze();
         self.guard.release().await.unwrap();
         lock_tests::eventually("the word of it is lost", SOON, async || {
             self.proxy.lost_replies() > lost
         })
         .await;
         self.proxy.swallow_replies(false);
+        self.proxy.thaw();
         (self.server, self.proxy, self.waiting)
     }
 

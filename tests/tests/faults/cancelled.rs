@@ -38,6 +38,12 @@ async fn annotated(locks: &LockManager, runs: &AtomicUsize) -> Result<(), LockEr
     Ok(())
 }
 
+#[distributed_lock(key = "job", ttl = "10m", on_conflict = "retry", wait = "20s", manager = locks)]
+async fn waiting(locks: &LockManager, runs: &AtomicUsize) -> Result<(), LockError> {
+    body(runs).await;
+    Ok(())
+}
+
 /// Drops `call` at each await, until one gets through. Each time the lock is free soon.
 async fn given_up_anywhere<F: Future>(fixture: &Fixture, call: impl Fn() -> F) {
     drop_at_each_await(call, async || is_free_soon(fixture, "job").await).await;
@@ -93,12 +99,22 @@ async fn a_release_given_up_anywhere_leaves_the_lock_free() {
 async fn a_call_given_up_anywhere_over_a_slow_network_leaves_the_lock_free() {
     each_topology(Duration::from_millis(20), async |fixture| {
         let runs = AtomicUsize::new(0);
-        // A dropped request may still be in flight, so each call waits; but not as long as the ttl of a lock that was left behind.
-        let call = |locks: &LockManager| locks.lock("job").wait(LATE).run(body(&runs));
-        let another_gets_the_lock = async || call(fixture.another_manager()).await.unwrap();
-        drop_at_each_await(|| call(fixture.manager()), another_gets_the_lock)
-            .await
-            .unwrap();
+        let locks = fixture.builder().default_ttl(LONG).connect().await.unwrap();
+        // It waits, because a dropped request may still be in flight; but not for the ttl of a lock that was left behind.
+        let is_free = async || {
+            fixture
+                .another_manager()
+                .lock("job")
+                .wait(LATE)
+                .run(async {})
+                .await
+                .unwrap()
+        };
+        drop_at_each_await(|| waiting(&locks, &runs), &is_free).await.unwrap();
+        // This call does not wait, so a request of the one before may end it early with a conflict.
+        let last = drop_at_each_await(|| annotated(&locks, &runs), &is_free).await;
+        assert!(last.as_ref().err().is_none_or(LockError::is_conflict), "{last:?}");
+        is_free().await;
     })
     .await;
 }

@@ -7,19 +7,17 @@ use lock_tests::{Fixture, each_backend};
 
 use crate::support::{Act, Shop, Working, done, ms, no_violation};
 
-/// The shortest that there is.
-const LEASE: Duration = ms(500);
-/// One that is kept also on a machine that stands still for a second.
-const LONGER: Duration = ms(1_500);
+/// Shorter than each body here.
+const LEASE: Duration = ms(3_000);
 
 #[tokio::test]
 async fn a_body_that_takes_longer_than_the_claim_lease_runs_once() {
     each_backend(async |fixture: Fixture| {
         let shop = Shop::on(fixture.manager());
         let ticket = shop.store_free(7, "slow", Act::Linger { ms: 4_000 }).await;
-        let one = Working::start(shop.worker(fixture.manager()).claim_lease(LONGER));
+        let one = Working::start(shop.worker(fixture.manager()).claim_lease(LEASE));
         shop.until_inside(1).await;
-        let two = Working::start(shop.worker(fixture.another_manager()).claim_lease(LONGER));
+        let two = Working::start(shop.worker(fixture.another_manager()).claim_lease(LEASE));
         let queue = fixture.manager().queue();
         while let Some(call) = queue.get(ticket).await.unwrap() {
             let stands = (call.state(), call.worker(), call.tried());
@@ -39,7 +37,7 @@ async fn a_body_that_takes_longer_than_the_claim_lease_runs_once() {
 async fn a_body_that_keeps_one_of_two_threads_busy_keeps_its_claim() {
     each_backend(async |fixture: Fixture| {
         let shop = Shop::on(fixture.manager());
-        let ticket = shop.store_free(7, "busy", Act::Block { ms: 1_800 }).await;
+        let ticket = shop.store_free(7, "busy", Act::Block { ms: 4_000 }).await;
         let one = Working::start(shop.worker(fixture.manager()).claim_lease(LEASE));
         let two = Working::start(shop.worker(fixture.another_manager()).claim_lease(LEASE));
         done(fixture.manager(), ticket).await;
@@ -55,7 +53,7 @@ async fn a_body_that_keeps_one_of_two_threads_busy_keeps_its_claim() {
 async fn a_body_that_keeps_the_only_thread_busy_keeps_its_claim_on_redis() {
     let fixture = Fixture::redis().await;
     let shop = Shop::on(fixture.manager());
-    let ticket = shop.store_free(7, "busy", Act::Block { ms: 1_800 }).await;
+    let ticket = shop.store_free(7, "busy", Act::Block { ms: 4_000 }).await;
     let busy = shop.worker(fixture.another_manager()).claim_lease(LEASE);
     // On a runtime of its own, of one thread.
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();

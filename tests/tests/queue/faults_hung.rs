@@ -53,7 +53,7 @@ async fn a_server_that_hangs_for_longer_than_every_lease_lets_no_two_bodies_run_
     shop.until_begun(2).await;
     server.pause();
     // Locks and claims are over by then.
-    tokio::time::sleep(ms(1_200)).await;
+    tokio::time::sleep(ms(1_500)).await;
     server.resume();
     let queue = one.queue();
     for ticket in tickets {

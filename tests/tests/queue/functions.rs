@@ -125,8 +125,8 @@ pub(crate) async fn ship_within(#[state] shop: &Shop, order: u64) -> Result<Outc
 /// Its lease is lost after a moment, whatever its body does.
 #[distributed_lock(
     key = "hasty:<order>",
-    ttl = "300ms",
-    max_hold = "400ms",
+    ttl = "1s",
+    max_hold = "1s",
     on_conflict = "queue",
     delay = "100ms",
     attempts = 3,
@@ -144,8 +144,8 @@ pub(crate) async fn ship_hastily(
 /// As [`ship_hastily`]; what comes after a loss is what the arguments say.
 #[distributed_lock(
     key = "hasty:<order>",
-    ttl = "300ms",
-    max_hold = "400ms",
+    ttl = "1s",
+    max_hold = "1s",
     on_conflict = "queue",
     delay = "100ms",
     attempts = 3,

@@ -162,13 +162,16 @@ async fn no_more_bodies_than_the_workers_concurrency_run_at_once() {
         let shop = Shop::on(fixture.manager());
         let mut tickets = Vec::new();
         for order in 0..12 {
-            tickets.push(
-                shop.store_free(order, &format!("call {order}"), Act::Linger { ms: 10 })
-                    .await,
-            );
+            tickets.push(shop.store_free(order, &format!("call {order}"), Act::Gate).await);
         }
         let worker = shop.worker(fixture.manager()).concurrency(3);
         let worker = crate::support::Working::start(worker);
+        // Each body that ends makes room for one more.
+        for begun in 3..=12 {
+            shop.until_begun(begun).await;
+            shop.open(1);
+        }
+        shop.open(2);
         for ticket in tickets {
             done(fixture.manager(), ticket).await;
         }

@@ -113,7 +113,7 @@ fn every_other_option_works_beside_it() {
 
 #[test]
 fn after_a_lost_lease_the_compensation_runs_and_nothing_is_remembered() {
-    #[distributed_lock(key = "once:lost", ttl = "100ms", once = "1h", compensate = undo(&reason))]
+    #[distributed_lock(key = "once:lost", renew = "30ms", once = "1h", compensate = undo(&reason))]
     async fn job(ran: &Ran) -> Result<String, LockError> {
         if ran.add() == 1 {
             let locks = LockManager::installed().unwrap();
