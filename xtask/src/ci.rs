@@ -34,11 +34,15 @@ type Step = (&'static str, When, fn(&Shell) -> Result<()>);
 /// The manifests of what `dependencies` builds.
 const MANIFESTS: &[&str] = &["Cargo.toml", "lock-*/Cargo.toml", "tests/consumers/*/Cargo.toml"];
 
-/// The scripts, and the code that decides the order of requests.
+/// The simulation, and the code that decides which requests Redis gets.
 const SIMULATED: &[&str] = &[
-    "lock-runtime/src/backend/redis/scripts",
+    "tests/sim",
     "lock-runtime/src/acquire",
+    "lock-runtime/src/background",
     "lock-runtime/src/lease",
+    "lock-runtime/src/backend/redis",
+    "lock-runtime/src/backend/redlock",
+    "lock-runtime/src/backend/release_retries.rs",
 ];
 
 /// In the order in which they fail soonest.

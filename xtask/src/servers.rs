@@ -3,6 +3,8 @@
 //! Nothing is installed on the machine: each server runs beside libraries of its own.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -59,8 +61,6 @@ const SERVERS: [(&str, Source, &[&str]); 10] = [
         "redis-6.2",
         Source::CondaForge("redis-server=6.2.6"),
         &[
-            // It was built without TLS.
-            "tls::",
             // It looks for replicas before a command and not before the writes of a script.
             "refused::a_master_with_too_few_replicas",
             // It answers too seldom while it loads, and cannot be told to do so more often.
@@ -101,6 +101,14 @@ pub(crate) fn provide(shell: &Shell, name: &str) -> Result<Installed> {
         "that is not {name}: correct its source in xtask/src/servers.rs, and delete {}",
         folder.display()
     );
+    // PostgreSQL refuses to run as root, so the harness starts it as `nobody`.
+    if product == "postgres" && fs::metadata(&folder)?.uid() == 0 {
+        ensure!(
+            shell.succeeds(shell.command(&program).arg("--version").current_dir("/").uid(65_534)),
+            "the user `nobody` cannot run {}: set CARGO_TARGET_DIR to a folder that everybody can read",
+            program.display()
+        );
+    }
     let (kind, path) = match product {
         "postgres" => (Kind::Postgres, folder.join("bin")),
         _ => (Kind::Redis, program),

@@ -16,7 +16,7 @@ fn nothing_goes_wrong_in_any_run() {
     let batch = Batch {
         seeds: 0..SEEDS,
         servers: Servers::Both,
-        threads: 1,
+        threads: 2,
     };
     let summary = batch.run(|progress| println!("{progress}"));
     assert!(summary.wrong.is_empty(), "{summary}");
