@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockGuard, LockManager, distributed_lock};
-use lock_tests::{Fixture, each_backend, poll_until};
+use lock_tests::{Fixture, each_backend, eventually, poll_until, until_waited_for};
 use tokio::task::JoinHandle;
 
 use crate::support::{Count, SOON, drift, free_soon, ms, soon};
@@ -91,7 +91,7 @@ async fn retry_is_woken_when_the_holders_body_ends() {
         let release = Arc::new(tokio::sync::Notify::new());
         let mut holder = Box::pin(holds(fixture.another_manager().clone(), release.clone()));
         let is_held = async || fixture.manager().inspect("job").await.unwrap().is_some();
-        poll_until(&mut holder, lock_tests::eventually("it is held", SOON, is_held)).await;
+        poll_until(&mut holder, eventually("it is held", SOON, is_held)).await;
         let holder = tokio::spawn(holder);
         let waiter = waiting(fixture.manager()).await;
         release.notify_one();
@@ -245,8 +245,20 @@ async fn a_waiter_that_is_dropped_leaves_nothing_behind() {
     each_backend(async |fixture: Fixture| {
         let holder = hold(fixture.another_manager()).await;
         let waiter = waiting(fixture.manager()).await;
+        until_waited_for(fixture.manager(), "job").await;
         waiter.abort();
         assert!(waiter.await.unwrap_err().is_cancelled());
+        // It leaves in the background, and until then a free lock is reserved for it.
+        let waiters = async || {
+            fixture
+                .another_manager()
+                .inspect("job")
+                .await
+                .unwrap()
+                .unwrap()
+                .waiters()
+        };
+        eventually("it has left the wait queue", SOON, async || waiters().await == 0).await;
         holder.release().await.unwrap();
         free_soon(fixture.another_manager(), "job").await;
         let next = fixture.another_manager().lock("job").try_acquire().await.unwrap();
