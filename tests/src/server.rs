@@ -292,20 +292,22 @@ pub fn installed() -> Option<PathBuf> {
 /// each test one more process.
 pub(crate) static IS_BEFORE_7: AtomicBool = AtomicBool::new(false);
 
-/// A TCP port of 127.0.0.1 that nobody listens on. Outside the range from which the kernel takes
-/// the ports of outgoing connections: there, a client that reconnects to a dead server can meet
-/// itself.
+/// A TCP port of 127.0.0.1 that nobody listens on, and that no other test gets while this process
+/// lives. Outside the range from which the kernel takes the ports of outgoing connections: there, a
+/// client that reconnects to a dead server can meet itself.
 ///
 /// # Panics
 /// When none is free.
 #[must_use]
 pub fn unused_port() -> u16 {
-    reserved_port(Role::Server).0
+    let (port, reservation) = reserved_port(Role::Server);
+    std::mem::forget(reservation);
+    port
 }
 
-/// As [`unused_port`], and nobody else who asks gets it while the sockets are kept: the port of the
-/// same number for datagrams stands for it, which no server uses. For a node, nobody listens on the
-/// port + 10000 either, where it has its bus.
+/// A port as [`unused_port`] gives, reserved while the sockets are kept: the UDP port of the same
+/// number stands for it, which no server uses. For a node, nobody listens on the port + 10000
+/// either, where it has its bus.
 fn reserved_port(role: Role) -> (u16, Vec<UdpSocket>) {
     use std::hash::{BuildHasher as _, RandomState};
     let (among, offsets) = match role {
@@ -314,7 +316,9 @@ fn reserved_port(role: Role) -> (u16, Vec<UdpSocket>) {
     };
     let reserve = |port: u16| {
         let address = ("127.0.0.1", port);
-        TcpListener::bind(address).and_then(|_| UdpSocket::bind(address)).ok()
+        // The reservation comes first: a probe of another test's port would take it for a moment.
+        let reservation = UdpSocket::bind(address).ok()?;
+        TcpListener::bind(address).is_ok().then_some(reservation)
     };
     (0..1000_u32)
         .find_map(|attempt| {

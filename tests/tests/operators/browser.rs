@@ -7,6 +7,7 @@ use fantoccini::{Client, ClientBuilder};
 use hyper_util::client::legacy::connect::HttpConnector;
 use lock_tests::eventually_blocking;
 use lock_tests::process::{Owned, Piped, command, find_program};
+use lock_tests::server::unused_port;
 use serde_json::{Map, json};
 use tempfile::TempDir;
 
@@ -56,16 +57,18 @@ impl Browser {
             !address.is_empty()
         });
 
+        // With port 0, the driver takes a port that is free on ::1, and ends if 127.0.0.1 has that one in use.
+        let port = unused_port();
         let mut driver = command("chromedriver");
-        driver.arg("--port=0").stderr(Stdio::null());
+        driver.arg(format!("--port={port}")).stderr(Stdio::null());
         let mut driver = Piped::spawn(driver);
-        let port = loop {
+        loop {
             let line = driver.line();
             assert!(!line.is_empty(), "chromedriver has ended: {:?}", driver.lines());
-            if let Some(port) = line.strip_prefix("ChromeDriver was started successfully on port ") {
-                break port.trim_end_matches('.').to_owned();
+            if line.starts_with("ChromeDriver was started successfully") {
+                break;
             }
-        };
+        }
         let options = json!({ "debuggerAddress": address });
         let capabilities = Map::from_iter([("goog:chromeOptions".to_owned(), options)]);
         let mut builder = ClientBuilder::new(HttpConnector::new());
