@@ -160,16 +160,16 @@ pub enum LockError {
         /// The error of its `Serialize` or `Deserialize` implementation.
         source: Box<dyn Error + Send + Sync>,
     },
-    /// The backend cannot store calls.
-    #[cfg(feature = "queue")]
-    #[error(
-        "this backend cannot store calls{}, because independent servers (redlock) have no common order; use `redis://`, `redis+sentinel://`, `redis+cluster://` or `memory://` for functions with `on_conflict = \"queue\"`",
-        for_key(.key.as_ref())
-    )]
+    /// The backend does not have this option. No request was sent, and a retry cannot succeed.
+    #[error("the lock backend does not support {option}{}; use {backends}", for_key(.key.as_ref()))]
     #[non_exhaustive]
-    NoQueue {
+    Unsupported {
         /// The requested lock, if the error is about one.
         key: Option<Key>,
+        /// The option, as the text names it.
+        option: &'static str,
+        /// The URL schemes of the backends that have it.
+        backends: &'static str,
     },
     /// The remembered result of an earlier call cannot be read. The body did not run.
     #[cfg(feature = "queue")]
@@ -270,14 +270,13 @@ impl LockError {
             Self::Unavailable { key, .. }
             | Self::NoManager { key }
             | Self::InvalidOption { key, .. }
+            | Self::Unsupported { key, .. }
             | Self::ShutDown { key } => key.as_ref(),
             #[cfg(feature = "queue")]
             Self::QueueFull { key, .. }
             | Self::CallTooLarge { key, .. }
             | Self::Unstorable { key, .. }
             | Self::UnreadableResult { key, .. } => Some(key),
-            #[cfg(feature = "queue")]
-            Self::NoQueue { key } => key.as_ref(),
             #[cfg(feature = "queue")]
             Self::InvalidWorker { .. } => None,
             Self::AlreadyInstalled | Self::InvalidUrl { .. } => None,

@@ -182,8 +182,8 @@ impl LockRequest {
     /// - [`LockError::Unavailable`] if the backend gives no clear reply until 1 s after this time; after 11 s if neither the
     ///   request nor the manager sets a wait; within 5 s if the wait is zero.
     /// - [`LockError::Lost`] if a [`reentrant`](Self::reentrant) request would share a lease that is lost.
-    /// - [`LockError::InvalidKey`], [`LockError::InvalidOption`], [`LockError::WrongType`], [`LockError::Reentered`] and
-    ///   [`LockError::ShutDown`] at once; their texts say what to do.
+    /// - [`LockError::InvalidKey`], [`LockError::InvalidOption`], [`LockError::Unsupported`], [`LockError::WrongType`],
+    ///   [`LockError::Reentered`] and [`LockError::ShutDown`] at once; their texts say what to do.
     ///
     /// # Cancel safety
     ///

@@ -37,7 +37,7 @@
 //!         LockError::NoManager { .. } | LockError::AlreadyInstalled => false,
 //!         LockError::InvalidKey { .. } | LockError::InvalidUrl { .. } | LockError::InvalidOption { .. } => false,
 //!         LockError::QueueFull { .. } | LockError::CallTooLarge { .. } | LockError::Unstorable { .. } => false,
-//!         LockError::NoQueue { .. } | LockError::InvalidWorker { .. } => false,
+//!         LockError::Unsupported { .. } | LockError::InvalidWorker { .. } => false,
 //!     }
 //! }
 //! ```

@@ -6,6 +6,7 @@
 //! A backend knows no policy, no waiting call and no body. A new one is a folder here that implements [`Backend`], and a scheme in
 //! `open_url.rs`.
 
+mod capability;
 pub(crate) mod credentials_callback;
 #[cfg(feature = "queue")]
 pub(crate) mod job_store;
@@ -38,6 +39,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+pub(crate) use self::capability::Capability;
 use crate::background::runtime::BackgroundRuntime;
 use crate::error::LockError;
 use crate::fence::Fence;
@@ -426,9 +428,7 @@ pub(crate) trait AllNamespaces: Send + Sync {
 
 #[cfg(feature = "queue")]
 fn no_results() -> Failure {
-    Failure::permanent(
-        "independent servers (redlock) cannot remember the results of calls; leave out `once`, or use `redis://`, `redis+sentinel://` or `redis+cluster://`",
-    )
+    Failure::permanent(Capability::Results.unsupported(None).to_string())
 }
 
 /// Sorts claims by the names of their locks, so that all callers get them in one order.
@@ -443,6 +443,11 @@ pub(crate) fn in_order(mut claims: Vec<Claim>) -> Vec<Claim> {
 pub(crate) trait Backend: Send + Sync + 'static {
     /// Passes the runtime for connections, timers, and work that goes on without a caller. Called before all operations.
     fn start(&self, _runtime: &Arc<BackgroundRuntime>) {}
+
+    /// The manager sends no request that needs a capability for which this is false.
+    fn supports(&self, capability: Capability) -> bool {
+        capability != Capability::Transactions
+    }
 
     /// Connects, and checks that the server can store locks. The error names the part of the URL that is wrong.
     fn check(&self, _timeout: Duration) -> BoxFuture<'_, Result<(), LockError>> {
@@ -566,12 +571,6 @@ pub(crate) trait Backend: Send + Sync + 'static {
 
     /// Closes the connections on the callers' runtimes. No request follows.
     fn close(&self) {}
-
-    /// Returns true if a transaction of the user can reach the locks and the stored calls.
-    #[cfg(feature = "postgres")]
-    fn has_transactions(&self) -> bool {
-        false
-    }
 
     /// The stored calls of `namespace`. `None`: this backend cannot store calls.
     #[cfg(feature = "queue")]

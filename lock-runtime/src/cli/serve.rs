@@ -179,7 +179,7 @@ impl Site {
             let queue = self.server.in_namespace(name)?.queue();
             match queue.counts().await {
                 Ok(counts) if !is_empty(&counts) => queues.push(counts_json(name, &counts)),
-                Ok(_) | Err(LockError::NoQueue { .. }) => continue,
+                Ok(_) | Err(LockError::Unsupported { .. }) => continue,
                 Err(error) => return Err(error.into()),
             }
             let letters = queue.dead_letters(0, MOST_DEAD_LETTERS).await?;

@@ -1,5 +1,6 @@
 //! `Tie`: lets a PostgreSQL transaction commit only if nobody has taken its lease over.
 
+use crate::backend::Capability;
 use crate::backend::postgres::json;
 use crate::error::LockError;
 use crate::key::Key;
@@ -61,9 +62,9 @@ impl Lease {
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] if the URL of the manager is not `postgres://`.
+    /// [`LockError::Unsupported`] if the URL of the manager is not `postgres://`.
     pub fn tie(&self) -> Result<Tie, LockError> {
-        self.inner().shared.check_transactions(self.key())?;
+        self.inner().shared.require(Capability::Transactions, self.key())?;
         Ok(Tie {
             locks: json::encode(self.keys().iter().map(Key::name).collect()),
             fence: self.fence().get().cast_signed(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::backend::{Backend, Failure};
+use crate::backend::{Backend, Capability, Failure};
 use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::Clock;
 use crate::error::{LockError, LostReason};
@@ -38,7 +38,9 @@ impl LockManager {
     ///
     /// As for [`inspect`](Self::inspect).
     pub async fn forget(&self, key: impl Into<Key>) -> Result<bool, LockError> {
-        self.request(key.into(), |backend, name| async move {
+        let key = key.into();
+        self.0.shared.require(Capability::Results, &key)?;
+        self.request(key, |backend, name| async move {
             backend.forget(&name, INSPECT_TIMEOUT).await
         })
         .await
@@ -58,6 +60,7 @@ impl LockManager {
         remember_for: Duration,
     ) -> Result<Once, LockError> {
         check_once(&key, remember_for)?;
+        self.0.shared.require(Capability::Results, &key)?;
         let clock = self.0.background(&key)?.clock;
         let started = clock.now();
         let found = self.find_or_acquire(key, options, clock).await;

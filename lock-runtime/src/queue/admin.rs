@@ -29,7 +29,7 @@ const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Every method can return:
 ///
 /// - [`LockError::Unavailable`], after at most 5 s, if the backend does not reply;
-/// - [`LockError::NoQueue`], if the backend stores no calls;
+/// - [`LockError::Unsupported`], if the backend stores no calls;
 /// - [`LockError::ShutDown`], if the manager is shut down.
 ///
 /// ```

@@ -162,7 +162,7 @@ impl<R> Call<R> {
         self.check_delay()?;
         let (mut key, manager) = self.inner.take_key()?;
         manager.0.shared.add_namespace(&mut key)?;
-        manager.0.shared.check_transactions(&key)?;
+        manager.0.shared.require(crate::backend::Capability::Transactions, &key)?;
         let job = enqueue::new_job(&manager, &key, self.function, self.delay, arguments)?;
         Ok(PreparedCall::of_job(key.namespace(), &job))
     }
@@ -172,9 +172,9 @@ impl<R> Call<R> {
     fn check_job_store(&self) -> Result<(), LockError> {
         let manager = self.manager.clone().or_else(LockManager::installed);
         match manager {
-            Some(manager) if manager.0.shared.jobs().is_none() => Err(LockError::NoQueue {
-                key: self.inner.requested_key().cloned(),
-            }),
+            Some(manager) if manager.0.shared.jobs().is_none() => {
+                Err(crate::backend::Capability::Jobs.unsupported(self.inner.requested_key()))
+            }
             _ => Ok(()),
         }
     }

@@ -38,7 +38,7 @@ impl PreparedCall {
     /// # Errors
     ///
     /// - [`LockError::InvalidOption`] unless `call` makes exactly one call with `on_conflict = "queue"`, and waits for nothing.
-    /// - [`LockError::InvalidOption`] if the URL of its manager is not `postgres://`.
+    /// - [`LockError::Unsupported`] if the URL of its manager is not `postgres://`.
     /// - [`LockError::NoManager`], [`LockError::InvalidKey`], [`LockError::Unstorable`] and [`LockError::CallTooLarge`], as for
     ///   every stored call.
     pub fn new<T: Queued, E>(call: impl Future<Output = Result<T, E>>) -> Result<Self, LockError> {

@@ -8,7 +8,7 @@ use tokio::task::unconstrained;
 use tokio_util::task::TaskTracker;
 
 use crate::backend::job_store::JobStore;
-use crate::backend::{Applied, Backend, BoxFuture, Failure, FailureKind};
+use crate::backend::{Applied, Backend, BoxFuture, Capability, Failure, FailureKind};
 use crate::background::backoff::doubling_delays;
 use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
@@ -55,11 +55,11 @@ pub(super) struct JobStoreClient {
 impl JobStoreClient {
     /// # Errors
     ///
-    /// [`LockError::NoQueue`] when the manager's backend stores no calls.
+    /// [`LockError::Unsupported`] when the manager's backend stores no calls.
     pub(super) fn new(manager: &LockManager, key: Option<&Key>) -> Result<Self, LockError> {
         let shared = Arc::clone(&manager.0.shared);
         let Some(store) = shared.jobs() else {
-            return Err(LockError::NoQueue { key: key.cloned() });
+            return Err(Capability::Jobs.unsupported(key));
         };
         Ok(Self {
             background: manager.0.background(key.unwrap_or(&Key::from("")))?,

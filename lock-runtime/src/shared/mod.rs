@@ -8,11 +8,11 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::backend::Backend;
+use crate::backend::{Backend, Capability};
 use crate::background::clock::BootInstant;
 use crate::error::LockError;
 use crate::key::Key;
-use crate::options::{CallOptions, Caller, ResolvedOptions};
+use crate::options::{CallOptions, Caller, LockMode, ResolvedOptions};
 use crate::shared::outage_log::{LogThrottle, Outage};
 use crate::telemetry;
 
@@ -118,7 +118,11 @@ impl Shared {
 
     /// Adds the manager's defaults to the options of a call, and checks them.
     pub(crate) fn resolve_options(&self, options: &CallOptions, key: &Key) -> Result<ResolvedOptions, LockError> {
-        ResolvedOptions::new(options, self.default_ttl, self.default_wait, key)
+        let resolved = ResolvedOptions::new(options, self.default_ttl, self.default_wait, key)?;
+        if resolved.mode != LockMode::Exclusive {
+            self.require(Capability::SharedHolders, key)?;
+        }
+        Ok(resolved)
     }
 
     /// Checks the key, and adds the manager's namespace.
@@ -134,17 +138,13 @@ impl Shared {
         self.jobs.get_or_init(|| self.backend.jobs(&self.namespace)).clone()
     }
 
-    /// Returns an error unless a transaction of the user can reach the locks and the stored calls.
-    #[cfg(feature = "postgres")]
-    pub(crate) fn check_transactions(&self, key: &Key) -> Result<(), LockError> {
-        if self.backend.has_transactions() {
-            return Ok(());
+    /// Returns [`LockError::Unsupported`] unless the backend has this capability.
+    pub(crate) fn require(&self, capability: Capability, key: &Key) -> Result<(), LockError> {
+        if self.backend.supports(capability) {
+            Ok(())
+        } else {
+            Err(capability.unsupported(Some(key)))
         }
-        Err(LockError::InvalidOption {
-            key: Some(key.clone()),
-            option: "url",
-            reason: "`Tie` and `PreparedCall` need the locks in the database of the transaction; connect the manager to its `postgres://` URL".to_owned(),
-        })
     }
 }
 

@@ -168,15 +168,15 @@ async fn a_majority_of_servers_stores_no_calls_and_says_what_to_use() {
     let shop = Shop::on(&locks);
     let _held = hold(&locks, 7).await;
     let error = lock_error(ship(&shop, 7, "never".into(), Act::Note).await);
-    assert!(matches!(error, LockError::NoQueue { .. }), "{error:?}");
+    assert!(matches!(error, LockError::Unsupported { .. }), "{error:?}");
     assert_eq!(error.key().unwrap().as_str(), key(7));
     assert!(error.to_string().contains("redis://"), "{error}");
     assert_eq!(shop.begun(), [""; 0]);
 
     let error = locks.queue().counts().await.unwrap_err();
-    assert!(matches!(error, LockError::NoQueue { .. }), "{error:?}");
+    assert!(matches!(error, LockError::Unsupported { .. }), "{error:?}");
     let error = shop.worker(&locks).run_until(std::future::pending::<()>()).await;
-    assert!(matches!(error, Err(LockError::NoQueue { .. })), "{error:?}");
+    assert!(matches!(error, Err(LockError::Unsupported { .. })), "{error:?}");
 }
 
 #[tokio::test]

@@ -26,7 +26,7 @@ use super::job_store::JobStore;
 use super::open_url::{BackendSettings, invalid};
 use super::release_retries::{LateRequest, ReleaseRetries, SendRelease, runtime_ended};
 use super::{
-    AcquireRequest, Acquired, AfterRelease, Applied, Backend, BoxFuture, Claim, Failure, Fences, HeldLock, Released,
+    AcquireRequest, Acquired, AfterRelease, Applied, Backend, BoxFuture, Capability, Claim, Failure, Fences, HeldLock, Released,
     Renewed, StoredLock, SubscribeTo, Subscription,
 };
 use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
@@ -490,7 +490,7 @@ impl Backend for PostgresBackend {
         )))
     }
 
-    fn has_transactions(&self) -> bool {
+    fn supports(&self, _capability: Capability) -> bool {
         true
     }
 }

@@ -69,11 +69,6 @@ impl QuorumServers {
         ttl: Duration,
         timeout: Duration,
     ) -> Result<Acquired, Failure> {
-        if !claim.is_plain() {
-            return Err(Failure::permanent(
-                "independent servers (redlock) cannot count who shares a lock; leave out `shared` and `permits`, or use `redis://`, `redis+sentinel://` or `redis+cluster://`",
-            ));
-        }
         let background = self.background()?;
         let (clock, started_at) = (background.clock, background.clock.now());
         let pending_claim = self.add_claim(claim);

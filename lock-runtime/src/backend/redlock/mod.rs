@@ -66,7 +66,7 @@ use self::wakeup::QuorumSubscription;
 use super::redis::{RedisBackend, RestartGuard, endpoint};
 use super::release_retries::ReleaseRetries;
 use super::{
-    AcquireRequest, Acquired, AfterRelease, AnyOf, Applied, Backend, BoxFuture, Claim, Failure, FailureKind, HeldLock,
+    AcquireRequest, Acquired, AfterRelease, AnyOf, Applied, Backend, BoxFuture, Capability, Claim, Failure, FailureKind, HeldLock,
     Released, Renewed, SubscribeTo, Subscription,
 };
 use crate::backend::open_url::{BackendSettings, invalid};
@@ -135,6 +135,11 @@ impl RedlockBackend {
 impl Backend for RedlockBackend {
     fn start(&self, background: &Arc<BackgroundRuntime>) {
         self.0.background.set(background);
+    }
+
+    /// Independent servers can neither count holders together, nor agree on a result or on an order of jobs.
+    fn supports(&self, _capability: Capability) -> bool {
+        false
     }
 
     fn check(&self, timeout: Duration) -> BoxFuture<'_, Result<(), LockError>> {

@@ -117,7 +117,7 @@ impl Worker {
     ///
     /// - [`LockError::InvalidWorker`], if two functions have the same path (`formerly` included), if a function has two `#[state]`
     ///   parameters of the same type, or if an option of the worker is out of bounds;
-    /// - [`LockError::NoQueue`], if the backend stores no calls;
+    /// - [`LockError::Unsupported`], if the backend stores no calls;
     /// - [`LockError::ShutDown`], if the manager is shut down.
     ///
     /// # Panics
