@@ -24,6 +24,7 @@ pub struct LockGuard {
 
 impl LockGuard {
     pub(crate) fn new(owner: LeaseOwner) -> Self {
+        owner.inner().mark_used();
         Self { owner }
     }
 

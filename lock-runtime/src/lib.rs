@@ -18,6 +18,7 @@
 //! | --- | --- | --- |
 //! | `macros` | yes | the attribute [`distributed_lock`] |
 //! | `queue` | yes | `once`, and `on_conflict = "queue"` with [`Queue`] and [`Worker`]: [`guide::stored_calls`] |
+//! | `tower` | no | `ShieldLayer`, for axum and tonic: [`guide::cancellation`] |
 //! | `metrics` | no | metrics through the crate `metrics`: [`guide::operating`] |
 //! | `postgres` | no | URLs with `postgres://`, and transactions that are tied to a lease: [`guide::postgres`] |
 //! | `tls-ring`, `tls-aws-lc-rs`, `tls` | no | URLs with `rediss://` or `sslmode`: [`guide::servers`] |
@@ -60,6 +61,7 @@ mod request;
 #[cfg(test)]
 mod scripted_backend;
 mod shared;
+mod shield;
 mod telemetry;
 
 pub use backend::tls::Tls;
@@ -103,6 +105,9 @@ pub use queue::{
 #[cfg(feature = "queue")]
 pub use queue_settings::TracePropagation;
 pub use request::LockRequest;
+#[cfg(feature = "tower")]
+pub use shield::layer::{ShieldLayer, ShieldService};
+pub use shield::{Shield, shield};
 
 /// A network that a test simulates: deterministic, with the real client in it.
 #[cfg(feature = "simulation")]

@@ -47,6 +47,15 @@ pub(crate) enum OnLost {
     Continue,
 }
 
+/// Who stops a body that is not to run to its end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StoppedBy {
+    /// The caller drops it, which is mostly an accident: a shield prevents it, and otherwise a warning names it.
+    Caller,
+    /// `lead`, or a worker. Both do so by design.
+    Library,
+}
+
 /// Who may hold a lock at the same time as this call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum LockMode {
@@ -111,6 +120,7 @@ pub struct CallOptions {
     pub(crate) reentrant: bool,
     pub(crate) shared: bool,
     pub(crate) permits: Option<u32>,
+    pub(crate) stopped_by: StoppedBy,
 }
 
 /// `const` methods, so that the options of an attribute are a constant.
@@ -133,6 +143,7 @@ impl CallOptions {
             reentrant: false,
             shared: false,
             permits: None,
+            stopped_by: StoppedBy::Caller,
         }
     }
 
@@ -176,9 +187,10 @@ impl CallOptions {
         self
     }
 
-    /// Waits like a call with `on_conflict = "retry"`.
+    /// The options of a worker's call, which waits like one with `on_conflict = "retry"`.
     #[cfg(feature = "queue")]
-    pub(crate) const fn wait_in_queue(mut self, wait: Duration) -> Self {
+    pub(crate) const fn for_worker(mut self, wait: Duration) -> Self {
+        self.stopped_by = StoppedBy::Library;
         self.on_conflict = OnConflict::Retry;
         self.wait(wait)
     }
@@ -194,7 +206,8 @@ impl CallOptions {
     /// # Errors
     ///
     /// [`LockError::InvalidOption`] if the caller wants something else.
-    pub(crate) fn lead(self, key: &Key) -> Result<Self, LockError> {
+    pub(crate) fn lead(mut self, key: &Key) -> Result<Self, LockError> {
+        self.stopped_by = StoppedBy::Library;
         let (option, reason) = match (self.wait, self.on_lost) {
             (Some(wait), _) if wait != MAX_DURATION => {
                 ("wait", "`lead` waits for as long as it takes; leave `wait` out")
@@ -292,6 +305,9 @@ pub(crate) struct WaitLimits {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LeaseOptions {
     pub(crate) metrics: LockMetrics,
+    /// [`CallSite::function`]. After a hand-off, the claim names another one.
+    pub(crate) function: &'static str,
+    pub(crate) stopped_by: StoppedBy,
     pub(crate) ttl: Duration,
     /// `None`: the lease is never renewed.
     pub(crate) renew_every: Option<Duration>,
@@ -409,6 +425,8 @@ impl ResolvedOptions {
             site: options.site,
             lease: LeaseOptions {
                 metrics: LockMetrics::new(options.site),
+                function: options.site.function,
+                stopped_by: options.stopped_by,
                 ttl,
                 renew_every,
                 max_hold: options.max_hold,

@@ -220,7 +220,8 @@ impl LockRequest {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, first the body is dropped, then the lock is released.
+    /// If the future is dropped, first the body is dropped, then the lock is released. Inside a [`shield`](crate::shield), the body
+    /// goes on.
     pub async fn run<F: Future>(self, body: F) -> Result<F::Output, LockError> {
         let owner = self.manager.acquire(self.keys, &self.options).await?;
         run::run(owner, self.options.on_lost, body).await

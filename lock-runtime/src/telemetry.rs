@@ -145,6 +145,13 @@ impl Telemetry {
         });
     }
 
+    /// The caller dropped a call while its body ran.
+    pub(crate) fn cancelled(&self, key: &Key, function: &str) {
+        self.emit(|subscriber| {
+            warn!(key = %subscriber.shown(key), function, "a body was cancelled halfway, and its last write may arrive after the release; wrap the call in `shield`, or add `ShieldLayer` to the service");
+        });
+    }
+
     /// `by`: the owner label of the operator's manager.
     pub(crate) fn released_by_force(&self, key: &Key, by: &str) {
         self.emit(|subscriber| warn!(key = %subscriber.shown(key), by, "an operator released the lock by force"));
@@ -170,8 +177,8 @@ impl CallerSubscriber {
 }
 
 /// Emits an event if the error says that somebody else holds the lock.
-pub(crate) fn conflict(error: Option<&LockError>, redact: bool) {
-    if let Some(LockError::Conflict { key, waited, holder }) = error {
+pub(crate) fn conflict(error: &LockError, redact: bool) {
+    if let LockError::Conflict { key, waited, holder } = error {
         let holder = holder.as_deref();
         let (owner, remaining_ms) = (
             holder.map(Holder::owner),

@@ -150,7 +150,7 @@ fn clippy(shell: &Shell) -> Result<()> {
 
 /// The tests have `rediss://` with the provider that they link; here it brings its own.
 fn clippy_without_features(shell: &Shell) -> Result<()> {
-    for features in ["", "tls-ring", "metrics,postgres"] {
+    for features in ["", "tls-ring", "metrics,postgres,tower"] {
         let arguments = [
             "clippy",
             "--package",

@@ -12,7 +12,7 @@ use std::io;
 use std::time::Duration;
 
 use axum::Router;
-use lock_runtime::LockManager;
+use lock_runtime::{LockManager, ShieldLayer};
 use orders_service::Shop;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -33,6 +33,8 @@ const GRACE: Duration = Duration::from_secs(7);
 /// When the lock server cannot be reached at the start, or the address is taken.
 pub async fn serve(routes: Router<Shop>) -> Result<(), Box<dyn Error>> {
     let told_to_stop = told_to_stop()?;
+    // A handler that holds a lock goes on when its client hangs up.
+    let routes = routes.layer(ShieldLayer::new());
     // Before the manager, which tells the recorder what its metrics mean.
     let routes = routes.merge(metrics::route()?);
     let url = variable("LOCK_URL", "memory://");

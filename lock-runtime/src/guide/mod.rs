@@ -7,6 +7,7 @@
 //! | [`policies`] | what a call does when somebody else holds the lock |
 //! | [`ways_to_hold`] | several keys, permits, shared locks, jobs that run once |
 //! | [`lost_leases`] | what happens when a lock is lost, and how fences protect your data |
+//! | [`cancellation`] | clients that hang up, and timeouts: `shield` and `ShieldLayer` |
 //! | [`transactions`] | database transactions inside a locked function |
 //! | [`reentrancy`] | a locked function that calls another one with the same lock |
 //! | [`stored_calls`] | calls that a worker runs later |
@@ -44,6 +45,9 @@ pub mod ways_to_hold {}
 
 #[doc = include_str!("lost_leases.md")]
 pub mod lost_leases {}
+
+#[doc = include_str!("cancellation.md")]
+pub mod cancellation {}
 
 #[doc = include_str!("transactions.md")]
 pub mod transactions {}

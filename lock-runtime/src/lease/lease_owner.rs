@@ -9,7 +9,8 @@ use crate::lease::keeper::LeaseKeeper;
 use crate::lease::release::PendingRelease;
 use crate::lease::state::{LeaseInner, NewLease};
 use crate::metrics::HoldEnd;
-use crate::options::{Caller, LeaseOptions};
+use crate::options::{Caller, LeaseOptions, StoppedBy};
+use crate::shield::scope::ShieldToken;
 use crate::telemetry::Telemetry;
 
 /// Each clone is another owner.
@@ -17,12 +18,16 @@ pub(crate) struct LeaseOwner {
     lease: Lease,
     keeper: Arc<dyn AnyKeeper>,
     kind: OwnerKind,
+    /// From the beginning of the body to the end of its call, which outlasts the lease if there is a compensation.
+    shield: Option<ShieldToken>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OwnerKind {
     /// The call that acquired the lease.
     First,
+    /// The same, while its body runs.
+    Running,
     /// A re-entered call.
     Reentered,
     /// A former owner, not counted any more.
@@ -48,6 +53,7 @@ impl LeaseOwner {
             lease: Lease::new(lease),
             keeper,
             kind: OwnerKind::First,
+            shield: None,
         }
     }
 
@@ -75,7 +81,16 @@ impl LeaseOwner {
 
     /// Returns true for the call that acquired the lease.
     pub(crate) fn is_first(&self) -> bool {
-        self.kind == OwnerKind::First
+        matches!(self.kind, OwnerKind::First | OwnerKind::Running)
+    }
+
+    /// Call it before each poll of the body.
+    pub(crate) fn begin_body(&mut self) {
+        if self.kind == OwnerKind::First {
+            self.kind = OwnerKind::Running;
+            self.inner().mark_used();
+            self.shield = self.inner().shield_token();
+        }
     }
 
     pub(crate) fn inner(&self) -> &LeaseInner {
@@ -108,7 +123,7 @@ impl LeaseOwner {
 impl Clone for LeaseOwner {
     fn clone(&self) -> Self {
         let kind = match self.kind {
-            OwnerKind::First | OwnerKind::Reentered => {
+            OwnerKind::First | OwnerKind::Running | OwnerKind::Reentered => {
                 self.inner().owners.fetch_add(1, Ordering::Relaxed);
                 OwnerKind::Reentered
             }
@@ -118,13 +133,20 @@ impl Clone for LeaseOwner {
             lease: self.lease.clone(),
             keeper: Arc::clone(&self.keeper),
             kind,
+            shield: None,
         }
     }
 }
 
 impl Drop for LeaseOwner {
     fn drop(&mut self) {
+        let is_cancelled = self.kind == OwnerKind::Running && !std::thread::panicking();
         // The caller gave up, or the body panicked. Nobody waits for the reply; the release goes on.
         drop(self.release_after(HoldEnd::of_drop()));
+        let lease = self.inner();
+        let LeaseOptions { function, stopped_by, .. } = lease.options;
+        if is_cancelled && stopped_by == StoppedBy::Caller && lease.shared.must_report_cancelled(lease.clock.now(), function) {
+            lease.telemetry.cancelled(lease.key(), function);
+        }
     }
 }

@@ -171,6 +171,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn hold_at_least_keeps_the_lock_taken_for_the_rest_of_its_time() {
         let (backend, owner) = held(&CallOptions::fail().hold_at_least(ms(500)));
+        owner.inner().mark_used();
         sleep(ms(200)).await;
         drop(owner);
         sleep(ms(1)).await;

@@ -59,6 +59,9 @@ pub(crate) fn poll<T>(
     if aborts && let Some(reason) = owner.as_ref().and_then(|owner| owner.inner().loss()) {
         return Poll::Ready(Some(reason));
     }
+    if let Some(owner) = owner {
+        owner.begin_body();
+    }
     let span = owner.as_ref().and_then(|owner| owner.inner().telemetry.span());
     let poll = || reentrancy::enter(owner, || *output = body.poll(context));
     match span {
@@ -132,11 +135,11 @@ pub(crate) async fn run<F: Future>(owner: LeaseOwner, on_lost: OnLost, body: F) 
 }
 
 /// Releases the lease of a body that was dropped.
-pub(crate) async fn end<T>(owner: Option<LeaseOwner>, outcome: Result<T, LostReason>) -> Result<T, LockError> {
+pub(crate) async fn end<T>(mut owner: Option<LeaseOwner>, outcome: Result<T, LostReason>) -> Result<T, LockError> {
     let key = owner
         .as_ref()
         .map_or_else(Key::empty, |owner| owner.inner().key().clone());
-    let pending = owner.and_then(|mut owner| owner.release());
+    let pending = owner.as_mut().and_then(LeaseOwner::release);
     if let (Some(pending), false) = (pending, matches!(outcome, Err(LostReason::Expired))) {
         wait_released(pending).await;
     }

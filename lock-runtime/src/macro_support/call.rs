@@ -27,7 +27,7 @@ use crate::options::{CallOptions, OnConflict};
 pub struct Call<R> {
     options: &'static CallOptions,
     returns: Returns<R>,
-    /// Set while the body runs. Its drop releases the lock.
+    /// Set from the grant on. Its drop releases the lock, and ends the call for a shield.
     owner: Option<LeaseOwner>,
     phase: CallPhase<R>,
 }
@@ -192,7 +192,7 @@ impl<R> Call<R> {
             BodyEnd::Lost(reason) => self.lost(reason),
             BodyEnd::Finished | BodyEnd::Refused => None,
         };
-        let pending = self.owner.take().and_then(|mut owner| owner.release());
+        let pending = self.owner.as_mut().and_then(LeaseOwner::release);
         let awaited = release_to_await(pending, end);
         if let Some(error) = lost {
             *output = Poll::Ready((self.returns.refused)(error));
@@ -379,7 +379,7 @@ impl<R> Call<R> {
         outcome: BodyOutcome<R>,
         output: impl FnOnce(BodyOutcome<R>) -> T,
     ) -> impl Future<Output = T> {
-        let pending = self.owner.take().and_then(|mut owner| owner.release());
+        let pending = self.owner.as_mut().and_then(LeaseOwner::release);
         let mut released =
             release_to_await(pending, outcome.without_output()).map(|pending| Box::pin(wait_released(pending)));
         let mut rest = Some((outcome, output));

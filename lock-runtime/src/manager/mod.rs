@@ -6,7 +6,7 @@ pub(crate) mod results;
 
 use std::collections::HashMap;
 use std::fmt;
-use std::future::{Future, ready};
+use std::future::{Future, pending, ready};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -30,6 +30,7 @@ use crate::manager::holders::Holders;
 use crate::metrics::{AcquireMetrics, HoldEnd};
 use crate::options::{CallOptions, Caller, DEFAULT_TTL};
 use crate::shared::{Shared, default_owner};
+use crate::shield::scope;
 use crate::telemetry;
 
 /// The timeout of [`LockManager::inspect`] and [`LockManager::force_release`].
@@ -245,6 +246,9 @@ impl LockManager {
                 SurroundingLease::Overlaps(key) => Err(LockError::Reentered { key, wants_more: true }),
             }));
         }
+        if scope::is_finished() {
+            return Box::pin(pending());
+        }
         resolved.caller = caller;
         let manager = Arc::clone(&self.0);
         let (lock, on_conflict) = (resolved.lease.metrics, options.on_conflict);
@@ -255,7 +259,10 @@ impl LockManager {
             let metrics = AcquireMetrics::start(lock, on_conflict, acquirer.keeper.background.clock.reader());
             let outcome = acquirer.acquire(keys, resolved).await;
             metrics.finish(outcome.as_ref().map(|owner| owner.inner().granted_at().since_origin()));
-            telemetry::conflict(outcome.as_ref().err(), manager.shared.redact_keys);
+            match &outcome {
+                Ok(owner) => owner.inner().enter_shield(),
+                Err(error) => telemetry::conflict(error, manager.shared.redact_keys),
+            }
             outcome
         }))
     }

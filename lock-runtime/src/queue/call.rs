@@ -115,10 +115,9 @@ impl<R> Call<R> {
         match &self.job {
             Some(job) => {
                 self.inner.manager(job.manager());
-                if !job.lease().is_early {
-                    // Otherwise a lock for which others always wait would never be free for this call.
-                    self.inner.set(CallOptions::wait_in_queue, MAX_WAIT_IN_QUEUE);
-                }
+                // Without a wait, a lock for which others always wait would never be free for this call.
+                let wait = if job.lease().is_early { Duration::ZERO } else { MAX_WAIT_IN_QUEUE };
+                self.inner.set(CallOptions::for_worker, wait);
             }
             None => self.check_job_store()?,
         }

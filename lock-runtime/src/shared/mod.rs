@@ -2,6 +2,7 @@
 
 pub(crate) mod outage_log;
 
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -15,6 +16,9 @@ use crate::key::Key;
 use crate::options::{CallOptions, Caller, LockMode, ResolvedOptions};
 use crate::shared::outage_log::{LogThrottle, Outage};
 use crate::telemetry;
+
+/// The least time between two warnings that a body of one function was cancelled.
+const CANCELLED_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Shared by all clones of a manager, and by its leases.
 pub(crate) struct Shared {
@@ -40,6 +44,8 @@ pub(crate) struct Shared {
     pub(crate) late_renewals: Mutex<LogThrottle>,
     /// Limits the events about different numbers of permits. A std mutex, held for a few instructions.
     differing_permits: Mutex<LogThrottle>,
+    /// For each function: when a cancelled body may be reported again. A std mutex, held for a map operation.
+    cancelled_bodies: Mutex<HashMap<&'static str, BootInstant>>,
     /// Cancelled when a shutdown begins.
     pub(crate) shutdown_started: CancellationToken,
     /// Cancelled when the grace of a shutdown is over.
@@ -80,6 +86,7 @@ impl Shared {
             outage: Outage::default(),
             late_renewals: Mutex::default(),
             differing_permits: Mutex::default(),
+            cancelled_bodies: Mutex::default(),
             shutdown_started: CancellationToken::new(),
             grace_over: CancellationToken::new(),
             last_deletion: CancellationToken::new(),
@@ -114,6 +121,17 @@ impl Shared {
         if is_due {
             telemetry::permits_differ(key, self.redact_keys, permits, others);
         }
+    }
+
+    /// Returns true at most once a minute for each function: clients hang up all the time.
+    pub(crate) fn must_report_cancelled(&self, now: BootInstant, function: &'static str) -> bool {
+        let mut next_reports = self.cancelled_bodies.lock().unwrap_or_else(PoisonError::into_inner);
+        let next = next_reports.entry(function).or_insert(now);
+        let is_due = now >= *next;
+        if is_due {
+            *next = now.plus(CANCELLED_LOG_INTERVAL);
+        }
+        is_due
     }
 
     /// Adds the manager's defaults to the options of a call, and checks them.

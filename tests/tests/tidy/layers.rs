@@ -7,7 +7,7 @@ use crate::{File, assert_none, files};
 const SOURCES: &str = "lock-runtime/src";
 
 /// From the top. A name is a file or a folder of `lock-runtime/src`.
-const LAYERS: [&[&str]; 14] = [
+const LAYERS: [&[&str]; 15] = [
     &["bin"],
     &["cli", "postgres"],
     &["queue"],
@@ -17,6 +17,7 @@ const LAYERS: [&[&str]; 14] = [
     &["manager"],
     &["acquire"],
     &["lease"],
+    &["shield"],
     &["shared"],
     &["backend"],
     &["background"],

@@ -1,7 +1,7 @@
 //! The state of one lease: held, lost or ended. `ARCHITECTURE.md` shows every transition. A lease is declared lost in
 //! [`LeaseInner::mark_lost`], and at its deadline in `state_at`.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -16,9 +16,10 @@ use crate::error::LostReason;
 use crate::fence::Fence;
 use crate::key::Key;
 use crate::metrics::HoldMetrics;
-use crate::options::LeaseOptions;
+use crate::options::{LeaseOptions, StoppedBy};
 use crate::shared::Shared;
 use crate::shared::outage_log::{FailingOperation, FailureGuard};
+use crate::shield::scope::ShieldToken;
 use crate::telemetry::Telemetry;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +54,8 @@ pub(crate) struct LeaseInner {
     /// The limit for hand-offs of this lease to waiters of this process.
     pub(crate) hand_offs: HandOffBudget,
     pub(crate) owners: AtomicU32,
+    /// A body has begun under this lease, or a guard was made for it.
+    is_used: AtomicBool,
     /// A std mutex, held for a few instructions. No user's code runs under it.
     progress: Mutex<Progress>,
     /// Set when the lease is watched.
@@ -83,6 +86,8 @@ struct Progress {
     held: Option<TaskTrackerToken>,
     /// A shutdown gives a lost body a moment to be dropped while this exists: until the release starts.
     unreleased: Option<TaskTrackerToken>,
+    /// The shield in which the lease was acquired goes on while this exists: as long as `held`.
+    shield: Option<ShieldToken>,
 }
 
 impl Progress {
@@ -129,6 +134,7 @@ impl LeaseInner {
             finished_at: None,
             held: Some(shared.held_leases.token()),
             unreleased: Some(shared.unreleased_leases.token()),
+            shield: None,
         };
         Self {
             claim: grant.claim,
@@ -141,6 +147,7 @@ impl LeaseInner {
             clock,
             telemetry,
             owners: AtomicU32::new(1),
+            is_used: AtomicBool::new(false),
             progress: Mutex::new(progress),
             timer_key: OnceLock::new(),
             lost: Notify::new(),
@@ -212,9 +219,32 @@ impl LeaseInner {
         self.clock.now().since(self.granted_at)
     }
 
-    /// Returns how much longer `hold_at_least` keeps the lock taken. `None`: it does not.
+    /// Returns a token of the shield around the caller, if this lease counts for one.
+    pub(crate) fn shield_token(&self) -> Option<ShieldToken> {
+        match self.options.stopped_by {
+            StoppedBy::Caller => ShieldToken::current(),
+            StoppedBy::Library => None,
+        }
+    }
+
+    /// Keeps the shield around the caller going while this lease is held.
+    pub(crate) fn enter_shield(&self) {
+        if let Some(token) = self.shield_token() {
+            let mut progress = self.progress();
+            if progress.held.is_some() {
+                progress.shield = Some(token);
+            }
+        }
+    }
+
+    pub(crate) fn mark_used(&self) {
+        self.is_used.store(true, Ordering::Release);
+    }
+
+    /// Returns how much longer `hold_at_least` keeps the lock taken. `None`: it does not. Without a body it never does: other
+    /// replicas would skip work that nobody has done.
     pub(crate) fn remaining_min_hold(&self) -> Option<Duration> {
-        let min_hold = self.options.hold_at_least?;
+        let min_hold = self.options.hold_at_least.filter(|_| self.is_used.load(Ordering::Acquire))?;
         Some(min_hold.saturating_sub(self.held_for())).filter(|rest| !rest.is_zero())
     }
 
@@ -240,8 +270,9 @@ impl LeaseInner {
             return;
         };
         progress.failing = None;
+        let shield = progress.shield.take();
         drop(progress);
-        drop(held);
+        drop((held, shield));
         self.lost.notify_waiters();
         self.body_waker.wake();
         // Last, because it runs a subscriber's code, which may be slow.
@@ -270,7 +301,7 @@ impl LeaseInner {
     /// in between would stop the background thread.
     pub(crate) fn release_started(&self) {
         let mut progress = self.progress();
-        let tokens = (progress.held.take(), progress.unreleased.take());
+        let tokens = (progress.held.take(), progress.unreleased.take(), progress.shield.take());
         drop(progress);
         drop(tokens);
     }

@@ -1,0 +1,81 @@
+//! [`ShieldLayer`]: a [`shield`] around each request of a tower service.
+
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tower_layer::Layer;
+use tower_service::Service;
+
+use super::{DEFAULT_LIMIT, Shield, shield};
+
+/// Puts each request of a tower service into a [`shield`]: when the client hangs up, a handler that holds a lock goes on until it
+/// has released it. Needs the feature `tower`.
+///
+/// Add it before a timeout layer, so that the timeout is outside the shield:
+///
+/// ```
+/// use axum::{Router, routing::post};
+/// use lock_runtime::ShieldLayer;
+///
+/// # async fn ship() {}
+/// let app: Router = Router::new().route("/orders/{id}/ship", post(ship)).layer(ShieldLayer::new());
+/// ```
+#[derive(Debug, Clone, Copy)]
+#[must_use = "a layer does nothing before it is added to a service"]
+pub struct ShieldLayer {
+    limit: Duration,
+}
+
+impl ShieldLayer {
+    /// Creates a layer with a limit of 30 s.
+    pub const fn new() -> Self {
+        Self { limit: DEFAULT_LIMIT }
+    }
+
+    /// Sets the [`Shield::limit`] of each request.
+    pub const fn limit(mut self, limit: Duration) -> Self {
+        self.limit = limit;
+        self
+    }
+}
+
+impl Default for ShieldLayer {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<S> Layer<S> for ShieldLayer {
+    type Service = ShieldService<S>;
+
+    fn layer(&self, inner: S) -> ShieldService<S> {
+        ShieldService {
+            inner,
+            limit: self.limit,
+        }
+    }
+}
+
+/// The service that [`ShieldLayer`] makes. Its responses and errors are those of the inner service.
+#[derive(Debug, Clone)]
+pub struct ShieldService<S> {
+    inner: S,
+    limit: Duration,
+}
+
+impl<S, Request> Service<Request> for ShieldService<S>
+where
+    S: Service<Request, Future: Send + 'static>,
+{
+    type Response = S::Response;
+    type Error = S::Error;
+    type Future = Shield<S::Future>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request) -> Self::Future {
+        shield(self.inner.call(request)).limit(self.limit)
+    }
+}

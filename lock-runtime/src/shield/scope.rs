@@ -1,0 +1,89 @@
+//! Counts what a shielded future must finish: its leases, and its calls whose bodies have begun.
+
+use std::iter::successors;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll};
+
+use futures_util::task::AtomicWaker;
+
+tokio::task_local! {
+    /// The scope of the innermost shield that is being polled.
+    static CURRENT: Arc<Scope>;
+}
+
+pub(super) struct Scope {
+    /// The scope of the surrounding shield. A token counts there, too.
+    outer: Option<Arc<Scope>>,
+    tokens: AtomicUsize,
+    /// The caller has dropped the shield.
+    is_detached: AtomicBool,
+    /// Wakes the detached task: another task may drop the last token, with a guard.
+    waker: AtomicWaker,
+}
+
+impl Scope {
+    /// Call it in the first poll of a shield, where the surrounding one is known.
+    pub(super) fn new() -> Arc<Self> {
+        Arc::new(Self {
+            outer: CURRENT.try_with(Arc::clone).ok(),
+            tokens: AtomicUsize::new(0),
+            is_detached: AtomicBool::new(false),
+            waker: AtomicWaker::new(),
+        })
+    }
+
+    pub(super) fn enter<T>(self: &Arc<Self>, poll: impl FnOnce() -> T) -> T {
+        CURRENT.sync_scope(Arc::clone(self), poll)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.tokens.load(Ordering::Acquire) == 0
+    }
+
+    pub(super) fn detach(&self) {
+        self.is_detached.store(true, Ordering::Release);
+    }
+
+    pub(super) fn poll_idle(&self, context: &Context<'_>) -> Poll<()> {
+        self.waker.register(context.waker());
+        if self.is_idle() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    fn with_outer(&self) -> impl Iterator<Item = &Self> {
+        successors(Some(self), |scope| scope.outer.as_deref())
+    }
+}
+
+/// While this exists, the shields around the code that made it go on after a drop.
+pub(crate) struct ShieldToken(Arc<Scope>);
+
+impl ShieldToken {
+    /// `None` outside of a shield.
+    pub(crate) fn current() -> Option<Self> {
+        let innermost = CURRENT.try_with(Arc::clone).ok()?;
+        for scope in innermost.with_outer() {
+            scope.tokens.fetch_add(1, Ordering::AcqRel);
+        }
+        Some(Self(innermost))
+    }
+}
+
+impl Drop for ShieldToken {
+    fn drop(&mut self) {
+        for scope in self.0.with_outer() {
+            if scope.tokens.fetch_sub(1, Ordering::AcqRel) == 1 {
+                scope.waker.wake();
+            }
+        }
+    }
+}
+
+/// Returns true if a shield drops the calling code after this poll, because its caller has gone and its work is done. A call
+/// that began now would keep it alive for nobody.
+pub(crate) fn is_finished() -> bool {
+    let is_finished = |scope: &Scope| scope.is_detached.load(Ordering::Acquire) && scope.is_idle();
+    CURRENT
+        .try_with(|innermost| innermost.with_outer().any(is_finished))
+        .unwrap_or(false)
+}
