@@ -146,10 +146,10 @@ pub enum LockError {
         /// The largest size that is allowed, in bytes.
         limit: usize,
     },
-    /// The call was not stored, because an argument cannot be converted to JSON and back. The body did not run.
+    /// The call was not stored, because an argument would not come back equal. The body did not run.
     #[cfg(feature = "queue")]
     #[error(
-        "the call for lock `{key}` was not stored: its argument `{argument}` cannot be converted to JSON and back: {source}"
+        "the call for lock `{key}` was not stored: its argument `{argument}` cannot be serialized and read again: {source}"
     )]
     #[non_exhaustive]
     Unstorable {

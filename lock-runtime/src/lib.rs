@@ -38,6 +38,8 @@ mod builder;
 #[cfg(feature = "cli-core")]
 #[doc(hidden)]
 pub mod cli;
+#[cfg(feature = "queue")]
+mod encoding;
 mod error;
 mod fence;
 pub mod gate;

@@ -1,11 +1,12 @@
-//! The arguments of stored calls, and their conversion to JSON and back.
+//! The arguments of stored calls, by name.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::value::RawValue;
 
 use super::function::{Input, StateType, missing_state_text};
 use super::status::DeathCause;
+use crate::encoding::{self, EncodingError, Fields};
 
 /// A type of a parameter that can be stored. The same as `Serialize + DeserializeOwned`; the trait exists for the compiler's
 /// message.
@@ -15,22 +16,20 @@ use super::status::DeathCause;
     note = "write `#[derive(serde::Serialize, serde::Deserialize)]` on `{Self}`, if it is your own type, and on those in it; for a type of another crate, turn that crate's feature `serde` on; or, for what the worker has itself (a connection, a client), `#[state] name: &{Self}`"
 )]
 pub trait Argument: Sized {
-    /// Converts the value to JSON.
     #[doc(hidden)]
-    fn store(&self) -> Result<Value, serde_json::Error>;
-    /// Converts JSON to a value.
+    fn store(&self) -> Result<Box<RawValue>, EncodingError>;
     #[doc(hidden)]
-    fn restore(value: Value) -> Result<Self, serde_json::Error>;
+    fn restore(text: &str) -> Result<Self, EncodingError>;
 }
 
 #[diagnostic::do_not_recommend]
 impl<T: Serialize + DeserializeOwned> Argument for T {
-    fn store(&self) -> Result<Value, serde_json::Error> {
-        serde_json::to_value(self)
+    fn store(&self) -> Result<Box<RawValue>, EncodingError> {
+        encoding::encode(self, encoding::read_back::<T>)
     }
 
-    fn restore(value: Value) -> Result<Self, serde_json::Error> {
-        serde_json::from_value(value)
+    fn restore(text: &str) -> Result<Self, EncodingError> {
+        encoding::decode(text)
     }
 }
 
@@ -40,8 +39,8 @@ pub struct Parameter<T> {
     name: &'static str,
     /// The names in earlier versions of the program.
     aliases: &'static [&'static str],
-    store: fn(&T) -> Result<Value, serde_json::Error>,
-    restore: fn(Value) -> Result<T, serde_json::Error>,
+    store: fn(&T) -> Result<Box<RawValue>, EncodingError>,
+    restore: fn(&str) -> Result<T, EncodingError>,
     /// The value for calls that were stored before the parameter was added.
     default: Option<fn() -> T>,
 }
@@ -85,18 +84,18 @@ impl<T> Parameter<T> {
         }
     }
 
-    fn find<'a>(&self, arguments: &'a Stored) -> Option<&'a Value> {
+    fn find<'a>(&self, arguments: &'a Stored) -> Option<&'a str> {
         let mut names = std::iter::once(&self.name).chain(self.aliases);
-        names.find_map(|name| arguments.0.get(*name))
+        names.find_map(|name| arguments.0.get(*name)).map(|text| text.get())
     }
 
-    fn restore(&self, found: Option<&Value>) -> Result<T, Unreadable> {
+    fn restore(&self, found: Option<&str>) -> Result<T, Unreadable> {
         let name = self.name;
         match found {
-            Some(value) => (self.restore)(value.clone())
+            Some(text) => (self.restore)(text)
                 .map_err(|error| Unreadable::argument(format!("the argument `{name}` cannot be read: {error}"))),
             // serde does the same for a missing field: `null` becomes `None` for an `Option`, and an error for most others.
-            None => (self.restore)(Value::Null).map_err(|_| {
+            None => (self.restore)("null").map_err(|_| {
                 Unreadable::argument(format!(
                     "the argument `{name}` is missing: the call was stored by another version of the program, where this parameter did not exist or had another name; write `#[serde(default)]` or `#[serde(alias = \"former name\")]` on the parameter"
                 ))
@@ -121,7 +120,14 @@ impl<T> Input for Parameter<T> {
 
 /// The arguments of a stored call by name.
 #[derive(Debug, Clone, Default)]
-pub struct Stored(pub(super) serde_json::Map<String, Value>);
+pub struct Stored(pub(super) Fields);
+
+impl Stored {
+    /// The arguments as a JSON object.
+    pub(super) fn to_json(&self) -> String {
+        encoding::object(self.0.iter().map(|(name, text)| (name.as_str(), text)))
+    }
+}
 
 /// The reason why this worker cannot run a stored call.
 #[derive(Debug)]
@@ -150,28 +156,25 @@ impl Unreadable {
 
 /// The arguments of a call that will be stored, or the first error.
 #[must_use]
-pub struct Arguments(pub(super) Result<serde_json::Map<String, Value>, Unstorable>);
+pub struct Arguments(pub(super) Result<Fields, Unstorable>);
 
-/// An argument that cannot be converted to JSON and back.
+/// An argument that would not come back equal.
 pub(super) struct Unstorable {
     pub(super) name: &'static str,
-    pub(super) error: serde_json::Error,
+    pub(super) error: EncodingError,
 }
 
 impl Arguments {
     /// Returns an empty list.
     #[allow(clippy::new_without_default, reason = "made by the attribute's expansion only")]
     pub fn new() -> Self {
-        Self(Ok(serde_json::Map::new()))
+        Self(Ok(Fields::new()))
     }
 
     /// Adds the value of `parameter`.
     pub fn with<T>(mut self, parameter: &Parameter<T>, value: &T) -> Self {
         if let Ok(arguments) = &mut self.0 {
-            // Convert it back at once: a value that JSON does not have, such as `f64::NAN`, is then an error for the caller,
-            // and not a dead letter later.
-            let stored = (parameter.store)(value).and_then(|value| (parameter.restore)(value.clone()).map(|_| value));
-            match stored {
+            match (parameter.store)(value) {
                 Ok(value) => drop(arguments.insert(parameter.name.to_owned(), value)),
                 Err(error) => {
                     let name = parameter.name;
@@ -201,16 +204,6 @@ mod tests {
         let arguments = Stored(arguments);
         assert_eq!(ID.read(&arguments).unwrap(), 7);
         assert_eq!(NOTE.read(&arguments).unwrap(), None);
-    }
-
-    #[test]
-    fn an_argument_that_cannot_be_read_back_is_not_stored() {
-        const PRICE: Parameter<f64> = parameter("price");
-        assert!(Arguments::new().with(&PRICE, &1.5).0.is_ok());
-        assert!(matches!(
-            Arguments::new().with(&PRICE, &f64::NAN).0,
-            Err(Unstorable { name: "price", .. })
-        ));
     }
 
     #[test]

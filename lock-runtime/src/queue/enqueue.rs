@@ -83,7 +83,7 @@ pub(super) fn new_job(
             return Err(LockError::Unstorable {
                 key: key.clone(),
                 argument: name,
-                source: error.into(),
+                source: error,
             });
         }
     };

@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 use super::arguments::Stored;
+use crate::encoding::{Fields, field, object};
 
 const VERSION: u64 = 1;
 
@@ -32,23 +33,21 @@ pub(super) struct Payload {
 
 impl Payload {
     pub(super) fn encode(&self) -> String {
-        let mut payload = json!({
-            "version": VERSION,
-            "function": self.function,
-            "arguments": self.arguments.0,
-        });
-        if let (false, Value::Object(payload)) = (self.trace.is_empty(), &mut payload) {
-            payload.insert("trace".to_owned(), json!(self.trace));
-        }
-        payload.to_string()
+        let fields = [
+            ("version", VERSION.to_string()),
+            ("function", json!(self.function).to_string()),
+            ("arguments", self.arguments.to_json()),
+        ];
+        let trace = (!self.trace.is_empty()).then(|| ("trace", json!(self.trace).to_string()));
+        object(fields.into_iter().chain(trace))
     }
 
     /// The error has a reason that says what to do, where that is known.
     pub(super) fn decode(text: &str) -> Result<Self, Undecodable> {
         let broken = |reason: &str| Err(Undecodable::Broken(reason.to_owned()));
-        let payload: Value = serde_json::from_str(text)
-            .map_err(|error| Undecodable::Broken(format!("the stored call is no JSON: {error}")))?;
-        match payload.get("version").and_then(Value::as_u64) {
+        let payload: Fields = serde_json::from_str(text)
+            .map_err(|error| Undecodable::Broken(format!("the stored call is no JSON object: {error}")))?;
+        match field(&payload, "version") {
             Some(VERSION) => {}
             Some(other) => {
                 return Err(Undecodable::Newer(format!(
@@ -57,21 +56,20 @@ impl Payload {
             }
             None => return broken("the stored call has no `version`"),
         }
-        let Some(function) = payload.get("function").and_then(Value::as_str) else {
+        let Some(function) = field(&payload, "function") else {
             return broken("the stored call names no `function`");
         };
-        let arguments = match payload.get("arguments") {
-            Some(Value::Object(arguments)) => arguments.clone(),
-            None => Map::new(),
-            Some(_) => return broken("the `arguments` of the stored call have no names"),
+        let arguments = match field(&payload, "arguments") {
+            Some(arguments) => arguments,
+            None if payload.contains_key("arguments") => {
+                return broken("the `arguments` of the stored call have no names");
+            }
+            None => Fields::new(),
         };
-        let trace = payload.get("trace").and_then(Value::as_object).into_iter().flatten();
         Ok(Self {
-            function: function.to_owned(),
+            function,
             arguments: Stored(arguments),
-            trace: trace
-                .filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())))
-                .collect(),
+            trace: field(&payload, "trace").unwrap_or_default(),
         })
     }
 }
@@ -84,12 +82,12 @@ mod tests {
     fn a_decoded_call_equals_the_encoded_one() {
         let payload = Payload {
             function: "shop::ship".to_owned(),
-            arguments: Stored(Map::from_iter([("id".to_owned(), json!(42))])),
+            arguments: Stored(serde_json::from_str(r#"{"id": 42}"#).unwrap()),
             trace: BTreeMap::from([("traceparent".to_owned(), "00-1".to_owned())]),
         };
         let read = Payload::decode(&payload.encode()).ok().unwrap();
         assert_eq!(read.function, "shop::ship");
-        assert_eq!(read.arguments.0["id"], 42);
+        assert_eq!(read.arguments.0["id"].get(), "42");
         assert_eq!(read.trace["traceparent"], "00-1");
     }
 
@@ -100,7 +98,7 @@ mod tests {
             arguments: Stored::default(),
             trace: BTreeMap::new(),
         };
-        let text: Value = serde_json::from_str(&payload.encode()).unwrap();
+        let text: serde_json::Value = serde_json::from_str(&payload.encode()).unwrap();
         assert_eq!(text, json!({"version": 1, "function": "shop::ship", "arguments": {}}));
     }
 

@@ -103,7 +103,7 @@ impl QueuedCall {
         match Payload::decode(&record.payload) {
             Ok(payload) => Self {
                 key,
-                arguments: serde_json::Value::Object(payload.arguments.0).to_string(),
+                arguments: payload.arguments.to_json(),
                 function: Some(payload.function),
                 record,
             },
@@ -140,7 +140,8 @@ impl QueuedCall {
         self.function.as_deref()
     }
 
-    /// Returns the arguments as a JSON object with their names, or the whole stored text if it cannot be read.
+    /// Returns the arguments as a JSON object with their names, or the whole stored text if it cannot be read. A value that
+    /// JSON would change is written in RON: `{"note":{"$ron":"Some(None)"}}`.
     #[must_use]
     pub fn arguments(&self) -> &str {
         &self.arguments

@@ -26,6 +26,7 @@ const LAYERS: [&[&str]; 15] = [
         "options",
         "telemetry",
         "error",
+        "encoding",
         "holder",
         "metrics",
         "key",

@@ -1,0 +1,74 @@
+//! The stored form of results and of job arguments: JSON, or RON inside JSON for a value that JSON would change.
+//!
+//! ```text
+//! Some(7)       7
+//! Some(None)    {"$ron":"Some(None)"}
+//! ```
+//!
+//! RON alone would not do: it refuses field names such as `@type`, and newtypes inside tagged enums (README of ron 0.12).
+
+mod ambiguous_nulls;
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+use serde_json::value::{RawValue, to_raw_value};
+
+pub(crate) type EncodingError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The fields of a JSON object. Their texts stay as they are: a `Value` would sort maps, and round large integers.
+pub(crate) type Fields = BTreeMap<String, Box<RawValue>>;
+
+/// [`read_back`] for the type that will read a value.
+pub(crate) type ReadBack = fn(&str) -> Result<usize, EncodingError>;
+
+/// The only field of an object that stands for a text in RON.
+const RON_FIELD: &str = "$ron";
+
+/// Encodes `value` in the first format from which it comes back unchanged.
+pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> Result<Box<RawValue>, EncodingError> {
+    let nulls = ambiguous_nulls::count(value)?;
+    let checked = |text: Box<RawValue>| match read_back(text.get())? {
+        found if found == nulls => Ok(text),
+        _ => Err(EncodingError::from("it comes back as another value")),
+    };
+    let as_json = || match to_raw_value(value)? {
+        text if is_ron(text.get()) => Err(format!("its first field is named `{RON_FIELD}`").into()),
+        text => checked(text),
+    };
+    let as_ron = || checked(to_raw_value(&json!({ RON_FIELD: ron::to_string(value)? }))?);
+    as_json().or_else(|json| as_ron().map_err(|ron| format!("as JSON: {json}; as RON: {ron}").into()))
+}
+
+/// Decodes a text of [`encode`].
+pub(crate) fn decode<T: DeserializeOwned>(text: &str) -> Result<T, EncodingError> {
+    if is_ron(text)
+        && let Some(ron) = field::<String>(&serde_json::from_str(text)?, RON_FIELD)
+    {
+        return Ok(ron::from_str(&ron)?);
+    }
+    Ok(serde_json::from_str(text)?)
+}
+
+/// Decodes `text`, and counts the parts of the value that JSON may have lost.
+pub(crate) fn read_back<T: Serialize + DeserializeOwned>(text: &str) -> Result<usize, EncodingError> {
+    Ok(ambiguous_nulls::count(&decode::<T>(text)?)?)
+}
+
+/// `None`: the field is missing, or has another type.
+pub(crate) fn field<T: DeserializeOwned>(fields: &Fields, name: &str) -> Option<T> {
+    serde_json::from_str(fields.get(name)?.get()).ok()
+}
+
+/// Writes a JSON object. Each value is a JSON text.
+pub(crate) fn object<'a, V: std::fmt::Display>(fields: impl IntoIterator<Item = (&'a str, V)>) -> String {
+    let field = |(name, value): (&str, V)| format!("{}:{value}", json!(name));
+    format!("{{{}}}", fields.into_iter().map(field).collect::<Vec<_>>().join(","))
+}
+
+fn is_ron(text: &str) -> bool {
+    let rest = text.strip_prefix("{\"").and_then(|rest| rest.strip_prefix(RON_FIELD));
+    rest.is_some_and(|rest| rest.starts_with("\":"))
+}
