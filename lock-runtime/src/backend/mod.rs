@@ -17,6 +17,7 @@ pub(crate) mod postgres;
 pub(crate) mod redis;
 pub(crate) mod redlock;
 mod release_retries;
+pub(crate) mod retry;
 mod socket;
 pub(crate) mod tls;
 mod topic;

@@ -6,7 +6,7 @@ use redis::{Cmd, Pipeline, Value, cmd};
 
 use super::super::release_retries::LateRequest;
 use super::super::{AcquireRequest, Acquired, AfterRelease, Applied, Claim, Failure, Fences, QueueRequest};
-use super::connection::Connection;
+use super::connection::{CommandError, Connection};
 use super::quorum_member::Wake;
 use super::release::{is_forbidden, release_script};
 use super::replication::ReplicaConfirmation;
@@ -161,7 +161,11 @@ impl RedisBackend {
                     let oldest = self.read_lock(name, None, deadline).await?;
                     return Ok(Some(Acquired::Busy(oldest.map(|held| held.lock))));
                 }
-                let pttl = connection.run_command(cmd("PTTL").arg(name), deadline).await?;
+                let pttl = match connection.run_command(cmd("PTTL").arg(name), deadline).await {
+                    // The key has moved to another node since, where the script finds it.
+                    Err(CommandError::Moved(_) | CommandError::Ask(_)) => return Ok(None),
+                    pttl => pttl?,
+                };
                 let holder = reply::stored(&Value::Array(vec![Value::BulkString(holder), pttl]))?;
                 Ok(Some(Acquired::Busy(holder)))
             }

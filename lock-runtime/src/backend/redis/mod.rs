@@ -22,6 +22,7 @@ mod hash_slot;
 mod jobs;
 mod key_names;
 mod list;
+mod moving_slot;
 mod quorum_member;
 mod release;
 mod replication;
@@ -62,7 +63,7 @@ pub(super) use self::quorum_member::{QuorumRequest, Wake};
 use self::replication::ReplicatedServer;
 pub(super) use self::reply::Vote;
 pub(super) use self::restart_guard::RestartGuard;
-use self::script_routing::{Topology, retry_until_answered};
+use self::script_routing::Topology;
 use self::scripts::INSPECT;
 #[cfg(feature = "queue")]
 use self::scripts::{REMEMBER, TokenArg};
@@ -72,6 +73,7 @@ pub(super) use self::subscriptions::ChannelSubscription;
 use self::subscriptions::Subscriptions;
 pub(super) use self::url::endpoint;
 use super::release_retries::{ReleaseRetries, runtime_ended};
+use super::retry::retry_until_answered;
 use super::{
     AcquireRequest, Acquired, AfterRelease, AnyOf, Backend, BoxFuture, Claim, Failure, Notification, Released, Renewed,
     SubscribeTo, Subscription,
@@ -277,8 +279,7 @@ impl RedisBackend {
     /// Runs a command on a helper key of the lock `name`, perhaps twice. Locks work without these keys.
     pub(super) async fn run_beside_lock(&self, name: &str, command: &Cmd, timeout: Duration) -> Result<Value, Failure> {
         retry_until_answered(&self.deadline(timeout)?, |deadline| async move {
-            let connection = self.0.topology.connection(name, &deadline).await?;
-            Ok(connection.run_command(command, &deadline).await?)
+            self.0.topology.run_command(name, command, &deadline).await
         })
         .await
     }

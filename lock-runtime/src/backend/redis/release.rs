@@ -27,7 +27,10 @@ impl RedisBackend {
         let (name, value, deadline) = (claim.name(), claim.value.text(), self.deadline(timeout)?);
         if claim.value.mode != LockMode::Exclusive {
             let script = self.release_holder(name, &value, after);
-            return reply::released(&self.0.topology.run(name, &script, None, &deadline).await?);
+            return match self.0.topology.run_unsplit(name, &script, None, &deadline).await? {
+                Some(reply) => reply::released(&reply),
+                None => Box::pin(self.release_in_steps(claim, after, &deadline)).await,
+            };
         }
         // A claim that waited has others behind it, to whom a script gives the lock in the same step.
         if after == AfterRelease::Nothing
@@ -139,7 +142,7 @@ pub(super) fn release_script(
 }
 
 /// How long the lock stays taken, in milliseconds.
-fn remaining_ms(after: AfterRelease) -> u64 {
+pub(super) fn remaining_ms(after: AfterRelease) -> u64 {
     match after {
         AfterRelease::Nothing => 0,
         // Rounded up, because the option promises a minimum.

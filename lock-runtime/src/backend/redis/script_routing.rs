@@ -1,28 +1,23 @@
 //! Sends each operation to the right server: the only one, or a node of a cluster.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redis::Value;
+use redis::{Arg, Cmd, Value};
 
-use super::super::{Claim, Failure, FailureKind, Renewed};
+use super::super::{Claim, Failure, Renewed};
 use super::cluster::Cluster;
 use super::connection::{CommandError, Connection};
 use super::hash_slot::slot;
 use super::key_names::KeyNames;
 use super::replication::{ReplicaConfirmation, ReplicatedServer};
-use super::scripts::{RENEW, RENEW_HOLDERS, ScriptCall, TokenArg};
+use super::scripts::{COMMAND, RENEW, RENEW_HOLDERS, ScriptCall, TokenArg};
 use super::{millis, reply};
-use crate::background::backoff::JitteredBackoff;
 use crate::background::runtime::Deadline;
 use crate::options::LockMode;
-
-/// The shortest and the longest delay in [`retry_until_answered`].
-const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
 pub(super) enum Topology {
     Single {
@@ -74,6 +69,20 @@ impl Topology {
         deadline: &Deadline,
     ) -> Result<Value, Failure> {
         Ok(self.send(key, call, confirmation, deadline).await?)
+    }
+
+    /// Runs a command whose first argument is its only key, in the slot of `key`. It follows the redirects of a cluster.
+    pub(super) async fn run_command(&self, key: &str, command: &Cmd, deadline: &Deadline) -> Result<Value, Failure> {
+        if !self.is_cluster() {
+            return Ok(self.connection(key, deadline).await?.run_command(command, deadline).await?);
+        }
+        let mut words = command.args_iter().filter_map(|word| match word {
+            Arg::Simple(word) => Some(word),
+            _ => None,
+        });
+        let (name, own_key) = (words.next(), words.next());
+        let script = COMMAND.keys(1).arg((own_key, name)).args(words);
+        self.run(key, &script, None, deadline).await
     }
 
     async fn send(
@@ -143,37 +152,14 @@ impl Topology {
         }
         // The keys are in several slots, or some keys of a slot that is moving are on another node already. One script for
         // each key finds all of them.
-        let one_by_one = claims.iter().map(|claim| async move {
-            let call = renewal_script(std::slice::from_ref(claim));
-            reply::renewed(self.run(claim.0.name(), &call, None, deadline).await, 1)
+        let one_by_one = claims.iter().map(|lease @ (claim, ttl)| async move {
+            if claim.value.mode != LockMode::Exclusive {
+                return vec![self.renew_in_steps(claim, *ttl, deadline).await];
+            }
+            let call = renewal_script(std::slice::from_ref(lease));
+            reply::renewed(self.run(claim.name(), &call, None, deadline).await, 1)
         });
         join_all(one_by_one).await.into_iter().flatten().collect()
-    }
-}
-
-/// Repeats `operation` until the server replies, at most until the deadline. Only for operations that may run twice.
-/// `operation` gets its own deadline.
-pub(super) async fn retry_until_answered<T, F>(
-    deadline: &Deadline,
-    operation: impl Fn(Deadline) -> F,
-) -> Result<T, Failure>
-where
-    F: Future<Output = Result<T, Failure>>,
-{
-    let half = deadline.left() / 2;
-    let mut backoff = JitteredBackoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
-    loop {
-        // Half of the time, so that there is time for another attempt after one that hangs.
-        match operation(deadline.within(half)).await {
-            Err(failure) if failure.kind == FailureKind::Transient => {
-                let delay = backoff.next();
-                if delay >= deadline.left() {
-                    return Err(failure);
-                }
-                deadline.sleep(delay).await;
-            }
-            reply => return reply,
-        }
     }
 }
 

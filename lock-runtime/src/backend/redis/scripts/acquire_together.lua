@@ -123,7 +123,8 @@ end
 -- From here on, the server allows all writes, because the fence was one.
 for i = 1, #KEYS, 4 do
   use(i)
-  local is_new = not mode or not found[i]
+  -- Without holders, a release in steps is about to delete the lock with its old value (moving_slot.rs).
+  local is_new = not mode or not found[i] or redis.call('ZCARD', holders) == 0
   if is_new then
     redis.call('DEL', holders)
   end

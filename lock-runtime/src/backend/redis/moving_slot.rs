@@ -1,0 +1,83 @@
+//! Renews and releases a lock with several holders while its slot moves to another node of a cluster.
+//!
+//! The lock and its set of holders may then be on two nodes, and a node refuses every script for several keys of which one is
+//! missing (TRYAGAIN). So each step here has one key. The move may end between two steps; then the usual scripts run between them.
+
+use std::time::Duration;
+
+use redis::Value;
+
+use super::super::{AfterRelease, Claim, Failure, Released, Renewed};
+use super::key_names::KeyNames;
+use super::quorum_member::Wake;
+use super::release::{release_script, remaining_ms};
+use super::script_routing::Topology;
+use super::scripts::{EXTEND_SHARED, SET_HOLDER_END, TokenArg};
+use super::{RedisBackend, millis, reply};
+use crate::background::runtime::Deadline;
+use crate::holder::is_shared;
+
+impl Topology {
+    pub(super) async fn renew_in_steps(&self, claim: &Claim, ttl: Duration, deadline: &Deadline) -> Result<Renewed, Failure> {
+        // The lock comes first, because its set means nothing without it.
+        let lock = self.extend_shared(claim.name(), millis(ttl), deadline).await?;
+        if lock != Renewed::Extended {
+            return Ok(lock);
+        }
+        if !self.set_holder_end(claim, millis(ttl), deadline).await?.was_holder {
+            return Ok(Renewed::Missing);
+        }
+        // Again, because another holder may have cut the lock to the ends that it found in the set.
+        self.extend_shared(claim.name(), millis(ttl), deadline).await
+    }
+
+    async fn extend_shared(&self, name: &str, ms: u64, deadline: &Deadline) -> Result<Renewed, Failure> {
+        let reply = self.run(name, &EXTEND_SHARED.keys(1).arg((name, ms)), None, deadline).await;
+        reply::renewed(reply, 1).pop().unwrap_or(Ok(Renewed::Missing))
+    }
+
+    async fn set_holder_end(&self, claim: &Claim, ms: u64, deadline: &Deadline) -> Result<Holders, Failure> {
+        let holders = KeyNames::new(claim.key().namespace()).holders(claim.name());
+        let script = SET_HOLDER_END.keys(1).arg((holders, TokenArg(&claim.value), ms));
+        let reply = self.run(claim.name(), &script, None, deadline).await?;
+        match reply.as_sequence() {
+            Some([Value::Int(found), Value::Int(left)]) => Ok(Holders {
+                was_holder: *found == 1,
+                is_empty: *left == 0,
+            }),
+            _ => Err(reply::unexpected(&reply)),
+        }
+    }
+}
+
+/// The reply of `set_holder_end.lua`.
+struct Holders {
+    was_holder: bool,
+    is_empty: bool,
+}
+
+impl RedisBackend {
+    pub(super) async fn release_in_steps(
+        &self,
+        claim: &Claim,
+        after: AfterRelease,
+        deadline: &Deadline,
+    ) -> Result<Released, Failure> {
+        let (name, topology, stay_ms) = (claim.name(), &self.0.topology, remaining_ms(after));
+        // Read before the set becomes empty: whoever joins after that writes another value, which is not deleted below.
+        let lock = self.read_value(name, deadline).await?;
+        let value = match reply::raw_value(&lock)? {
+            None => return Ok(Released::Missing),
+            Some(value) if !is_shared(value) => return Ok(Released::Taken),
+            Some(value) => value,
+        };
+        let holders = topology.set_holder_end(claim, stay_ms, deadline).await?;
+        if holders.is_empty {
+            let delete = release_script(self.names(), name, value, AfterRelease::Nothing, Wake::Waiters);
+            topology.run(name, &delete, None, deadline).await.map_err(Failure::in_later_step)?;
+        } else if holders.was_holder && stay_ms > 0 {
+            topology.extend_shared(name, stay_ms, deadline).await.map_err(Failure::in_later_step)?;
+        }
+        Ok(if holders.was_holder { Released::Done } else { Released::Missing })
+    }
+}

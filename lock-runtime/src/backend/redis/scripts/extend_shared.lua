@@ -1,0 +1,11 @@
+-- Extends a lock with several holders without touching their set, which may be on another node (moving_slot.rs).
+-- Runs after modes.lua. KEYS: lock. ARGV: ms for which it lasts at least. Returns a digit, as renew.lua does.
+local lock, ms = KEYS[1], ARGV[1]
+local held = redis.pcall('GET', lock)
+if type(held) ~= 'string' or not mode_of(held) then
+  return held and '2' or '0'
+end
+if redis.call('PTTL', lock) < tonumber(ms) then
+  redis.call('PEXPIRE', lock, ms)
+end
+return '1'

@@ -1,0 +1,46 @@
+//! Repeats a request until the server replies.
+
+use std::future::Future;
+use std::time::Duration;
+
+use super::{Failure, FailureKind};
+use crate::background::backoff::JitteredBackoff;
+use crate::background::runtime::Deadline;
+
+/// The shortest and the longest delay before a retry.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+
+/// Repeats `operation` after each transient failure, at most until `deadline`. Only for operations that may run twice.
+///
+/// Each attempt gets a deadline of its own, after `timeout` at most, so that there is time for another one after one that hangs.
+/// Works on every executor, and is as cancel safe as `operation`.
+pub(crate) async fn retry<T, F>(
+    deadline: &Deadline,
+    timeout: Duration,
+    operation: impl Fn(Deadline) -> F,
+) -> Result<T, Failure>
+where
+    F: Future<Output = Result<T, Failure>>,
+{
+    let mut backoff = JitteredBackoff::new(BACKOFF.0, BACKOFF.1);
+    loop {
+        match operation(deadline.within(timeout)).await {
+            Err(failure) if failure.kind == FailureKind::Transient => {
+                let delay = backoff.next();
+                if delay >= deadline.left() {
+                    return Err(failure);
+                }
+                deadline.sleep(delay).await;
+            }
+            reply => return reply,
+        }
+    }
+}
+
+/// As [`retry`], with half of the time for each attempt.
+pub(crate) async fn retry_until_answered<T, F>(deadline: &Deadline, operation: impl Fn(Deadline) -> F) -> Result<T, Failure>
+where
+    F: Future<Output = Result<T, Failure>>,
+{
+    retry(deadline, deadline.left() / 2, operation).await
+}
