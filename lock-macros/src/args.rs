@@ -12,7 +12,7 @@ use syn::parse::{ParseStream, Parser};
 use syn::{Expr, Ident, LitStr, Path, Token, token};
 
 /// All options, in the order of the documentation.
-pub(crate) const OPTIONS: [&str; 20] = [
+pub(crate) const OPTIONS: [&str; 21] = [
     "key",
     "ttl",
     "on_conflict",
@@ -21,6 +21,7 @@ pub(crate) const OPTIONS: [&str; 20] = [
     "shared",
     "permits",
     "once",
+    "fingerprint",
     "delay",
     "attempts",
     "formerly",
@@ -47,6 +48,7 @@ pub(crate) struct Args {
     pub(crate) shared: Option<Given<bool>>,
     pub(crate) permits: Option<Given<Permits>>,
     pub(crate) once: Option<Given<Time>>,
+    pub(crate) fingerprint: Option<Given<Expr>>,
     pub(crate) delay: Option<Given<Time>>,
     pub(crate) attempts: Option<Given<u32>>,
     pub(crate) formerly: Option<Given<Vec<LitStr>>>,
@@ -198,6 +200,7 @@ fn set(args: &mut Args, name: &Ident, value: &Value, errors: &mut Errors) {
         "shared" => args.shared = given(name, value, option_value::flag, errors),
         "permits" => args.permits = given(name, value, option_value::permits, errors),
         "once" => args.once = given(name, value, option_value::once, errors),
+        "fingerprint" => args.fingerprint = given(name, value, option_value::bytes, errors),
         "delay" => args.delay = given(name, value, option_value::duration, errors),
         "attempts" => args.attempts = given(name, value, option_value::attempts, errors),
         "formerly" => args.formerly = given(name, value, option_value::texts, errors),
@@ -287,7 +290,7 @@ mod tests {
     fn every_option_is_read() {
         let args = good(quote! {
             key = "k", ttl = "10s", on_conflict = "retry", wait = "1s", backoff = "1ms..2ms", shared, permits = 3, once = "24h",
-            delay = "4s", attempts = 5,
+            fingerprint = body, delay = "4s", attempts = 5,
             formerly = ["a::b", "a::c"], renew = "3s", max_hold = "1m", hold_at_least = "2s", on_lost = "continue", compensate = undo(), reentrant, error = refuse, manager = self.locks,
             crate = ::locks,
         });

@@ -9,7 +9,7 @@ use crate::item::Item;
 use crate::option_value::{Key as KeyOption, OnLost, Permits, Policy, Renew, Time};
 use crate::params::{Param, plain};
 use crate::placeholder_expr;
-use crate::plan::{Key, LockOptions, Plan};
+use crate::plan::{Key, LockOptions, OncePlan, Plan};
 use crate::queue_check;
 use crate::template;
 use crate::variables;
@@ -26,6 +26,7 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
     check_renew(&args, errors);
     check_max_hold(&args, errors);
     check_options_of_a_policy(&args, errors);
+    check_fingerprint_needs_once(&args, errors);
     check_compensate_needs_abort(&args, errors);
     check_exclusive_options(&args, errors);
     if let Some(item) = item {
@@ -33,6 +34,10 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
         check_permits_are_constant(&args, item, errors);
     }
     let queue = item.and_then(|item| queue_check::check(&args, item, errors));
+    let formerly = match (&args.once, &queue) {
+        (Some(_), None) => queue_check::former_paths(&args, errors),
+        _ => Vec::new(),
+    };
     let keys = check_keys(args.keys, item, &args.variables, errors);
     let item = item?;
     let compensation = args
@@ -57,7 +62,11 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
         manager: args.manager.map(|given| given.value),
         error: args.error.map(|given| given.value),
         compensation,
-        once: args.once.map(|given| given.value),
+        once: args.once.map(|given| OncePlan {
+            ttl: given.value,
+            fingerprint: args.fingerprint.map(|given| given.value),
+            formerly,
+        }),
         queue,
     })
 }
@@ -138,6 +147,7 @@ fn check_options_of_a_policy(args: &Args, errors: &mut Errors) {
     for name in &args.written {
         let (of, never, needed) = match name.to_string().as_str() {
             "wait" | "backoff" => (Policy::Retry, "never waits", "retry"),
+            "formerly" if args.has("once") => continue,
             "delay" | "attempts" | "formerly" => (Policy::Queue, "never stores a call", "queue"),
             _ => continue,
         };
@@ -150,6 +160,18 @@ fn check_options_of_a_policy(args: &Args, errors: &mut Errors) {
                 ),
             );
         }
+    }
+}
+
+/// Reports `fingerprint` without `once`.
+fn check_fingerprint_needs_once(args: &Args, errors: &mut Errors) {
+    if let Some(name) = args.written.iter().find(|name| *name == "fingerprint")
+        && !args.has("once")
+    {
+        errors.at(
+            name.span(),
+            "`fingerprint` is compared with that of a remembered result: write `once = \"24h\"`, or leave `fingerprint` out",
+        );
     }
 }
 
@@ -183,8 +205,8 @@ const EXCLUSIVE: [([&str; 2], &str); 9] = [
     ),
     (
         ["once", "key"],
-        "`once` remembers one result for one key, but `key` is a list: write one key with all values, for example \
-         `key = \"transfer:<from>:<to>\"`, or leave `once` out",
+        "`once` remembers one result for one key, but `key` is a list: write `once` on a function with a request id as its key, \
+         `key = \"transfer:<request_id>\"`, and call this one from it",
     ),
     (
         ["once", "on_conflict"],

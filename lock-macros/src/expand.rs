@@ -8,7 +8,7 @@ use crate::async_trait::replace_content;
 use crate::item::{Form, Item};
 use crate::option_value::{OnLost, Permits, Policy, Renew, Time, Wait};
 use crate::params::plain;
-use crate::plan::{Compensation, Key, KeyPart, Plan};
+use crate::plan::{Compensation, Key, KeyPart, OncePlan, Plan};
 use crate::tokens::{Private, constant, located, mixed, mixed_site};
 use crate::{drop_order, erased_return_type, queue_expand};
 use proc_macro2::{Delimiter, Group, Literal, Span, TokenStream};
@@ -153,7 +153,9 @@ fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
                 None => quote_spanned!(mixed_site()=> #call_type::run(&mut #call, #body)),
                 Some(once) => run_once(&private, once, item, [&call, &body]),
             };
+            let fingerprint = hash_fingerprint(&private, plan);
             quote_spanned! {mixed_site()=>
+                #fingerprint
                 let #body = ::core::pin::pin!(#future);
                 #ended = #run.await;
             }
@@ -180,16 +182,41 @@ fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
     }
 }
 
-/// Output: `Call::run_once(&mut __call, remembers::<Ret, _>(), Duration::new(86400, 0), __body)`
+/// Output: `Call::run_once(&mut __call, remembers::<Ret, _>(), Once { ttl: Duration::new(86400, 0), .. }, __body)`
 ///
 /// If the value of the return type cannot be stored, the compiler reports this at the type.
-fn run_once(private: &Private<'_>, once: &Time, item: &Item, [call, body]: [&TokenStream; 2]) -> TokenStream {
+fn run_once(private: &Private<'_>, once: &OncePlan, item: &Item, [call, body]: [&TokenStream; 2]) -> TokenStream {
     let ty = erased_return_type::erased(item);
     let span = item.body.output.as_ref().map_or_else(mixed_site, located);
     let remembers = quote_spanned!(span=> #private::remembers::<#ty, _>());
-    // `set_durations` evaluates an expression.
-    let remember_for = once.constant().map_or_else(|| mixed("__once"), constant);
-    quote_spanned!(mixed_site()=> #private::Call::run_once(&mut #call, #remembers, #remember_for, #body))
+    // `set_durations` and `hash_fingerprint` evaluate the expressions, before the body takes the parameters.
+    let ttl = once.ttl.constant().map_or_else(|| mixed("__once"), constant);
+    let fingerprint = match once.fingerprint {
+        Some(_) => quote_spanned!(mixed_site()=> Some(__fingerprint)),
+        None => quote!(None),
+    };
+    let formerly = &once.formerly;
+    let once = quote_spanned! {mixed_site()=>
+        #private::Once {
+            ttl: #ttl,
+            inner_item: {
+                const fn __here() {}
+                ::core::any::type_name_of_val(&__here)
+            },
+            formerly: &[#(#formerly),*],
+            fingerprint: ::core::option::Option::#fingerprint,
+        }
+    };
+    quote_spanned!(mixed_site()=> #private::Call::run_once(&mut #call, #remembers, #once, #body))
+}
+
+/// Output: `let __fingerprint = fingerprint(&(request.body));`
+fn hash_fingerprint(private: &Private<'_>, plan: &Plan) -> Option<TokenStream> {
+    let expr = plan.once.as_ref()?.fingerprint.as_ref()?;
+    let span = located(expr);
+    let private = private.at(span);
+    let hash = quote_spanned!(span=> #private::fingerprint(&(#expr)));
+    Some(quote_spanned!(mixed_site()=> let __fingerprint = #hash;))
 }
 
 /// Output:
@@ -419,7 +446,7 @@ fn set_durations(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> Toke
         ("hold_at_least", options.hold_at_least.as_ref()),
     ];
     let delay = plan.queue.as_ref().map(|queue| ("delay", Some(&queue.delay)));
-    let once = plan.once.as_ref().map(|once| ("once", Some(once)));
+    let once = plan.once.as_ref().map(|once| ("once", Some(&once.ttl)));
     lock_durations
         .into_iter()
         .chain(delay)

@@ -48,9 +48,9 @@ use error::Errors;
 ///
 /// Write it on an `async fn` that returns `Result<T, E>` with `E: From<LockError>`, above all other attributes.
 ///
-/// Options: `key`, `ttl`, `on_conflict`, `wait`, `backoff`, `shared`, `permits`, `once`, `delay`, `attempts`, `formerly`, `renew`,
-/// `max_hold`, `hold_at_least`, `on_lost`, `compensate`, `reentrant`, `error`, `manager`, `crate`. The documentation of `lock_runtime`
-/// explains each of them, with its default and its bounds, on the page `guide::attribute`.
+/// Options: `key`, `ttl`, `on_conflict`, `wait`, `backoff`, `shared`, `permits`, `once`, `fingerprint`, `delay`, `attempts`,
+/// `formerly`, `renew`, `max_hold`, `hold_at_least`, `on_lost`, `compensate`, `reentrant`, `error`, `manager`, `crate`. The
+/// documentation of `lock_runtime` explains each of them, with its default and its bounds, on the page `guide::attribute`.
 ///
 /// Each mistake causes one compile error, at the place of the mistake. The function then still exists, without its lock, so that its
 /// callers cause no further errors.

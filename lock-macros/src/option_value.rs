@@ -283,6 +283,16 @@ pub(crate) fn expression(name: &Ident, value: &Value) -> Result<Expr, String> {
     }
 }
 
+pub(crate) fn bytes(name: &Ident, value: &Value) -> Result<Expr, String> {
+    match value {
+        // A text is no template here, so it would be the same for all calls.
+        Value::Expr(Expr::Lit(_)) | Value::Flag(_) => Err(format!(
+            "`{name}` needs an expression of the parameters that is `AsRef<[u8]>`, for example `{name} = amount.to_be_bytes()`"
+        )),
+        Value::Expr(expr) => Ok(expr.clone()),
+    }
+}
+
 pub(crate) fn function(name: &Ident, value: &Value) -> Result<Expr, String> {
     let example = format!("write a function or a closure, `{name} = |error| ShopError::Locked(error.to_string())`");
     match value {

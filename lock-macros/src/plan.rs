@@ -16,8 +16,7 @@ pub(crate) struct Plan {
     /// The option `error`. `None`: `From`
     pub(crate) error: Option<Expr>,
     pub(crate) compensation: Option<Compensation>,
-    /// The option `once`: how long a result is remembered.
-    pub(crate) once: Option<Time>,
+    pub(crate) once: Option<OncePlan>,
     /// `Some` with `on_conflict = "queue"`.
     pub(crate) queue: Option<QueuePlan>,
 }
@@ -61,6 +60,14 @@ pub(crate) struct Compensation {
     pub(crate) kept: Vec<(Ident, Ident)>,
     /// The token `reason`, if the call uses it.
     pub(crate) reason: Option<Ident>,
+}
+
+/// The options for remembered results.
+pub(crate) struct OncePlan {
+    /// The option `once`: how long a result is remembered.
+    pub(crate) ttl: Time,
+    pub(crate) fingerprint: Option<Expr>,
+    pub(crate) formerly: Vec<LitStr>,
 }
 
 /// The options for stored calls.

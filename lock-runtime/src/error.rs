@@ -171,10 +171,22 @@ pub enum LockError {
         /// The URL schemes of the backends that have it.
         backends: &'static str,
     },
-    /// The remembered result of an earlier call cannot be read. The body did not run.
+    /// The remembered result for this key belongs to another annotated function, or to a call with another `fingerprint`. The
+    /// body did not run.
+    #[cfg(feature = "queue")]
+    #[error("the remembered result of lock `{key}` does not answer this call: {reason}")]
+    #[non_exhaustive]
+    ResultMismatch {
+        /// The requested lock.
+        key: Key,
+        /// What differs, and what to do.
+        reason: String,
+    },
+    /// An earlier call has succeeded, but its result cannot be read: it has another type, or could not be serialized. The body
+    /// did not run.
     #[cfg(feature = "queue")]
     #[error(
-        "the remembered result of lock `{key}` has another type than this function returns: {source}; remove it with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key for the new type"
+        "the remembered result of lock `{key}` cannot be read as the type that this function returns: {source}; remove it with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key for a new type"
     )]
     #[non_exhaustive]
     UnreadableResult {
@@ -276,6 +288,7 @@ impl LockError {
             Self::QueueFull { key, .. }
             | Self::CallTooLarge { key, .. }
             | Self::Unstorable { key, .. }
+            | Self::ResultMismatch { key, .. }
             | Self::UnreadableResult { key, .. } => Some(key),
             #[cfg(feature = "queue")]
             Self::InvalidWorker { .. } => None,

@@ -35,6 +35,8 @@ mod acquire;
 mod backend;
 mod background;
 mod builder;
+#[cfg(feature = "queue")]
+mod cached_result;
 #[cfg(feature = "cli-core")]
 #[doc(hidden)]
 pub mod cli;
@@ -124,7 +126,11 @@ pub mod __private {
     pub use crate::macro_support::call::{BodyOutcome, Call, Complete, call, call_or_skip};
     pub use crate::macro_support::key_template::{IntoKey, KeyValue, ManagerRef, Template, key};
     #[cfg(feature = "queue")]
-    pub use crate::macro_support::once::{Memorable, Remembers, remembers};
+    pub use crate::macro_support::once::{Memorable, Once, remembers};
+    #[cfg(feature = "queue")]
+    pub use crate::cached_result::{Fingerprint, fingerprint};
+    #[cfg(feature = "queue")]
+    pub use crate::manager::results::Remembers;
     pub use crate::macro_support::return_type::{
         CarriesLockError, Fallible, FallibleOrSkipped, Lockable, Returns, Skippable, convert, failed, never, returns,
         returns_by, returns_or_skips, returns_or_skips_by,

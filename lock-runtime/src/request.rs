@@ -8,13 +8,15 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use tokio::task::unconstrained;
 
+#[cfg(feature = "queue")]
+use crate::cached_result::{Fingerprint, ResultSpec, fingerprint};
 use crate::error::LockError;
 use crate::guard::LockGuard;
 use crate::key::{Key, Keys};
 use crate::lease::{Lease, run};
-use crate::manager::LockManager;
 #[cfg(feature = "queue")]
-use crate::manager::results::{Once, read_result, remember, write_result};
+use crate::macro_support::once::remembers;
+use crate::manager::LockManager;
 use crate::options::{CallOptions, Caller};
 
 /// A request for a lock, from [`LockManager::lock`], or for several, from [`LockManager::lock_all`]. Its options are those of the attribute.
@@ -35,6 +37,8 @@ pub struct LockRequest {
     manager: LockManager,
     keys: Keys,
     options: CallOptions,
+    #[cfg(feature = "queue")]
+    fingerprint: Option<Fingerprint>,
 }
 
 impl LockManager {
@@ -71,6 +75,8 @@ impl LockManager {
             manager: self.clone(),
             keys,
             options: CallOptions::retry().site(file, file),
+            #[cfg(feature = "queue")]
+            fingerprint: None,
         }
     }
 }
@@ -174,6 +180,30 @@ impl LockRequest {
         self
     }
 
+    /// Sets what [`run_once`](Self::run_once) was asked to do, such as the body of an HTTP request with an idempotency key. Its
+    /// SHA-256 is stored with the result. A later call with another fingerprint, or with none, gets
+    /// [`LockError::ResultMismatch`].
+    ///
+    /// Only with `run_once`: the other ways to end this request return [`LockError::InvalidOption`].
+    #[cfg(feature = "queue")]
+    pub fn fingerprint(mut self, request: impl AsRef<[u8]>) -> Self {
+        self.fingerprint = Some(fingerprint(&request));
+        self
+    }
+
+    /// The parts of a request that stores no result.
+    fn without_result(self) -> Result<(LockManager, Keys, CallOptions), LockError> {
+        #[cfg(feature = "queue")]
+        if self.fingerprint.is_some() {
+            return Err(LockError::InvalidOption {
+                key: Some(self.keys.first().clone()),
+                option: "fingerprint",
+                reason: "it is compared with that of a remembered result; use `run_once`, or leave it out".to_owned(),
+            });
+        }
+        Ok((self.manager, self.keys, self.options))
+    }
+
     /// Acquires the lock. If somebody else holds it, waits at most for the time that [`wait`](Self::wait) sets.
     ///
     /// # Errors
@@ -189,7 +219,8 @@ impl LockRequest {
     ///
     /// Cancel safe: if the future is dropped, a lock that it has acquired, or may have acquired, is released.
     pub async fn acquire(self) -> Result<LockGuard, LockError> {
-        let owner = self.manager.acquire(self.keys, &self.options).await?;
+        let (manager, keys, options) = self.without_result()?;
+        let owner = manager.acquire(keys, &options).await?;
         Ok(LockGuard::new(owner))
     }
 
@@ -223,14 +254,15 @@ impl LockRequest {
     /// If the future is dropped, first the body is dropped, then the lock is released. Inside a [`shield`](crate::shield), the body
     /// goes on.
     pub async fn run<F: Future>(self, body: F) -> Result<F::Output, LockError> {
-        let owner = self.manager.acquire(self.keys, &self.options).await?;
-        run::run(owner, self.options.on_lost, body).await
+        let (manager, keys, options) = self.without_result()?;
+        let owner = manager.acquire(keys, &options).await?;
+        run::run(owner, options.on_lost, body).await
     }
 
     /// Runs `body` as [`run`](Self::run) does, unless an earlier call for this key has succeeded in the last `remember_for`. Then it
     /// returns the result of that call, and does not run.
     ///
-    /// The key must contain everything that the result depends on. The first call that returns `Ok` is remembered,
+    /// The key, or the [`fingerprint`](Self::fingerprint), must contain everything that the result depends on. The first call that returns `Ok` is remembered,
     /// from its end on. An `Err`, a panic, a lost lease and a crash are not: the next call runs, and one that waits runs at once. The
     /// call holds the lock until its result is stored. If that cannot be done within one ttl, an event says so, and the next call runs
     /// again. [`LockManager::forget`] removes a result.
@@ -252,7 +284,8 @@ impl LockRequest {
     /// # Errors
     ///
     /// - Those of [`run`](Self::run).
-    /// - [`LockError::UnreadableResult`] if the remembered result has another type.
+    /// - [`LockError::ResultMismatch`] if the remembered result has another fingerprint.
+    /// - [`LockError::UnreadableResult`] if it has another type, or its value could not be serialized.
     /// - [`LockError::InvalidOption`] with [`shared`](Self::shared), [`permits`](Self::permits), [`reentrant`](Self::reentrant) or several
     ///   keys.
     ///
@@ -260,7 +293,7 @@ impl LockRequest {
     ///
     /// # Cancel safety
     ///
-    /// As [`run`](Self::run). If the future is dropped after the end of `body`, the result may be remembered or not.
+    /// As [`run`](Self::run). Once `body` has returned `Ok`, its result is stored, also if the future is dropped.
     #[cfg(feature = "queue")]
     pub async fn run_once<T, E>(
         self,
@@ -270,7 +303,7 @@ impl LockRequest {
     where
         T: serde::Serialize + serde::de::DeserializeOwned,
     {
-        let LockRequest { manager, keys, options } = self;
+        let LockRequest { manager, keys, options, fingerprint } = self;
         let key = keys.first().clone();
         let contradicts = [
             ("shared", options.shared),
@@ -287,17 +320,17 @@ impl LockRequest {
                 ),
             });
         }
-        match manager.acquire_once(key.clone(), &options, remember_for).await? {
-            Once::Remembered(result) => read_result(&key, &result).map(Ok),
-            Once::Run(owner) => {
-                let mut owner = Some(owner);
-                let outcome = run::run_while_held(&mut owner, options.on_lost, pin!(body)).await;
-                if let (Ok(Ok(value)), Some(owner)) = (&outcome, &owner) {
-                    remember(owner, write_result(value), remember_for).await;
-                }
-                run::end(owner, outcome).await
-            }
-        }
+        let remembers = remembers::<Result<T, E>, T>();
+        let spec = ResultSpec {
+            function: None,
+            fingerprint,
+            ttl: remember_for,
+            read_back: remembers.read_back,
+        };
+        // Declared before the body, so that the body is dropped before the lock is released.
+        let mut owner = None;
+        let outcome = manager.run_once(key, &options, (spec, remembers), &mut owner, pin!(body)).await;
+        run::end(owner, outcome?).await
     }
 
     /// Runs `work` on one replica at a time, for as long as the replicas live: a projection, a scheduler, or a loop that polls a
@@ -334,7 +367,7 @@ impl LockRequest {
     ///
     /// If the future is dropped, first the future of `work` is dropped, then the lock is released.
     pub async fn lead<F: Future>(self, mut work: impl FnMut(Lease) -> F) -> Result<F::Output, LockError> {
-        let LockRequest { manager, keys, options } = self;
+        let (manager, keys, options) = self.without_result()?;
         let options = options.lead(keys.first())?;
         let shutdown = pin!(unconstrained(manager.0.shared.closed_to(Caller::Outside)));
         let leading = pin!(async {

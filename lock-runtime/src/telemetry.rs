@@ -145,6 +145,14 @@ impl Telemetry {
         });
     }
 
+    /// A call with `once` has succeeded, but later calls get an error in place of its value.
+    #[cfg(feature = "queue")]
+    pub(crate) fn value_not_stored(&self, key: &Key, reason: &str) {
+        self.emit(|subscriber| {
+            warn!(key = %subscriber.shown(key), reason, "the value of the call cannot be stored, so later calls for its key get an error");
+        });
+    }
+
     /// The caller dropped a call while its body ran.
     pub(crate) fn cancelled(&self, key: &Key, function: &str) {
         self.emit(|subscriber| {

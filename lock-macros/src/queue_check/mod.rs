@@ -316,7 +316,7 @@ fn no_opaque() -> String {
 
 /// Returns the paths in `formerly`, and reports wrong ones. A path has the crate, the modules and the name. The macro does not know
 /// the current path: a constant in the expansion reports it.
-fn former_paths(args: &Args, errors: &mut Errors) -> Vec<LitStr> {
+pub(crate) fn former_paths(args: &Args, errors: &mut Errors) -> Vec<LitStr> {
     let paths = args
         .formerly
         .as_ref()

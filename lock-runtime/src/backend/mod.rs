@@ -526,13 +526,15 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// Returns who released the lock of this claim by force. `None`: nobody did, or it is not known.
     fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>>;
 
-    /// Stores the result of a call that holds the lock `claim`. Returns false, and stores nothing, if the claim does not hold it.
+    /// Stores the result of a call and [releases](Self::release) its lock, in one step or in this order. Returns false, and changes
+    /// nothing, if the claim does not hold the lock and no earlier request has stored the result. `ttl`: that of the lease.
     #[cfg(feature = "queue")]
-    fn remember<'a>(
+    fn release_with_result<'a>(
         &'a self,
         _claim: &'a Claim,
-        _result: &'a str,
-        _remember_for: Duration,
+        _result: &'a crate::cached_result::NewResult,
+        _after: AfterRelease,
+        _ttl: Duration,
         _timeout: Duration,
     ) -> BoxFuture<'a, Result<bool, Failure>> {
         Box::pin(std::future::ready(Err(no_results())))

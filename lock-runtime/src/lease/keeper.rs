@@ -93,7 +93,9 @@ impl LeaseKeeper {
         let lost = lease.loss();
         // A lease that the backend may have lost is not handed off.
         let loss = lost.or_else(|| self.leases.may_be_lost(lease).then_some(LostReason::Missing));
-        let pending = if Arc::clone(&self.next_holder).hand_off(lease, self, loss) {
+        let pending = if let Some(storing) = release::start_with_result(lease, &self.background, lost) {
+            storing
+        } else if Arc::clone(&self.next_holder).hand_off(lease, self, loss) {
             PendingRelease::Done(ReleaseOutcome::Released)
         } else {
             release::start(lease, &self.background, lost)

@@ -29,7 +29,7 @@ pub(crate) enum PendingRelease {
 }
 
 impl PendingRelease {
-    /// Waits for the result, for a second at most. Cancel safe.
+    /// Waits for the outcome, for a second at most; for one ttl more if a result is stored. Cancel safe.
     pub(crate) async fn wait(self) -> ReleaseOutcome {
         match self {
             Self::Done(outcome) => outcome,
@@ -47,24 +47,76 @@ pub(crate) fn start(
 ) -> PendingRelease {
     // A shutdown waits for this token.
     let (lease, token) = (Arc::clone(lease), lease.shared.releases.token());
-    let releases = lease.shared.releases.clone();
-    let owned = Arc::clone(background);
+    let (releases, owned) = (lease.shared.releases.clone(), Arc::clone(background));
     let release = async move {
-        let outcome = release(&lease, lost).await;
-        if let (None, ReleaseOutcome::Lost(_)) = (lost, &outcome) {
-            explain_loss(&lease, &owned);
-        }
+        let outcome = release(&lease, &owned, lost).await;
         drop(token);
         outcome
     };
     PendingRelease::Running(RunToEnd::new(background, &releases, release))
 }
 
-async fn release(lease: &LeaseInner, lost: Option<LostReason>) -> ReleaseOutcome {
-    let after = lease
-        .remaining_min_hold()
-        .map_or(AfterRelease::Nothing, AfterRelease::TakenFor);
-    let reply = release_each(&lease.shared, &lease.claim, after, lease.options.ttl).await;
+/// As [`start`], for a lease whose body has a result to store. `None`: it has none.
+#[cfg(feature = "queue")]
+pub(crate) fn start_with_result(
+    lease: &Arc<LeaseInner>,
+    background: &Arc<BackgroundRuntime>,
+    lost: Option<LostReason>,
+) -> Option<PendingRelease> {
+    let result = lease.result.get()?.take()?;
+    // A shutdown gives it the grace of a body.
+    let tokens = [&lease.shared.held_leases, &lease.shared.releases].map(|tracker| tracker.token());
+    let (releases, lease, owned) = (&lease.shared.releases, Arc::clone(lease), Arc::clone(background));
+    let release = async move {
+        let stored = match lost {
+            None => store_result(&lease, &result, &owned).await,
+            Some(_) => Ok(false),
+        };
+        let outcome = if let Ok(true) = stored {
+            ReleaseOutcome::Released
+        } else {
+            let reason = stored.map_or_else(|failure| failure.reason, |_| "the lease was lost before".to_owned());
+            lease.telemetry.not_remembered(lease.key(), &reason);
+            release(&lease, &owned, lost).await
+        };
+        drop(tokens);
+        outcome
+    };
+    Some(PendingRelease::Running(RunToEnd::new(background, releases, release)))
+}
+
+#[cfg(not(feature = "queue"))]
+pub(crate) fn start_with_result(_: &LeaseInner, _: &BackgroundRuntime, _: Option<LostReason>) -> Option<PendingRelease> {
+    None
+}
+
+/// Stores the result and releases the lock. Tries again for one ttl, and keeps the lock meanwhile.
+#[cfg(feature = "queue")]
+async fn store_result(
+    lease: &LeaseInner,
+    result: &crate::cached_result::NewResult,
+    background: &Arc<BackgroundRuntime>,
+) -> Result<bool, Failure> {
+    const TIMEOUT: Duration = Duration::from_secs(1);
+    let (backend, claim, ttl) = (&lease.shared.backend, &lease.claim, lease.options.ttl);
+    let deadline = crate::background::runtime::Deadline::after(background, ttl);
+    crate::backend::retry::retry(&deadline, TIMEOUT, |attempt| async move {
+        let stored = backend.release_with_result(claim, result, after_release(lease), ttl, attempt.left()).await;
+        if stored.is_err() && lease.options.renew_every.is_some() {
+            // A server that is out of memory refuses the result, and still renews. The next attempt shows whether it did.
+            drop(backend.renew(&[(claim, ttl)], TIMEOUT).await);
+        }
+        stored
+    })
+    .await
+}
+
+fn after_release(lease: &LeaseInner) -> AfterRelease {
+    lease.remaining_min_hold().map_or(AfterRelease::Nothing, AfterRelease::TakenFor)
+}
+
+async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: Option<LostReason>) -> ReleaseOutcome {
+    let reply = release_each(&lease.shared, &lease.claim, after_release(lease), lease.options.ttl).await;
     let found = match reply {
         Ok(Released::Done) => None,
         Ok(Released::Missing) => Some(LostReason::Missing),
@@ -82,6 +134,7 @@ async fn release(lease: &LeaseInner, lost: Option<LostReason>) -> ReleaseOutcome
         (None, None) => ReleaseOutcome::Released,
         (None, Some(reason)) => {
             lease.telemetry.released_late(lease.key());
+            explain_loss(lease, background);
             ReleaseOutcome::Lost(reason)
         }
     }

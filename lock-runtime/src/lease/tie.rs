@@ -1,7 +1,13 @@
 //! `Tie`: lets a PostgreSQL transaction commit only if nobody has taken its lease over.
 
+use std::fmt;
+
+use serde::Serialize;
+use serde_json::{Value, json};
+
 use crate::backend::Capability;
 use crate::backend::postgres::json;
+use crate::encoding::encode;
 use crate::error::LockError;
 use crate::key::Key;
 use crate::lease::Lease;
@@ -9,14 +15,14 @@ use crate::lease::reentrancy::current;
 
 /// The two values of the statement that ties your transaction to a lease.
 ///
-/// Run [`Tie::SQL`] inside the transaction, right before the commit. If another holder has come since the lease began, the
+/// Run [`Tie::SQL`] as the first statement of the transaction. If another holder has come since the lease began, the
 /// statement fails, and the transaction cannot commit. Otherwise no other holder can come until the transaction has ended.
 /// [`guide::transactions`](crate::guide::transactions) has the code for sqlx, tokio-postgres and diesel-async.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 #[must_use = "a tie does nothing before `Tie::SQL` runs in the transaction"]
 pub struct Tie {
     locks: String,
-    fence: i64,
+    lease: Lease,
 }
 
 impl Tie {
@@ -43,7 +49,7 @@ impl Tie {
         current().ok_or_else(outside)?.tie()
     }
 
-    /// The value for `$1`. It names all locks of the lease.
+    /// The value for `$1`. It names all locks of the lease, and has the value of [`with_result`](Self::with_result).
     #[must_use]
     pub fn locks(&self) -> &str {
         &self.locks
@@ -52,7 +58,47 @@ impl Tie {
     /// The value for `$2`: the [fence](Lease::fence) of the lease.
     #[must_use]
     pub fn fence(&self) -> i64 {
-        self.fence
+        self.lease.fence().get().cast_signed()
+    }
+
+    /// Returns a tie whose statement also stores `value` as the result of this call with `once`. Run it right before the commit:
+    /// then the effect and the result are committed together, or neither is, even if the process is killed.
+    ///
+    /// `value` is the `T` that the function returns in `Ok`. Once it is committed, later calls get it, whatever the body returns
+    /// afterwards. The statement fails if this call has stored another value before.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidOption`] if the lease is not that of a call with `once`, or if `value` cannot be read as its `T`.
+    pub fn with_result<T: Serialize + ?Sized>(&self, value: &T) -> Result<Self, LockError> {
+        let invalid = |reason| LockError::InvalidOption {
+            key: Some(self.lease.key().clone()),
+            option: "with_result",
+            reason,
+        };
+        let Some(pending) = self.lease.inner().result.get() else {
+            return Err(invalid("the call has no `once`; add that option, or use the tie as it is".to_owned()));
+        };
+        let value = encode(value, pending.spec.read_back).map_err(|error| {
+            invalid(format!("pass the value that the function returns in `Ok`; this one cannot be read as its type ({error})"))
+        })?;
+        let (result, ms) = (pending.spec.record(Ok(&value)), json::millis(pending.spec.ttl));
+        Ok(Self::new(&self.lease, json!({"result": result, "result_ms": ms})))
+    }
+
+    fn new(lease: &Lease, mut request: Value) -> Self {
+        request["names"] = lease.keys().iter().map(Key::name).collect();
+        Self {
+            locks: json::encode(request),
+            lease: lease.clone(),
+        }
+    }
+}
+
+// Not derived: a result may be secret.
+impl fmt::Debug for Tie {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tie").field("lease", &self.lease).finish_non_exhaustive()
     }
 }
 
@@ -65,9 +111,6 @@ impl Lease {
     /// [`LockError::Unsupported`] if the URL of the manager is not `postgres://`.
     pub fn tie(&self) -> Result<Tie, LockError> {
         self.inner().shared.require(Capability::Transactions, self.key())?;
-        Ok(Tie {
-            locks: json::encode(self.keys().iter().map(Key::name).collect()),
-            fence: self.fence().get().cast_signed(),
-        })
+        Ok(Tie::new(self, json!({})))
     }
 }

@@ -16,8 +16,6 @@ use crate::lease::run::{self, LossWatch, wait_released};
 use crate::macro_support::key_template::{AnyManager, KeyValue, ManagerRef, Template};
 use crate::macro_support::return_type::{Lockable, Returns, Skippable, returns, returns_or_skips};
 use crate::manager::LockManager;
-#[cfg(feature = "queue")]
-use crate::manager::results::Once;
 use crate::options::{CallOptions, OnConflict};
 
 /// One call of an annotated function.
@@ -28,7 +26,7 @@ pub struct Call<R> {
     options: &'static CallOptions,
     returns: Returns<R>,
     /// Set from the grant on. Its drop releases the lock, and ends the call for a shield.
-    owner: Option<LeaseOwner>,
+    pub(super) owner: Option<LeaseOwner>,
     phase: CallPhase<R>,
 }
 
@@ -236,36 +234,22 @@ impl<R> Call<R> {
         poll_fn(|context| self.poll_acquire(context)).await
     }
 
-    /// Starts a call of which an earlier result may be remembered.
+    /// The options of a call that has not started, with the values that are not constant.
     #[cfg(feature = "queue")]
-    pub(crate) async fn acquire_once(&mut self, remember_for: Duration) -> Result<Once, LockError> {
-        let CallPhase::NotStarted { key, manager, rare } = std::mem::replace(&mut self.phase, CallPhase::Done) else {
-            return Err(no_key());
-        };
-        let (key, manager) = find_manager(key, manager)?;
-        let options = rare.as_ref().map_or(self.options, |rare| &rare.options);
-        manager.acquire_once(key, options, remember_for).await
+    pub(super) fn options(&self) -> CallOptions {
+        match &self.phase {
+            CallPhase::NotStarted { rare: Some(rare), .. } => rare.options,
+            _ => *self.options,
+        }
     }
 
     /// Ends a call that has not started, and returns its key and its manager.
-    #[cfg(feature = "postgres")]
+    #[cfg(feature = "queue")]
     pub(crate) fn take_key(&mut self) -> Result<(Key, LockManager), LockError> {
         match std::mem::replace(&mut self.phase, CallPhase::Done) {
             CallPhase::NotStarted { key, manager, .. } => find_manager(key, manager),
             _ => Err(no_key()),
         }
-    }
-
-    /// Makes the call the owner of a lease. Its body may run.
-    #[cfg(feature = "queue")]
-    pub(crate) fn hold(&mut self, owner: LeaseOwner) {
-        self.owner = Some(owner);
-        self.phase = CallPhase::Running(LossWatch::New);
-    }
-
-    #[cfg(feature = "queue")]
-    pub(crate) fn owner(&self) -> Option<&LeaseOwner> {
-        self.owner.as_ref()
     }
 
     fn poll_acquire(&mut self, context: &mut Context<'_>) -> Poll<Result<(), LockError>> {

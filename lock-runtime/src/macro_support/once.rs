@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
 
-use crate::error::LockError;
-use crate::key::Key;
+use crate::cached_result::{Fingerprint, Function, ResultSpec};
+use crate::encoding::{self, EncodingError};
 use crate::macro_support::call::{BodyOutcome, Call};
 use crate::macro_support::return_type::Fallible;
-use crate::manager::results::{Once, read_result, remember, write_result};
+use crate::manager::results::Remembers;
 
 /// A value that can be remembered. Every type with `Serialize` and `DeserializeOwned` implements this; the trait exists for its error
 /// message.
@@ -22,27 +23,26 @@ use crate::manager::results::{Once, read_result, remember, write_result};
 )]
 pub trait Memorable: Sized {
     #[doc(hidden)]
-    fn write(&self) -> Result<String, serde_json::Error>;
+    fn write(&self) -> Result<Box<RawValue>, EncodingError>;
     #[doc(hidden)]
-    fn read(key: &Key, text: &str) -> Result<Self, LockError>;
+    fn read(text: &str) -> Result<Self, EncodingError>;
+    #[doc(hidden)]
+    fn read_back(text: &str) -> Result<usize, EncodingError>;
 }
 
 #[diagnostic::do_not_recommend]
 impl<T: Serialize + DeserializeOwned> Memorable for T {
-    fn write(&self) -> Result<String, serde_json::Error> {
-        write_result(self)
+    fn write(&self) -> Result<Box<RawValue>, EncodingError> {
+        encoding::encode(self, Self::read_back)
     }
 
-    fn read(key: &Key, text: &str) -> Result<Self, LockError> {
-        read_result(key, text)
+    fn read(text: &str) -> Result<Self, EncodingError> {
+        encoding::decode(text)
     }
-}
 
-/// How to store and read the output of a function. The expansion makes it at the return type, so that a type that does not fit is one
-/// compile error there.
-pub struct Remembers<R> {
-    write: fn(&R) -> Option<Result<String, serde_json::Error>>,
-    read: fn(&Key, &str) -> Result<R, LockError>,
+    fn read_back(text: &str) -> Result<usize, EncodingError> {
+        encoding::read_back::<T>(text)
+    }
 }
 
 /// Makes the [`Remembers`] of a return type. `T` is a parameter of its own, so that a return type that does not fit is one compile
@@ -50,36 +50,53 @@ pub struct Remembers<R> {
 #[must_use]
 pub const fn remembers<R: Fallible<Value = T>, T: Memorable>() -> Remembers<R> {
     Remembers {
-        write: |output| output.value().map(T::write),
-        read: |key, text| T::read(key, text).map(R::success),
+        is_success: |output| output.value().is_some(),
+        write: |output| output.value().ok_or("it is an error")?.write(),
+        read: |text| T::read(text).map(R::success),
+        read_back: T::read_back,
     }
 }
 
+/// The options `once`, `formerly` and `fingerprint` of a call.
+pub struct Once {
+    /// For how long a result is remembered.
+    pub ttl: Duration,
+    /// The type name of an item inside the function.
+    pub inner_item: &'static str,
+    /// Earlier paths of the function.
+    pub formerly: &'static [&'static str],
+    /// `None` without that option.
+    pub fingerprint: Option<Fingerprint>,
+}
+
 impl<R> Call<R> {
-    /// As [`run`](Self::run), but returns the result of an earlier success, if there was one in the last `remember_for`. Remembers a new
-    /// success while the lock is held.
+    /// As [`run`](Self::run), but returns the result of an earlier success, if there is one. The release stores a new success.
     pub async fn run_once<F: Future<Output = R>>(
         &mut self,
         remembers: Remembers<R>,
-        remember_for: Duration,
+        once: Once,
         body: Pin<&mut F>,
     ) -> BodyOutcome<R> {
-        let key = self.requested_key().cloned().unwrap_or_else(Key::empty);
-        let found = match Box::pin(self.acquire_once(remember_for)).await {
-            Ok(Once::Run(owner)) => {
-                self.hold(owner);
-                let outcome = self.run(body).await;
-                if let BodyOutcome::Finished(output) = &outcome
-                    && let Some(result) = (remembers.write)(output)
-                    && let Some(owner) = self.owner()
-                {
-                    Box::pin(remember(owner, result, remember_for)).await;
-                }
-                return outcome;
-            }
-            Ok(Once::Remembered(result)) => (remembers.read)(&key, &result),
-            Err(error) => Err(error),
+        let options = Box::new(self.options());
+        let (key, manager) = match self.take_key() {
+            Ok(found) => found,
+            Err(error) => return BodyOutcome::Refused(self.refuse(error)),
         };
-        BodyOutcome::Refused(found.unwrap_or_else(|error| self.refuse(error)))
+        let spec = ResultSpec {
+            function: Some(Function {
+                path: options.site.function,
+                inner_item: once.inner_item,
+                formerly: once.formerly,
+            }),
+            fingerprint: once.fingerprint,
+            ttl: once.ttl,
+            read_back: remembers.read_back,
+        };
+        let run = manager.run_once(key.clone(), &options, (spec, remembers), &mut self.owner, body);
+        match Box::pin(run).await {
+            Ok(Ok(output)) => BodyOutcome::Finished(output),
+            Ok(Err(reason)) => BodyOutcome::Lost { key, reason },
+            Err(error) => BodyOutcome::Refused(self.refuse(error)),
+        }
     }
 }

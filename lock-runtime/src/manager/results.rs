@@ -1,34 +1,44 @@
 //! Remembered results (`once`): a call that succeeded is not repeated for some time.
 
+use std::future::Future;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
 
+use crate::backend::retry::retry;
 use crate::backend::{Backend, Capability, Failure};
-use crate::background::backoff::JitteredBackoff;
-use crate::background::clock::Clock;
+use crate::background::runtime::{BackgroundRuntime, Deadline};
+use crate::cached_result::{PendingResult, ResultSpec};
+use crate::encoding::{EncodingError, ReadBack};
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
 use crate::lease::lease_owner::LeaseOwner;
-use crate::lease::run::wait_released;
+use crate::lease::run::{run_while_held, wait_released};
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
 use crate::metrics::LockMetrics;
 use crate::options::{CallOptions, MAX_DURATION};
 
 /// The timeout of a look before the call asks for the lock. Without it, the call still finds the result, under the lock.
 const FIRST_LOOK_TIMEOUT: Duration = Duration::from_millis(200);
-/// The timeout of one request that stores a result.
-const STORE_TIMEOUT: Duration = Duration::from_secs(1);
-const STORE_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+
+/// How to store and read the output `R` of a body. The expansion makes it at the return type, so that a type that does not fit is
+/// one compile error there.
+pub struct Remembers<R> {
+    pub(crate) is_success: fn(&R) -> bool,
+    /// Encodes the value of a success.
+    pub(crate) write: fn(&R) -> Result<Box<RawValue>, EncodingError>,
+    pub(crate) read: fn(&str) -> Result<R, EncodingError>,
+    pub(crate) read_back: ReadBack,
+}
 
 /// What a call with `once` does next.
-pub(crate) enum Once {
+enum Found {
     /// It holds the lock, and no result is remembered: it runs.
-    Run(LeaseOwner),
-    /// Returns this result, which is JSON.
-    Remembered(String),
+    Lock(LeaseOwner),
+    /// It returns the value of this record.
+    Record(String),
 }
 
 impl LockManager {
@@ -36,7 +46,7 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// As for [`inspect`](Self::inspect).
+    /// As for [`inspect`](Self::inspect), and [`LockError::Unsupported`] on independent servers (redlock).
     pub async fn forget(&self, key: impl Into<Key>) -> Result<bool, LockError> {
         let key = key.into();
         self.0.shared.require(Capability::Results, &key)?;
@@ -52,60 +62,86 @@ impl LockManager {
         self.request(key.clone(), recall).await
     }
 
-    /// Acquires the lock for a call whose result is remembered, or finds the result of an earlier one.
-    pub(crate) async fn acquire_once(
+    /// Returns the result of an earlier success, or runs `body` under the lock. The inner error says that the lease was lost.
+    ///
+    /// `owner` gets the lease. Its release, or its drop, stores a new success.
+    pub(crate) async fn run_once<R, F: Future<Output = R>>(
         &self,
         key: Key,
         options: &CallOptions,
-        remember_for: Duration,
-    ) -> Result<Once, LockError> {
-        check_once(&key, remember_for)?;
+        (spec, remembers): (ResultSpec, Remembers<R>),
+        owner: &mut Option<LeaseOwner>,
+        body: Pin<&mut F>,
+    ) -> Result<Result<R, LostReason>, LockError> {
+        check_once(&key, spec.ttl)?;
         self.0.shared.require(Capability::Results, &key)?;
-        let clock = self.0.background(&key)?.clock;
-        let started = clock.now();
-        let found = self.find_or_acquire(key, options, clock).await;
-        if let Ok(Once::Remembered(_)) = &found {
-            LockMetrics::new(options.site).remembered(clock.now().since(started));
+        let background = self.0.background(&key)?;
+        let started = background.clock.now();
+        let lease = match self.find_or_acquire(&key, options, &background).await? {
+            Found::Lock(granted) => owner.insert(granted).lease().clone(),
+            Found::Record(record) => {
+                LockMetrics::new(options.site).remembered(background.clock.now().since(started));
+                return spec.read(&key, &record, remembers.read).map(Ok);
+            }
+        };
+        let pending = lease.inner().result.get_or_init(|| Box::new(PendingResult::new(spec)));
+        let outcome = run_while_held(owner, options.on_lost, body).await;
+        // No await from here on, so no drop comes between the body's `Ok` and its record.
+        if let Ok(output) = &outcome
+            && (remembers.is_success)(output)
+        {
+            // The success counts also if the user's `Serialize` panics.
+            pending.set(Err("its `Serialize` or `Deserialize` panicked"));
+            let value = (remembers.write)(output).map_err(|error| error.to_string());
+            pending.set(value.as_deref().map_err(String::as_str));
+            if let Err(reason) = value {
+                lease.inner().telemetry.value_not_stored(&key, &reason);
+            }
         }
-        found
+        Ok(outcome)
     }
 
-    async fn find_or_acquire(&self, key: Key, options: &CallOptions, clock: Clock) -> Result<Once, LockError> {
-        if let Ok(Some(result)) = self.recall(&key, FIRST_LOOK_TIMEOUT).await? {
-            return Ok(Once::Remembered(result));
+    async fn find_or_acquire(
+        &self,
+        key: &Key,
+        options: &CallOptions,
+        background: &Arc<BackgroundRuntime>,
+    ) -> Result<Found, LockError> {
+        let wait = self.0.shared.resolve_options(options, key)?.wait;
+        if let Ok(Some(record)) = self.recall(key, FIRST_LOOK_TIMEOUT).await? {
+            return Ok(Found::Record(record));
         }
-        let wait = self.0.shared.resolve_options(options, &key)?.wait;
-        let until = clock.now().plus(wait.backend.unwrap_or(INSPECT_TIMEOUT));
-        let recall = async || {
-            let left = until.since(clock.now());
-            self.recall(&key, left.clamp(FIRST_LOOK_TIMEOUT, INSPECT_TIMEOUT)).await
-        };
+        let deadline = Deadline::after(background, wait.backend.unwrap_or(INSPECT_TIMEOUT));
+        let timeout = || deadline.left().clamp(FIRST_LOOK_TIMEOUT, INSPECT_TIMEOUT);
         let mut options = *options;
         loop {
             let mut owner = match self.acquire(key.clone(), &options).await {
                 Ok(owner) => owner,
                 Err(error) if error.is_conflict() => {
                     // The holder may have succeeded a moment ago.
-                    let result = recall().await?;
-                    return result.ok().flatten().map(Once::Remembered).ok_or(error);
+                    let record = self.recall(key, timeout()).await?;
+                    return record.ok().flatten().map(Found::Record).ok_or(error);
                 }
                 Err(error) => return Err(error),
             };
-            // The holder before may have succeeded since the first look.
-            let result = recall().await?;
+            // The holder before may have succeeded since the first look. The lock is kept after a failure: other replicas have
+            // skipped their calls because this one holds it.
+            let (backend, name) = (&self.0.shared.backend, owner.inner().claim.name());
+            let look = Deadline::after(background, timeout());
+            let record = retry(&look, look.left(), |attempt| backend.recall(name, attempt.left())).await;
             let lost = owner.inner().loss();
-            if matches!(result, Ok(None)) && lost.is_none() {
-                return Ok(Once::Run(owner));
+            if matches!(record, Ok(None)) && lost.is_none() {
+                return Ok(Found::Lock(owner));
             }
             if let Some(pending) = owner.release() {
                 wait_released(pending).await;
             }
-            let left = until.since(clock.now());
-            match result {
-                Ok(Some(result)) => return Ok(Once::Remembered(result)),
-                Err(failure) if failure.kind.is_final() || left.is_zero() => return Err(failure.into_lock_error(&key)),
+            let left = deadline.left();
+            match record {
+                Ok(Some(record)) => return Ok(Found::Record(record)),
+                Err(failure) if failure.kind.is_final() || left.is_zero() => return Err(failure.into_lock_error(key)),
                 Ok(None) if left.is_zero() => {
-                    let reason = lost.unwrap_or(LostReason::Expired);
+                    let (key, reason) = (key.clone(), lost.unwrap_or(LostReason::Expired));
                     return Err(LockError::Lost { key, reason });
                 }
                 // The server was away for a moment, perhaps for longer than the lease.
@@ -127,56 +163,4 @@ fn check_once(key: &Key, remember_for: Duration) -> Result<(), LockError> {
         });
     }
     Ok(())
-}
-
-/// Remembers a result, while the lease is held and renewed. Tries again until one ttl is over. If that fails, only a warning says
-/// so, because the caller needs the result all the same.
-///
-/// Not cancel safe: the result may be remembered or not.
-pub(crate) async fn remember(owner: &LeaseOwner, result: Result<String, serde_json::Error>, remember_for: Duration) {
-    let lease = owner.inner();
-    let store = async {
-        let result = result.map_err(|error| format!("it cannot be converted to JSON: {error}"))?;
-        if lease.loss().is_some() {
-            return Err("the lease was lost before".to_owned());
-        }
-        let until = lease.clock.now().plus(lease.options.ttl);
-        let mut delays = JitteredBackoff::new(STORE_BACKOFF.0, STORE_BACKOFF.1);
-        loop {
-            let backend = Arc::clone(&lease.shared.backend);
-            let failure = match backend
-                .remember(&lease.claim, &result, remember_for, STORE_TIMEOUT)
-                .await
-            {
-                Ok(true) => return Ok(()),
-                Ok(false) => return Err("the lease was lost before".to_owned()),
-                Err(failure) => failure,
-            };
-            let next = lease.clock.now().plus(delays.next());
-            if failure.kind.is_final() || next >= until {
-                return Err(failure.reason);
-            }
-            lease.clock.sleep_until(next).await;
-        }
-    };
-    let stored: Result<(), String> = tokio::task::unconstrained(store).await;
-    if let Err(reason) = stored {
-        lease.telemetry.not_remembered(lease.key(), &reason);
-    }
-}
-
-/// Reads a remembered result.
-///
-/// # Errors
-///
-/// [`LockError::UnreadableResult`] if another version of the program has stored it with another type.
-pub(crate) fn read_result<T: DeserializeOwned>(key: &Key, result: &str) -> Result<T, LockError> {
-    serde_json::from_str(result).map_err(|source| LockError::UnreadableResult {
-        key: key.clone(),
-        source: source.into(),
-    })
-}
-
-pub(crate) fn write_result<T: Serialize>(result: &T) -> Result<String, serde_json::Error> {
-    serde_json::to_string(result)
 }

@@ -161,15 +161,20 @@ impl Backend for MemoryBackend {
     }
 
     #[cfg(feature = "queue")]
-    fn remember<'a>(
+    fn release_with_result<'a>(
         &'a self,
         claim: &'a Claim,
-        result: &'a str,
-        remember_for: Duration,
+        result: &'a crate::cached_result::NewResult,
+        after: AfterRelease,
+        _ttl: Duration,
         _timeout: Duration,
     ) -> BoxFuture<'a, Result<bool, Failure>> {
         let now = Clock::for_caller().now();
-        ready(Ok(self.store.remember(claim, result, remember_for, now)))
+        let is_stored = self.store.remember(claim, &result.record, result.ttl, now);
+        if is_stored {
+            self.store.release(claim, after, now);
+        }
+        ready(Ok(is_stored))
     }
 
     #[cfg(feature = "queue")]

@@ -56,7 +56,7 @@ pub(super) fn duration(millis: &Value) -> Option<Duration> {
 }
 
 /// Rounds up, so that nothing ends earlier on the server than here.
-pub(super) fn millis(duration: Duration) -> u64 {
+pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).map_or(MAX_MILLIS, |millis| millis.min(MAX_MILLIS))
 }
 

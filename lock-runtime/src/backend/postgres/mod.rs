@@ -170,12 +170,8 @@ impl PostgresBackend {
     fn release_sender(&self, claim: &Claim) -> impl SendRelease + use<> {
         let (backend, name, token) = (self.clone(), claim.name().to_owned(), claim.value.token.to_string());
         move |after, timeout| -> BoxFuture<'static, _> {
-            let keep_ms = match after {
-                AfterRelease::Nothing => 0,
-                AfterRelease::TakenFor(time) => json::millis(time),
-            };
             let request = json!({
-                "do": "release", "names": [name], "token": token, "keep_ms": keep_ms, "namespace": *backend.namespace,
+                "do": "release", "names": [name], "token": token, "keep_ms": keep_ms(after), "namespace": *backend.namespace,
             });
             Box::pin(
                 backend
@@ -386,7 +382,14 @@ impl Backend for PostgresBackend {
         after: AfterRelease,
         ttl: Duration,
     ) -> BoxFuture<'a, Result<Released, Failure>> {
-        Box::pin(self.database.releases.release(after, ttl, self.release_sender(claim)))
+        Box::pin(async move {
+            let releases = &self.database.releases;
+            let released = releases.release(after, ttl, self.release_sender(claim)).await;
+            if released.is_err() && after == AfterRelease::Nothing {
+                releases.record_released(claim.value.token);
+            }
+            released
+        })
     }
 
     fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<Option<HeldLock>, Failure>> {
@@ -429,16 +432,18 @@ impl Backend for PostgresBackend {
         Box::pin(async move { operator.await.ok().flatten() })
     }
 
-    fn remember<'a>(
+    fn release_with_result<'a>(
         &'a self,
         claim: &'a Claim,
-        result: &'a str,
-        remember_for: Duration,
+        result: &'a crate::cached_result::NewResult,
+        after: AfterRelease,
+        _ttl: Duration,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<bool, Failure>> {
         let request = json!({
-            "do": "remember", "names": [claim.name()], "token": claim.value.token.to_string(),
-            "result": result, "keep_ms": json::millis(remember_for),
+            "do": "release_with_result", "names": [claim.name()], "token": claim.value.token.to_string(),
+            "keep_ms": keep_ms(after), "namespace": *self.namespace,
+            "result": result.record, "result_ms": json::millis(result.ttl),
         });
         Box::pin(self.database.locks.request(request, timeout, Value::as_bool))
     }
@@ -530,6 +535,14 @@ impl super::AllNamespaces for PostgresBackend {
             database: Arc::clone(&self.database),
             namespace: namespace.into(),
         })
+    }
+}
+
+/// For how long a lock stays taken after its release.
+fn keep_ms(after: AfterRelease) -> u64 {
+    match after {
+        AfterRelease::Nothing => 0,
+        AfterRelease::TakenFor(time) => json::millis(time),
     }
 }
 

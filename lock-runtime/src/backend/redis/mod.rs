@@ -28,6 +28,8 @@ mod release;
 mod replication;
 mod reply;
 mod restart_guard;
+#[cfg(feature = "queue")]
+mod results;
 mod script_routing;
 mod scripts;
 #[cfg(feature = "cli-core")]
@@ -65,8 +67,6 @@ pub(super) use self::reply::Vote;
 pub(super) use self::restart_guard::RestartGuard;
 use self::script_routing::Topology;
 use self::scripts::INSPECT;
-#[cfg(feature = "queue")]
-use self::scripts::{REMEMBER, TokenArg};
 use self::sentinel::SentinelLocator;
 use self::server_check::{CheckSettings, HealthChecked};
 pub(super) use self::subscriptions::ChannelSubscription;
@@ -420,39 +420,20 @@ impl Backend for RedisBackend {
     }
 
     #[cfg(feature = "queue")]
-    fn remember<'a>(
+    fn release_with_result<'a>(
         &'a self,
         claim: &'a Claim,
-        result: &'a str,
-        remember_for: Duration,
+        result: &'a crate::cached_result::NewResult,
+        after: AfterRelease,
+        ttl: Duration,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<bool, Failure>> {
-        Box::pin(async move {
-            let name = claim.name();
-            let script = REMEMBER.keys(2).arg((name, self.names().result(name)));
-            let script = script.arg((TokenArg(&claim.value), result, millis(remember_for)));
-            let reply = self
-                .0
-                .topology
-                .run(name, &script, None, &self.deadline(timeout)?)
-                .await?;
-            Ok(reply == Value::Int(1))
-        })
+        Box::pin(async move { self.store_and_release(claim, result, after, ttl, &self.deadline(timeout)?).await })
     }
 
     #[cfg(feature = "queue")]
     fn recall<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<Option<String>, Failure>> {
-        Box::pin(async move {
-            // A script, because it finds the key also while its slot moves.
-            let script = &INSPECT.keys(1).arg(self.names().result(name));
-            let deadline = self.deadline(timeout)?;
-            let reply = retry_until_answered(&deadline, |deadline| async move {
-                self.0.topology.run(name, script, None, &deadline).await
-            });
-            let reply = reply.await?;
-            let result = reply::raw_value(&reply)?;
-            Ok(result.map(|result| String::from_utf8_lossy(result).into_owned()))
-        })
+        Box::pin(self.read_result(name, timeout))
     }
 
     #[cfg(feature = "queue")]

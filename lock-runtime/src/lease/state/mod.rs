@@ -58,6 +58,9 @@ pub(crate) struct LeaseInner {
     is_used: AtomicBool,
     /// A std mutex, held for a few instructions. No user's code runs under it.
     progress: Mutex<Progress>,
+    /// Set before the body of a call with `once` begins.
+    #[cfg(feature = "queue")]
+    pub(crate) result: OnceLock<Box<crate::cached_result::PendingResult>>,
     /// Set when the lease is watched.
     pub(crate) timer_key: OnceLock<TimerKey>,
     /// Notified when the lease is lost. The first owner's body has `body_waker` instead.
@@ -149,6 +152,8 @@ impl LeaseInner {
             owners: AtomicU32::new(1),
             is_used: AtomicBool::new(false),
             progress: Mutex::new(progress),
+            #[cfg(feature = "queue")]
+            result: OnceLock::new(),
             timer_key: OnceLock::new(),
             lost: Notify::new(),
             body_waker: AtomicWaker::new(),

@@ -284,11 +284,13 @@ pub(super) fn others() -> Vec<Case> {
 }
 
 pub(super) fn results() -> Vec<Case> {
-    let remember =
-        |claim: &str, result: &str, ttl: &str| eval("remember", &["lock:a", "result"], &[claim, result, ttl]);
+    let remember = |claim: &str, result: &str, ttl: &str| {
+        let keys = ["lock:a", "fences", "waiters", "result"];
+        eval("release_with_result", &keys, &[claim, "0", "", result, ttl])
+    };
     vec![
         Case::new(
-            "only the holder of the lock can store a result",
+            "only the holder of the lock can store a result, which releases the lock",
             [
                 remember("me", "1", "5000"),
                 ask("SET lock:a you PX 5000"),
@@ -297,10 +299,10 @@ pub(super) fn results() -> Vec<Case> {
                 remember("you", "1", "5000"),
                 ask("GET result"),
                 ask("PTTL result"),
+                ask("EXISTS lock:a"),
+                remember("you", "1", "5000"),
                 remember("you", "2", "9000"),
                 ask("GET result"),
-                ask("PTTL result"),
-                ask("DEL lock:a"),
                 ask("RPUSH lock:a you"),
                 remember("you", "3", "5000"),
                 ask("GET result"),

@@ -1,13 +1,14 @@
 -- Ties the caller's transaction to a lease: nobody can delete the holder's rows, and so take its locks, until the transaction
--- has ended. FOR KEY SHARE lets renewals pass.
+-- has ended. FOR KEY SHARE lets renewals pass. `locks` is {names}, or {names, result, result_ms} to store a result, too.
 CREATE OR REPLACE FUNCTION distributed_lock.tie(locks text, lease_fence bigint) RETURNS boolean LANGUAGE plpgsql
 SET enable_seqscan = off AS $$
 DECLARE
+  request jsonb := locks;
   lock_name text;
   lease_ms bigint;
   idle_limit interval := current_setting('idle_in_transaction_session_timeout');
 BEGIN
-  FOR lock_name IN SELECT jsonb_array_elements_text(locks::jsonb) LOOP
+  FOR lock_name IN SELECT jsonb_array_elements_text(request->'names') LOOP
     SELECT ttl_ms INTO lease_ms FROM distributed_lock.holder
     WHERE name = lock_name AND fence = lease_fence AND NOT is_released FOR KEY SHARE;
     EXIT WHEN NOT FOUND;
@@ -15,6 +16,13 @@ BEGIN
   IF lease_ms IS NULL THEN
     RAISE 'the lease with fence % is lost, so this transaction must not commit; if that happens each time, '
       'begin the transaction inside the locked body, in the database of the lock URL', lease_fence USING ERRCODE = 'DL001';
+  END IF;
+  IF request ? 'result' THEN
+    PERFORM pg_advisory_xact_lock(distributed_lock.result_lock(lock_name));
+    IF distributed_lock.store_result(lock_name, request) IS DISTINCT FROM request->>'result' THEN
+      RAISE 'the call with fence % has stored another result already; use `with_result` once, in the last transaction of the body',
+        lease_fence USING ERRCODE = 'unique_violation';
+    END IF;
   END IF;
   -- Otherwise a process that stands still would keep the lock for ever.
   IF idle_limit = '0' OR idle_limit > distributed_lock.from_ms(lease_ms) THEN
@@ -283,12 +291,37 @@ BEGIN
     WHERE starts_with(name, request->>'prefix'));
 END $$;
 
--- Stores the result of a call, if its claim holds the lock.
-CREATE OR REPLACE FUNCTION distributed_lock.remember(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+-- The advisory lock of a transaction that stores the result for this name.
+CREATE OR REPLACE FUNCTION distributed_lock.result_lock(lock_name text) RETURNS bigint LANGUAGE sql IMMUTABLE
+AS $$ SELECT hashtextextended(lock_name, 1819239276) $$;
+
+-- Stores the result of a call, unless there is one: a committed result is never overwritten. Returns the one that counts.
+CREATE OR REPLACE FUNCTION distributed_lock.store_result(lock_name text, request jsonb) RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
-  PERFORM set_memo('result', name, request->>'result', from_ms((request->'keep_ms')::bigint))
-  FROM holder WHERE name = request->'names'->>0 AND token = (request->>'token')::uuid AND until > clock;
-  RETURN to_jsonb(FOUND);
+  INSERT INTO distributed_lock.memo
+  VALUES ('result', lock_name, request->>'result', clock_timestamp() + distributed_lock.from_ms((request->'result_ms')::bigint))
+  ON CONFLICT (kind, key) DO UPDATE SET value = excluded.value, until = excluded.until WHERE memo.until <= clock_timestamp();
+  IF FOUND THEN
+    RETURN request->>'result';
+  END IF;
+  RETURN (SELECT value FROM distributed_lock.memo WHERE kind = 'result' AND key = lock_name);
+END $$;
+
+-- Stores the result of a call and releases its lock. Returns false if its claim does not hold the lock, and no earlier request has
+-- stored the result.
+CREATE OR REPLACE FUNCTION distributed_lock.release_with_result(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  lock_name text := request->'names'->>0;
+BEGIN
+  IF NOT EXISTS (SELECT FROM holder WHERE name = lock_name AND token = (request->>'token')::uuid AND until > clock) THEN
+    RETURN to_jsonb(get_memo('result', lock_name) IS NOT DISTINCT FROM request->>'result');
+  END IF;
+  -- If a tied transaction with the result is still open, its end decides. A wait for it would delay all requests of the manager.
+  IF pg_try_advisory_xact_lock(result_lock(lock_name)) THEN
+    PERFORM store_result(lock_name, request);
+  END IF;
+  PERFORM release(request, clock);
+  RETURN 'true';
 END $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.forget(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$

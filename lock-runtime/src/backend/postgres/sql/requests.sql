@@ -59,7 +59,7 @@ BEGIN
       reply := CASE request->>'do'
         WHEN 'renew' THEN renew(request, clock)
         WHEN 'force_release' THEN force_release(request, clock)
-        WHEN 'remember' THEN remember(request, clock)
+        WHEN 'release_with_result' THEN release_with_result(request, clock)
         WHEN 'recall' THEN to_jsonb(get_memo(request->>'kind', request->>'key'))
         WHEN 'forget' THEN forget(request, clock)
         ELSE apply_to_jobs(request, clock)

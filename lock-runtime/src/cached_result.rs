@@ -1,0 +1,151 @@
+//! The record that `once` stores for a success: the value, and which call it answers.
+//!
+//! ```json
+//! {"function":"shop::charge","fingerprint":"9f86d0…","value":{"receipt":7}}
+//! ```
+
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use serde_json::json;
+use serde_json::value::RawValue;
+use sha2::{Digest, Sha256};
+
+use crate::encoding::{EncodingError, Fields, ReadBack, field, object};
+use crate::error::LockError;
+use crate::key::Key;
+
+/// The SHA-256 of the option `fingerprint`, in hexadecimal.
+#[derive(Debug, Clone)]
+pub struct Fingerprint(Box<str>);
+
+/// Hashes the option `fingerprint`.
+pub fn fingerprint<T: AsRef<[u8]> + ?Sized>(request: &T) -> Fingerprint {
+    let hash = Sha256::digest(request.as_ref());
+    Fingerprint(hash.iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+/// The annotated function of a call.
+#[derive(Clone, Copy)]
+pub(crate) struct Function {
+    /// Its module and its name, as operators see it.
+    pub(crate) path: &'static str,
+    /// The type name of an item inside it. Methods of two types in one module have the same path, and differ only here.
+    pub(crate) inner_item: &'static str,
+    pub(crate) formerly: &'static [&'static str],
+}
+
+impl Function {
+    /// Its path with the type of a method, such as `shop::Refund::run`.
+    fn qualified_path(&self) -> String {
+        let function = self.inner_item.rsplit_once("::").map_or(self.path, |(function, _)| function);
+        // Compilers differ in whether they print lifetimes.
+        ["::{{closure}}", "'_, ", "'_ ", "<'_>"]
+            .iter()
+            .fold(function.to_owned(), |name, noise| name.replace(noise, ""))
+    }
+}
+
+/// How one call with `once` reads and writes records.
+pub(crate) struct ResultSpec {
+    /// `None` for a [`LockRequest`](crate::LockRequest).
+    pub(crate) function: Option<Function>,
+    pub(crate) fingerprint: Option<Fingerprint>,
+    /// For how long a result is stored.
+    pub(crate) ttl: Duration,
+    /// For the type of the function's value.
+    pub(crate) read_back: ReadBack,
+}
+
+impl ResultSpec {
+    /// The record of a success. One whose value cannot be stored has the reason instead, so that it still counts.
+    pub(crate) fn record(&self, value: Result<&RawValue, &str>) -> String {
+        let path = self.function.map(|function| function.path);
+        let qualified = self.function.map(|function| function.qualified_path());
+        let labels = [
+            ("function", path),
+            ("qualified", qualified.as_deref().filter(|qualified| Some(*qualified) != path)),
+            ("fingerprint", self.fingerprint.as_ref().map(|hash| &*hash.0)),
+            ("error", value.err()),
+        ];
+        let labels = labels.into_iter().filter_map(|(name, text)| Some((name, json!(text?).to_string())));
+        object(labels.chain(value.ok().map(|value| ("value", value.to_string()))))
+    }
+
+    /// Returns the value of `record`, if it answers this call.
+    pub(crate) fn read<T>(
+        &self,
+        key: &Key,
+        record: &str,
+        decode: fn(&str) -> Result<T, EncodingError>,
+    ) -> Result<T, LockError> {
+        let unreadable = |source| LockError::UnreadableResult {
+            key: key.clone(),
+            source,
+        };
+        let fields: Fields = serde_json::from_str(record).map_err(|error| unreadable(error.into()))?;
+        if let Some(reason) = self.mismatch(&fields) {
+            return Err(LockError::ResultMismatch {
+                key: key.clone(),
+                reason,
+            });
+        }
+        match fields.get("value") {
+            Some(value) => decode(value.get()).map_err(unreadable),
+            None => {
+                let error: String = field(&fields, "error").unwrap_or_default();
+                Err(unreadable(format!("the call succeeded, but its value could not be stored: {error}").into()))
+            }
+        }
+    }
+
+    fn mismatch(&self, fields: &Fields) -> Option<String> {
+        if let (Some(own), Some(path)) = (self.function, field::<String>(fields, "function")) {
+            let qualified = field(fields, "qualified").unwrap_or_else(|| path.clone());
+            let is_former = own.formerly.iter().any(|former| *former == path || *former == qualified);
+            if !is_former && qualified != own.qualified_path() {
+                return Some(format!(
+                    "it is the result of `{qualified}`; give each function a key of its own, or, if this one was renamed, write `formerly = \"{path}\"`"
+                ));
+            }
+        }
+        let own = self.fingerprint.as_ref().map(|hash| &*hash.0);
+        (field::<String>(fields, "fingerprint").as_deref() != own)
+            .then(|| "it has another `fingerprint`; use a new key for a new request".to_owned())
+    }
+}
+
+/// The result that the release of a lease stores.
+pub(crate) struct PendingResult {
+    pub(crate) spec: ResultSpec,
+    /// `Some` from the moment at which the body has returned `Ok`. A std mutex, held for a move.
+    record: Mutex<Option<String>>,
+}
+
+impl PendingResult {
+    pub(crate) fn new(spec: ResultSpec) -> Self {
+        Self {
+            spec,
+            record: Mutex::new(None),
+        }
+    }
+
+    pub(crate) fn set(&self, value: Result<&RawValue, &str>) {
+        let record = self.spec.record(value);
+        *self.record.lock().unwrap_or_else(PoisonError::into_inner) = Some(record);
+    }
+
+    pub(crate) fn take(&self) -> Option<NewResult> {
+        let record = self.record.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+        Some(NewResult {
+            record,
+            ttl: self.spec.ttl,
+        })
+    }
+}
+
+/// A record that will be stored, and for how long.
+pub(crate) struct NewResult {
+    pub(crate) record: String,
+    pub(crate) ttl: Duration,
+}
