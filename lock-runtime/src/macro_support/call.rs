@@ -236,7 +236,7 @@ impl<R> Call<R> {
 
     /// The options of a call that has not started, with the values that are not constant.
     #[cfg(feature = "queue")]
-    pub(super) fn options(&self) -> CallOptions {
+    pub(crate) fn options(&self) -> CallOptions {
         match &self.phase {
             CallPhase::NotStarted { rare: Some(rare), .. } => rare.options,
             _ => *self.options,

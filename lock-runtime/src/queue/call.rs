@@ -35,7 +35,7 @@ pub struct Call<R> {
     job: Option<JobRun>,
     /// The option `manager`.
     manager: Option<LockManager>,
-    /// The key, if somebody else holds its lock.
+    /// The key, if somebody else holds its lock, or earlier calls wait for it.
     taken: Option<Key>,
 }
 
@@ -43,7 +43,7 @@ pub struct Call<R> {
 pub enum Entered<R> {
     /// The call holds the lock: run the body.
     Held,
-    /// Somebody else holds the lock: store the arguments.
+    /// Somebody else holds the lock, or earlier calls wait for it: store the arguments.
     Taken,
     /// The call has ended with this outcome. Boxed, so that the future of the function stays small.
     Over(Box<BodyOutcome<R>>),
@@ -119,7 +119,12 @@ impl<R> Call<R> {
                 let wait = if job.lease().is_early { Duration::ZERO } else { MAX_WAIT_IN_QUEUE };
                 self.inner.set(CallOptions::for_worker, wait);
             }
-            None => self.check_job_store()?,
+            None => {
+                self.taken = self.key_with_unfinished_jobs().await?;
+                if self.taken.is_some() {
+                    return Ok(Entered::Taken);
+                }
+            }
         }
         match (self.inner.acquire().await, &self.job) {
             (Ok(()), None) => Ok(Entered::Held),
@@ -166,15 +171,16 @@ impl<R> Call<R> {
         Ok(PreparedCall::of_job(key.namespace(), &job))
     }
 
-    /// Returns an error if the backend stores no calls. That is checked on every call, so that it does not depend on whether the
-    /// lock is free.
-    fn check_job_store(&self) -> Result<(), LockError> {
+    /// Returns the key of a direct call that must be stored although its lock may be free: it would pass earlier calls.
+    fn key_with_unfinished_jobs(&self) -> impl Future<Output = Result<Option<Key>, LockError>> + use<R> {
         let manager = self.manager.clone().or_else(LockManager::installed);
-        match manager {
-            Some(manager) if manager.0.shared.jobs().is_none() => {
-                Err(crate::backend::Capability::Jobs.unsupported(self.inner.requested_key()))
+        let (key, options) = (self.inner.requested_key().cloned(), self.inner.options());
+        async move {
+            match manager.zip(key) {
+                Some((manager, key)) => enqueue::key_with_unfinished_jobs(&manager, key, &options).await,
+                // The acquire reports it.
+                None => Ok(None),
             }
-            _ => Ok(()),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Stores a call whose lock somebody else holds.
+//! Stores a call whose lock somebody else holds, or for whose key earlier calls are stored.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,11 +15,51 @@ use crate::backend::Applied;
 use crate::backend::job_store::{EnqueueReply, NewJob};
 use crate::error::LockError;
 use crate::key::Key;
+use crate::lease::reentrancy::find_held;
 use crate::manager::LockManager;
+use crate::options::CallOptions;
 use crate::queue_settings::QueueSettings;
 
 /// The time limits for deleting a call whose caller got no ticket.
 const WITHDRAWAL_RETRY: RetryLimits = RetryLimits::new(Duration::from_secs(1), Duration::from_secs(600));
+
+/// Returns `key` with its namespace if a direct call must go behind its jobs.
+pub(super) async fn key_with_unfinished_jobs(
+    manager: &LockManager,
+    mut key: Key,
+    options: &CallOptions,
+) -> Result<Option<Key>, LockError> {
+    let shared = &manager.0.shared;
+    shared.add_namespace(&mut key)?;
+    let resolved = shared.resolve_options(options, &key)?;
+    let client = JobStoreClient::new(manager, Some(&key))?;
+    let (surrounding, caller) = find_held(shared, &key.clone().into(), resolved.mode);
+    // The acquire joins the surrounding lease, which may be that of one of these jobs, or it refuses the call.
+    if surrounding.is_some() || shared.is_closed_to(caller) {
+        return Ok(None);
+    }
+    let (clock, group) = (client.background().clock, Arc::<str>::from(key.as_str()));
+    let started = clock.now();
+    let reply = client.request(
+        RetryLimits::FOR_CALLER,
+        move |store, timeout| {
+            let group = Arc::clone(&group);
+            Box::pin(async move { store.has_unfinished(&group, timeout).await })
+        },
+        |has_unfinished| has_unfinished,
+    );
+    match reply.await {
+        Ok(false) => Ok(None),
+        Ok(true) => {
+            resolved.lease.metrics.queued(clock.now().since(started));
+            Ok(Some(key))
+        }
+        Err(failure) => {
+            resolved.lease.metrics.unavailable(clock.now().since(started));
+            Err(client.error(Some(key), failure))
+        }
+    }
+}
 
 /// Stores a call, and returns its ticket when the backend has confirmed it.
 ///

@@ -71,6 +71,10 @@ pub(super) fn run_settled(run: Option<&Span>, job: &LeasedJob, result: &JobResul
             debug!(%ticket, "call handed back to the queue");
             "handed back"
         }
+        (_, JobResult::Postponed { delay, error, .. }) => {
+            debug!(%ticket, delay_ms = millis(*delay), error = shown_error(error), "call did not get its lock, and will be tried again");
+            "again"
+        }
         (_, JobResult::Dead { cause, error }) => {
             error!(%ticket, cause, error = shown_error(error), "call became a dead letter; see `distributed-lock queue`");
             "dead"

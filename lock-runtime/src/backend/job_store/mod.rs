@@ -7,7 +7,7 @@
 //! | | waiting | `enqueue` |
 //! | waiting | running | `lease` |
 //! | running | ended | `settle` with `Done` |
-//! | running | waiting | `settle` with `Retry` or `HandedBack`, or the lease expired |
+//! | running | waiting | `settle` with `Retry`, `Postponed` or `HandedBack`, or the lease expired |
 //! | running | unsupported | `settle` with `Unsupported` |
 //! | unsupported | running | `lease` by a worker that can run the job |
 //! | running, unsupported | dead | `settle` with `Dead`, no attempt is left, or unsupported for too long |
@@ -166,6 +166,8 @@ pub(crate) enum JobResult {
         cause: String,
         error: String,
     },
+    /// The body did not run, because its lock was taken or the backend was away. As `Retry`, but this is no attempt.
+    Postponed { delay: Duration, for_lock: bool, error: String },
     /// The worker cannot run the job. This is no attempt.
     Unsupported { cause: String, error: String },
     /// The worker did not finish the job. This is no attempt, and the planned time stays.
@@ -292,6 +294,9 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Adds a job to the end of its group.
     fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> BoxFuture<'a, Result<EnqueueReply, Failure>>;
 
+    /// Returns true if `group` has a job that has neither ended nor died.
+    fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BoxFuture<'a, Result<bool, Failure>>;
+
     /// Leases jobs to a worker: first the unsupported ones that it can run, then those that are due or whose lock may be free.
     ///
     /// Before that, it ends expired leases. Each counts as a failed attempt.
@@ -315,7 +320,7 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Stores the result of a job, which ends the lease. `notify`: send a message if there may be another job to lease.
     ///
     /// When a job leaves its group, the next one can be leased at once if it waits for the lock, which was probably released just
-    /// now. Its planned time is then at least its delay from now, so that this first try is an early one and costs no attempt.
+    /// now. Its planned time is then at least its delay from now, so that this first try is an early one and does not wait.
     fn settle<'a>(
         &'a self,
         id: Uuid,

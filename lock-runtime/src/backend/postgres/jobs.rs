@@ -83,6 +83,12 @@ impl JobStore for PostgresJobStore {
         })
     }
 
+    fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> Reply<bool> {
+        let request = json!({"do": "has_unfinished", "namespace": self.namespace, "key": group});
+        // Each direct call asks this, so it must not wait behind workers or lists.
+        Box::pin(self.database.locks.request(request, timeout, Value::as_bool))
+    }
+
     fn lease<'a>(&'a self, request: &'a LeaseJobsRequest, timeout: Duration) -> Reply<LeasedJobs> {
         let (soonest, latest) = match request.upcoming {
             LookAhead::Nothing => (0, 0),
@@ -120,6 +126,9 @@ impl JobStore for PostgresJobStore {
             JobResult::HandedBack => json!({"result": "handed back"}),
             JobResult::Dead { cause, error } => json!({"result": "dead", "cause": cause, "error": error}),
             JobResult::Unsupported { cause, error } => json!({"result": "unsupported", "cause": cause, "error": error}),
+            JobResult::Postponed { delay, for_lock, error } => json!({
+                "result": "postponed", "error": error, "delay_ms": millis(*delay), "waits_for_lock": for_lock,
+            }),
             JobResult::Retry {
                 delay,
                 for_lock,

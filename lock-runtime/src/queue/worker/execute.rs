@@ -16,7 +16,7 @@ use super::super::status::DeathCause;
 use super::super::telemetry;
 use super::WorkerState;
 use super::free_lock_watch::LockWatches;
-use crate::backend::job_store::{JobResult, LeasedJob, SettleReply, retry_delay};
+use crate::backend::job_store::{JobResult, LeasedJob, MAX_RETRY_DELAY, SettleReply, retry_delay};
 use crate::error::{LockError, LostReason};
 use crate::manager::LockManager;
 
@@ -94,7 +94,7 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
                 // The second try can read the arguments. This worker would get such a call again, so the failure must count
                 // as an attempt.
                 Some(RunReport::Unreadable(unreadable)) if context.supports(&job.payload) => {
-                    AfterRun::again(&job, false, &unreadable.reason)
+                    AfterRun::again(&job, &unreadable.reason)
                 }
                 Some(RunReport::Unreadable(unreadable)) => {
                     context.report_unsupported(&payload.function, &unreadable.reason);
@@ -104,7 +104,7 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
             },
             Err(panic) => {
                 let text = telemetry::panic_text(&*panic);
-                AfterRun::again_because(DeathCause::Panicked, &job, false, &text)
+                AfterRun::again_because(DeathCause::Panicked, &job, &text)
             }
         };
         finish(&context, job_run.lease(), &job, Some(&run), after).await;
@@ -143,17 +143,34 @@ impl AfterRun {
     }
 
     /// For a run whose body did not end.
-    fn again(job: &LeasedJob, for_lock: bool, error: &str) -> Self {
-        Self::again_because(DeathCause::Exhausted, job, for_lock, error)
+    fn again(job: &LeasedJob, error: &str) -> Self {
+        Self::again_because(DeathCause::Exhausted, job, error)
+    }
+
+    /// For a call whose body did not begin. It uses no attempt.
+    fn postponed(job: &LeasedJob, error: &LockError) -> Self {
+        let mut delay = retry_delay(job.delay, job.tried);
+        // Another version of the program may have stored the call, with another key. The lock of that key is not watched.
+        let for_lock = error.is_conflict() && error.key().is_some_and(|key| key.as_str() == job.group);
+        if for_lock {
+            // The delay grows without attempts, too: each try keeps a place of the worker, and the release ends the delay.
+            delay = delay.max((job.age / 2).min(MAX_RETRY_DELAY));
+        }
+        Self {
+            result: Some(JobResult::Postponed {
+                delay: with_jitter(delay),
+                for_lock,
+                error: truncate(&error.to_string()),
+            }),
+            watch_after: for_lock.then_some(Duration::ZERO),
+        }
     }
 
     /// `cause` applies if that was the last attempt.
-    fn again_because(cause: DeathCause, job: &LeasedJob, for_lock: bool, error: &str) -> Self {
-        // Random, so that calls that failed together are not tried together.
-        let delay = retry_delay(job.delay, job.tried).mul_f64(1.0 + fastrand::f64());
+    fn again_because(cause: DeathCause, job: &LeasedJob, error: &str) -> Self {
         Self::settled(JobResult::Retry {
-            delay,
-            for_lock,
+            delay: with_jitter(retry_delay(job.delay, job.tried)),
+            for_lock: false,
             cause: cause.name().to_owned(),
             error: truncate(error),
         })
@@ -162,7 +179,7 @@ impl AfterRun {
     fn of(report: Option<RunReport>, job: &LeasedJob) -> Self {
         match report {
             Some(RunReport::Ended(Ok(()))) => Self::settled(JobResult::Done),
-            Some(RunReport::Ended(Err(error))) => Self::again_because(DeathCause::Failed, job, false, &error),
+            Some(RunReport::Ended(Err(error))) => Self::again_because(DeathCause::Failed, job, &error),
             Some(RunReport::Unreadable(unreadable)) => Self::unsupported(unreadable.cause, &unreadable.reason),
             // Another worker has the job now, or has ended it.
             Some(RunReport::Superseded) => Self {
@@ -172,8 +189,8 @@ impl AfterRun {
             Some(RunReport::Refused(error)) => Self::refused(&error, job),
             // A shutdown of the manager is no failure of the call.
             Some(RunReport::Lost(LostReason::Shutdown)) => Self::settled(JobResult::HandedBack),
-            Some(RunReport::Lost(reason)) => Self::again(job, false, &format!("the lease was lost: {reason}")),
-            None => Self::again_because(DeathCause::Failed, job, false, "the function did not return"),
+            Some(RunReport::Lost(reason)) => Self::again(job, &format!("the lease was lost: {reason}")),
+            None => Self::again_because(DeathCause::Failed, job, "the function did not return"),
         }
     }
 
@@ -185,24 +202,22 @@ impl AfterRun {
                 reason: LostReason::Shutdown,
                 ..
             } => Self::settled(JobResult::HandedBack),
-            // Another version of the program stored the call, with another key. The lock of that key is not watched.
-            LockError::Conflict { key, .. } if key.as_str() != job.group => Self::again(job, false, &error.to_string()),
-            LockError::Conflict { .. } if job.early.is_zero() => Self {
-                watch_after: Some(Duration::ZERO),
-                ..Self::again(job, true, &error.to_string())
-            },
-            // The lock was free for a moment, and another caller was faster. That is no attempt, and the planned time
-            // stays.
-            LockError::Conflict { .. } => Self {
+            // The lock was free for a moment, and another caller was faster. The planned time stays.
+            LockError::Conflict { key, .. } if key.as_str() == job.group && !job.early.is_zero() => Self {
                 result: Some(JobResult::HandedBack),
                 watch_after: Some(Duration::from_millis(fastrand::u64(RETRY_DELAY_MS.0..RETRY_DELAY_MS.1))),
             },
-            error if error.is_unavailable() || error.is_lost() => Self::again(job, false, &error.to_string()),
-            // An option of this worker is wrong. The next worker may have a correct one.
-            LockError::InvalidOption { .. } => Self::again(job, false, &error.to_string()),
+            error if error.is_conflict() || error.is_unavailable() || error.is_lost() => Self::postponed(job, error),
+            // An option of this worker is wrong. The next worker may have a correct one. If none has, the attempts run out.
+            LockError::InvalidOption { .. } => Self::again(job, &error.to_string()),
             error => Self::dead(DeathCause::Refused, &error.to_string()),
         }
     }
+}
+
+/// Adds a random time, so that calls that failed together are not tried together.
+fn with_jitter(delay: Duration) -> Duration {
+    delay.mul_f64(1.0 + fastrand::f64())
 }
 
 /// Limits the size of stored error texts.

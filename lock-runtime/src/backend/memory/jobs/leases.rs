@@ -238,6 +238,12 @@ impl JobTable {
                     (None, SettleReply::Settled)
                 }
             }
+            JobResult::Postponed { delay, for_lock, error } => {
+                job.error = Some(error.clone());
+                job.for_lock = *for_lock;
+                job.due = now.saturating_add(millis(*delay));
+                (None, SettleReply::Settled)
+            }
             JobResult::Dead { cause, error } => {
                 job.tried += 1;
                 job.error = Some(error.clone());

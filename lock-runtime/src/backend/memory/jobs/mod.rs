@@ -118,6 +118,10 @@ impl JobStore for MemoryJobStore {
         ))
     }
 
+    fn has_unfinished<'a>(&'a self, group: &'a str, _timeout: Duration) -> BoxFuture<'a, Result<bool, Failure>> {
+        ready(Ok(self.table().groups.get(group).is_some_and(|jobs| !jobs.is_empty())))
+    }
+
     fn lease<'a>(
         &'a self,
         request: &'a LeaseJobsRequest,

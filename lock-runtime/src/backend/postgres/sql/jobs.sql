@@ -3,6 +3,16 @@
 CREATE OR REPLACE FUNCTION distributed_lock.group_name(namespace text, lock_name text) RETURNS text LANGUAGE sql IMMUTABLE
 AS $$ SELECT length(namespace)::text || ' ' || lock_name $$;
 
+-- The position of a new job. Logical replication does not copy the sequence, and the clock can be set back. The larger of the two
+-- still grows.
+CREATE OR REPLACE FUNCTION distributed_lock.next_position() RETURNS bigint LANGUAGE plpgsql AS $$
+DECLARE
+  counted bigint := nextval('distributed_lock.job_position');
+  clock bigint := distributed_lock.epoch_us(clock_timestamp());
+BEGIN
+  RETURN CASE WHEN counted < clock THEN setval('distributed_lock.job_position', clock) ELSE counted END;
+END $$;
+
 -- Stores a call in the caller's transaction. It locks no other row and sends no message, so transactions do not wait for each
 -- other. A worker finds the call at its next request.
 CREATE OR REPLACE FUNCTION distributed_lock.store_call(prepared_call text) RETURNS boolean LANGUAGE plpgsql AS $$
@@ -11,10 +21,10 @@ DECLARE
   clock timestamptz := clock_timestamp();
   due timestamptz := clock + distributed_lock.from_ms((request->'delay_ms')::bigint);
 BEGIN
-  INSERT INTO distributed_lock.job (id, namespace, key, job_group, payload, stored_at, state_at, due_at, delay_ms, attempts)
+  INSERT INTO distributed_lock.job (id, namespace, key, job_group, position, payload, stored_at, state_at, due_at, delay_ms, attempts)
   VALUES ((request->>'id')::uuid, request->>'namespace', request->>'key',
     distributed_lock.group_name(request->>'namespace', concat(request->>'namespace', request->>'key')),
-    request->>'payload', clock, due, due, (request->'delay_ms')::bigint, (request->'attempts')::bigint);
+    distributed_lock.next_position(), request->>'payload', clock, due, due, (request->'delay_ms')::bigint, (request->'attempts')::bigint);
   RETURN true;
 END $$;
 
@@ -24,7 +34,7 @@ BEGIN
 END $$;
 
 -- Makes the oldest job of a group its first one, unless there is one. Returns true if it did. With `try_at`, a worker can
--- lease the job from then on. That is before the job is due, so the try costs no attempt.
+-- lease the job from then on. That is before the job is due, so the try does not wait for the lock.
 CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, try_at timestamptz) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
   UPDATE job SET is_first = true, ready_at = coalesce(try_at, due_at),
@@ -82,7 +92,7 @@ END $$;
 CREATE OR REPLACE FUNCTION distributed_lock.send_back(job_id uuid, clock timestamptz) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   UPDATE job SET state = 'waiting', state_at = clock, due_at = clock, job_group = group_name(namespace, namespace || key),
-    position = DEFAULT, tried = 0, waits_for_lock = true, cause = NULL, error = NULL WHERE id = job_id;
+    position = next_position(), tried = 0, waits_for_lock = true, cause = NULL, error = NULL WHERE id = job_id;
   PERFORM admit(job_id, NULL);
 END $$;
 
@@ -214,7 +224,7 @@ BEGIN
   WHEN 'done' THEN has_ready := end_job(j, 'done');
   WHEN 'dead', 'exhausted' THEN has_ready := end_job(j, 'dead');
   WHEN 'handed back' THEN PERFORM reschedule(j, j.due_at);
-  WHEN 'retry' THEN
+  WHEN 'retry', 'postponed' THEN
     j.waits_for_lock := request->'waits_for_lock';
     PERFORM reschedule(j, clock + from_ms((request->'delay_ms')::bigint));
   WHEN 'unsupported' THEN
@@ -295,6 +305,8 @@ BEGIN
     END IF;
     PERFORM store_call(request::text);
     PERFORM admit((request->>'id')::uuid, NULL);
+  WHEN 'has_unfinished' THEN
+    RETURN to_jsonb(EXISTS (SELECT FROM job WHERE job_group = group_name(queue, queue || (request->>'key'))));
   WHEN 'lease' THEN RETURN lease_jobs(request, queue, clock);
   WHEN 'extend' THEN
     FOR lease_token IN SELECT jsonb_array_elements_text(request->'tokens') LOOP

@@ -12,7 +12,8 @@ BEGIN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
 
-  IF NOT EXISTS (SELECT FROM distributed_lock.version) THEN
+  -- Not by the row in `version`: a database that was restored without its data has the tables, and no rows.
+  IF to_regclass('distributed_lock.fence') IS NULL THEN
     CREATE SEQUENCE distributed_lock.fence;
     CREATE SEQUENCE distributed_lock.job_position;
 
@@ -63,7 +64,7 @@ BEGIN
       key text NOT NULL,
       -- The jobs of one group need the same lock, and run in the order of their positions. NULL: the job is dead.
       job_group text COLLATE "C",
-      position bigint NOT NULL DEFAULT nextval('distributed_lock.job_position'),
+      position bigint NOT NULL,
       is_first boolean NOT NULL DEFAULT false,
       -- A transaction of the user has stored it, and no worker has seen it yet.
       is_new boolean NOT NULL DEFAULT true,

@@ -136,8 +136,8 @@ local function end_lease(id, record, how)
 end
 
 -- Removes a job from its state and its group. Returns true if there may be another job to lease: the next one of the group,
--- whose lock was probably released just now. That one is planned for its delay from now, so that the first try costs no
--- attempt.
+-- whose lock was probably released just now. That one is planned for its delay from now, so that the first try does not
+-- wait for the lock.
 local function leave(id, record, how)
   if record.cause then
     redis.call('ZREM', DEAD, id)

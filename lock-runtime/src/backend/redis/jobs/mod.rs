@@ -14,7 +14,7 @@ use std::time::Duration;
 use redis::Value;
 use uuid::Uuid;
 
-use self::scripts::{CANCEL, COUNT, ENQUEUE, EXTEND, FIND, LEASE, LIST, MAKE_DUE, RETRY, SETTLE, SWEEP_DEAD};
+use self::scripts::{CANCEL, COUNT, ENQUEUE, EXTEND, FIND, HAS_UNFINISHED, LEASE, LIST, MAKE_DUE, RETRY, SETTLE, SWEEP_DEAD};
 use super::super::job_store::{
     CallState, Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult,
     JobStore, LeaseJobsRequest, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_WORKER_DEATHS, NewJob, SettleReply,
@@ -131,6 +131,21 @@ impl JobStore for RedisJobStore {
         Box::pin(self.request("enqueue", script, timeout, reply::enqueued))
     }
 
+    fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BoxFuture<'a, Result<bool, Failure>> {
+        Box::pin(async move {
+            let script = self.call(&HAS_UNFINISHED).arg(group);
+            let background = self.background.get().ok_or_else(runtime_ended)?;
+            let deadline = Deadline::after(&background, timeout);
+            let [calls, _, groups, ..] = &self.keys;
+            let last_job = match self.servers.run_unsplit(calls, &script, None, &deadline).await? {
+                Some(reply) => reply,
+                // The slot is moving. Direct calls go on, because a command with one key finds it.
+                None => self.servers.run_command(groups, redis::cmd("HGET").arg((groups, group)), &deadline).await?,
+            };
+            Ok(last_job != Value::Nil)
+        })
+    }
+
     fn lease<'a>(
         &'a self,
         request: &'a LeaseJobsRequest,
@@ -189,6 +204,9 @@ impl JobStore for RedisJobStore {
                 cause,
                 error,
             } => script.arg(("retry", millis(*delay), flag(*for_lock), error, cause)),
+            JobResult::Postponed { delay, for_lock, error } => {
+                script.arg(("postponed", millis(*delay), flag(*for_lock), error))
+            }
             JobResult::Unsupported { cause, error } => script.arg("unsupported").arg(cause).arg(error),
             JobResult::HandedBack => script.arg("handed_back"),
         };

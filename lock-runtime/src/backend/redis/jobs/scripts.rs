@@ -14,6 +14,7 @@ macro_rules! script {
 }
 
 pub(super) static ENQUEUE: LuaScript = script!("enqueue.lua");
+pub(super) static HAS_UNFINISHED: LuaScript = script!("has_unfinished.lua");
 pub(super) static LEASE: LuaScript = script!("lease.lua");
 pub(super) static EXTEND: LuaScript = script!("extend.lua");
 pub(super) static SETTLE: LuaScript = script!("settle.lua");

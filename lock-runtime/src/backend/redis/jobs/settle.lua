@@ -1,5 +1,6 @@
 -- ARGV: id, token, 1 to notify the workers, result. After 'dead' and 'unsupported': cause, error. After 'retry': delay, 1
--- if the job waits for its lock, error, cause of death if this was the last attempt.
+-- if the job waits for its lock, error, cause of death if this was the last attempt. After 'postponed': the first three
+-- of these.
 -- Returns 1 settled, 2 dead because no attempt is left, 0 not leased.
 local id, token, must_notify, result = ARGV[3], ARGV[4], ARGV[5] == '1', ARGV[6]
 local record = read(id)
@@ -46,12 +47,13 @@ elseif result == 'handed_back' then
   wait(id, record, true)
   has_due = true
 else
-  record.tried = record.tried + 1
-  if record.tried >= record.attempts then
+  local is_attempt = result == 'retry'
+  record.tried = record.tried + (is_attempt and 1 or 0)
+  if is_attempt and record.tried >= record.attempts then
     has_due = dead_letter(id, record, ARGV[10], ARGV[9], 'exhausted')
     reply = 2
   else
-    end_lease(id, record, 'retry')
+    end_lease(id, record, result)
     record.due, record.for_lock, record.error = now + tonumber(ARGV[7]), tonumber(ARGV[8]), ARGV[9]
     wait(id, record, true)
     has_due = true
