@@ -108,6 +108,10 @@ pub(super) fn dead_lettered(calls: &[Uuid]) {
     }
 }
 
+pub(super) fn evicted(dead_letters: u64) {
+    error!(dead_letters, "the Redis server has evicted a part of the queue; calls that could not be restored are dead letters; set `maxmemory-policy noeviction`");
+}
+
 pub(super) fn state_missing(missing: &str) {
     warn!("{missing}; if no other worker can run its calls, they become dead letters after an hour");
 }

@@ -115,6 +115,8 @@ pub(crate) struct LeasedJobs {
     pub(crate) unsupported: Vec<UnsupportedJob>,
     /// The time until there may be another job to lease. `None` if no job will become due without a new request.
     pub(crate) next: Option<Duration>,
+    /// `Some` if the server has evicted a part of the store since the last request: the number of jobs that died of it.
+    pub(crate) lost_to_eviction: Option<u64>,
 }
 
 /// A job that was leased to a worker.

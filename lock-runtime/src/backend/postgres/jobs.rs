@@ -279,6 +279,7 @@ fn read_leased(reply: &Value) -> Option<LeasedJobs> {
         dead: array(&reply["dead"], read_id)?,
         unsupported: array(&reply["unsupported"], unsupported)?,
         next: duration(&reply["next_ms"]),
+        lost_to_eviction: None,
     })
 }
 

@@ -237,10 +237,12 @@ fn check_server_info(server: &str, info: &ServerInfo) -> Result<(), Failure> {
     }
     match info.get("maxmemory_policy") {
         Some("noeviction") => {}
+        // Without a limit, nothing is evicted.
+        Some(_) if info.get("maxmemory") == Some("0") => {}
         Some(policy) => tracing::warn!(
             server,
             policy,
-            "the Redis server evicts keys when its memory is full, and then locks are lost; set `maxmemory-policy noeviction`"
+            "the Redis server evicts keys when its memory is full, and then locks, results of `once` and queued jobs are lost; set `maxmemory-policy noeviction`"
         ),
         None => tracing::info!(
             server,

@@ -215,6 +215,9 @@ impl<'a> Poller<'a> {
                     None => now() + MAX_POLL_INTERVAL,
                 };
                 telemetry::dead_lettered(&reply.dead);
+                if let Some(dead_letters) = reply.lost_to_eviction {
+                    telemetry::evicted(dead_letters);
+                }
                 PollResult {
                     leased,
                     upcoming: reply.upcoming,

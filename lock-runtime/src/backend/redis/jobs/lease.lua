@@ -3,7 +3,8 @@
 -- checked, number of unsupported jobs to return, longest time for which a job may be unsupported, beginning of its error
 -- then; number of the unsupported jobs that the worker can run, their ids; tokens.
 -- Returns {leased, upcoming, dead, unsupported, ms until there may be another job or -1}. leased: {id, token, group,
--- payload, tried, attempts, delay, early, age}; upcoming: {id, group}; unsupported: {id, position, payload}.
+-- payload, tried, attempts, delay, early, age}; upcoming: {id, group}; unsupported: {id, position, payload}. After a repair
+-- (repair.lua), the number of lost jobs follows.
 local lease, max_delay, worker, upcoming = tonumber(ARGV[3]), tonumber(ARGV[4]), ARGV[5], tonumber(ARGV[6])
 local is_latest, min_attempts = ARGV[7] == 'latest', tonumber(ARGV[8])
 local worker_id, last_checked, check_limit = ARGV[9], ARGV[10], tonumber(ARGV[11])
@@ -64,6 +65,7 @@ local function lease_job(id)
   local record = read(id)
   used = used + 1
   record.token, record.worker, record.leased, record.unsupported = free_tokens[used], worker, now, nil
+  record.lease = lease
   redis.call('ZREM', HEADS, id)
   redis.call('ZREM', PENDING, id)
   redis.call('HSET', LEASES, record.token, id)
@@ -147,4 +149,8 @@ end
 if must_notify then
   notify()
 end
-return {leased, waiting, dead, unsupported, next_in}
+local lost = tonumber(redis.call('HGET', LEASES, LOST))
+if lost then
+  redis.call('HDEL', LEASES, LOST)
+end
+return {leased, waiting, dead, unsupported, next_in, lost}

@@ -2,8 +2,8 @@
 --
 -- KEYS, all in one slot:
 --   calls        hash  id -> record (JSON): group, stored, due, delay, attempts, tried, for_lock (1: waits for its lock),
---                      previous (id of the job before it in its group; invalid for the first); if running: token, worker,
---                      leased (time); if dead: cause; if unsupported: unsupported (cause); error
+--                      previous (id of the job before it in its group; none for the first); if running: token, worker,
+--                      leased (time), lease (ms); if dead: cause; if unsupported: unsupported (cause); error
 --   payloads     hash  id -> payload
 --   groups       hash  group -> id of its last job
 --   nexts        hash  id -> id of the next job in its group
@@ -132,7 +132,7 @@ local function end_lease(id, record, how)
   redis.call('ZREM', RUNNING, id)
   redis.call('HSET', LEASES, record.token, '=' .. how)
   remember('t:' .. record.token, LEASE_MEMORY)
-  record.token, record.worker, record.leased = nil, nil, nil
+  record.token, record.worker, record.leased, record.lease = nil, nil, nil, nil
 end
 
 -- Removes a job from its state and its group. Returns true if there may be another job to lease: the next one of the group,
@@ -157,10 +157,11 @@ local function leave(id, record, how)
   local at = next_record.due
   if next_record.for_lock == 1 then
     next_record.due = math.max(next_record.due, now + next_record.delay)
-    write(after, next_record)
     redis.call('ZADD', PENDING, next_record.due, after)
     at = now
   end
+  next_record.previous = nil
+  write(after, next_record)
   redis.call('ZADD', HEADS, at, after)
   return true
 end

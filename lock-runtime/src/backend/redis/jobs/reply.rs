@@ -29,7 +29,7 @@ pub(super) fn enqueued(reply: &Value) -> Option<EnqueueReply> {
 }
 
 pub(super) fn leased_jobs(reply: &Value) -> Option<LeasedJobs> {
-    let [leased, upcoming, dead, unsupported, next] = array(reply)? else {
+    let [leased, upcoming, dead, unsupported, next, lost @ ..] = array(reply)? else {
         return None;
     };
     Some(LeasedJobs {
@@ -51,6 +51,7 @@ pub(super) fn leased_jobs(reply: &Value) -> Option<LeasedJobs> {
             _ => None,
         })?,
         next: duration_or_none(next)?,
+        lost_to_eviction: lost.first().and_then(number),
     })
 }
 

@@ -1,4 +1,4 @@
-//! The scripts of the job store. Each has the text of `lib.lua` in front.
+//! The scripts of the job store. Each has the texts of `lib.lua` and `repair.lua` in front.
 
 use redis::Script;
 
@@ -7,8 +7,8 @@ use super::super::scripts::LuaScript;
 macro_rules! script {
     ($file:literal) => {
         LuaScript::new(
-            || Script::new(concat!(include_str!("lib.lua"), include_str!($file))),
-            concat!(include_str!("lib.lua"), include_str!($file)),
+            || Script::new(concat!(include_str!("lib.lua"), include_str!("repair.lua"), include_str!($file))),
+            concat!(include_str!("lib.lua"), include_str!("repair.lua"), include_str!($file)),
         )
     };
 }
