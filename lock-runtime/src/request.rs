@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use tokio::task::unconstrained;
 
+use crate::background::backoff::JitteredBackoff;
 #[cfg(feature = "queue")]
 use crate::cached_result::{Fingerprint, ResultSpec, fingerprint};
 use crate::error::LockError;
@@ -18,6 +19,11 @@ use crate::lease::{Lease, run};
 use crate::macro_support::once::remembers;
 use crate::manager::LockManager;
 use crate::options::{CallOptions, Caller};
+use crate::shared::outage_log::LogThrottle;
+use crate::telemetry;
+
+/// The bounds of the delay before `lead` asks a backend again that has refused it.
+const REFUSED_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
 /// A request for a lock, from [`LockManager::lock`], or for several, from [`LockManager::lock_all`]. Its options are those of the attribute.
 ///
@@ -336,7 +342,8 @@ impl LockRequest {
     /// Runs `work` on one replica at a time, for as long as the replicas live: a projection, a scheduler, or a loop that polls a
     /// feed.
     ///
-    /// Waits until this replica has the lock, however long that takes, also while the backend is unavailable. Then it calls `work`.
+    /// Waits until this replica has the lock, however long that takes, also while the backend is unavailable or refuses logins.
+    /// Then it calls `work`.
     /// If the lease is lost, it drops the future of `work`, waits again, and calls `work` anew, with a new lease and a larger fence.
     /// It returns the output of `work` when that has ended; then another replica leads.
     ///
@@ -371,8 +378,21 @@ impl LockRequest {
         let options = options.lead(keys.first())?;
         let shutdown = pin!(unconstrained(manager.0.shared.closed_to(Caller::Outside)));
         let leading = pin!(async {
+            let (mut refusals, mut delays) = (LogThrottle::default(), JitteredBackoff::new(REFUSED_BACKOFF.0, REFUSED_BACKOFF.1));
             loop {
-                let owner = manager.acquire(keys.clone(), &options).await?;
+                let owner = match manager.acquire(keys.clone(), &options).await {
+                    Ok(owner) => owner,
+                    // A refused login or a missing permission. Nobody would start a standby again when that is over.
+                    Err(LockError::Unavailable { reason, .. }) => {
+                        let (shared, background) = (&manager.0.shared, manager.0.background(keys.first())?);
+                        if refusals.is_due(background.clock.now()) {
+                            telemetry::campaign_refused(keys.first(), shared.redact_keys, &reason);
+                        }
+                        background.sleep(delays.next()).await;
+                        continue;
+                    }
+                    Err(error) => return Err(error),
+                };
                 let lease = owner.lease().clone();
                 match run::run(owner, options.on_lost, async { work(lease).await }).await {
                     Err(LockError::Lost { .. }) => {}

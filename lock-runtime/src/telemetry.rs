@@ -197,6 +197,10 @@ pub(crate) fn conflict(error: &LockError, redact: bool) {
     }
 }
 
+pub(crate) fn campaign_refused(key: &Key, redact: bool, reason: &str) {
+    warn!(key = %shown(key, redact), reason, "the lock backend refuses this replica, so it cannot lead; it keeps campaigning");
+}
+
 /// Emits an event: each caller counts by its own number.
 pub(crate) fn permits_differ(key: &Key, redact: bool, permits: u32, others: u32) {
     warn!(key = %shown(key, redact), permits, others, "callers of one lock name different numbers of permits; that is normal only during a deploy");

@@ -88,6 +88,11 @@ impl<'a> KeyNames<'a> {
         format!("{}:{}", self.name("granted"), Uuid::new_v4())
     }
 
+    /// One of the keys by which a connection finds out whether all keys are on one server.
+    pub(super) fn probe(self, id: Uuid, number: usize) -> String {
+        format!("{}:{number}:{id}", self.name("probe"))
+    }
+
     /// The fence counter. Only on independent servers (see `acquire_vote.lua`).
     pub(super) fn fence_counter(self) -> String {
         self.name("fence")

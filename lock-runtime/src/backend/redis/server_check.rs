@@ -6,9 +6,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
 use redis::aio::MultiplexedConnection;
-use redis::{Cmd, Value, cmd};
+use redis::{Cmd, Pipeline, RedisError, Value, cmd};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
+use uuid::Uuid;
 
 use super::super::{Applied, BoxFuture, Failure};
 use super::connection::{CommandError, parse_error};
@@ -19,7 +20,7 @@ use super::key_names::KeyNames;
 use super::release::is_forbidden;
 use super::reply::text;
 use super::script_routing::Topology;
-use super::scripts::RENEW;
+use super::scripts::{DELETE_ALL, RENEW};
 use super::url;
 use crate::backend::open_url::BackendSettings;
 use crate::background::runtime::Deadline;
@@ -31,6 +32,10 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(1);
 /// The oldest version in which a script may write after it has read the time.
 const OLDEST_VERSION: u32 = 5;
+/// A proxy before two servers routes so many random keys to the same one once in 30,000 times.
+const PROBES: usize = 16;
+/// A probe lives so long if the connection breaks before it is deleted.
+const PROBE_TTL_MS: u32 = 5_000;
 
 /// Connects to every server.
 pub(super) async fn check(topology: &Topology, deadline: &Deadline) -> Result<(), LockError> {
@@ -119,7 +124,8 @@ impl HealthChecked {
             let [first, last] = [0, SLOTS - 1].map(|slot| names.in_slot(slot));
             let request = RENEW.keys(2).arg(first).arg(last).arg("").arg("").arg(1).with_source();
             match send(connection, &request).await {
-                Ok(_) => {}
+                Ok(_) if self.settings.is_operator => {}
+                Ok(_) => check_scripts_reach_all_keys(&endpoint.address(), names, connection).await?,
                 Err(CommandError::SeveralSlots(_)) => is_sharded.store(true, Ordering::Relaxed),
                 Err(error) => return Err(error.into()),
             }
@@ -144,6 +150,8 @@ impl HealthChecked {
                 );
             }
             Ok(_) => {}
+            // Also if INFO has closed the connection.
+            Err(failure) if is_closed(&failure) => return Err(closes_connections(&server, failure)),
             Err(failure) => {
                 tracing::info!(
                     server,
@@ -178,6 +186,50 @@ impl ServerLocator for HealthChecked {
 
     fn failover_epoch(&self) -> Option<watch::Receiver<u64>> {
         self.locator.failover_epoch()
+    }
+}
+
+/// Refuses a proxy that spreads keys over several servers, sends a script to the server of its first key, and does not say so with
+/// CROSSSLOT (Envoy 1.40 with a ring hash). A script would take the keys of the other servers for missing.
+async fn check_scripts_reach_all_keys(
+    server: &str,
+    names: KeyNames<'_>,
+    connection: &mut MultiplexedConnection,
+) -> Result<(), Failure> {
+    let id = Uuid::new_v4();
+    let probes: Vec<String> = (0..PROBES).map(|number| names.probe(id, number)).collect();
+    let mut commands = Pipeline::new();
+    for probe in &probes {
+        commands.cmd("SET").arg((probe, "", "PX", PROBE_TTL_MS));
+    }
+    commands.add_command(DELETE_ALL.keys(PROBES).args(probes.iter()).with_source());
+    for probe in &probes {
+        commands.cmd("DEL").arg(probe);
+    }
+    let replies = connection.send_packed_commands(&commands, 0, commands.len()).await;
+    let replies = replies.map_err(|error| parse_error(error).0)?;
+    // A key that the script has left is proof. One that it did not find is none: it may have been evicted, or refused.
+    match replies.get(PROBES..) {
+        Some([Value::Int(_), deleted @ ..]) if deleted.contains(&Value::Int(1)) => Err(Failure::permanent(format!(
+            "the proxy at {server} spreads keys over several servers, and runs a script on one of them only, so two callers could hold one lock; connect to one server, route all keys of the namespace to one, or use redis+cluster://"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Returns true if the connection has ended. A refusal has a code, and a timeout has no source.
+fn is_closed(failure: &Failure) -> bool {
+    let error = failure.source.as_ref().and_then(|error| error.downcast_ref::<RedisError>());
+    error.is_some_and(|error| error.code().is_none())
+}
+
+/// Transient, because a server that restarts at this moment looks the same.
+fn closes_connections(server: &str, failure: Failure) -> Failure {
+    Failure {
+        reason: format!(
+            "the server at {server} closed the connection at INFO or TIME; twemproxy does so at each command that it does not know, also at those that locks need; connect to the Redis server itself"
+        ),
+        ..failure
     }
 }
 
@@ -228,8 +280,8 @@ fn check_server_info(server: &str, info: &ServerInfo) -> Result<(), Failure> {
         Some(_) => {}
         None => tracing::warn!(server, version, "the server does not report its Redis version"),
     }
-    // In a cluster, a replica redirects to its master.
-    if info.get("role") == Some("slave") && info.get("redis_mode") != Some("cluster") {
+    // In a cluster, a replica redirects to its master. Valkey has another name for the mode.
+    if info.get("role") == Some("slave") && info.get("redis_mode").or(info.get("server_mode")) != Some("cluster") {
         // Transient, because it may become the master.
         return Err(Failure::transient(format!(
             "the Redis server at {server} is a replica; connect to the master, or name the sentinels: redis+sentinel://host:port,host:port/service"
@@ -269,10 +321,10 @@ fn parse_time(reply: &Value) -> Option<SystemTime> {
     let Value::Array(parts) = reply else { return None };
     let mut numbers = parts.iter().map(|part| text(part)?.parse::<u64>().ok());
     let (seconds, micros) = (numbers.next()??, numbers.next()??);
-    // Checked, because an unexpected reply must not cause a panic.
+    // Checked, because an unexpected reply must not cause a panic. Envoy's second number counts from 1970, too.
     UNIX_EPOCH
         .checked_add(Duration::from_secs(seconds))?
-        .checked_add(Duration::from_micros(micros))
+        .checked_add(Duration::from_micros(micros % 1_000_000))
 }
 
 #[cfg(test)]

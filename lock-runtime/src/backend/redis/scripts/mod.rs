@@ -48,6 +48,7 @@ pub(super) static RELEASE_HOLDER: LuaScript = script!(
 );
 pub(super) static RAISE_STREAM: LuaScript = script!("raise_stream.lua");
 pub(super) static RENEW_HOLDERS: LuaScript = script!("modes.lua", "renew_holders.lua");
+pub(super) static DELETE_ALL: LuaScript = script!("delete_all.lua");
 // For a slot that moves.
 pub(super) static COMMAND: LuaScript = script!("command.lua");
 pub(super) static SET_HOLDER_END: LuaScript = script!("set_holder_end.lua");
