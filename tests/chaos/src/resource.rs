@@ -57,7 +57,10 @@ impl Resource {
     pub(crate) async fn connect(url: &str) -> Result<Resource> {
         let client = redis::Client::open(url).context("the counters' URL")?;
         // Longer than any pause of a client: when it wakes, its answer is there.
-        let patient = redis::AsyncConnectionConfig::new().set_response_timeout(Some(Duration::from_secs(30)));
+        let timeout = Some(Duration::from_secs(30));
+        let patient = redis::AsyncConnectionConfig::new()
+            .set_connection_timeout(timeout)
+            .set_response_timeout(timeout);
         let connection = client.get_multiplexed_async_connection_with_config(&patient).await;
         Ok(Resource(connection.context("cannot connect to the counters")?))
     }

@@ -88,7 +88,13 @@ impl Cluster {
     }
 
     fn migrate(&self, length: Duration, random: &mut Rng) -> Result<String> {
-        let key = format!("lock:{}", crate::client::name(random.u64(..crate::client::HOT)));
+        // A busy lock, or the one with permits, whose holders are in a second key.
+        let lock = if random.bool() {
+            random.u64(..crate::client::HOT)
+        } else {
+            crate::client::EXPORT
+        };
+        let key = format!("lock:{}", crate::client::name(lock));
         let slot = self.group.slot_of(&key);
         let from = self.group.master_of(slot);
         let others: Vec<usize> = self
@@ -100,7 +106,9 @@ impl Cluster {
         let to = random.choice(others).context("another master")?;
         let migration = self.group.migrate(slot, to);
         thread::sleep(length / 2);
-        migration.move_keys();
+        for key in migration.keys().iter().filter(|_| random.bool()) {
+            migration.move_key(key);
+        }
         thread::sleep(length / 2);
         migration.finish();
         Ok(format!("slot {slot} of {key} from {from} to {to}"))

@@ -58,7 +58,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<bool> {
         plan.calls
     );
 
-    // Before the workers start: nobody would record their crashes meanwhile, and a held lock costs a job an attempt.
+    // Before the workers start: nobody would record their crashes meanwhile.
     while !guards.is_empty() {
         let some = guards.drain(..guards.len().min(CALLERS as usize));
         try_join_all(some.map(LockGuard::release)).await?;
