@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 
 use crate::shell::Shell;
-use crate::{bench, changes, dependencies, instructions, packages, readme, test};
+use crate::{bench, changes, dependencies, instructions, packages, programs, readme, test};
 
 /// The oldest toolchain that the packages promise to work with.
 const OLDEST: &str = env!("CARGO_PKG_RUST_VERSION");
@@ -45,8 +45,16 @@ const SIMULATED: &[&str] = &[
     "lock-runtime/src/backend/release_retries.rs",
 ];
 
+/// The payment service, its clients, and the code under it.
+const PAYMENTS: &[&str] = &[
+    "examples/accounts",
+    "tests/chaos/src/payments.rs",
+    "lock-runtime/src",
+    "lock-macros/src",
+];
+
 /// In the order in which they fail soonest.
-const STEPS: [Step; 18] = [
+const STEPS: [Step; 19] = [
     ("format", When::Always, format),
     ("clippy", When::Always, clippy),
     ("without features", When::Always, clippy_without_features),
@@ -56,6 +64,9 @@ const STEPS: [Step; 18] = [
     ("oldest dependencies", When::Changed(MANIFESTS), dependencies::oldest),
     ("models", When::Changed(&["tests/models"]), models),
     ("simulation", When::Changed(SIMULATED), simulation),
+    ("payments", When::Changed(PAYMENTS), |shell| {
+        programs::payments(shell, 300)
+    }),
     ("soak", When::Thorough, soak),
     ("pgbouncer", When::Thorough, test::behind_pgbouncer),
     ("aws-lc", When::Thorough, test::with_aws_lc),
@@ -150,7 +161,7 @@ fn clippy(shell: &Shell) -> Result<()> {
 
 /// The tests have `rediss://` with the provider that they link; here it brings its own.
 fn clippy_without_features(shell: &Shell) -> Result<()> {
-    for features in ["", "tls-ring", "metrics,postgres,tower"] {
+    for features in ["", "macros,queue,tls-ring", "metrics,postgres,tower"] {
         let arguments = [
             "clippy",
             "--package",

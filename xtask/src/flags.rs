@@ -37,6 +37,12 @@ pub(crate) enum Task {
     /// Break real servers under real processes: --minutes N --topology T --rtt 40ms; or postgres, soak, scale
     #[command(disable_help_flag = true)]
     Chaos(Forwarded),
+    /// Send payments to a service with axum and sqlx, from clients that hang up, and kill its replicas; each must be booked once
+    Payments {
+        /// How many, with locks in PostgreSQL and again with locks on Redis
+        #[arg(long, default_value_t = 10_000)]
+        count: u32,
+    },
     /// Run the fuzz targets, with cargo-fuzz
     Fuzz {
         /// How long each of them runs

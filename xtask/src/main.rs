@@ -44,6 +44,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Expand { file } => expand::run(&shell, &file),
         Task::Sim(flags) => programs::simulation(&shell, &flags.arguments),
         Task::Chaos(flags) => programs::chaos(&shell, &flags.arguments),
+        Task::Payments { count } => programs::payments(&shell, count),
         Task::Fuzz { minutes, target } => fuzz::run(&shell, minutes, target.as_deref()),
         Task::Bench(flags) => bench::run(&shell, &flags),
         Task::Instructions { record } => instructions::run(&shell, record),

@@ -1,11 +1,11 @@
-//! `cargo xtask sim` and `chaos`: programs of the workspace with their own command lines.
+//! `cargo xtask sim`, `chaos` and `payments`: programs of the workspace with their own command lines.
 
 use std::ffi::OsString;
 
 use anyhow::Result;
 
-use crate::packages;
 use crate::shell::Shell;
+use crate::{packages, test};
 
 /// The deterministic simulation: many seeds, so it is built for speed.
 ///
@@ -28,6 +28,27 @@ pub(crate) fn chaos(shell: &Shell, arguments: &[OsString]) -> Result<()> {
     };
     packages::missing(shell, servers).provide(shell)?;
     run(shell, "lock-chaos", arguments)
+}
+
+/// The payment service of the example `accounts` under clients that hang up.
+///
+/// # Errors
+/// When a server is missing, or a payment is not booked exactly once.
+pub(crate) fn payments(shell: &Shell, count: u32) -> Result<()> {
+    packages::missing(shell, &[packages::REDIS, packages::POSTGRES].concat()).provide(shell)?;
+    let mut build = shell.cargo(["build", "--locked", "--bin", "payments"]);
+    build.current_dir(shell.root().join("examples/accounts"));
+    shell.run(build.env("CARGO_TARGET_DIR", shell.target()))?;
+    // The clients mostly wait, so the program that the tests have built is fast enough.
+    test::build(shell)?;
+    let programs = shell.target().join("debug");
+    let mut clients = shell.command(programs.join("lock-chaos"));
+    shell.run(
+        clients
+            .arg("payments")
+            .arg(programs.join("payments"))
+            .arg(count.to_string()),
+    )
 }
 
 fn run(shell: &Shell, program: &str, arguments: &[OsString]) -> Result<()> {

@@ -40,6 +40,14 @@ pub(crate) fn run(shell: &Shell) -> Result<()> {
     tests.and(doctests)
 }
 
+/// Builds the tests and the programs that they start.
+///
+/// # Errors
+/// When the build fails.
+pub(crate) fn build(shell: &Shell) -> Result<()> {
+    shell.run(cargo_test(shell).args(["--no-run", "--quiet"]))
+}
+
 /// Runs the tests whose outcome depends on the server, on one of `servers::names()`.
 ///
 /// # Errors

@@ -7,7 +7,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::post;
 use lock_runtime::postgres::Tie;
-use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_runtime::{LockError, LockManager, ShieldLayer, distributed_lock};
 use sqlx::PgPool;
 
 #[derive(Debug, thiserror::Error)]
@@ -24,6 +24,13 @@ enum BankError {
 #[distributed_lock(key = ["account:<from>", "account:<to>"], ttl = "2s", on_conflict = "retry", on_lost = "continue")]
 async fn transfer(pool: &PgPool, from: i64, to: i64, amount: i64) -> Result<(), BankError> {
     let mut tx = pool.begin().await?;
+    // Before the first read: it then sees what every earlier holder has committed.
+    let tie = Tie::current()?;
+    sqlx::query(Tie::SQL)
+        .bind(tie.locks())
+        .bind(tie.fence())
+        .execute(&mut *tx)
+        .await?;
     let read = sqlx::query_scalar("SELECT balance FROM accounts WHERE id = $1");
     let balance: i64 = read.bind(from).fetch_one(&mut *tx).await?;
     if balance < amount {
@@ -34,12 +41,6 @@ async fn transfer(pool: &PgPool, from: i64, to: i64, amount: i64) -> Result<(), 
         let update = sqlx::query("UPDATE accounts SET balance = balance + $2 WHERE id = $1 RETURNING id");
         update.bind(id).bind(change).fetch_one(&mut *tx).await?;
     }
-    let tie = Tie::current()?;
-    sqlx::query(Tie::SQL)
-        .bind(tie.locks())
-        .bind(tie.fence())
-        .execute(&mut *tx)
-        .await?;
     tx.commit().await?;
     Ok(())
 }
@@ -89,6 +90,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let port: u16 = std::env::var("PORT").map_or(Ok(3001), |port| port.parse())?;
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", port)).await?;
     println!("listening on {}", listener.local_addr()?);
-    let routes = Router::new().route("/transfer/{from}/{to}/{amount}", post(post_transfer));
+    let routes = Router::new()
+        .route("/transfer/{from}/{to}/{amount}", post(post_transfer))
+        .layer(ShieldLayer::new());
     Ok(axum::serve(listener, routes.with_state(pool)).await?)
 }

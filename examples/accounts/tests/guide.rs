@@ -11,19 +11,70 @@ type Error = Box<dyn std::error::Error + Send + Sync>;
 #[distributed_lock(key = "order:<id>", ttl = "10s", on_conflict = "retry")]
 async fn ship(pool: &sqlx::PgPool, id: i64) -> Result<(), Error> {
     let mut tx = pool.begin().await?;
-    sqlx::query("INSERT INTO shipments VALUES ($1)")
-        .bind(id)
-        .execute(&mut *tx)
-        .await?;
-
     let tie = Tie::current()?;
     sqlx::query(Tie::SQL)
         .bind(tie.locks())
         .bind(tie.fence())
         .execute(&mut *tx)
         .await?;
+
+    sqlx::query("INSERT INTO shipments VALUES ($1)")
+        .bind(id)
+        .execute(&mut *tx)
+        .await?;
     tx.commit().await?;
     Ok(())
+}
+
+#[distributed_lock(key = "payment:<id>", on_conflict = "retry", once = "24h", fingerprint = cents.to_be_bytes())]
+async fn pay(pool: &sqlx::PgPool, id: i64, cents: i64) -> Result<i64, Error> {
+    let mut tx = pool.begin().await?;
+    let tie = Tie::current()?;
+    sqlx::query(Tie::SQL)
+        .bind(tie.locks())
+        .bind(tie.fence())
+        .execute(&mut *tx)
+        .await?;
+
+    let book = sqlx::query_scalar("INSERT INTO bookings (cents) VALUES ($1) RETURNING receipt");
+    let receipt: i64 = book.bind(cents).fetch_one(&mut *tx).await?;
+
+    let tie = tie.with_result(&receipt)?;
+    sqlx::query(Tie::SQL)
+        .bind(tie.locks())
+        .bind(tie.fence())
+        .execute(&mut *tx)
+        .await?;
+    tx.commit().await?;
+    Ok(receipt)
+}
+
+#[distributed_lock(key = "refund:<request_id>", on_conflict = "retry", once = "24h")]
+async fn refund(pool: &sqlx::PgPool, request_id: i64, payment: i64) -> Result<i64, Error> {
+    book_refund(pool, Tie::current()?, payment).await
+}
+
+#[distributed_lock(key = "payment:<id>", on_conflict = "retry")]
+async fn book_refund(pool: &sqlx::PgPool, request: Tie, id: i64) -> Result<i64, Error> {
+    let mut tx = pool.begin().await?;
+    let tie = Tie::current()?;
+    sqlx::query(Tie::SQL)
+        .bind(tie.locks())
+        .bind(tie.fence())
+        .execute(&mut *tx)
+        .await?;
+
+    let book = sqlx::query_scalar("INSERT INTO refunds (payment) VALUES ($1) RETURNING receipt");
+    let receipt: i64 = book.bind(id).fetch_one(&mut *tx).await?;
+
+    let tie = request.with_result(&receipt)?;
+    sqlx::query(Tie::SQL)
+        .bind(tie.locks())
+        .bind(tie.fence())
+        .execute(&mut *tx)
+        .await?;
+    tx.commit().await?;
+    Ok(receipt)
 }
 
 #[distributed_lock(key = "mail:<id>", on_conflict = "queue")]
@@ -56,6 +107,10 @@ async fn sqlx_ties_a_transaction_and_stores_a_call() -> Result<(), Error> {
     let pool = sqlx::PgPool::connect(&database_url).await?;
     ship(&pool, 7).await?;
     place_order(&pool, 8).await?;
+    server.sql("SET ROLE shop; CREATE TABLE bookings (receipt bigserial, cents bigint)");
+    assert_eq!([pay(&pool, 9, 500).await?, pay(&pool, 9, 500).await?], [1, 1]);
+    server.sql("SET ROLE shop; CREATE TABLE refunds (receipt bigserial, payment bigint)");
+    assert_eq!([refund(&pool, 10, 9).await?, refund(&pool, 10, 9).await?], [1, 1]);
     assert_eq!(
         server.sql("SELECT shipments.id, key FROM shipments, distributed_lock.job"),
         "7|mail:8"

@@ -6,7 +6,7 @@ use clap::{Args, Parser, Subcommand, value_parser};
 use lock_tests::Proxy;
 
 use crate::servers::{Fault, Topology};
-use crate::{postgres, soak};
+use crate::{payments, postgres, soak};
 
 /// Break real servers under real processes; print what it cost, and fail if anything was lost for good.
 ///
@@ -33,6 +33,9 @@ pub(crate) enum Task {
     Soak(soak::flags::Plan),
     /// Compare what each step of the queue costs beside few and beside many jobs
     Scale(soak::flags::Scale),
+    /// For `cargo xtask payments`, which builds the service
+    #[command(hide = true)]
+    Payments(payments::Plan),
     #[command(hide = true)]
     Client(Work),
     #[command(hide = true)]

@@ -5,7 +5,7 @@
 //! kept on a server that nobody disturbs, which checks fences. At the end there is a table; an update that was lost in
 //! spite of the fences, or a lock that is left over, makes the program fail.
 //!
-//! [`postgres`] and [`soak`] have the subcommands.
+//! [`payments`], [`postgres`] and [`soak`] have the subcommands.
 
 mod client;
 mod clients;
@@ -13,6 +13,7 @@ mod clock;
 mod flags;
 mod holds;
 mod nemesis;
+mod payments;
 mod postgres;
 mod protocol;
 mod record;
@@ -33,6 +34,7 @@ fn main() -> ExitCode {
     let passed = match flags.task {
         None => run::run(&flags.plan),
         Some(Task::Postgres(plan)) => postgres::run(&plan).map(|()| true),
+        Some(Task::Payments(plan)) => payments::run(&plan).map(|()| true),
         Some(Task::Soak(plan)) => soak::run::run(&plan),
         Some(Task::Scale(plan)) => soak::scale::run(&plan).map(|()| true),
         Some(Task::Client(work)) => client::run(&work).map(|()| true),

@@ -1,0 +1,188 @@
+//! Sends payments to three replicas of `examples/accounts/src/bin/payments.rs`: `cargo xtask payments`.
+//!
+//! Clients hang up at random, and send each payment again until they have two receipts for it. The table of bookings has no unique
+//! key on the payment, so only the lock keeps it from being booked twice.
+
+use std::collections::HashMap;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::thread::{self, sleep};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use clap::Args;
+use lock_test_postgres::PostgresServer;
+use lock_tests::process::{Piped, command};
+use lock_tests::{Proxy, RedisServer};
+
+const RTT: Duration = Duration::from_millis(20);
+const REPLICAS: usize = 3;
+const CLIENTS: usize = 48;
+/// A client hangs up at any moment of a request that books, which takes about so long.
+const REQUEST_TIME_MS: u64 = 300;
+/// A payment without two receipts after this time is a failure.
+const PAYMENT_TIMEOUT: Duration = Duration::from_secs(120);
+const KILL_INTERVAL: Duration = Duration::from_secs(1);
+/// Enough for the run without protections to fail.
+const CONTROL_PAYMENTS: u32 = 300;
+
+#[derive(Args)]
+pub(crate) struct Plan {
+    /// The program of the service.
+    service: PathBuf,
+    /// How many payments each run has.
+    count: u32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Setup {
+    /// With the layer and ties. Replicas are killed.
+    Postgres,
+    /// With the layer.
+    Redis,
+    /// With `once` alone, on PostgreSQL.
+    Unprotected,
+}
+
+/// # Errors
+/// When a payment is not booked exactly once, a repeat gets another receipt, or the run without protections does no harm.
+pub(crate) fn run(plan: &Plan) -> Result<()> {
+    println!("setup        payments  hang-ups  kills  booked twice  wrong receipts  seconds");
+    for setup in [Setup::Postgres, Setup::Redis] {
+        ensure!(
+            run_one(plan, setup, plan.count)? == 0,
+            "{setup:?}: not every payment was booked exactly once"
+        );
+    }
+    let harm = run_one(plan, Setup::Unprotected, CONTROL_PAYMENTS)?;
+    ensure!(
+        harm > 0,
+        "no payment was booked twice without the protections, so this run shows nothing"
+    );
+    Ok(())
+}
+
+/// Prints a row. Returns the number of second bookings and wrong receipts.
+fn run_one(plan: &Plan, setup: Setup, count: u32) -> Result<usize> {
+    let (database, redis) = (PostgresServer::start(), RedisServer::start());
+    let links = [database.port(), redis.port()].map(|port| Proxy::with_rtt(port, RTT));
+    let start = |addresses: &Clients, number: usize| -> Result<Piped> {
+        let mut service = command(&plan.service);
+        service
+            .env("DATABASE_URL", database.url_at(links[0].port()))
+            .env("PORT", "0")
+            .env_remove("LOCK_URL");
+        match setup {
+            Setup::Postgres => &mut service,
+            Setup::Redis => service.env("LOCK_URL", links[1].url()),
+            Setup::Unprotected => service.env("UNPROTECTED", "1"),
+        };
+        let mut replica = Piped::spawn(service);
+        let line = replica.line();
+        let address = line.strip_prefix("listening on ").context("a replica did not start")?;
+        addresses.set_address(number, address);
+        Ok(replica)
+    };
+    let clients = Clients::default();
+    let mut replicas = (0..REPLICAS)
+        .map(|number| start(&clients, number))
+        .collect::<Result<Vec<_>>>()?;
+    let (started, mut kills) = (Instant::now(), 0);
+    let receipts = thread::scope(|scope| {
+        let running: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(|| clients.pay_all(count))).collect();
+        while setup == Setup::Postgres && clients.next.load(Ordering::Relaxed) < count {
+            sleep(KILL_INTERVAL);
+            let number = fastrand::usize(..REPLICAS);
+            replicas[number].kill();
+            replicas[number] = start(&clients, number)?;
+            kills += 1;
+        }
+        let ended = running
+            .into_iter()
+            .map(|client| client.join().map_err(|_| anyhow!("a client panicked"))?);
+        ended.collect::<Result<Vec<_>>>()
+    })?;
+
+    let rows = database.sql("SELECT payment, receipt FROM bookings");
+    let rows: Vec<_> = rows.lines().filter_map(|row| row.split_once('|')).collect();
+    let booked: HashMap<_, _> = rows.iter().copied().collect();
+    ensure!(
+        booked.len() == count as usize,
+        "{} of {count} payments were booked",
+        booked.len()
+    );
+    let is_wrong = |(payment, receipt): &&(u32, String)| booked.get(&*payment.to_string()) != Some(&receipt.as_str());
+    let (twice, wrong) = (
+        rows.len() - booked.len(),
+        receipts.iter().flatten().filter(is_wrong).count(),
+    );
+    println!(
+        "{:<12} {count:>8}  {:>8}  {kills:>5}  {twice:>12}  {wrong:>14}  {:>7}",
+        format!("{setup:?}"),
+        clients.hang_ups.load(Ordering::Relaxed),
+        started.elapsed().as_secs()
+    );
+    Ok(twice + wrong)
+}
+
+#[derive(Default)]
+struct Clients {
+    /// The address of each replica. It changes with each restart.
+    addresses: Mutex<[String; REPLICAS]>,
+    /// The next payment.
+    next: AtomicU32,
+    hang_ups: AtomicU32,
+}
+
+impl Clients {
+    fn set_address(&self, replica: usize, address: &str) {
+        if let Ok(mut addresses) = self.addresses.lock() {
+            address.clone_into(&mut addresses[replica]);
+        }
+    }
+
+    /// Sends payments until none is left. Returns each receipt with its payment.
+    fn pay_all(&self, count: u32) -> Result<Vec<(u32, String)>> {
+        let mut receipts = Vec::new();
+        loop {
+            let payment = self.next.fetch_add(1, Ordering::Relaxed);
+            if payment >= count {
+                return Ok(receipts);
+            }
+            let (deadline, wanted) = (Instant::now() + PAYMENT_TIMEOUT, receipts.len() + 2);
+            while receipts.len() < wanted {
+                ensure!(Instant::now() < deadline, "payment {payment} got no receipt");
+                match self.send(payment) {
+                    Some(receipt) => receipts.push((payment, receipt)),
+                    None => sleep(Duration::from_millis(10)),
+                }
+            }
+        }
+    }
+
+    /// `None`: the client has hung up, the replica is dead, or it has answered with an error.
+    fn send(&self, payment: u32) -> Option<String> {
+        let address = self.addresses.lock().ok()?[fastrand::usize(..REPLICAS)].clone();
+        let mut stream = TcpStream::connect(address).ok()?;
+        let request = format!("POST /payments/{payment}/500 HTTP/1.1\r\nhost: bank\r\nconnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).ok()?;
+        let patience = match fastrand::bool() {
+            true => Duration::from_millis(fastrand::u64(1..REQUEST_TIME_MS)),
+            false => PAYMENT_TIMEOUT,
+        };
+        stream.set_read_timeout(Some(patience)).ok()?;
+        let mut response = String::new();
+        if let Err(error) = stream.read_to_string(&mut response) {
+            self.hang_ups.fetch_add(
+                u32::from(error.kind() == std::io::ErrorKind::WouldBlock),
+                Ordering::Relaxed,
+            );
+            return None;
+        }
+        let (head, receipt) = response.split_once("\r\n\r\n")?;
+        (head.starts_with("HTTP/1.1 200") && !receipt.is_empty()).then(|| receipt.to_owned())
+    }
+}
