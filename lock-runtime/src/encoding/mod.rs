@@ -7,7 +7,7 @@
 //!
 //! RON alone would not do: it refuses field names such as `@type`, and newtypes inside tagged enums (README of ron 0.12).
 
-mod ambiguous_nulls;
+mod digest;
 
 use std::collections::BTreeMap;
 
@@ -16,30 +16,41 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use serde_json::value::{RawValue, to_raw_value};
 
+pub(crate) use self::digest::Digest;
+
 pub(crate) type EncodingError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The fields of a JSON object. Their texts stay as they are: a `Value` would sort maps, and round large integers.
 pub(crate) type Fields = BTreeMap<String, Box<RawValue>>;
 
 /// [`read_back`] for the type that will read a value.
-pub(crate) type ReadBack = fn(&str) -> Result<usize, EncodingError>;
+pub(crate) type ReadBack = fn(&str) -> Result<Digest, EncodingError>;
 
 /// The only field of an object that stands for a text in RON.
 const RON_FIELD: &str = "$ron";
 
 /// Encodes `value` in the first format from which it comes back unchanged.
 pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> Result<Box<RawValue>, EncodingError> {
-    let nulls = ambiguous_nulls::count(value)?;
-    let checked = |text: Box<RawValue>| match read_back(text.get())? {
-        found if found == nulls => Ok(text),
-        _ => Err(EncodingError::from("it comes back as another value")),
-    };
+    let digest = Digest::of(value)?;
+    let checked = |text: Box<RawValue>| Ok::<_, EncodingError>((read_back(text.get())?, text));
     let as_json = || match to_raw_value(value)? {
         text if is_ron(text.get()) => Err(format!("its first field is named `{RON_FIELD}`").into()),
         text => checked(text),
     };
     let as_ron = || checked(to_raw_value(&json!({ RON_FIELD: ron::to_string(value)? }))?);
-    as_json().or_else(|json| as_ron().map_err(|ron| format!("as JSON: {json}; as RON: {ron}").into()))
+    let json = match as_json() {
+        Ok((found, text)) if found == digest => return Ok(text),
+        json => json,
+    };
+    match (json, as_ron()) {
+        (_, Ok((found, text))) if found == digest => Ok(text),
+        // JSON has lost nothing. The type itself does not read all that it writes, as with `skip_deserializing`.
+        (Ok((found, text)), _) if found.ambiguous_nulls == digest.ambiguous_nulls && !found.is_null => Ok(text),
+        (json, ron) => {
+            let [json, ron] = [json, ron].map(|read| read.err().unwrap_or_else(|| "it comes back changed".into()));
+            Err(format!("as JSON: {json}; as RON: {ron}").into())
+        }
+    }
 }
 
 /// Decodes a text of [`encode`].
@@ -52,9 +63,9 @@ pub(crate) fn decode<T: DeserializeOwned>(text: &str) -> Result<T, EncodingError
     Ok(serde_json::from_str(text)?)
 }
 
-/// Decodes `text`, and counts the parts of the value that JSON may have lost.
-pub(crate) fn read_back<T: Serialize + DeserializeOwned>(text: &str) -> Result<usize, EncodingError> {
-    Ok(ambiguous_nulls::count(&decode::<T>(text)?)?)
+/// Decodes `text`, and returns the digest of what comes back.
+pub(crate) fn read_back<T: Serialize + DeserializeOwned>(text: &str) -> Result<Digest, EncodingError> {
+    Ok(Digest::of(&decode::<T>(text)?)?)
 }
 
 /// `None`: the field is missing, or has another type.
