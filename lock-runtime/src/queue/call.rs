@@ -116,7 +116,11 @@ impl<R> Call<R> {
             Some(job) => {
                 self.inner.manager(job.manager());
                 // Without a wait, a lock for which others always wait would never be free for this call.
-                let wait = if job.lease().is_early { Duration::ZERO } else { MAX_WAIT_IN_QUEUE };
+                let wait = if job.lease().is_early {
+                    Duration::ZERO
+                } else {
+                    MAX_WAIT_IN_QUEUE
+                };
                 self.inner.set(CallOptions::for_worker, wait);
             }
             None => {
@@ -166,7 +170,10 @@ impl<R> Call<R> {
         self.check_delay()?;
         let (mut key, manager) = self.inner.take_key()?;
         manager.0.shared.add_namespace(&mut key)?;
-        manager.0.shared.require(crate::backend::Capability::Transactions, &key)?;
+        manager
+            .0
+            .shared
+            .require(crate::backend::Capability::Transactions, &key)?;
         let job = enqueue::new_job(&manager, &key, self.function, self.delay, arguments)?;
         Ok(PreparedCall::of_job(key.namespace(), &job))
     }

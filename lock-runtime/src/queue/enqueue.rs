@@ -51,11 +51,17 @@ pub(super) async fn key_with_unfinished_jobs(
     match reply.await {
         Ok(false) => Ok(None),
         Ok(true) => {
-            resolved.lease.metrics.queued(clock.now().since(started));
+            resolved
+                .lease
+                .metrics
+                .not_acquired("queued", clock.now().since(started));
             Ok(Some(key))
         }
         Err(failure) => {
-            resolved.lease.metrics.unavailable(clock.now().since(started));
+            resolved
+                .lease
+                .metrics
+                .not_acquired("unavailable", clock.now().since(started));
             Err(client.error(Some(key), failure))
         }
     }

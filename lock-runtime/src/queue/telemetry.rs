@@ -55,7 +55,7 @@ pub(super) fn run_settled(run: Option<&Span>, job: &LeasedJob, result: &JobResul
             debug!(%ticket, "call done, but it had ended before");
             "done"
         }
-        (SettleReply::NotLeased, _) => {
+        (SettleReply::NotLeased, result) if !matches!(result, JobResult::Postponed { .. }) => {
             warn!(%ticket, "the `claim_lease` of a call expired while the call ran; another worker may run it, too");
             "superseded"
         }
@@ -83,7 +83,7 @@ pub(super) fn run_settled(run: Option<&Span>, job: &LeasedJob, result: &JobResul
             error!(%ticket, cause, error = shown_error(error), attempts = job.attempts, "call became a dead letter; see `distributed-lock queue`");
             "dead"
         }
-        (SettleReply::Settled, JobResult::Retry { delay, error, .. }) => {
+        (_, JobResult::Retry { delay, error, .. }) => {
             debug!(%ticket, delay_ms = millis(*delay), error = shown_error(error), "call failed and will be tried again");
             "again"
         }
@@ -109,7 +109,10 @@ pub(super) fn dead_lettered(calls: &[Uuid]) {
 }
 
 pub(super) fn evicted(dead_letters: u64) {
-    error!(dead_letters, "the Redis server has evicted a part of the queue; calls that could not be restored are dead letters; set `maxmemory-policy noeviction`");
+    error!(
+        dead_letters,
+        "the Redis server has evicted a part of the queue; calls that could not be restored are dead letters; set `maxmemory-policy noeviction`"
+    );
 }
 
 pub(super) fn state_missing(missing: &str) {

@@ -95,7 +95,7 @@ async fn calls_that_meet_a_taken_lock_run_later_in_their_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_whose_lock_stays_taken_is_tried_at_most_so_often() {
+async fn a_worker_does_not_poll_for_a_lock_that_stays_taken() {
     static POLLS: AtomicU32 = AtomicU32::new(0);
     let locks = LockManager::in_memory();
     let log = Log::default();
@@ -106,13 +106,10 @@ async fn a_call_whose_lock_stays_taken_is_tried_at_most_so_often() {
         std::task::Poll::<()>::Pending
     });
     let worker = tokio::spawn(locks.worker().state(log.clone()).run_until(stop));
-    let end = locks.queue().wait(ticket).await.unwrap();
-    assert!(
-        matches!(&end, CallEnd::Dead { cause: DeathCause::Exhausted, error } if error.starts_with("lock `order` is held")),
-        "{end:?}"
-    );
-    let dead = locks.queue().get(ticket).await.unwrap().unwrap();
-    assert_eq!((dead.tried(), dead.attempts()), (3, 3));
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let job = locks.queue().get(ticket).await.unwrap().unwrap();
+    assert!(job.last_error().unwrap().starts_with("lock `order` is held"), "{job:?}");
+    assert_eq!((job.tried(), job.attempts()), (0, 3));
     assert!(log.0.lock().unwrap().is_empty());
     assert!(POLLS.load(Ordering::Relaxed) < 100, "it polls");
     worker.abort();

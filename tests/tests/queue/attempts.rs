@@ -1,5 +1,5 @@
-//! How often a call is tried whose lock stays taken, or whose body fails: at most as often as it says, with growing pauses;
-//! then it is a dead letter. Under tokio's paused clock, where the in-process store lives in virtual time, and in short on every
+//! How often a call is tried whose body fails: at most as often as it says, with growing pauses; then it is a dead letter. A taken
+//! lock uses no attempt. Under tokio's paused clock, where the in-process store lives in virtual time, and in short on every
 //! backend.
 
 use std::time::Duration;
@@ -8,8 +8,8 @@ use lock_runtime::{CallEnd, DeathCause, LockManager, QueuedCall, Ticket};
 use lock_tests::{Fixture, each_backend};
 use tokio::time::Instant;
 
-use crate::functions::{ship_from_stock, ship_patiently, ship_soon};
-use crate::support::{Act, SOON, Shop, counts, dead, done, hold, hold_key, ms, stored};
+use crate::functions::{ship_from_stock, ship_once_soon, ship_patiently, ship_soon};
+use crate::support::{Act, SOON, Shop, counts, done, hold, hold_key, ms, stored};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -36,31 +36,19 @@ async fn hold_for_days(locks: &LockManager) -> lock_runtime::LockGuard {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_whose_lock_stays_taken_is_tried_as_often_as_it_says_with_growing_pauses() {
+async fn a_call_whose_lock_stays_taken_for_a_day_runs_when_it_is_released() {
     let locks = LockManager::in_memory();
     let shop = Shop::on(&locks);
-    let _held = hold_for_days(&locks).await;
-    let stored = ship_patiently(&shop, 7, "patient".into(), Act::Note).await.unwrap();
-    let worker = shop.work(&locks);
-    let (moments, call) = tries(&locks, stored.ticket().unwrap()).await;
+    let guard = hold_for_days(&locks).await;
+    let outcome = ship_patiently(&shop, 7, "patient".into(), Act::Note).await.unwrap();
+    let (ticket, worker) = (outcome.ticket().unwrap(), shop.work(&locks));
+    tokio::time::sleep(24 * HOUR).await;
+    let call = stored(&locks, ticket).await;
+    assert_eq!((call.cause(), call.tried()), (None, 0));
 
-    assert_eq!(moments.len(), 7, "{moments:?}");
-    let (first, pauses) = (moments[0], moments.windows(2).map(|pair| pair[1] - pair[0]));
-    let pauses: Vec<Duration> = pauses.collect();
-    assert!(
-        first >= ms(450),
-        "the first pause is shorter than the delay: {moments:?}"
-    );
-    assert!(
-        pauses.iter().all(|pause| *pause >= ms(450)),
-        "a pause is shorter than the delay: {pauses:?}"
-    );
-    let (early, late): (Duration, Duration) = (pauses[..2].iter().sum(), pauses[pauses.len() - 2..].iter().sum());
-    assert!(late > early * 2, "the pauses do not grow: {pauses:?}");
-
-    assert_eq!(call.cause(), Some(DeathCause::Exhausted));
-    assert_eq!((call.tried(), call.attempts()), (7, 7));
-    assert_eq!(shop.begun(), [""; 0]);
+    guard.release().await.unwrap();
+    tokio::time::sleep(ms(100)).await;
+    assert_eq!(shop.ended(), ["patient"]);
     worker.stop().await;
 }
 
@@ -132,9 +120,10 @@ async fn a_call_whose_body_meets_another_taken_lock_is_tried_again() {
 async fn the_pauses_between_attempts_have_a_cap() {
     let locks = LockManager::in_memory();
     let shop = Shop::on(&locks);
-    let _held = hold_for_days(&locks).await;
+    let guard = hold_for_days(&locks).await;
     // Twenty attempts from a second on: if each pause were twice the one before, it would be a week.
-    crate::functions::ship_by_default(&shop, 7).await.unwrap();
+    crate::functions::fail_by_default(&shop, 7).await.unwrap();
+    guard.release().await.unwrap();
     let worker = shop.work(&locks);
     let queue = locks.queue();
     let begun = Instant::now();
@@ -144,7 +133,7 @@ async fn the_pauses_between_attempts_have_a_cap() {
     }
     assert!(begun.elapsed() < 24 * HOUR, "{:?}", begun.elapsed());
     let call = queue.dead_letters(0, 1).await.unwrap().remove(0);
-    assert_eq!((call.cause(), call.tried()), (Some(DeathCause::Exhausted), 20));
+    assert_eq!((call.cause(), call.tried()), (Some(DeathCause::Failed), 20));
     worker.stop().await;
 }
 
@@ -152,15 +141,12 @@ async fn the_pauses_between_attempts_have_a_cap() {
 async fn the_pauses_of_calls_that_were_stored_together_differ() {
     let locks = LockManager::in_memory();
     let shop = Shop::on(&locks);
-    let mut guards = Vec::new();
     let mut tickets = Vec::new();
     for order in 0..8 {
-        let lock = locks.lock(crate::support::key(order)).ttl(1000 * HOUR).never_renew();
-        guards.push(lock.acquire().await.unwrap());
-        let outcome = ship_patiently(&shop, order, format!("call {order}"), Act::Note)
-            .await
-            .unwrap();
-        tickets.push(outcome.ticket().unwrap());
+        let guard = hold(&locks, order).await;
+        let outcome = ship_patiently(&shop, order, format!("call {order}"), Act::Fail("no stock".into())).await;
+        tickets.push(outcome.unwrap().ticket().unwrap());
+        guard.release().await.unwrap();
     }
     let worker = shop.work(&locks);
     let mut ends = Vec::new();
@@ -175,57 +161,19 @@ async fn the_pauses_of_calls_that_were_stored_together_differ() {
 }
 
 #[tokio::test]
-async fn an_exhausted_call_is_a_dead_letter_with_its_last_error() {
+async fn a_taken_lock_does_not_use_the_only_attempt() {
     each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
-        let _held = hold(fixture.another_manager(), 7).await;
-        let outcome = ship_soon(&shop, 7, "hopeless".into(), Act::Note).await.unwrap();
-        let worker = shop.work(fixture.manager());
-        let call = dead(fixture.manager(), outcome.ticket().unwrap()).await;
-        assert_eq!(call.cause(), Some(DeathCause::Exhausted));
-        assert_eq!((call.tried(), call.attempts()), (3, 3));
-        let error = call.last_error().unwrap();
-        assert!(error.contains("order:7"), "{error}");
-        assert_eq!(shop.begun(), [""; 0]);
-        assert_eq!(counts(fixture.manager()).await, [0, 0, 0, 1]);
-        worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn an_exhausted_call_lets_the_next_one_for_its_key_run() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
+        let (locks, shop) = (fixture.manager(), Shop::on(fixture.manager()));
         let guard = hold(fixture.another_manager(), 7).await;
-        let first = ship_soon(&shop, 7, "hopeless".into(), Act::Note).await.unwrap();
-        let second = shop.store(7, "patient", Act::Note).await;
-        let worker = shop.work(fixture.manager());
-        dead(fixture.manager(), first.ticket().unwrap()).await;
-        guard.release().await.unwrap();
-        done(fixture.manager(), second).await;
-        assert_eq!(shop.ended(), ["patient"]);
-        worker.stop().await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_call_that_ran_in_the_end_was_not_exhausted_by_its_attempts_before() {
-    each_backend(async |fixture: Fixture| {
-        let shop = Shop::on(fixture.manager());
-        let guard = hold(fixture.another_manager(), 7).await;
-        let outcome = ship_soon(&shop, 7, "late".into(), Act::Note).await.unwrap();
-        let ticket = outcome.ticket().unwrap();
-        let worker = shop.work(fixture.manager());
-        let queue = fixture.manager().queue();
-        let once = async || {
-            let call = queue.get(ticket).await.unwrap();
-            call.is_some_and(|call| call.tried() == 1 && call.last_error().is_some())
+        let ticket = ship_once_soon(&shop, 7).await.unwrap().ticket().unwrap();
+        let worker = shop.work(locks);
+        let has_met_holder = async || {
+            let call = stored(locks, ticket).await;
+            call.last_error().is_some_and(|error| error.contains("order:7")) && call.tried() == 0
         };
-        lock_tests::eventually("it was tried once", crate::support::SOON, once).await;
+        lock_tests::eventually("it has met the holder", SOON, has_met_holder).await;
         guard.release().await.unwrap();
-        assert_eq!(queue.wait(ticket).await.unwrap(), CallEnd::Done);
+        assert_eq!(locks.queue().wait(ticket).await.unwrap(), CallEnd::Done);
         worker.stop().await;
     })
     .await;

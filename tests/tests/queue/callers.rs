@@ -1,6 +1,6 @@
 //! Who calls: callers that give up in the middle of it, on runtimes that end, with keys and namespaces of odd letters.
 
-use lock_runtime::LockManager;
+use lock_runtime::{LockManager, shield};
 use lock_tests::{DropPoint, Fixture, drop_at, each_backend, eventually, poll_until};
 
 use crate::functions::{ship, ship_traced};
@@ -44,6 +44,22 @@ async fn a_caller_that_gives_up_leaves_the_lock_alone() {
             drop(drop_at(point, ship(&shop, 7, "call".into(), Act::Linger { ms: 5 })).await);
             // It waits for less than the ttl.
             hold(fixture.another_manager(), 7).await.release().await.unwrap();
+        }
+        assert_eq!(counts(fixture.manager()).await, [0; 4]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn behind_a_shield_a_caller_that_gives_up_leaves_no_lock_and_no_half_body() {
+    each_backend(async |fixture: Fixture| {
+        let shop = Shop::on(fixture.manager());
+        for point in DropPoint::all().take(15) {
+            let own = shop.clone();
+            let call = shield(async move { ship(&own, 7, "call".into(), Act::Linger { ms: 5 }).await });
+            drop(drop_at(point, call).await);
+            hold(fixture.another_manager(), 7).await.release().await.unwrap();
+            assert_eq!(shop.begun(), shop.ended(), "{point:?}");
         }
         assert_eq!(counts(fixture.manager()).await, [0; 4]);
     })

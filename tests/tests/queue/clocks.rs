@@ -9,7 +9,7 @@ use lock_runtime::LockManager;
 use lock_tests::{Fixture, Proxy, RedisServer};
 
 use crate::functions::{ship_hastily, ship_soon};
-use crate::support::{Act, Shop, Working, dead, done, hold, hold_key, ms, stored};
+use crate::support::{Act, Shop, Working, dead, done, hold, hold_key, ms, stored, until_postponed};
 
 /// The server's clock.
 fn server_time(server: &RedisServer) -> SystemTime {
@@ -53,9 +53,11 @@ async fn no_client_sends_a_time_of_its_own() {
     let lost = ship_hastily(&shop, 2, "lost".into(), Act::HangOnce).await.unwrap();
     guard.release().await.unwrap();
     done(&locks, lost.ticket().unwrap()).await;
-    let _held = hold(&locks, 3).await;
-    let hopeless = ship_soon(&shop, 3, "hopeless".into(), Act::Note).await.unwrap();
-    let hopeless = hopeless.ticket().unwrap();
+    let guard = hold(&locks, 3).await;
+    let hopeless = ship_soon(&shop, 3, "hopeless".into(), Act::Fail("no stock".into())).await;
+    let hopeless = hopeless.unwrap().ticket().unwrap();
+    until_postponed(&locks, hopeless).await;
+    guard.release().await.unwrap();
     dead(&locks, hopeless).await;
     assert!(locks.queue().send_back(hopeless).await.unwrap());
     locks.queue().counts().await.unwrap();

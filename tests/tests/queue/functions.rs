@@ -67,6 +67,19 @@ pub(crate) async fn ship_by_default(#[state] shop: &Shop, order: u64) -> Result<
     shop.perform(order, "by default", &Act::Note).await.map(drop)
 }
 
+/// Fails as often as the default allows.
+#[distributed_lock(key = "order:<order>", on_conflict = "queue", manager = shop)]
+pub(crate) async fn fail_by_default(#[state] shop: &Shop, order: u64) -> Result<(), ShopError> {
+    let act = Act::Fail("no stock".into());
+    shop.perform(order, "by default", &act).await.map(drop)
+}
+
+/// One attempt, which is due while the lock is still held.
+#[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "20ms", attempts = 1, manager = shop)]
+pub(crate) async fn ship_once_soon(#[state] shop: &Shop, order: u64) -> Result<Outcome<u64>, ShopError> {
+    shop.perform(order, "once", &Act::Note).await.map(Outcome::Done)
+}
+
 /// For virtual time: the pauses between its attempts grow.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1s", attempts = 7, manager = shop)]
 pub(crate) async fn ship_patiently(
@@ -215,7 +228,7 @@ pub(crate) async fn ship_traced(#[state] shop: &Shop, name: String, act: Act) ->
     shop.perform(0, &name, &act).await.map(Outcome::Done)
 }
 
-/// An argument that may be no number, which JSON has no word for.
+/// An argument that may be NaN, which JSON does not have.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "1h", manager = shop)]
 pub(crate) async fn ship_weight(#[state] shop: &Shop, order: u64, weight: f64) -> Result<Outcome<u64>, ShopError> {
     let name = format!("{weight} kg");

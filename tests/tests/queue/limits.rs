@@ -180,19 +180,18 @@ async fn a_majority_of_servers_stores_no_calls_and_says_what_to_use() {
 }
 
 #[tokio::test]
-async fn an_argument_that_could_not_be_read_again_is_an_error_that_names_it() {
+async fn an_argument_that_json_does_not_have_comes_back_equal() {
     each_backend(async |fixture: Fixture| {
-        let (shop, _held) = (Shop::on(fixture.manager()), hold(fixture.another_manager(), 7).await);
-        ship_weight(&shop, 7, 1.5).await.unwrap();
-        for weight in [f64::NAN, f64::INFINITY] {
-            let error = lock_error(ship_weight(&shop, 7, weight).await);
-            assert!(
-                matches!(error, LockError::Unstorable { argument: "weight", .. }),
-                "{error:?}"
-            );
-            assert_plain(&error);
+        let (shop, guard) = (Shop::on(fixture.manager()), hold(fixture.another_manager(), 7).await);
+        let mut last = None;
+        for weight in [1.5, f64::NAN, f64::INFINITY] {
+            last = ship_weight(&shop, 7, weight).await.unwrap().ticket();
         }
-        assert_eq!(counts(fixture.manager()).await, [0, 1, 0, 0]);
+        guard.release().await.unwrap();
+        let worker = shop.work(fixture.manager());
+        crate::support::done(fixture.manager(), last.unwrap()).await;
+        assert_eq!(shop.ended(), ["1.5 kg", "NaN kg", "inf kg"]);
+        worker.stop().await;
     })
     .await;
 }

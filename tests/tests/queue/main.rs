@@ -20,6 +20,7 @@ mod child;
 mod clocks;
 mod deployment;
 mod endings;
+mod eviction;
 mod exclusion;
 mod faults_hung;
 mod faults_killed;

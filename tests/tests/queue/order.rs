@@ -1,10 +1,10 @@
 //! Calls for one key run in the order in which they were stored; different keys run side by side, so many at a time as
 //! the worker may.
 
-use lock_tests::{Fixture, each_backend, eventually};
+use lock_tests::{Fixture, each_backend};
 
 use crate::functions::ship_soon;
-use crate::support::{Act, SOON, Shop, counts, dead, done, hold, ms, no_violation, soon};
+use crate::support::{Act, Shop, counts, dead, done, hold, ms, no_violation, soon};
 
 /// `prefix 0`, `prefix 1`, …
 fn names(prefix: &str, count: usize) -> Vec<String> {
@@ -86,11 +86,7 @@ async fn the_order_stands_when_a_call_waits_for_its_next_attempt() {
         let first = first.ticket().unwrap();
         let second = shop.store(7, "second", Act::Note).await;
         let worker = shop.work(fixture.manager());
-        let queue = fixture.manager().queue();
-        eventually("the first call was tried in vain", SOON, async || {
-            queue.get(first).await.unwrap().is_some_and(|call| call.tried() > 0)
-        })
-        .await;
+        crate::support::until_postponed(fixture.manager(), first).await;
         guard.release().await.unwrap();
         done(fixture.manager(), second).await;
         assert_eq!(shop.ended(), ["first", "second"]);
@@ -245,4 +241,40 @@ async fn a_poison_call_holds_up_neither_other_keys_nor_later_calls_of_its_own() 
         worker.stop().await;
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_direct_call_goes_behind_the_unfinished_calls_of_its_key_but_not_behind_a_dead_letter() {
+    each_backend(async |fixture| {
+        let (locks, shop) = (fixture.manager(), Shop::on(fixture.manager()));
+        shop.store_free(1, "old", Act::Note).await;
+        shop.store(1, "new", Act::Note).await;
+        let failing = shop.store(1, "failing", Act::Fail("no".to_owned())).await;
+        let direct = async |order| crate::functions::ship(&shop, order, "direct".to_owned(), Act::Note).await;
+        assert!(direct(2).await.unwrap().ticket().is_none());
+        let working = shop.work(fixture.another_manager());
+        crate::support::dead(locks, failing).await;
+        assert!(direct(1).await.unwrap().ticket().is_none());
+        assert_eq!(shop.begun(), ["direct", "old", "new", "failing", "direct"]);
+        working.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_order_stands_when_logical_replication_has_left_the_sequence_behind() {
+    let fixture = lock_tests::Fixture::postgres().await;
+    let (shop, names) = (Shop::on(fixture.manager()), ["1", "2", "3", "4", "5", "6", "7", "8"]);
+    let mut last = None;
+    for name in names {
+        if name == "6" {
+            let restart = "ALTER SEQUENCE distributed_lock.job_position RESTART";
+            fixture.database().unwrap().sql(restart);
+        }
+        last = Some(shop.store_free(1, name, Act::Note).await);
+    }
+    let working = shop.work(fixture.manager());
+    done(fixture.manager(), last.unwrap()).await;
+    assert_eq!(shop.begun(), names);
+    working.stop().await;
 }

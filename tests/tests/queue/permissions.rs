@@ -42,21 +42,22 @@ async fn a_user_with_the_permissions_of_the_guide_may_do_everything_with_stored_
     // Stored, claimed, kept for longer than its claim, done.
     let slow = shop.store_free(1, "slow", Act::Linger { ms: 900 }).await;
     done(&locks, slow).await;
-    // Tried in vain, exhausted, sent back, cancelled.
+    // Postponed behind a holder; cancelled.
     let guard = hold(&locks, 2).await;
-    let hopeless = ship_soon(&shop, 2, "hopeless".into(), Act::Note).await.unwrap();
-    let hopeless = hopeless.ticket().unwrap();
-    dead(&locks, hopeless).await;
-    assert!(queue.send_back(hopeless).await.unwrap());
+    let late = ship_soon(&shop, 2, "late".into(), Act::Note).await.unwrap();
+    let late = late.ticket().unwrap();
+    crate::support::until_postponed(&locks, late).await;
     let waits = shop.store(2, "waits", Act::Note).await;
     assert_eq!(queue.cancel(waits).await.unwrap(), Cancellation::Cancelled);
     for state in [CallState::Due, CallState::Delayed, CallState::Running, CallState::Dead] {
         queue.list(state, 0, 10).await.unwrap();
     }
     guard.release().await.unwrap();
-    done(&locks, hopeless).await;
+    done(&locks, late).await;
     // Dead, sent back with all, forgotten.
     let bad = shop.store_free(3, "bad", Act::Fail("no stock".into())).await;
+    dead(&locks, bad).await;
+    assert!(queue.send_back(bad).await.unwrap());
     dead(&locks, bad).await;
     worker.stop().await;
     assert_eq!(queue.send_back_all().await.unwrap(), 1);

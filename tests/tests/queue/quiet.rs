@@ -58,17 +58,17 @@ async fn a_worker_that_waits_for_many_taken_locks_does_not_poll() {
 }
 
 #[tokio::test]
-async fn calls_that_find_their_lock_free_send_nothing_to_the_queue() {
+async fn a_call_that_finds_its_lock_free_asks_the_queue_once_and_writes_nothing_there() {
     let (server, proxy, watched, _) = behind_proxy().await;
     let shop = Shop::on(&watched);
     ship(&shop, 7, "direct".into(), Act::Note).await.unwrap();
-    assert_eq!(proxy.requests_with("{queue:"), 0);
     let queue_keys = |key: &String| key.contains("{queue:");
     assert_eq!(server.keys().iter().filter(|key| queue_keys(key)).count(), 0);
-    // Acquire and release, as without a queue.
-    let before = proxy.requests_with("lock:order:7");
+    // Acquire, the look for unfinished calls, and release.
+    let requests = || ["lock:order:7", "{queue:"].map(|part| proxy.requests_with(part));
+    let before = requests();
     ship(&shop, 7, "direct again".into(), Act::Note).await.unwrap();
-    assert_eq!(proxy.requests_with("lock:order:7") - before, 2);
+    assert_eq!(requests(), [before[0] + 2, before[1] + 1]);
     assert!(watched.inspect(key(7)).await.unwrap().is_none());
 }
 

@@ -386,3 +386,9 @@ pub(crate) async fn waiting(locks: &LockManager) -> u64 {
 pub(crate) fn no_violation(shop: &Shop) {
     assert_eq!(shop.violations(), [""; 0]);
 }
+
+/// Waits until a worker has tried the call and found its lock taken.
+pub(crate) async fn until_postponed(locks: &LockManager, ticket: Ticket) {
+    let has_error = async || stored(locks, ticket).await.last_error().is_some();
+    lock_tests::eventually("the call has met the holder", SOON, has_error).await;
+}

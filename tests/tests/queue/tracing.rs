@@ -214,16 +214,17 @@ async fn a_worker_without_propagation_runs_calls_that_carry_a_context() {
 }
 
 #[tokio::test]
-async fn a_lock_that_stays_taken_is_an_event_for_each_attempt() {
+async fn a_body_that_keeps_failing_is_an_event_for_each_attempt() {
     Traces::of_process();
     each_backend(async |fixture: Fixture| {
         let (locks, shop) = (fixture.manager(), Shop::on(fixture.manager()));
-        let _held = hold_key(fixture.another_manager(), "order:9001").await;
-        let act = Act::Linger { ms: 1 };
+        let guard = hold_key(fixture.another_manager(), "order:9001").await;
+        let act = Act::Fail("no stock".into());
         let outcome = crate::functions::ship_soon(&shop, 9001, "retried".into(), act)
             .await
             .unwrap();
         let ticket = outcome.ticket().unwrap().to_string();
+        guard.release().await.unwrap();
         let worker = shop.work(locks);
         dead(locks, outcome.ticket().unwrap()).await;
         let is_about = |event: &Traced| format!("{:?} {:?}", event.fields, event.spans).contains(&ticket);

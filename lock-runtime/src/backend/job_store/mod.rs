@@ -169,7 +169,11 @@ pub(crate) enum JobResult {
         error: String,
     },
     /// The body did not run, because its lock was taken or the backend was away. As `Retry`, but this is no attempt.
-    Postponed { delay: Duration, for_lock: bool, error: String },
+    Postponed {
+        delay: Duration,
+        for_lock: bool,
+        error: String,
+    },
     /// The worker cannot run the job. This is no attempt.
     Unsupported { cause: String, error: String },
     /// The worker did not finish the job. This is no attempt, and the planned time stays.
@@ -182,7 +186,8 @@ pub(crate) enum SettleReply {
     Settled,
     /// The job is dead, because that was its last attempt.
     Exhausted,
-    /// The lease is not ours any more, or the job has ended. Nothing was changed.
+    /// The lease is not ours any more, or the job has ended. Nothing was changed, but [`JobResult::Postponed`] has given back
+    /// the attempt that the expiry of its lease had used.
     NotLeased,
 }
 

@@ -114,7 +114,7 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
 
 /// The result of a run, and what the worker does next.
 struct AfterRun {
-    result: Option<JobResult>,
+    result: JobResult,
     /// `Some` if somebody else held the lock: watch it after this delay.
     watch_after: Option<Duration>,
 }
@@ -137,7 +137,7 @@ impl AfterRun {
 
     fn settled(result: JobResult) -> Self {
         Self {
-            result: Some(result),
+            result,
             watch_after: None,
         }
     }
@@ -157,11 +157,11 @@ impl AfterRun {
             delay = delay.max((job.age / 2).min(MAX_RETRY_DELAY));
         }
         Self {
-            result: Some(JobResult::Postponed {
+            result: JobResult::Postponed {
                 delay: with_jitter(delay),
                 for_lock,
                 error: truncate(&error.to_string()),
-            }),
+            },
             watch_after: for_lock.then_some(Duration::ZERO),
         }
     }
@@ -181,11 +181,12 @@ impl AfterRun {
             Some(RunReport::Ended(Ok(()))) => Self::settled(JobResult::Done),
             Some(RunReport::Ended(Err(error))) => Self::again_because(DeathCause::Failed, job, &error),
             Some(RunReport::Unreadable(unreadable)) => Self::unsupported(unreadable.cause, &unreadable.reason),
-            // Another worker has the job now, or has ended it.
-            Some(RunReport::Superseded) => Self {
-                result: None,
-                watch_after: None,
-            },
+            // Another worker has the job now, or has ended it. This gives back the attempt that the expiry has used.
+            Some(RunReport::Superseded) => Self::settled(JobResult::Postponed {
+                delay: job.delay,
+                for_lock: true,
+                error: "the worker's `claim_lease` expired before the body began".to_owned(),
+            }),
             Some(RunReport::Refused(error)) => Self::refused(&error, job),
             // A shutdown of the manager is no failure of the call.
             Some(RunReport::Lost(LostReason::Shutdown)) => Self::settled(JobResult::HandedBack),
@@ -204,7 +205,7 @@ impl AfterRun {
             } => Self::settled(JobResult::HandedBack),
             // The lock was free for a moment, and another caller was faster. The planned time stays.
             LockError::Conflict { key, .. } if key.as_str() == job.group && !job.early.is_zero() => Self {
-                result: Some(JobResult::HandedBack),
+                result: JobResult::HandedBack,
                 watch_after: Some(Duration::from_millis(fastrand::u64(RETRY_DELAY_MS.0..RETRY_DELAY_MS.1))),
             },
             error if error.is_conflict() || error.is_unavailable() || error.is_lost() => Self::postponed(job, error),
@@ -234,9 +235,7 @@ fn truncate(text: &str) -> String {
 }
 
 async fn finish(context: &WorkerContext, lease: &JobLease, job: &LeasedJob, run: Option<&Span>, after: AfterRun) {
-    let Some(result) = after.result else {
-        return;
-    };
+    let result = after.result;
     match lease.settle(result.clone()).await {
         Ok(reply) => {
             telemetry::run_settled(run, job, &result, reply, context.manager.0.shared.redact_keys);

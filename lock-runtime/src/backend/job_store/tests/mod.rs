@@ -303,6 +303,7 @@ macro_rules! conformance {
                 done_by_a_former_worker_counts_while_the_call_waits
                 done_by_a_former_worker_counts_while_another_worker_runs_the_call
                 done_by_a_former_worker_counts_when_the_call_is_dead
+                a_former_worker_whose_body_did_not_begin_gives_its_attempt_back
                 other_results_of_a_former_worker_are_ignored
                 a_result_for_an_ended_call_is_ignored
                 a_result_with_an_unknown_token_is_ignored

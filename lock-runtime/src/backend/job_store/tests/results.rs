@@ -51,6 +51,27 @@ pub(in crate::backend) async fn done_by_a_former_worker_counts_when_the_call_is_
     assert_eq!(fixture.counts().await, [0; 4]);
 }
 
+pub(in crate::backend) async fn a_former_worker_whose_body_did_not_begin_gives_its_attempt_back(fixture: StoreFixture) {
+    let id = fixture.due("a").await;
+    fixture
+        .settle(&fixture.lease_one().await, again(Duration::ZERO, false))
+        .await;
+    let former = fixture.abandon(id).await;
+    let present = fixture.lease_soon().await;
+    assert_eq!(present.tried, 2);
+    // The second is a repeated request.
+    for _ in 0..2 {
+        let postponed = JobResult::Postponed {
+            delay: LONG,
+            for_lock: true,
+            error: "the backend was away".to_owned(),
+        };
+        assert_eq!(fixture.settle(&former, postponed).await, SettleReply::NotLeased);
+        assert_eq!(fixture.record(id).await.tried, 1);
+    }
+    assert!(fixture.extend(&present, LONG).await);
+}
+
 pub(in crate::backend) async fn other_results_of_a_former_worker_are_ignored(fixture: StoreFixture) {
     let id = fixture.due("a").await;
     let former = fixture.abandon(id).await;

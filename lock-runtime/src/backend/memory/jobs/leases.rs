@@ -123,9 +123,12 @@ impl JobTable {
     /// Ends all expired leases. Their workers have died or lost the connection.
     fn expire_leases(&mut self, now: u64, dead: &mut Vec<Uuid>, notifications: &mut Notifications) {
         while let Some(&(_, id)) = self.running.first().filter(|(until, _)| *until <= now) {
-            let Some(job) = self.jobs.get(&id) else {
+            let Some(job) = self.jobs.get_mut(&id) else {
                 return;
             };
+            if let JobPhase::Running { token, .. } = job.phase {
+                job.expired = Some(token);
+            }
             let delay = retry_delay(job.delay, job.tried);
             let result = JobResult::Retry {
                 delay,
@@ -193,7 +196,7 @@ impl JobTable {
         now: u64,
         notifications: &mut Notifications,
     ) -> SettleReply {
-        let Some(job) = self.jobs.get(&id) else {
+        let Some(job) = self.jobs.get_mut(&id) else {
             return SettleReply::NotLeased;
         };
         if *result == JobResult::Done {
@@ -204,7 +207,13 @@ impl JobTable {
             JobPhase::Running { token, .. } if token == lease_token => {
                 self.end_lease(id, result, 1, now, notifications)
             }
-            _ => SettleReply::NotLeased,
+            JobPhase::Dead { .. } => SettleReply::NotLeased,
+            _ => {
+                if matches!(result, JobResult::Postponed { .. }) && job.expired == Some(lease_token) {
+                    (job.expired, job.tried) = (None, job.tried.saturating_sub(1));
+                }
+                SettleReply::NotLeased
+            }
         }
     }
 

@@ -57,6 +57,8 @@ pub(super) struct StoredJob {
     pub(super) delay: Duration,
     pub(super) attempts: u32,
     pub(super) tried: u32,
+    /// The token of the last lease that has expired, and so counts in `tried`.
+    pub(super) expired: Option<Uuid>,
     /// True if the job waits for its lock, so that a release makes it due.
     pub(super) for_lock: bool,
     pub(super) phase: JobPhase,
@@ -102,6 +104,7 @@ impl JobTable {
             delay: new.delay,
             attempts: new.attempts,
             tried: 0,
+            expired: None,
             for_lock: true,
             phase: JobPhase::Waiting { head: None },
             cause: None,
@@ -287,6 +290,7 @@ impl JobTable {
         let again = StoredJob {
             due: now,
             tried: 0,
+            expired: None,
             for_lock: true,
             phase: JobPhase::Waiting { head: None },
             cause: None,

@@ -211,6 +211,11 @@ BEGIN
   -- 'done' counts even if another worker has the lease.
   ELSIF result <> 'done' AND j.token IS DISTINCT FROM (request->>'token')::uuid THEN
     earlier := get_memo('job lease', request->>'token');
+    IF earlier = 'expired' AND result = 'postponed' THEN
+      -- The expiry has counted as an attempt, and now its worker says that the body did not begin.
+      PERFORM set_memo('job lease', request->>'token', 'ended', '1 minute');
+      UPDATE job SET tried = greatest(tried - 1, 0) WHERE id = j.id AND state <> 'dead';
+    END IF;
     RETURN CASE WHEN earlier = result THEN 'settled' WHEN earlier = 'exhausted' AND result = 'retry' THEN earlier ELSE 'not leased' END;
   END IF;
   j.cause := request->>'cause';

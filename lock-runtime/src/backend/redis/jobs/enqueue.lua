@@ -8,16 +8,11 @@ local count = redis.call('ZCARD', PENDING) + redis.call('ZCARD', RUNNING) + redi
 if count >= tonumber(ARGV[8]) then
   return {0, count}
 end
--- This write fails if the server is out of memory. The other commands change nothing. They fail if the user has no
+-- ZADD fails if the server is out of memory. Only the last command changes something. The others fail if the user has no
 -- permission for a command that a later script needs.
-local denied = refused('HSET', PAYLOADS, id, ARGV[5])
-if not denied then
-  denied = begin() or refused('ZREM', RUNNING, '') or refused('ZADD', RUNNING, 'XX', 0, '')
-    or refused('ZRANGEBYSCORE', RUNNING, 1, 0) or refused('ZRANGE', RUNNING, 1, 0) or refused('ZCOUNT', RUNNING, 1, 0)
-  if denied then
-    redis.pcall('HDEL', PAYLOADS, id)
-  end
-end
+local denied = refused('ZADD', RUNNING, 'XX', 0, '') or begin() or refused('ZREM', RUNNING, '')
+  or refused('ZRANGEBYSCORE', RUNNING, 1, 0) or refused('ZRANGE', RUNNING, 1, 0) or refused('ZCOUNT', RUNNING, 1, 0)
+  or refused('HSET', PAYLOADS, id, ARGV[5])
 if denied then
   return denied
 end

@@ -31,7 +31,7 @@ for _, id in ipairs(redis.call('ZRANGEBYSCORE', RUNNING, '-inf', now, 'LIMIT', 0
     must_notify = dead_letter(id, record, 'exhausted', error, 'ended') or must_notify
     dead[#dead + 1] = id
   else
-    end_lease(id, record, 'ended')
+    end_lease(id, record, 'expired')
     record.due = now + math.min(delay, math.max(record.delay, max_delay))
     record.for_lock, record.error = 0, error
     wait(id, record, true)

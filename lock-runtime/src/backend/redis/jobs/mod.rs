@@ -14,7 +14,9 @@ use std::time::Duration;
 use redis::Value;
 use uuid::Uuid;
 
-use self::scripts::{CANCEL, COUNT, ENQUEUE, EXTEND, FIND, HAS_UNFINISHED, LEASE, LIST, MAKE_DUE, RETRY, SETTLE, SWEEP_DEAD};
+use self::scripts::{
+    CANCEL, COUNT, ENQUEUE, EXTEND, FIND, HAS_UNFINISHED, LEASE, LIST, MAKE_DUE, RETRY, SETTLE, SWEEP_DEAD,
+};
 use super::super::job_store::{
     CallState, Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult,
     JobStore, LeaseJobsRequest, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_WORKER_DEATHS, NewJob, SettleReply,
@@ -140,7 +142,11 @@ impl JobStore for RedisJobStore {
             let last_job = match self.servers.run_unsplit(calls, &script, None, &deadline).await? {
                 Some(reply) => reply,
                 // The slot is moving. Direct calls go on, because a command with one key finds it.
-                None => self.servers.run_command(groups, redis::cmd("HGET").arg((groups, group)), &deadline).await?,
+                None => {
+                    self.servers
+                        .run_command(groups, redis::cmd("HGET").arg((groups, group)), &deadline)
+                        .await?
+                }
             };
             Ok(last_job != Value::Nil)
         })

@@ -25,20 +25,24 @@ end
 
 -- Makes dead letters of the jobs that other keys name, and that have no record. Returns their number.
 local function bury_jobs_without_record(records)
-  local previous, places, count = {}, {}, 0
+  local previous, places, linked, count = {}, {}, {}, 0
   for _, id in ipairs(redis.call('HKEYS', NEXTS)) do
-    previous[redis.call('HGET', NEXTS, id)] = id
+    local after = redis.call('HGET', NEXTS, id)
+    previous[after] = id
+    table.insert(linked, id)
+    table.insert(linked, after)
   end
   for _, group in ipairs(redis.call('HKEYS', GROUPS)) do
     local id, at = redis.call('HGET', GROUPS, group), now_exactly
+    table.insert(linked, id)
     while id and not places[id] do
       -- The times of death keep the order in which the jobs are sent back.
       places[id] = {group = group, at = at}
       id, at = previous[id], at - 0.001
     end
   end
-  local lists = {redis.call('HKEYS', PAYLOADS)}
-  for _, key in ipairs({PENDING, RUNNING, UNSUPPORTED, DEAD}) do
+  local lists = {redis.call('HKEYS', PAYLOADS), linked}
+  for _, key in ipairs({PENDING, HEADS, RUNNING, UNSUPPORTED, DEAD}) do
     lists[#lists + 1] = redis.call('ZRANGE', key, 0, -1)
   end
   for _, ids in ipairs(lists) do

@@ -7,7 +7,13 @@ use super::super::scripts::LuaScript;
 macro_rules! script {
     ($file:literal) => {
         LuaScript::new(
-            || Script::new(concat!(include_str!("lib.lua"), include_str!("repair.lua"), include_str!($file))),
+            || {
+                Script::new(concat!(
+                    include_str!("lib.lua"),
+                    include_str!("repair.lua"),
+                    include_str!($file)
+                ))
+            },
             concat!(include_str!("lib.lua"), include_str!("repair.lua"), include_str!($file)),
         )
     };

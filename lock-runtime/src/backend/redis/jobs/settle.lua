@@ -15,6 +15,16 @@ elseif not record or record.token ~= token then
   if ended == '=exhausted' and result == 'retry' then
     return 2
   end
+  if ended == '=expired' and result == 'postponed' and record and not record.cause then
+    -- The expiry has counted as an attempt, and now its worker says that the body did not begin.
+    local refusal = begin()
+    if refusal then
+      return refusal
+    end
+    redis.call('HSET', LEASES, token, '=ended')
+    record.tried = math.max(record.tried - 1, 0)
+    write(id, record)
+  end
   return ended == '=' .. result and 1 or 0
 end
 
