@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde_json::json;
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
+use tokio_util::sync::CancellationToken;
 
 use crate::encoding::{EncodingError, Fields, ReadBack, field, object};
 use crate::error::LockError;
@@ -38,7 +39,10 @@ pub(crate) struct Function {
 impl Function {
     /// Its path with the type of a method, such as `shop::Refund::run`.
     fn qualified_path(&self) -> String {
-        let function = self.inner_item.rsplit_once("::").map_or(self.path, |(function, _)| function);
+        let function = self
+            .inner_item
+            .rsplit_once("::")
+            .map_or(self.path, |(function, _)| function);
         // Compilers differ in whether they print lifetimes.
         ["::{{closure}}", "'_, ", "'_ ", "<'_>"]
             .iter()
@@ -54,6 +58,10 @@ pub(crate) struct ResultSpec {
     /// For how long a result is stored.
     pub(crate) ttl: Duration,
     /// For the type of the function's value.
+    #[cfg_attr(
+        not(feature = "postgres"),
+        expect(dead_code, reason = "only `Tie::with_result` reads it")
+    )]
     pub(crate) read_back: ReadBack,
 }
 
@@ -64,11 +72,16 @@ impl ResultSpec {
         let qualified = self.function.map(|function| function.qualified_path());
         let labels = [
             ("function", path),
-            ("qualified", qualified.as_deref().filter(|qualified| Some(*qualified) != path)),
+            (
+                "qualified",
+                qualified.as_deref().filter(|qualified| Some(*qualified) != path),
+            ),
             ("fingerprint", self.fingerprint.as_ref().map(|hash| &*hash.0)),
             ("error", value.err()),
         ];
-        let labels = labels.into_iter().filter_map(|(name, text)| Some((name, json!(text?).to_string())));
+        let labels = labels
+            .into_iter()
+            .filter_map(|(name, text)| Some((name, json!(text?).to_string())));
         object(labels.chain(value.ok().map(|value| ("value", value.to_string()))))
     }
 
@@ -94,7 +107,9 @@ impl ResultSpec {
             Some(value) => decode(value.get()).map_err(unreadable),
             None => {
                 let error: String = field(&fields, "error").unwrap_or_default();
-                Err(unreadable(format!("the call succeeded, but its value could not be stored: {error}").into()))
+                Err(unreadable(
+                    format!("the call succeeded, but its value could not be stored: {error}").into(),
+                ))
             }
         }
     }
@@ -102,7 +117,10 @@ impl ResultSpec {
     fn mismatch(&self, fields: &Fields) -> Option<String> {
         if let (Some(own), Some(path)) = (self.function, field::<String>(fields, "function")) {
             let qualified = field(fields, "qualified").unwrap_or_else(|| path.clone());
-            let is_former = own.formerly.iter().any(|former| *former == path || *former == qualified);
+            let is_former = own
+                .formerly
+                .iter()
+                .any(|former| *former == path || *former == qualified);
             if !is_former && qualified != own.qualified_path() {
                 return Some(format!(
                     "it is the result of `{qualified}`; give each function a key of its own, or, if this one was renamed, write `formerly = \"{path}\"`"
@@ -120,6 +138,8 @@ pub(crate) struct PendingResult {
     pub(crate) spec: ResultSpec,
     /// `Some` from the moment at which the body has returned `Ok`. A std mutex, held for a move.
     record: Mutex<Option<String>>,
+    /// Cancelled when the release that stores the record has ended.
+    pub(crate) released: CancellationToken,
 }
 
 impl PendingResult {
@@ -127,6 +147,7 @@ impl PendingResult {
         Self {
             spec,
             record: Mutex::new(None),
+            released: CancellationToken::new(),
         }
     }
 
@@ -135,8 +156,8 @@ impl PendingResult {
         *self.record.lock().unwrap_or_else(PoisonError::into_inner) = Some(record);
     }
 
-    pub(crate) fn take(&self) -> Option<NewResult> {
-        let record = self.record.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+    pub(crate) fn get(&self) -> Option<NewResult> {
+        let record = self.record.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
         Some(NewResult {
             record,
             ttl: self.spec.ttl,

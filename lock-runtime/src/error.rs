@@ -186,7 +186,7 @@ pub enum LockError {
     /// did not run.
     #[cfg(feature = "queue")]
     #[error(
-        "the remembered result of lock `{key}` cannot be read as the type that this function returns: {source}; remove it with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key for a new type"
+        "the remembered result of lock `{key}` cannot be read as the type that this function returns: {source}; if the body may run again, remove it with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key"
     )]
     #[non_exhaustive]
     UnreadableResult {

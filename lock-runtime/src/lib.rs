@@ -123,18 +123,18 @@ pub mod simulation {
 /// What the attribute's expansion calls. Not for use by hand: it may change with every version.
 #[doc(hidden)]
 pub mod __private {
+    #[cfg(feature = "queue")]
+    pub use crate::cached_result::{Fingerprint, fingerprint};
     pub use crate::macro_support::call::{BodyOutcome, Call, Complete, call, call_or_skip};
     pub use crate::macro_support::key_template::{IntoKey, KeyValue, ManagerRef, Template, key};
     #[cfg(feature = "queue")]
     pub use crate::macro_support::once::{Memorable, Once, remembers};
-    #[cfg(feature = "queue")]
-    pub use crate::cached_result::{Fingerprint, fingerprint};
-    #[cfg(feature = "queue")]
-    pub use crate::manager::results::Remembers;
     pub use crate::macro_support::return_type::{
         CarriesLockError, Fallible, FallibleOrSkipped, Lockable, Returns, Skippable, convert, failed, never, returns,
         returns_by, returns_or_skips, returns_or_skips_by,
     };
+    #[cfg(feature = "queue")]
+    pub use crate::manager::results::Remembers;
     pub use crate::options::CallOptions;
     #[cfg(feature = "queue")]
     pub use crate::queue::private as queue;

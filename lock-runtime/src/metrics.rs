@@ -70,7 +70,7 @@ mod nothing {
         }
 
         #[cfg(feature = "queue")]
-        pub(crate) fn remembered(self, _took: Duration) {}
+        pub(crate) fn not_acquired(self, _outcome: &'static str, _took: Duration) {}
     }
 
     impl HoldMetrics {
@@ -219,10 +219,10 @@ mod recorded {
             }
         }
 
-        /// A call has returned the result of an earlier one.
+        /// A call has ended before it asked for its lock: with an earlier result, or behind earlier jobs.
         #[cfg(feature = "queue")]
-        pub(crate) fn remembered(self, took: Duration) {
-            histogram!(ACQUIRE_DURATION, "lock" => self.series.lock, "outcome" => "remembered").record(took);
+        pub(crate) fn not_acquired(self, outcome: &'static str, took: Duration) {
+            histogram!(ACQUIRE_DURATION, "lock" => self.series.lock, "outcome" => outcome).record(took);
         }
     }
 

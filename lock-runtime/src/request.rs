@@ -309,7 +309,12 @@ impl LockRequest {
     where
         T: serde::Serialize + serde::de::DeserializeOwned,
     {
-        let LockRequest { manager, keys, options, fingerprint } = self;
+        let LockRequest {
+            manager,
+            keys,
+            options,
+            fingerprint,
+        } = self;
         let key = keys.first().clone();
         let contradicts = [
             ("shared", options.shared),
@@ -335,7 +340,9 @@ impl LockRequest {
         };
         // Declared before the body, so that the body is dropped before the lock is released.
         let mut owner = None;
-        let outcome = manager.run_once(key, &options, (spec, remembers), &mut owner, pin!(body)).await;
+        let outcome = manager
+            .run_once(key, &options, (spec, remembers), &mut owner, pin!(body))
+            .await;
         run::end(owner, outcome?).await
     }
 
@@ -378,7 +385,10 @@ impl LockRequest {
         let options = options.lead(keys.first())?;
         let shutdown = pin!(unconstrained(manager.0.shared.closed_to(Caller::Outside)));
         let leading = pin!(async {
-            let (mut refusals, mut delays) = (LogThrottle::default(), JitteredBackoff::new(REFUSED_BACKOFF.0, REFUSED_BACKOFF.1));
+            let (mut refusals, mut delays) = (
+                LogThrottle::default(),
+                JitteredBackoff::new(REFUSED_BACKOFF.0, REFUSED_BACKOFF.1),
+            );
             loop {
                 let owner = match manager.acquire(keys.clone(), &options).await {
                     Ok(owner) => owner,

@@ -18,7 +18,8 @@ pub(crate) enum Capability {
 impl Capability {
     /// The error of a call that needs this from a backend that does not have it.
     pub(crate) fn unsupported(self, key: Option<&Key>) -> LockError {
-        const ALL_BUT_REDLOCK: &str = "`redis://`, `redis+sentinel://`, `redis+cluster://`, `postgres://` or `memory://`";
+        const ALL_BUT_REDLOCK: &str =
+            "`redis://`, `redis+sentinel://`, `redis+cluster://`, `postgres://` or `memory://`";
         let (option, backends) = match self {
             Self::SharedHolders => ("`shared` and `permits`", ALL_BUT_REDLOCK),
             #[cfg(feature = "queue")]

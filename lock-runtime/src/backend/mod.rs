@@ -526,14 +526,14 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// Returns who released the lock of this claim by force. `None`: nobody did, or it is not known.
     fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>>;
 
-    /// Stores the result of a call and [releases](Self::release) its lock, in one step or in this order. Returns false, and changes
-    /// nothing, if the claim does not hold the lock and no earlier request has stored the result. `ttl`: that of the lease.
+    /// Stores the result of a call. With `release`, also [releases](Self::release) its lock, in one step or in this order. Returns false,
+    /// and changes nothing, if the claim does not hold the lock and no earlier request has stored the result. `ttl`: that of the lease.
     #[cfg(feature = "queue")]
-    fn release_with_result<'a>(
+    fn store_result<'a>(
         &'a self,
         _claim: &'a Claim,
         _result: &'a crate::cached_result::NewResult,
-        _after: AfterRelease,
+        _release: Option<AfterRelease>,
         _ttl: Duration,
         _timeout: Duration,
     ) -> BoxFuture<'a, Result<bool, Failure>> {

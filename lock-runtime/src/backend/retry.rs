@@ -38,7 +38,10 @@ where
 }
 
 /// As [`retry`], with half of the time for each attempt.
-pub(crate) async fn retry_until_answered<T, F>(deadline: &Deadline, operation: impl Fn(Deadline) -> F) -> Result<T, Failure>
+pub(crate) async fn retry_until_answered<T, F>(
+    deadline: &Deadline,
+    operation: impl Fn(Deadline) -> F,
+) -> Result<T, Failure>
 where
     F: Future<Output = Result<T, Failure>>,
 {

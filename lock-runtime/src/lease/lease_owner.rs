@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use crate::error::LostReason;
 use crate::lease::Lease;
 use crate::lease::keeper::LeaseKeeper;
-use crate::lease::release::PendingRelease;
+use crate::lease::release::{self, PendingRelease};
 use crate::lease::state::{LeaseInner, NewLease};
 use crate::metrics::HoldEnd;
 use crate::options::{Caller, LeaseOptions, StoppedBy};
@@ -38,11 +38,16 @@ enum OwnerKind {
 /// function.
 trait AnyKeeper: Send + Sync {
     fn release(self: Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd) -> Option<PendingRelease>;
+    fn store_result(&self, lease: &Arc<LeaseInner>) -> Option<PendingRelease>;
 }
 
 impl AnyKeeper for LeaseKeeper {
     fn release(self: Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd) -> Option<PendingRelease> {
         Self::release(&self, lease, end)
+    }
+
+    fn store_result(&self, lease: &Arc<LeaseInner>) -> Option<PendingRelease> {
+        release::start_storing(lease, &self.background)
     }
 }
 
@@ -101,22 +106,28 @@ impl LeaseOwner {
         &self.lease
     }
 
-    /// Releases the lease if this is its last owner. `None`: it has other owners, or this one has released it already.
+    /// Releases the lease if this is its last owner. Otherwise only stores the result of its body, if it has one. `None`:
+    /// there is nothing to wait for.
     pub(crate) fn release(&mut self) -> Option<PendingRelease> {
         self.release_after(HoldEnd::Completed)
     }
 
     fn release_after(&mut self, end: HoldEnd) -> Option<PendingRelease> {
-        if std::mem::replace(&mut self.kind, OwnerKind::Released) == OwnerKind::Released {
+        let kind = std::mem::replace(&mut self.kind, OwnerKind::Released);
+        if kind == OwnerKind::Released {
             return None;
         }
         let owners = &self.inner().owners;
         // A count of 1 cannot grow: only an owner makes another owner.
         let is_last = owners.load(Ordering::Acquire) == 1 || owners.fetch_sub(1, Ordering::AcqRel) == 1;
-        if !is_last {
-            return None;
+        let lease = self.lease.clone_inner();
+        if is_last {
+            Arc::clone(&self.keeper).release(&lease, end)
+        } else if kind == OwnerKind::Running {
+            self.keeper.store_result(&lease)
+        } else {
+            None
         }
-        Arc::clone(&self.keeper).release(&self.lease.clone_inner(), end)
     }
 }
 
@@ -144,8 +155,13 @@ impl Drop for LeaseOwner {
         // The caller gave up, or the body panicked. Nobody waits for the reply; the release goes on.
         drop(self.release_after(HoldEnd::of_drop()));
         let lease = self.inner();
-        let LeaseOptions { function, stopped_by, .. } = lease.options;
-        if is_cancelled && stopped_by == StoppedBy::Caller && lease.shared.must_report_cancelled(lease.clock.now(), function) {
+        let LeaseOptions {
+            function, stopped_by, ..
+        } = lease.options;
+        if is_cancelled
+            && stopped_by == StoppedBy::Caller
+            && lease.shared.must_report_cancelled(lease.clock.now(), function)
+        {
             lease.telemetry.cancelled(lease.key(), function);
         }
     }

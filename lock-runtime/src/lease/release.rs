@@ -63,13 +63,14 @@ pub(crate) fn start_with_result(
     background: &Arc<BackgroundRuntime>,
     lost: Option<LostReason>,
 ) -> Option<PendingRelease> {
-    let result = lease.result.get()?.take()?;
+    let pending = lease.result.get()?;
+    let (result, released) = (pending.get()?, pending.released.clone().drop_guard());
     // A shutdown gives it the grace of a body.
     let tokens = [&lease.shared.held_leases, &lease.shared.releases].map(|tracker| tracker.token());
     let (releases, lease, owned) = (&lease.shared.releases, Arc::clone(lease), Arc::clone(background));
     let release = async move {
         let stored = match lost {
-            None => store_result(&lease, &result, &owned).await,
+            None => store_result(&lease, &result, true, &owned).await,
             Some(_) => Ok(false),
         };
         let outcome = if let Ok(true) = stored {
@@ -79,29 +80,53 @@ pub(crate) fn start_with_result(
             lease.telemetry.not_remembered(lease.key(), &reason);
             release(&lease, &owned, lost).await
         };
-        drop(tokens);
+        drop((tokens, released));
         outcome
     };
     Some(PendingRelease::Running(RunToEnd::new(background, releases, release)))
 }
 
+/// Stores the result of a body now, although a re-entered guard keeps its lease. `None`: it has none.
+#[cfg(feature = "queue")]
+pub(crate) fn start_storing(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) -> Option<PendingRelease> {
+    let result = lease.result.get()?.get()?;
+    let (releases, lease, owned) = (&lease.shared.releases, Arc::clone(lease), Arc::clone(background));
+    let store = async move {
+        // The release stores it again, and reports a failure.
+        drop(store_result(&lease, &result, false, &owned).await);
+        ReleaseOutcome::Released
+    };
+    Some(PendingRelease::Running(RunToEnd::new(background, releases, store)))
+}
+
 #[cfg(not(feature = "queue"))]
-pub(crate) fn start_with_result(_: &LeaseInner, _: &BackgroundRuntime, _: Option<LostReason>) -> Option<PendingRelease> {
+pub(crate) fn start_storing(_: &LeaseInner, _: &BackgroundRuntime) -> Option<PendingRelease> {
     None
 }
 
-/// Stores the result and releases the lock. Tries again for one ttl, and keeps the lock meanwhile.
+#[cfg(not(feature = "queue"))]
+pub(crate) fn start_with_result(
+    _: &LeaseInner,
+    _: &BackgroundRuntime,
+    _: Option<LostReason>,
+) -> Option<PendingRelease> {
+    None
+}
+
+/// Tries again for one ttl, and keeps the lock meanwhile.
 #[cfg(feature = "queue")]
 async fn store_result(
     lease: &LeaseInner,
     result: &crate::cached_result::NewResult,
+    must_release: bool,
     background: &Arc<BackgroundRuntime>,
 ) -> Result<bool, Failure> {
     const TIMEOUT: Duration = Duration::from_secs(1);
     let (backend, claim, ttl) = (&lease.shared.backend, &lease.claim, lease.options.ttl);
     let deadline = crate::background::runtime::Deadline::after(background, ttl);
     crate::backend::retry::retry(&deadline, TIMEOUT, |attempt| async move {
-        let stored = backend.release_with_result(claim, result, after_release(lease), ttl, attempt.left()).await;
+        let release = must_release.then(|| after_release(lease));
+        let stored = backend.store_result(claim, result, release, ttl, attempt.left()).await;
         if stored.is_err() && lease.options.renew_every.is_some() {
             // A server that is out of memory refuses the result, and still renews. The next attempt shows whether it did.
             drop(backend.renew(&[(claim, ttl)], TIMEOUT).await);
@@ -112,7 +137,9 @@ async fn store_result(
 }
 
 fn after_release(lease: &LeaseInner) -> AfterRelease {
-    lease.remaining_min_hold().map_or(AfterRelease::Nothing, AfterRelease::TakenFor)
+    lease
+        .remaining_min_hold()
+        .map_or(AfterRelease::Nothing, AfterRelease::TakenFor)
 }
 
 async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: Option<LostReason>) -> ReleaseOutcome {
@@ -177,9 +204,22 @@ pub(crate) fn explain_loss(lease: &Arc<LeaseInner>, background: &BackgroundRunti
 /// Releases again after a renewal that was answered after the release, and may have extended the key.
 pub(crate) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) {
     // Without `hold_at_least` the release has deleted the key, and a renewal never creates one.
-    if lease.options.hold_at_least.is_some() {
-        drop(start(lease, background, Some(LostReason::Missing)));
+    if lease.options.hold_at_least.is_none() {
+        return;
     }
+    // A plain release must not pass the one that stores the result.
+    #[cfg(feature = "queue")]
+    if let Some(pending) = lease.result.get().filter(|pending| pending.get().is_some()) {
+        let (released, token) = (pending.released.clone(), lease.shared.releases.token());
+        let (lease, owned) = (Arc::clone(lease), Arc::clone(background));
+        background.spawn(async move {
+            released.cancelled().await;
+            start(&lease, &owned, Some(LostReason::Missing)).wait().await;
+            drop(token);
+        });
+        return;
+    }
+    drop(start(lease, background, Some(LostReason::Missing)));
 }
 
 /// Releases a claim that has the lock, or a position in the backend's queue, and that nobody needs any more.

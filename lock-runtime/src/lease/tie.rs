@@ -77,10 +77,15 @@ impl Tie {
             reason,
         };
         let Some(pending) = self.lease.inner().result.get() else {
-            return Err(invalid("the call has no `once`; add that option, or use the tie as it is".to_owned()));
+            return Err(invalid(
+                "this call has no `once`; add that option, or pass in the `Tie` of the calling function that has it"
+                    .to_owned(),
+            ));
         };
         let value = encode(value, pending.spec.read_back).map_err(|error| {
-            invalid(format!("pass the value that the function returns in `Ok`; this one cannot be read as its type ({error})"))
+            invalid(format!(
+                "pass the value that the function returns in `Ok`; this one cannot be read as its type ({error})"
+            ))
         })?;
         let (result, ms) = (pending.spec.record(Ok(&value)), json::millis(pending.spec.ttl));
         Ok(Self::new(&self.lease, json!({"result": result, "result_ms": ms})))
@@ -98,7 +103,9 @@ impl Tie {
 // Not derived: a result may be secret.
 impl fmt::Debug for Tie {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tie").field("lease", &self.lease).finish_non_exhaustive()
+        f.debug_struct("Tie")
+            .field("lease", &self.lease)
+            .finish_non_exhaustive()
     }
 }
 

@@ -6,7 +6,7 @@ pub(crate) mod results;
 
 use std::collections::HashMap;
 use std::fmt;
-use std::future::{Future, pending, ready};
+use std::future::{Future, ready};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -246,15 +246,16 @@ impl LockManager {
                 SurroundingLease::Overlaps(key) => Err(LockError::Reentered { key, wants_more: true }),
             }));
         }
-        if scope::is_finished() {
-            return Box::pin(pending());
-        }
         resolved.caller = caller;
         let manager = Arc::clone(&self.0);
         let (lock, on_conflict) = (resolved.lease.metrics, options.on_conflict);
         // Unconstrained, because tokio's channels may never become ready when another executor polls this inside one
         // poll of a tokio task: the task's cooperative budget is not renewed there.
         Box::pin(unconstrained(async move {
+            if scope::is_finished() {
+                // The shield drops this call now, unless somebody else polls it, too.
+                tokio::task::yield_now().await;
+            }
             let acquirer = manager.acquirer(keys.first())?;
             let metrics = AcquireMetrics::start(lock, on_conflict, acquirer.keeper.background.clock.reader());
             let outcome = acquirer.acquire(keys, resolved).await;

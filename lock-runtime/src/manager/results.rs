@@ -80,7 +80,7 @@ impl LockManager {
         let lease = match self.find_or_acquire(&key, options, &background).await? {
             Found::Lock(granted) => owner.insert(granted).lease().clone(),
             Found::Record(record) => {
-                LockMetrics::new(options.site).remembered(background.clock.now().since(started));
+                LockMetrics::new(options.site).not_acquired("remembered", background.clock.now().since(started));
                 return spec.read(&key, &record, remembers.read).map(Ok);
             }
         };

@@ -161,17 +161,17 @@ impl Backend for MemoryBackend {
     }
 
     #[cfg(feature = "queue")]
-    fn release_with_result<'a>(
+    fn store_result<'a>(
         &'a self,
         claim: &'a Claim,
         result: &'a crate::cached_result::NewResult,
-        after: AfterRelease,
+        release: Option<AfterRelease>,
         _ttl: Duration,
         _timeout: Duration,
     ) -> BoxFuture<'a, Result<bool, Failure>> {
         let now = Clock::for_caller().now();
         let is_stored = self.store.remember(claim, &result.record, result.ttl, now);
-        if is_stored {
+        if let (true, Some(after)) = (is_stored, release) {
             self.store.release(claim, after, now);
         }
         ready(Ok(is_stored))

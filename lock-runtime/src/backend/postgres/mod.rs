@@ -26,8 +26,8 @@ use super::job_store::JobStore;
 use super::open_url::{BackendSettings, invalid};
 use super::release_retries::{LateRequest, ReleaseRetries, SendRelease, runtime_ended};
 use super::{
-    AcquireRequest, Acquired, AfterRelease, Applied, Backend, BoxFuture, Capability, Claim, Failure, Fences, HeldLock, Released,
-    Renewed, StoredLock, SubscribeTo, Subscription,
+    AcquireRequest, Acquired, AfterRelease, Applied, Backend, BoxFuture, Capability, Claim, Failure, Fences, HeldLock,
+    Released, Renewed, StoredLock, SubscribeTo, Subscription,
 };
 use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
 use crate::error::LockError;
@@ -432,17 +432,17 @@ impl Backend for PostgresBackend {
         Box::pin(async move { operator.await.ok().flatten() })
     }
 
-    fn release_with_result<'a>(
+    fn store_result<'a>(
         &'a self,
         claim: &'a Claim,
         result: &'a crate::cached_result::NewResult,
-        after: AfterRelease,
+        release: Option<AfterRelease>,
         _ttl: Duration,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<bool, Failure>> {
         let request = json!({
             "do": "release_with_result", "names": [claim.name()], "token": claim.value.token.to_string(),
-            "keep_ms": keep_ms(after), "namespace": *self.namespace,
+            "keep_ms": release.map(keep_ms), "namespace": *self.namespace,
             "result": result.record, "result_ms": json::millis(result.ttl),
         });
         Box::pin(self.database.locks.request(request, timeout, Value::as_bool))

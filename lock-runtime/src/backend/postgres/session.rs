@@ -55,7 +55,7 @@ impl Connector {
         if !schema::is_installed(connection).await? {
             if self.namespace.is_none() {
                 return Err(Failure::permanent(
-                    "no program of this version has used locks in this database; check the database in the URL",
+                    "no program of this version has used locks in this database; check the database in the URL, and that this program is not newer than the services",
                 ));
             }
             schema::install(connection).await?;

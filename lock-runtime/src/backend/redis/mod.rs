@@ -420,15 +420,18 @@ impl Backend for RedisBackend {
     }
 
     #[cfg(feature = "queue")]
-    fn release_with_result<'a>(
+    fn store_result<'a>(
         &'a self,
         claim: &'a Claim,
         result: &'a crate::cached_result::NewResult,
-        after: AfterRelease,
+        release: Option<AfterRelease>,
         ttl: Duration,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<bool, Failure>> {
-        Box::pin(async move { self.store_and_release(claim, result, after, ttl, &self.deadline(timeout)?).await })
+        Box::pin(async move {
+            self.write_result(claim, result, release, ttl, &self.deadline(timeout)?)
+                .await
+        })
     }
 
     #[cfg(feature = "queue")]

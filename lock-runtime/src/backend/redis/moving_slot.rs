@@ -3,11 +3,14 @@
 //! The lock and its set of holders may then be on two nodes, and a node refuses every script for several keys of which one is
 //! missing (TRYAGAIN). So each step here has one key. The move may end between two steps; then the usual scripts run between them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use redis::Value;
+use uuid::Uuid;
 
-use super::super::{AfterRelease, Claim, Failure, Released, Renewed};
+use super::super::release_retries::LateRequest;
+use super::super::{AfterRelease, BoxFuture, Claim, Failure, Released, Renewed};
 use super::key_names::KeyNames;
 use super::quorum_member::Wake;
 use super::release::{release_script, remaining_ms};
@@ -18,7 +21,12 @@ use crate::background::runtime::Deadline;
 use crate::holder::is_shared;
 
 impl Topology {
-    pub(super) async fn renew_in_steps(&self, claim: &Claim, ttl: Duration, deadline: &Deadline) -> Result<Renewed, Failure> {
+    pub(super) async fn renew_in_steps(
+        &self,
+        claim: &Claim,
+        ttl: Duration,
+        deadline: &Deadline,
+    ) -> Result<Renewed, Failure> {
         // The lock comes first, because its set means nothing without it.
         let lock = self.extend_shared(claim.name(), millis(ttl), deadline).await?;
         if lock != Renewed::Extended {
@@ -32,7 +40,9 @@ impl Topology {
     }
 
     async fn extend_shared(&self, name: &str, ms: u64, deadline: &Deadline) -> Result<Renewed, Failure> {
-        let reply = self.run(name, &EXTEND_SHARED.keys(1).arg((name, ms)), None, deadline).await;
+        let reply = self
+            .run(name, &EXTEND_SHARED.keys(1).arg((name, ms)), None, deadline)
+            .await;
         reply::renewed(reply, 1).pop().unwrap_or(Ok(Renewed::Missing))
     }
 
@@ -74,10 +84,43 @@ impl RedisBackend {
         let holders = topology.set_holder_end(claim, stay_ms, deadline).await?;
         if holders.is_empty {
             let delete = release_script(self.names(), name, value, AfterRelease::Nothing, Wake::Waiters);
-            topology.run(name, &delete, None, deadline).await.map_err(Failure::in_later_step)?;
-        } else if holders.was_holder && stay_ms > 0 {
-            topology.extend_shared(name, stay_ms, deadline).await.map_err(Failure::in_later_step)?;
+            topology
+                .run(name, &delete, None, deadline)
+                .await
+                .map_err(Failure::in_later_step)?;
+        } else if holders.was_holder {
+            if stay_ms > 0 {
+                topology
+                    .extend_shared(name, stay_ms, deadline)
+                    .await
+                    .map_err(Failure::in_later_step)?;
+            }
+            let remaining = reply::held_lock(name, &lock)?.and_then(|held| held.lock.remaining);
+            self.shorten_after_move(claim, remaining.unwrap_or_default());
         }
-        Ok(if holders.was_holder { Released::Done } else { Released::Missing })
+        Ok(if holders.was_holder {
+            Released::Done
+        } else {
+            Released::Missing
+        })
+    }
+
+    /// Makes the lock end with its last holder, as soon as one script reaches both. In steps, that could undo a renewal.
+    fn shorten_after_move(&self, claim: &Claim, remaining: Duration) {
+        let (backend, name, mut nobody) = (self.clone(), claim.name().to_owned(), claim.value.clone());
+        nobody.token = Uuid::nil();
+        let script = Arc::new(self.release_holder(&name, &nobody.text(), AfterRelease::Nothing));
+        self.0.releases.give_up(
+            remaining,
+            LateRequest::None,
+            move |_, timeout| -> BoxFuture<'static, _> {
+                let (backend, name, script) = (backend.clone(), name.clone(), Arc::clone(&script));
+                Box::pin(async move {
+                    let deadline = backend.deadline(timeout)?;
+                    let reply = backend.0.topology.run_unsplit(&name, &script, None, &deadline).await?;
+                    reply::released(&reply.ok_or_else(|| Failure::transient("the slot is still moving"))?)
+                })
+            },
+        );
     }
 }

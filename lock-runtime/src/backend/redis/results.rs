@@ -18,27 +18,29 @@ impl RedisBackend {
         Ok(reply::text(&self.run_beside_lock(name, &get, timeout).await?))
     }
 
-    /// See [`Backend::release_with_result`].
-    pub(super) async fn store_and_release(
+    /// See [`Backend::store_result`].
+    pub(super) async fn write_result(
         &self,
         claim: &Claim,
         result: &NewResult,
-        after: AfterRelease,
+        release: Option<AfterRelease>,
         ttl: Duration,
         deadline: &Deadline,
     ) -> Result<bool, Failure> {
         let (name, names, topology) = (claim.name(), self.names(), &self.0.topology);
-        let script = RELEASE_WITH_RESULT
-            .keys(4)
-            .arg((name, names.fences(name), names.waiters(name), names.result(name)))
-            .arg((TokenArg(&claim.value), remaining_ms(after), names.free_channel(name)))
-            .arg((&result.record, millis(result.ttl)));
-        match topology.run_unsplit(name, &script, None, deadline).await {
-            Ok(Some(reply)) => return Ok(reply == Value::Int(1)),
-            // The slot is moving, or the user has no permission for the wait queue. Each step below has one key.
-            Ok(None) => {}
-            Err(failure) if is_forbidden(&failure) => {}
-            Err(failure) => return Err(failure),
+        if let Some(after) = release {
+            let script = RELEASE_WITH_RESULT
+                .keys(4)
+                .arg((name, names.fences(name), names.waiters(name), names.result(name)))
+                .arg((TokenArg(&claim.value), remaining_ms(after), names.free_channel(name)))
+                .arg((&result.record, millis(result.ttl)));
+            match topology.run_unsplit(name, &script, None, deadline).await {
+                Ok(Some(reply)) => return Ok(reply == Value::Int(1)),
+                // The slot is moving, or the user has no permission for the wait queue. Each step below has one key.
+                Ok(None) => {}
+                Err(failure) if is_forbidden(&failure) => {}
+                Err(failure) => return Err(failure),
+            }
         }
         // The renewal shows that the claim holds the lock, and keeps it until the result is stored.
         if topology.renew(&[(claim, ttl)], deadline).await.pop().transpose()? != Some(Renewed::Extended) {
@@ -47,8 +49,10 @@ impl RedisBackend {
         let mut set = cmd("SET");
         set.arg((names.result(name), &result.record, "PX", millis(result.ttl)));
         topology.run_command(name, &set, deadline).await?;
-        // After a failure, it is repeated in the background.
-        drop(self.release(claim, after, ttl).await);
+        if let Some(after) = release {
+            // After a failure, it is repeated in the background.
+            drop(self.release(claim, after, ttl).await);
+        }
         Ok(true)
     }
 }

@@ -74,7 +74,11 @@ impl Topology {
     /// Runs a command whose first argument is its only key, in the slot of `key`. It follows the redirects of a cluster.
     pub(super) async fn run_command(&self, key: &str, command: &Cmd, deadline: &Deadline) -> Result<Value, Failure> {
         if !self.is_cluster() {
-            return Ok(self.connection(key, deadline).await?.run_command(command, deadline).await?);
+            return Ok(self
+                .connection(key, deadline)
+                .await?
+                .run_command(command, deadline)
+                .await?);
         }
         let mut words = command.args_iter().filter_map(|word| match word {
             Arg::Simple(word) => Some(word),

@@ -219,7 +219,10 @@ async fn check_scripts_reach_all_keys(
 
 /// Returns true if the connection has ended. A refusal has a code, and a timeout has no source.
 fn is_closed(failure: &Failure) -> bool {
-    let error = failure.source.as_ref().and_then(|error| error.downcast_ref::<RedisError>());
+    let error = failure
+        .source
+        .as_ref()
+        .and_then(|error| error.downcast_ref::<RedisError>());
     error.is_some_and(|error| error.code().is_none())
 }
 

@@ -66,8 +66,8 @@ use self::wakeup::QuorumSubscription;
 use super::redis::{RedisBackend, RestartGuard, endpoint};
 use super::release_retries::ReleaseRetries;
 use super::{
-    AcquireRequest, Acquired, AfterRelease, AnyOf, Applied, Backend, BoxFuture, Capability, Claim, Failure, FailureKind, HeldLock,
-    Released, Renewed, SubscribeTo, Subscription,
+    AcquireRequest, Acquired, AfterRelease, AnyOf, Applied, Backend, BoxFuture, Capability, Claim, Failure,
+    FailureKind, HeldLock, Released, Renewed, SubscribeTo, Subscription,
 };
 use crate::backend::open_url::{BackendSettings, invalid};
 use crate::background::clock::Clock;

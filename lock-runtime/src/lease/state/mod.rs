@@ -249,7 +249,10 @@ impl LeaseInner {
     /// Returns how much longer `hold_at_least` keeps the lock taken. `None`: it does not. Without a body it never does: other
     /// replicas would skip work that nobody has done.
     pub(crate) fn remaining_min_hold(&self) -> Option<Duration> {
-        let min_hold = self.options.hold_at_least.filter(|_| self.is_used.load(Ordering::Acquire))?;
+        let min_hold = self
+            .options
+            .hold_at_least
+            .filter(|_| self.is_used.load(Ordering::Acquire))?;
         Some(min_hold.saturating_sub(self.held_for())).filter(|rest| !rest.is_zero())
     }
 

@@ -307,8 +307,8 @@ BEGIN
   RETURN (SELECT value FROM distributed_lock.memo WHERE kind = 'result' AND key = lock_name);
 END $$;
 
--- Stores the result of a call and releases its lock. Returns false if its claim does not hold the lock, and no earlier request has
--- stored the result.
+-- Stores the result of a call, and releases its lock unless `keep_ms` is null. Returns false if its claim does not hold the lock, and
+-- no earlier request has stored the result.
 CREATE OR REPLACE FUNCTION distributed_lock.release_with_result(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   lock_name text := request->'names'->>0;
@@ -320,15 +320,16 @@ BEGIN
   IF pg_try_advisory_xact_lock(result_lock(lock_name)) THEN
     PERFORM store_result(lock_name, request);
   END IF;
-  PERFORM release(request, clock);
+  IF request->>'keep_ms' IS NOT NULL THEN
+    PERFORM release(request, clock);
+  END IF;
   RETURN 'true';
 END $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.forget(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
-DECLARE
-  was_valid boolean;
 BEGIN
-  DELETE FROM memo WHERE kind = 'result' AND key = request->'names'->>0 RETURNING until > clock INTO was_valid;
-  RETURN to_jsonb(was_valid IS TRUE);
+  -- Not an expired row: the open transaction of a new call may have locked it.
+  DELETE FROM memo WHERE kind = 'result' AND key = request->'names'->>0 AND until > clock;
+  RETURN to_jsonb(FOUND);
 END $$;
 

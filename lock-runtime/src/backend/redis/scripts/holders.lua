@@ -64,7 +64,8 @@ local function release(stay, channel)
     end
     own = held
   end
-  if (own or was_waiting) and not grant() then
+  -- A shared lock comes here only if it has no holder left.
+  if (own or was_waiting or held and mode_of(held)) and not grant() then
     redis.call('DEL', lock)
     if channel ~= '' then
       redis.pcall('PUBLISH', channel, '')

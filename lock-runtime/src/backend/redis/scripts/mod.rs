@@ -54,7 +54,14 @@ pub(super) static COMMAND: LuaScript = script!("command.lua");
 pub(super) static SET_HOLDER_END: LuaScript = script!("set_holder_end.lua");
 pub(super) static EXTEND_SHARED: LuaScript = script!("modes.lua", "extend_shared.lua");
 #[cfg(feature = "queue")]
-pub(super) static RELEASE_WITH_RESULT: LuaScript = script!("store_result.lua", "release.lua", "fences.lua", "modes.lua", "waiters.lua", "release_to_next.lua");
+pub(super) static RELEASE_WITH_RESULT: LuaScript = script!(
+    "store_result.lua",
+    "release.lua",
+    "fences.lua",
+    "modes.lua",
+    "waiters.lua",
+    "release_to_next.lua"
+);
 // For independent servers.
 pub(super) static ACQUIRE_VOTE: LuaScript = script!("acquire_vote.lua");
 pub(super) static RAISE_FENCE: LuaScript = script!("raise_fence.lua");
