@@ -37,7 +37,8 @@ async fn every_held_lock_whose_key_begins_so_is_listed_once() {
             guards.push(locks.lock(other).acquire().await.unwrap());
         }
         let of_another_namespace = fixture.builder().namespace("lock:order:x").connect().await.unwrap();
-        drop(of_another_namespace.lock("job").acquire().await.unwrap());
+        let guard = of_another_namespace.lock("job").acquire().await.unwrap();
+        guard.release().await.unwrap();
 
         let listed = keys(fixture.another_manager(), "order:").await;
         let numbered = (0..1_234).map(|number| format!("order:{number:04}"));

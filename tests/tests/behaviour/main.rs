@@ -11,6 +11,8 @@
     reason = "a test that cannot go on fails, and says why"
 )]
 
+mod cached_results;
+mod cancellation;
 mod compensation;
 mod conflicts;
 mod current;
@@ -41,6 +43,7 @@ mod runtimes;
 mod settings;
 mod several;
 mod sharing;
+mod shield;
 mod shutdown;
 mod shutdown_nested;
 mod subscribers;

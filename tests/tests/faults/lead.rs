@@ -33,3 +33,16 @@ async fn a_leader_comes_back_after_each_outage() {
     assert!(second.is_held() && second.fence() > first.fence());
     leading.abort();
 }
+
+#[tokio::test]
+async fn a_standby_keeps_campaigning_while_logins_are_refused() {
+    let (server, traces) = (RedisServer::start(), lock_tests::traces::Traces::of_process());
+    server.user("app", "secret", &["+@all", "~*", "&*"]);
+    server.cli(&["ACL", "SETUSER", "app", "off"]);
+    let locks = LockManager::connect_lazy(server.url_with("app:secret@", "")).unwrap();
+    let leading = tokio::spawn(locks.lock("refused standby").lead(async |_| "led"));
+    let is_warning = |event: &lock_tests::traces::Traced| event.is_warning() && event.fields.say("refused standby");
+    lock_tests::eventually("a warning", LATE, async || !traces.events(is_warning).is_empty()).await;
+    server.cli(&["ACL", "SETUSER", "app", "on"]);
+    assert_eq!(within(LATE, "a leader", leading).await.unwrap().unwrap(), "led");
+}

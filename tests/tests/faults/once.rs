@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager};
-use lock_tests::{RedisServer, within};
+use lock_tests::{Fixture, RedisServer, Topology, within};
 
 use crate::support::LATE;
 
@@ -63,4 +63,73 @@ async fn each_of_a_hundred_nights_ends_in_one_success_and_every_caller_gets_its_
     }
     let successes: Vec<_> = successes.iter().map(|count| count.load(Ordering::SeqCst)).collect();
     assert_eq!(successes, [1; NIGHTS]);
+}
+
+#[tokio::test]
+async fn a_server_without_memory_keeps_the_lock_until_it_takes_the_result() {
+    let server = RedisServer::start();
+    let locks = LockManager::connect(server.url()).await.unwrap();
+    let job = async {
+        server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
+        Ok::<_, LockError>(7)
+    };
+    let refusals = async {
+        let is_refused = async || server.cli(&["INFO", "errorstats"]).contains("errorstat_OOM");
+        lock_tests::eventually("the result is refused", LATE, is_refused).await;
+    };
+    // The caller is dropped while it tries.
+    lock_tests::poll_until(locks.lock("job").run_once(REMEMBERED, job), refusals).await;
+    assert!(server.exists("lock:job"));
+    server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
+    let again = locks.lock("job").run_once(REMEMBERED, async { Ok::<_, LockError>(8) });
+    assert_eq!(again.await.unwrap().unwrap(), 7);
+}
+
+#[tokio::test]
+async fn one_lost_reply_at_any_step_leaves_one_run_of_a_skipped_job() {
+    #[lock_runtime::distributed_lock(key = "job:<id>", on_conflict = "skip", once = "1h", hold_at_least = "1h", manager = locks)]
+    async fn job(locks: &LockManager, id: usize, runs: &AtomicU32) -> Result<(), LockError> {
+        runs.fetch_add(1, Ordering::SeqCst);
+        Ok(())
+    }
+    for topology in [Topology::Redis, Topology::Postgres] {
+        let fixture = Fixture::remote(topology, Duration::ZERO).await;
+        let proxy = &fixture.proxies()[0];
+        // The first look, the acquire, the look under the lock, and the release with the result.
+        for step in 1..=4 {
+            let runs = AtomicU32::new(0);
+            proxy.lose_reply_to_the(step, &format!("job:{step}"));
+            for locks in [fixture.manager(), fixture.another_manager()] {
+                job(locks, step, &runs).await.unwrap();
+            }
+            assert_eq!((proxy.lost_replies(), runs.into_inner()), (step, 1), "{topology:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn with_hold_at_least_the_reply_to_a_late_renewal_does_not_free_the_lock_before_the_result_is_stored() {
+    let fixture = Fixture::remote(Topology::Redis, Duration::from_millis(40)).await;
+    let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
+    let request = |key| {
+        let request = locks.lock(key).renew_every(Duration::from_millis(100));
+        request.hold_at_least(Duration::from_millis(1))
+    };
+    // The server knows the scripts of a renewal and of a plain release from now on. The one that stores takes two requests.
+    let holding = locks.lock("known").hold_at_least(LATE);
+    holding.run(async {}).await.unwrap();
+    let guard = request("renewed").acquire().await.unwrap();
+    lock_tests::until_renewed(guard.lease()).await;
+    guard.release().await.unwrap();
+
+    let first = request("job").run_once(REMEMBERED, async {
+        let before = proxy.requests_with("lock:job");
+        while proxy.requests_with("lock:job") == before {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        Ok::<_, ()>(1)
+    });
+    first.await.unwrap().unwrap();
+    let second = request("job").run_once(REMEMBERED, async { Ok::<_, ()>(2) });
+    assert_eq!(second.await.unwrap(), Ok(1));
 }

@@ -14,4 +14,5 @@ mod prepared_calls;
 mod schema;
 mod support;
 mod tie;
+mod tied_results;
 mod waiters;

@@ -40,9 +40,9 @@ async fn an_upgrade_keeps_the_locks_and_does_not_wait_for_a_tied_transaction() {
         let guard = hold(fixture.manager(), "a").await;
         let transaction = session(fixture.url(), "BEGIN").await;
         tie(&transaction, guard.lease()).await.unwrap();
-        sql(&fixture, "UPDATE distributed_lock.version SET version = 0, oldest_client = 0; DROP FUNCTION distributed_lock.conflict");
+        sql(&fixture, "UPDATE distributed_lock.version SET version = 1, oldest_client = 1; DROP FUNCTION distributed_lock.conflict");
         assert!(is_taken(&connect(fixture.url()).await, "a").await);
-        assert_eq!(sql(&fixture, "TABLE distributed_lock.version"), "1|1");
+        assert_eq!(sql(&fixture, "TABLE distributed_lock.version"), "2|2");
         guard.release().await.unwrap();
     }).await;
 }
@@ -52,7 +52,7 @@ async fn a_newer_schema_is_used_as_long_as_it_allows_that_and_is_never_downgrade
     each_way(async |fixture| {
         sql(
             &fixture,
-            "UPDATE distributed_lock.version SET version = 2; ALTER TABLE distributed_lock.holder ADD note text",
+            "UPDATE distributed_lock.version SET version = 3; ALTER TABLE distributed_lock.holder ADD note text",
         );
         assert!(!is_taken(&connect(fixture.url()).await, "a").await);
         session(fixture.url(), "")
@@ -63,9 +63,9 @@ async fn a_newer_schema_is_used_as_long_as_it_allows_that_and_is_never_downgrade
         assert_eq!(
             sql(
                 &fixture,
-                "UPDATE distributed_lock.version SET oldest_client = 2 RETURNING version"
+                "UPDATE distributed_lock.version SET oldest_client = 3 RETURNING version"
             ),
-            "2"
+            "3"
         );
         assert_says(
             &LockManager::connect(fixture.url()).await.unwrap_err(),
@@ -102,4 +102,12 @@ async fn the_rows_of_killed_processes_and_expired_results_are_deleted() {
         let rows = "SET search_path = distributed_lock; SELECT name FROM holder UNION SELECT name FROM waiter UNION SELECT key FROM memo";
         eventually("the sweep", SOON, async || sql(&fixture, rows) == "valid").await;
     }).await;
+}
+
+#[tokio::test]
+async fn a_database_that_was_restored_without_its_rows_works() {
+    let database = TestDatabase::new();
+    drop(connect(&database.url()).await);
+    database.sql("TRUNCATE distributed_lock.version, distributed_lock.namespace");
+    drop(hold(&connect(&database.url()).await, "a").await);
 }

@@ -61,7 +61,10 @@ pub(crate) async fn session(url: &str, statements: &str) -> Client {
 }
 
 pub(crate) async fn tie(transaction: &Client, lease: &Lease) -> Result<(), Error> {
-    let tie = lease.tie().unwrap();
+    run_tie(transaction, &lease.tie().unwrap()).await
+}
+
+pub(crate) async fn run_tie(transaction: &Client, tie: &Tie) -> Result<(), Error> {
     transaction
         .query_typed(Tie::SQL, &[(&tie.locks(), Type::TEXT), (&tie.fence(), Type::INT8)])
         .await

@@ -11,8 +11,13 @@ use crate::support::{ANSWER, manager, works};
 /// The server may throw locks away when its memory is full.
 fn evicting() -> RedisServer {
     RedisServer::start_with(|config| {
-        config.set("maxmemory-policy", "allkeys-lru");
+        config.set("maxmemory-policy", "allkeys-lru").set("maxmemory", "1gb");
     })
+}
+
+fn evict(server: &RedisServer, policy: &str) {
+    server.cli(&["CONFIG", "SET", "maxmemory-policy", policy]);
+    server.cli(&["CONFIG", "SET", "maxmemory", "1gb"]);
 }
 
 fn speaks_of_eviction(text: &str, server: &RedisServer) -> bool {
@@ -47,7 +52,7 @@ async fn a_server_as_it_should_be_is_not_warned_about() {
 async fn each_member_of_a_redlock_group_is_looked_at() {
     collector::install();
     let group = RedlockGroup::start(3);
-    group.members[1].cli(&["CONFIG", "SET", "maxmemory-policy", "volatile-ttl"]);
+    evict(&group.members[1], "volatile-ttl");
     works(&manager(&group.url(), "one").await, "job").await;
     a_warning("the policy", |text| speaks_of_eviction(text, &group.members[1])).await;
     assert!(warnings_of(&group.members[0]).is_empty());
@@ -57,7 +62,7 @@ async fn each_member_of_a_redlock_group_is_looked_at() {
 async fn the_master_that_the_sentinels_name_is_looked_at() {
     collector::install();
     let group = SentinelGroup::start();
-    group.servers[0].cli(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lfu"]);
+    evict(&group.servers[0], "allkeys-lfu");
     works(&manager(&group.url(), "one").await, "job").await;
     a_warning("the policy", |text| speaks_of_eviction(text, &group.servers[0])).await;
 }
@@ -67,7 +72,7 @@ async fn the_nodes_of_a_cluster_are_looked_at() {
     collector::install();
     let cluster = ClusterGroup::start();
     for node in cluster.nodes() {
-        node.cli(&["CONFIG", "SET", "maxmemory-policy", "allkeys-random"]);
+        evict(node, "allkeys-random");
     }
     works(&manager(&cluster.url(), "one").await, "job").await;
     for node in cluster.nodes() {
@@ -157,4 +162,31 @@ async fn the_checks_do_not_make_connect_late_when_the_server_is_slow() {
     proxy.delay(std::time::Duration::from_millis(200));
     let connecting = LockManager::connect(proxy.url());
     drop(within(ANSWER, "connect", connecting).await.unwrap());
+}
+
+#[tokio::test]
+async fn neither_a_policy_without_a_limit_nor_the_time_of_envoy_is_warned_about() {
+    collector::install();
+    let server = RedisServer::start_with(|config| {
+        config.set("maxmemory-policy", "allkeys-lru");
+    });
+    // Envoy's second number counts the microseconds since 1970.
+    let url = forged(&server, |reply| match reply.strip_prefix("*2\r\n$10\r\n") {
+        Some(time) => format!("*2\r\n$10\r\n{0}\r\n$16\r\n{0}500000\r\n", &time[..10]),
+        None => reply,
+    });
+    works(&manager(&url, "one").await, "job").await;
+    let address = url.trim_start_matches("redis://");
+    assert!(!collector::texts(Level::WARN).iter().any(|text| text.contains(address)));
+}
+
+#[tokio::test]
+async fn a_replica_in_a_valkey_cluster_is_no_reason_to_refuse() {
+    let server = RedisServer::start();
+    let url = forged(&server, |reply| {
+        let as_valkey = reply.replace("redis_mode:standalone", "server_mode:cluster  ");
+        let as_valkey = as_valkey.replace("server_mode:standalone", "server_mode:cluster   ");
+        as_valkey.replace("role:master", "role:slave ")
+    });
+    works(&manager(&url, "one").await, "job").await;
 }

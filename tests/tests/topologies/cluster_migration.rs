@@ -1,10 +1,12 @@
 //! `redis+cluster://`: locks while their slot is on its way to another node.
 
+use std::time::Duration;
+
 use lock_runtime::LockManager;
 use lock_tests::{ClusterGroup, Migration, until_renewed, within};
 
 use crate::support::{
-    ANSWER, SOON, conflicts, is_not_given, two_managers, until_no_lock_is_left, watched, works, works_again,
+    ANSWER, LONG, SOON, conflicts, is_not_given, two_managers, until_no_lock_is_left, watched, works, works_again,
 };
 
 /// The lock of all these tests; `job` has no braces, so its slot is the whole key's.
@@ -201,4 +203,82 @@ async fn a_free_lock_can_be_had_again_when_its_slot_has_moved() {
     for manager in [&one, &two] {
         works_again(manager, "job").await.release().await.unwrap();
     }
+}
+
+/// What may have moved of a lock with several holders, by a part of the key's name. No key has the first.
+const MOVED: [&str; 4] = ["nothing", LOCK, ":holders:", "lock:"];
+
+#[tokio::test]
+async fn shared_leases_and_permits_are_renewed_and_released_whichever_keys_have_moved() {
+    let cluster = ClusterGroup::start();
+    let [one, two] = two_managers(&cluster.url()).await;
+    for (round, moved) in MOVED.into_iter().enumerate() {
+        let request = one.lock("job").renew_every(Duration::from_millis(50));
+        let request = if round % 2 == 0 {
+            request.shared()
+        } else {
+            request.permits(2)
+        };
+        let (first, second) = (
+            request.clone().acquire().await.unwrap(),
+            request.acquire().await.unwrap(),
+        );
+        let migration = opened(&cluster);
+        for key in migration.keys().iter().filter(|key| key.contains(moved)) {
+            migration.move_key(key);
+        }
+        until_renewed(first.lease()).await;
+        first.release().await.unwrap();
+        until_renewed(second.lease()).await;
+        conflicts(&two, "job").await;
+        second.release().await.unwrap();
+        works(&two, "job").await;
+        migration.finish();
+    }
+}
+
+#[tokio::test]
+async fn a_shared_lock_that_was_released_while_its_slot_moved_does_not_last_for_its_ttl() {
+    let cluster = ClusterGroup::start();
+    let [one, two] = two_managers(&cluster.url()).await;
+    let request = one.lock("job").shared().ttl(Duration::from_secs(600));
+    let guard = request.hold_at_least(Duration::from_secs(2)).acquire().await.unwrap();
+    let migration = opened(&cluster);
+    guard.release().await.unwrap();
+    migration.finish();
+    two.lock("job").wait(Duration::from_secs(60)).acquire().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_result_is_stored_found_and_forgotten_while_its_slot_moves() {
+    let cluster = ClusterGroup::start();
+    let [one, two] = two_managers(&cluster.url()).await;
+    let mut migration = None;
+    let first = one.lock("job").run_once(LONG, async {
+        migration = Some(opened(&cluster));
+        Ok::<_, ()>(1)
+    });
+    within(ANSWER, "the first call", first).await.unwrap().unwrap();
+    let call = |value| two.lock("job").run_once(LONG, async move { Ok::<_, ()>(value) });
+    assert_eq!(call(2).await.unwrap(), Ok(1));
+    assert!(two.forget("job").await.unwrap());
+    assert_eq!(call(3).await.unwrap(), Ok(3));
+    migration.unwrap().finish();
+    assert_eq!(call(4).await.unwrap(), Ok(3));
+}
+
+#[tokio::test]
+async fn a_key_that_moves_between_a_refused_set_and_its_pttl_is_a_conflict() {
+    let cluster = ClusterGroup::behind_proxies();
+    let [one, two] = two_managers(&cluster.url()).await;
+    let _guard = one.lock("job").acquire().await.unwrap();
+    let (proxy, migration) = (cluster.proxy(cluster.node_of(LOCK)), opened(&cluster));
+    proxy.freeze_before_the(1, "PTTL");
+    let moves = async {
+        lock_tests::eventually("the PTTL is on its way", ANSWER, async || proxy.is_frozen()).await;
+        migration.move_key(LOCK);
+        proxy.thaw();
+    };
+    let (refused, ()) = tokio::join!(two.lock("job").try_acquire(), moves);
+    assert!(refused.unwrap().is_none());
 }

@@ -22,6 +22,7 @@ mod harness;
 mod holders;
 mod one_address;
 mod permissions;
+mod proxies;
 mod recheck;
 mod redlock;
 mod redlock_at_once;

@@ -122,13 +122,12 @@ async fn on_independent_servers_several_locks_are_taken_and_the_rest_is_refused_
     let [one, _] = &managers;
     for request in [one.lock("job").shared(), one.lock("job").permits(2)] {
         let refused = within(SOON, "an error at once", request.acquire()).await.unwrap_err();
-        assert!(
-            refused.to_string().contains("leave out `shared` and `permits`"),
-            "{refused}"
-        );
+        assert!(refused.to_string().contains("`shared` and `permits`"), "{refused}");
+        assert!(matches!(refused, LockError::Unsupported { .. }) && !refused.is_unavailable());
     }
     let once = one.lock("job").run_once(SOON, async { Ok::<(), LockError>(()) });
     let refused = within(SOON, "an error at once", once).await.unwrap_err();
-    assert!(refused.to_string().contains("leave out `once`"), "{refused}");
+    assert!(refused.to_string().contains("`once`"), "{refused}");
+    assert!(matches!(refused, LockError::Unsupported { .. }));
     works(one, "job").await;
 }

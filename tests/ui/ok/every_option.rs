@@ -98,6 +98,11 @@ async fn remembered(day: &str) -> Result<Vec<String>, LockError> {
     Ok(vec![day.to_owned()])
 }
 
+#[distributed_lock(key = "payment:<id>", once = "24h", fingerprint = amount.to_be_bytes(), formerly = "shop::pay")]
+async fn remembered_with_a_fingerprint(id: u64, amount: u64) -> Result<u64, LockError> {
+    Ok(amount)
+}
+
 #[distributed_lock(key = "report:<day>", once = 6 * TTL, permits = 1, on_conflict = "retry")]
 async fn remembered_for_an_expression(day: &str) -> Result<(), LockError> {
     Ok(())

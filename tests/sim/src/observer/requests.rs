@@ -107,6 +107,9 @@ impl Observer {
             channel if channel.starts_with("lock:distributed-lock:granted:") => {
                 format!("lock:distributed-lock:granted:{}", self.trace.token(first))
             }
+            probe if probe.starts_with("lock:distributed-lock:probe:") => {
+                format!("lock:distributed-lock:probe:{}", self.trace.token(first))
+            }
             lock => lock.into_owned(),
         };
         let mut text = format!("{name} {} {lock} {claim} for {}: {reply}", done.name, done.session);

@@ -1,12 +1,13 @@
-//! A bug in a script makes a seed fail. The seeds are those of `seeds.rs`, so that test fails, too, if the library gets
-//! such a bug.
+//! A bug in a script makes a seed fail. The seeds are among those of `cargo xtask ci --only simulation`, so that step fails,
+//! too, if the library gets such a bug.
 
 use lock_sim::batch::Servers;
 use lock_sim::plan::Plan;
 use lock_sim::run::run_plan;
 use lock_sim::server::Patch;
 
-use crate::seeds::SEEDS;
+/// Most bugs are found by one of the first ten. Which one finds a bug changes with every request that the library adds.
+const SEEDS: u64 = 200;
 
 const ENDED: &str = "has ended the hold of another claim";
 const CHANGED: &str = "has changed the hold of another claim";

@@ -1,4 +1,4 @@
-//! errors: 21
+//! errors: 22
 
 use lock_runtime::{LockError, distributed_lock};
 
@@ -83,3 +83,9 @@ async fn stored_with_permits() -> Result<(), LockError> {
 }
 
 fn main() {}
+
+#[distributed_lock(key = "payment:<id>", fingerprint = id)]
+async fn fingerprint_without_once(id: &str) -> Result<(), LockError> {
+    let _ = id;
+    Ok(())
+}

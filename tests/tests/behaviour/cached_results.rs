@@ -1,0 +1,295 @@
+//! What `once` stores: which calls a result answers, and which values come back.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt::Debug;
+use std::time::Duration;
+
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_tests::{RedlockGroup, each_backend};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::json;
+
+use crate::support::{Count, held};
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+#[track_caller]
+fn assert_mismatch<T: Debug>(result: Result<T, LockError>, text: &str) {
+    let error = result.unwrap_err();
+    assert!(matches!(error, LockError::ResultMismatch { .. }), "{error:?}");
+    assert!(error.to_string().contains(text) && error.key().is_some(), "{error}");
+    assert!(!(error.is_conflict() || error.is_unavailable() || error.is_lost() || error.is_reentered()));
+}
+
+#[distributed_lock(key = "order", once = "1h", manager = locks)]
+async fn charge(locks: &LockManager) -> Result<String, LockError> {
+    Ok("charged".to_owned())
+}
+
+#[distributed_lock(key = "order", on_conflict = "skip", once = "1h", manager = locks)]
+async fn refund(locks: &LockManager) -> Result<Option<String>, LockError> {
+    panic!("the result of another function is no permission to run");
+}
+
+#[distributed_lock(key = "order", once = "1h", formerly = "behaviour::cached_results::charge", manager = locks)]
+async fn bill(locks: &LockManager) -> Result<String, LockError> {
+    Ok("billed".to_owned())
+}
+
+#[tokio::test]
+async fn a_result_answers_only_its_function_and_one_that_formerly_had_its_name() {
+    each_backend(async |fixture| {
+        charge(fixture.manager()).await.unwrap();
+        assert_mismatch(
+            refund(fixture.another_manager()).await,
+            "behaviour::cached_results::charge",
+        );
+        assert_eq!(bill(fixture.another_manager()).await.unwrap(), "charged");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn methods_of_two_types_are_two_functions_and_a_generic_one_is_one() {
+    struct Charge<'a>(&'a LockManager);
+    struct Refund<'a>(&'a LockManager);
+    impl Charge<'_> {
+        #[distributed_lock(key = "order", once = "1h", manager = self.0)]
+        async fn run<T: ToString>(&self, value: T) -> Result<String, LockError> {
+            Ok(value.to_string())
+        }
+    }
+    impl Refund<'_> {
+        #[distributed_lock(key = "order", once = "1h", manager = self.0)]
+        async fn run(&self) -> Result<String, LockError> {
+            Ok("refunded".to_owned())
+        }
+    }
+    let locks = LockManager::in_memory();
+    Charge(&locks).run(5).await.unwrap();
+    assert_eq!(Charge(&locks).run("six").await.unwrap(), "5");
+    assert_mismatch(Refund(&locks).run().await, "::Charge::run`");
+}
+
+#[tokio::test]
+async fn a_result_answers_only_calls_with_its_fingerprint() {
+    #[distributed_lock(key = "payment", once = "1h", fingerprint = request, manager = locks)]
+    async fn pay(locks: &LockManager, request: String) -> Result<String, LockError> {
+        Ok(request)
+    }
+    each_backend(async |fixture| {
+        let locks = fixture.manager();
+        for _ in 0..2 {
+            assert_eq!(pay(locks, "5".to_owned()).await.unwrap(), "5");
+        }
+        assert_mismatch(pay(locks, "999".to_owned()).await, "fingerprint");
+        let body = || async { Ok::<_, ()>(String::new()) };
+        assert_mismatch(locks.lock("payment").run_once(DAY, body()).await, "fingerprint");
+        let same = locks.lock("payment").fingerprint("5");
+        assert_eq!(same.clone().run_once(DAY, body()).await.unwrap().unwrap(), "5");
+        let unused = same.acquire().await.unwrap_err();
+        assert!(
+            matches!(
+                unused,
+                LockError::InvalidOption {
+                    option: "fingerprint",
+                    ..
+                }
+            ),
+            "{unused}"
+        );
+    })
+    .await;
+}
+
+/// Returns what a second call gets after a first one has returned `value`.
+async fn cached<T: Serialize + DeserializeOwned>(locks: &LockManager, value: T) -> Result<T, LockError> {
+    locks.forget("value").await.unwrap();
+    let first = locks.lock("value").run_once(DAY, async { Ok::<_, ()>(value) });
+    assert!(first.await.unwrap().is_ok());
+    let second = locks.lock("value").run_once(DAY, async { Err::<T, _>("it ran again") });
+    second.await.map(Result::unwrap)
+}
+
+/// By `Debug`, because NaN is not equal to itself.
+async fn assert_comes_back<T: Serialize + DeserializeOwned + Debug>(locks: &LockManager, value: T) {
+    let expected = format!("{value:?}");
+    assert_eq!(format!("{:?}", cached(locks, value).await.expect(&expected)), expected);
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Id(u64);
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "@type")]
+enum Event {
+    Paid {
+        id: Id,
+        note: Option<String>,
+        #[serde(flatten)]
+        rest: BTreeMap<String, serde_json::Value>,
+    },
+}
+
+/// The usual way to tell a missing field from `null`.
+#[derive(Debug, Serialize, Deserialize)]
+struct Patch {
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+    name: Option<Option<String>>,
+}
+
+fn present<'de, D: serde::Deserializer<'de>>(field: D) -> Result<Option<Option<String>>, D::Error> {
+    Option::deserialize(field).map(Some)
+}
+
+#[tokio::test]
+async fn values_come_back_equal() {
+    each_backend(async |fixture| {
+        let locks = fixture.manager();
+        assert_comes_back(locks, Some(())).await;
+        assert_comes_back(locks, vec![None, Some(None), Some(Some(None)), Some(Some(Some(1)))]).await;
+        assert_comes_back(locks, (f64::NAN, Some(f32::INFINITY), f64::NEG_INFINITY, -0.0, 0.1_f32)).await;
+        assert_comes_back(locks, HashMap::from([((1, "a\0\u{1}".to_owned()), u128::MAX)])).await;
+        assert_comes_back(locks, (u128::MAX, i128::MIN)).await;
+        assert_comes_back(locks, Some(json!(null))).await;
+        assert_comes_back(locks, json!({"$ron": "Some(1)"})).await;
+        assert_comes_back(locks, Patch { name: Some(None) }).await;
+        let rest = BTreeMap::from([("more".to_owned(), json!([null, 1.5]))]);
+        assert_comes_back(
+            locks,
+            Event::Paid {
+                id: Id(7),
+                note: None,
+                rest,
+            },
+        )
+        .await;
+    })
+    .await;
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Ids {
+    One(Id),
+    Many(Vec<u64>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Report {
+    #[serde(skip_deserializing)]
+    draft: Option<u8>,
+    pages: u8,
+}
+
+#[tokio::test]
+async fn a_value_that_a_format_would_change_is_an_error_and_one_that_its_type_changes_is_none() {
+    // JSON would lose the NaN, and RON would read `Many([7])`.
+    let changed = cached(&LockManager::in_memory(), (Ids::One(Id(7)), f64::NAN)).await;
+    assert!(
+        matches!(changed, Err(LockError::UnreadableResult { .. })),
+        "{changed:?}"
+    );
+    let report = Report {
+        draft: Some(1),
+        pages: 2,
+    };
+    let read = cached(&LockManager::in_memory(), report).await.unwrap();
+    assert_eq!((read.draft, read.pages), (None, 2));
+}
+
+#[tokio::test]
+async fn a_result_is_stored_at_the_end_of_its_body_although_a_reentered_guard_keeps_the_lock() {
+    each_backend(async |fixture| {
+        let (locks, mut kept) = (fixture.manager(), None);
+        let first = locks.lock("job").run_once(DAY, async {
+            kept = Some(locks.lock("job").reentrant().acquire().await?);
+            Ok::<_, LockError>(1)
+        });
+        first.await.unwrap().unwrap();
+        let second = fixture.another_manager().lock("job").wait(Duration::ZERO);
+        assert_eq!(second.run_once(DAY, async { Ok::<_, ()>(2) }).await.unwrap(), Ok(1));
+        assert!(locks.inspect("job").await.unwrap().is_some());
+        kept.unwrap().release().await.unwrap();
+    })
+    .await;
+}
+
+#[derive(Debug, Deserialize)]
+enum Unstorable {
+    Fails,
+    Panics,
+}
+
+impl Serialize for Unstorable {
+    fn serialize<S: Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Fails => Err(serde::ser::Error::custom("it is secret")),
+            Self::Panics => panic!("the test wants it"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_success_whose_value_cannot_be_stored_still_counts() {
+    each_backend(async |fixture| {
+        let error = cached(fixture.manager(), Unstorable::Fails).await.unwrap_err();
+        assert!(matches!(error, LockError::UnreadableResult { .. }), "{error}");
+        assert!(error.to_string().contains("it is secret"), "{error}");
+
+        let call = || {
+            fixture
+                .manager()
+                .lock("panic")
+                .run_once(DAY, async { Ok::<_, ()>(Unstorable::Panics) })
+        };
+        assert!(tokio::spawn(call()).await.unwrap_err().is_panic());
+        assert!(matches!(call().await, Err(LockError::UnreadableResult { .. })));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_call_that_gets_a_cached_result_does_not_keep_the_lock() {
+    each_backend(async |fixture| {
+        let (one, two, ran) = (fixture.manager(), fixture.another_manager(), Count::default());
+        let (began, has_begun) = tokio::sync::oneshot::channel();
+        let first = one.lock("job").run_once(DAY, async {
+            began.send(()).unwrap();
+            lock_tests::until_waited_for(one, "job").await;
+            Ok::<_, ()>(())
+        });
+        let second = async {
+            has_begun.await.unwrap();
+            let body = async {
+                ran.add();
+                Ok::<_, ()>(())
+            };
+            two.lock("job").hold_at_least(DAY).run_once(DAY, body).await
+        };
+        let (first, second) = tokio::join!(first, second);
+        assert_eq!((first.unwrap(), second.unwrap(), ran.get()), (Ok(()), Ok(()), 0));
+        assert!(!held(one, "job").await);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn what_redlock_lacks_is_unsupported_without_a_request() {
+    let group = RedlockGroup::behind_proxies(3);
+    let locks = LockManager::connect_lazy(group.url()).unwrap();
+    for error in [
+        locks.lock("job").shared().acquire().await.unwrap_err(),
+        locks.lock_all(["a", "b"]).permits(2).acquire().await.unwrap_err(),
+        charge(&locks).await.unwrap_err(),
+        locks.forget("job").await.unwrap_err(),
+    ] {
+        assert!(matches!(error, LockError::Unsupported { .. }), "{error:?}");
+        assert!(
+            !error.is_unavailable() && error.to_string().contains("postgres://"),
+            "{error}"
+        );
+    }
+    assert!(group.proxies().iter().all(|proxy| proxy.connections() == 0));
+}

@@ -1,0 +1,93 @@
+//! `Tie::with_result`: the effect and the result are committed together, or neither is.
+
+use lock_runtime::postgres::Tie;
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use tokio_postgres::Client;
+
+use crate::support::*;
+
+/// Stores `receipt` in the open transaction, runs `then`, and returns `returned`.
+#[distributed_lock(key = "payment", on_conflict = "retry", once = "1h", fingerprint = [cents], manager = locks)]
+async fn pay(
+    locks: &LockManager,
+    cents: u8,
+    transaction: &Client,
+    then: &str,
+    returned: Option<u32>,
+) -> Result<u32, Failed> {
+    let tie = Tie::current()?;
+    transaction.batch_execute("BEGIN").await.unwrap();
+    run_tie(transaction, &tie).await.unwrap();
+    run_tie(transaction, &tie.with_result(&RECEIPT)?).await.unwrap();
+    transaction.batch_execute(then).await.unwrap();
+    returned.ok_or(Failed::AfterTie)
+}
+
+const RECEIPT: u32 = 7;
+
+#[derive(Debug, thiserror::Error)]
+enum Failed {
+    #[error("the body did not reach its end")]
+    AfterTie,
+    #[error(transparent)]
+    Lock(#[from] LockError),
+}
+
+#[tokio::test]
+async fn a_committed_result_counts_whatever_the_body_does_afterwards() {
+    each_way(async |fixture| {
+        let (locks, client) = (fixture.manager(), session(fixture.url(), "").await);
+        for returned in [None, Some(8)] {
+            assert_eq!(pay(locks, 5, &client, "COMMIT", returned).await.ok(), returned);
+            assert_eq!(pay(locks, 5, &client, "not run", None).await.unwrap(), RECEIPT);
+            let other = pay(locks, 6, &client, "not run", None).await;
+            assert!(matches!(other, Err(Failed::Lock(LockError::ResultMismatch { .. }))));
+            assert!(locks.forget("payment").await.unwrap());
+        }
+        pay(locks, 5, &client, "ROLLBACK", None).await.unwrap_err();
+        assert!(!locks.forget("payment").await.unwrap());
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_transaction_that_outlasts_the_body_decides_about_the_result() {
+    each_way(async |fixture| {
+        let (locks, client) = (fixture.manager(), session(fixture.url(), "").await);
+        for (end, is_stored) in [("ROLLBACK", false), ("COMMIT", true)] {
+            pay(locks, 5, &client, "", Some(RECEIPT)).await.unwrap();
+            assert!(is_taken(fixture.another_manager(), "payment").await);
+            client.batch_execute(end).await.unwrap();
+            assert_eq!(locks.forget("payment").await.unwrap(), is_stored);
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_value_of_another_type_a_second_value_and_a_call_without_once_are_errors() {
+    each_way(async |fixture| {
+        let (locks, client) = (fixture.manager(), session(fixture.url(), "").await);
+        let body = async {
+            let tie = Tie::current()?;
+            assert_says(&tie.with_result("seven").unwrap_err(), "cannot be read as its type");
+            run_tie(&client, &tie.with_result(&7)?).await.unwrap();
+            let second = run_tie(&client, &tie.with_result(&8)?).await.unwrap_err();
+            assert_says(second.as_db_error().unwrap(), "another result already");
+            Ok::<u32, LockError>(7)
+        };
+        locks.lock("payment").run_once(LONG, body).await.unwrap().unwrap();
+        let optional = async {
+            // It would be read as `None`.
+            assert_says(
+                &Tie::current()?.with_result(&()).unwrap_err(),
+                "cannot be read as its type",
+            );
+            Ok::<_, LockError>(Some(()))
+        };
+        locks.lock("optional").run_once(LONG, optional).await.unwrap().unwrap();
+        let plain = hold(locks, "plain").await;
+        assert_says(&plain.lease().tie().unwrap().with_result(&7).unwrap_err(), "no `once`");
+    })
+    .await;
+}

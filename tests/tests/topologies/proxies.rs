@@ -1,0 +1,93 @@
+//! Proxies that understand the protocol: `connect` refuses those behind which locks cannot hold.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{BufReader, Write};
+use std::net::{TcpListener, TcpStream};
+use std::thread;
+
+use lock_runtime::LockManager;
+use lock_tests::{RedisServer, within};
+use redis::{Parser, Value};
+
+use crate::support::{ANSWER, manager, works};
+
+/// The URL of a proxy that sends each command to the server of its first key, as Envoy does. It closes the connection at the
+/// `unknown` commands, as twemproxy does.
+fn routing(servers: &[RedisServer], unknown: &'static [&'static str]) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("redis://{}", listener.local_addr().unwrap());
+    let ports: Vec<_> = servers.iter().map(RedisServer::port).collect();
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let ports = ports.clone();
+            thread::spawn(move || route(&client, &ports, unknown));
+        }
+    });
+    url
+}
+
+/// Returns when a connection has ended.
+fn route(mut client: &TcpStream, ports: &[u16], unknown: &[&str]) -> Option<()> {
+    let connect = |port: &u16| redis::Client::open(("127.0.0.1", *port)).ok()?.get_connection().ok();
+    let mut servers: Vec<_> = ports.iter().map(connect).collect::<Option<_>>()?;
+    let (mut parser, mut requests) = (Parser::new(), BufReader::new(client));
+    loop {
+        let words: Vec<String> = redis::from_redis_value(parser.parse_value(&mut requests).ok()?).ok()?;
+        if unknown.contains(&words[0].as_str()) {
+            return None;
+        }
+        let mut hasher = DefaultHasher::new();
+        words
+            .get(if words[0].starts_with("EVAL") { 3 } else { 1 })
+            .hash(&mut hasher);
+        let server = &mut servers[hasher.finish() as usize % ports.len()];
+        server
+            .send_packed_command(&redis::Cmd::new().arg(&words).get_packed_command())
+            .ok()?;
+        client
+            .write_all(encode(&server.recv_response().ok()?).as_bytes())
+            .ok()?;
+    }
+}
+
+fn encode(reply: &Value) -> String {
+    match reply {
+        Value::Nil => "$-1\r\n".to_owned(),
+        Value::Okay => "+OK\r\n".to_owned(),
+        Value::Int(number) => format!(":{number}\r\n"),
+        Value::BulkString(text) => format!("${}\r\n{}\r\n", text.len(), String::from_utf8_lossy(text)),
+        Value::Array(parts) => format!("*{}\r\n{}", parts.len(), parts.iter().map(encode).collect::<String>()),
+        Value::ServerError(error) => format!("-{} {}\r\n", error.code(), error.details().unwrap_or_default()),
+        other => panic!("no command of these tests has the reply {other:?}"),
+    }
+}
+
+async fn refusal(url: String) -> String {
+    within(ANSWER, "connect", LockManager::connect(url))
+        .await
+        .unwrap_err()
+        .to_string()
+}
+
+#[tokio::test]
+async fn a_proxy_before_one_server_works_and_no_probe_is_left() {
+    let servers = [RedisServer::start()];
+    let locks = manager(&routing(&servers, &[]), "one").await;
+    assert_eq!(servers[0].keys(), [""; 0]);
+    works(&locks, "job").await;
+}
+
+#[tokio::test]
+async fn a_proxy_that_spreads_keys_without_crossslot_is_refused() {
+    let servers = [(); 3].map(|()| RedisServer::start());
+    let text = refusal(routing(&servers, &[])).await;
+    assert!(text.contains("spreads keys over several servers"), "{text}");
+    assert!(servers.iter().all(|server| server.keys().is_empty()));
+}
+
+#[tokio::test]
+async fn a_proxy_that_closes_the_connection_at_unknown_commands_is_refused() {
+    let servers = [RedisServer::start()];
+    let text = refusal(routing(&servers, &["HELLO", "INFO", "TIME", "XADD"])).await;
+    assert!(text.contains("twemproxy"), "{text}");
+}
