@@ -146,10 +146,10 @@ pub enum LockError {
         /// The largest size that is allowed, in bytes.
         limit: usize,
     },
-    /// The call was not stored, because an argument cannot be converted to JSON and back. The body did not run.
+    /// The call was not stored, because an argument would not come back equal. The body did not run.
     #[cfg(feature = "queue")]
     #[error(
-        "the call for lock `{key}` was not stored: its argument `{argument}` cannot be converted to JSON and back: {source}"
+        "the call for lock `{key}` was not stored: its argument `{argument}` cannot be serialized and read again: {source}"
     )]
     #[non_exhaustive]
     Unstorable {
@@ -160,21 +160,33 @@ pub enum LockError {
         /// The error of its `Serialize` or `Deserialize` implementation.
         source: Box<dyn Error + Send + Sync>,
     },
-    /// The backend cannot store calls.
-    #[cfg(feature = "queue")]
-    #[error(
-        "this backend cannot store calls{}, because independent servers (redlock) have no common order; use `redis://`, `redis+sentinel://`, `redis+cluster://` or `memory://` for functions with `on_conflict = \"queue\"`",
-        for_key(.key.as_ref())
-    )]
+    /// The backend does not have this option. No request was sent, and a retry cannot succeed.
+    #[error("the lock backend does not support {option}{}; use {backends}", for_key(.key.as_ref()))]
     #[non_exhaustive]
-    NoQueue {
+    Unsupported {
         /// The requested lock, if the error is about one.
         key: Option<Key>,
+        /// The option, as the text names it.
+        option: &'static str,
+        /// The URL schemes of the backends that have it.
+        backends: &'static str,
     },
-    /// The remembered result of an earlier call cannot be read. The body did not run.
+    /// The remembered result for this key belongs to another annotated function, or to a call with another `fingerprint`. The
+    /// body did not run.
+    #[cfg(feature = "queue")]
+    #[error("the remembered result of lock `{key}` does not answer this call: {reason}")]
+    #[non_exhaustive]
+    ResultMismatch {
+        /// The requested lock.
+        key: Key,
+        /// What differs, and what to do.
+        reason: String,
+    },
+    /// An earlier call has succeeded, but its result cannot be read: it has another type, or could not be serialized. The body
+    /// did not run.
     #[cfg(feature = "queue")]
     #[error(
-        "the remembered result of lock `{key}` has another type than this function returns: {source}; remove it with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key for the new type"
+        "the remembered result of lock `{key}` cannot be read as the type that this function returns: {source}; if the body may run again, remove it with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key"
     )]
     #[non_exhaustive]
     UnreadableResult {
@@ -270,14 +282,14 @@ impl LockError {
             Self::Unavailable { key, .. }
             | Self::NoManager { key }
             | Self::InvalidOption { key, .. }
+            | Self::Unsupported { key, .. }
             | Self::ShutDown { key } => key.as_ref(),
             #[cfg(feature = "queue")]
             Self::QueueFull { key, .. }
             | Self::CallTooLarge { key, .. }
             | Self::Unstorable { key, .. }
+            | Self::ResultMismatch { key, .. }
             | Self::UnreadableResult { key, .. } => Some(key),
-            #[cfg(feature = "queue")]
-            Self::NoQueue { key } => key.as_ref(),
             #[cfg(feature = "queue")]
             Self::InvalidWorker { .. } => None,
             Self::AlreadyInstalled | Self::InvalidUrl { .. } => None,

@@ -18,6 +18,7 @@
 //! | --- | --- | --- |
 //! | `macros` | yes | the attribute [`distributed_lock`] |
 //! | `queue` | yes | `once`, and `on_conflict = "queue"` with [`Queue`] and [`Worker`]: [`guide::stored_calls`] |
+//! | `tower` | no | `ShieldLayer`, for axum and tonic: [`guide::cancellation`] |
 //! | `metrics` | no | metrics through the crate `metrics`: [`guide::operating`] |
 //! | `postgres` | no | URLs with `postgres://`, and transactions that are tied to a lease: [`guide::postgres`] |
 //! | `tls-ring`, `tls-aws-lc-rs`, `tls` | no | URLs with `rediss://` or `sslmode`: [`guide::servers`] |
@@ -34,9 +35,13 @@ mod acquire;
 mod backend;
 mod background;
 mod builder;
+#[cfg(feature = "queue")]
+mod cached_result;
 #[cfg(feature = "cli-core")]
 #[doc(hidden)]
 pub mod cli;
+#[cfg(feature = "queue")]
+mod encoding;
 mod error;
 mod fence;
 pub mod gate;
@@ -60,6 +65,7 @@ mod request;
 #[cfg(test)]
 mod scripted_backend;
 mod shared;
+mod shield;
 mod telemetry;
 
 pub use backend::tls::Tls;
@@ -103,6 +109,9 @@ pub use queue::{
 #[cfg(feature = "queue")]
 pub use queue_settings::TracePropagation;
 pub use request::LockRequest;
+#[cfg(feature = "tower")]
+pub use shield::layer::{ShieldLayer, ShieldService};
+pub use shield::{Shield, shield};
 
 /// A network that a test simulates: deterministic, with the real client in it.
 #[cfg(feature = "simulation")]
@@ -114,14 +123,18 @@ pub mod simulation {
 /// What the attribute's expansion calls. Not for use by hand: it may change with every version.
 #[doc(hidden)]
 pub mod __private {
+    #[cfg(feature = "queue")]
+    pub use crate::cached_result::{Fingerprint, fingerprint};
     pub use crate::macro_support::call::{BodyOutcome, Call, Complete, call, call_or_skip};
     pub use crate::macro_support::key_template::{IntoKey, KeyValue, ManagerRef, Template, key};
     #[cfg(feature = "queue")]
-    pub use crate::macro_support::once::{Memorable, Remembers, remembers};
+    pub use crate::macro_support::once::{Memorable, Once, remembers};
     pub use crate::macro_support::return_type::{
         CarriesLockError, Fallible, FallibleOrSkipped, Lockable, Returns, Skippable, convert, failed, never, returns,
         returns_by, returns_or_skips, returns_or_skips_by,
     };
+    #[cfg(feature = "queue")]
+    pub use crate::manager::results::Remembers;
     pub use crate::options::CallOptions;
     #[cfg(feature = "queue")]
     pub use crate::queue::private as queue;

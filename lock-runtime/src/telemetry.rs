@@ -145,6 +145,21 @@ impl Telemetry {
         });
     }
 
+    /// A call with `once` has succeeded, but later calls get an error in place of its value.
+    #[cfg(feature = "queue")]
+    pub(crate) fn value_not_stored(&self, key: &Key, reason: &str) {
+        self.emit(|subscriber| {
+            warn!(key = %subscriber.shown(key), reason, "the value of the call cannot be stored, so later calls for its key get an error");
+        });
+    }
+
+    /// The caller dropped a call while its body ran.
+    pub(crate) fn cancelled(&self, key: &Key, function: &str) {
+        self.emit(|subscriber| {
+            warn!(key = %subscriber.shown(key), function, "a body was cancelled halfway, and its last write may arrive after the release; wrap the call in `shield`, or add `ShieldLayer` to the service");
+        });
+    }
+
     /// `by`: the owner label of the operator's manager.
     pub(crate) fn released_by_force(&self, key: &Key, by: &str) {
         self.emit(|subscriber| warn!(key = %subscriber.shown(key), by, "an operator released the lock by force"));
@@ -170,8 +185,8 @@ impl CallerSubscriber {
 }
 
 /// Emits an event if the error says that somebody else holds the lock.
-pub(crate) fn conflict(error: Option<&LockError>, redact: bool) {
-    if let Some(LockError::Conflict { key, waited, holder }) = error {
+pub(crate) fn conflict(error: &LockError, redact: bool) {
+    if let LockError::Conflict { key, waited, holder } = error {
         let holder = holder.as_deref();
         let (owner, remaining_ms) = (
             holder.map(Holder::owner),
@@ -180,6 +195,10 @@ pub(crate) fn conflict(error: Option<&LockError>, redact: bool) {
         let waited_ms = millis(*waited);
         debug!(key = %shown(key, redact), owner, remaining_ms, waited_ms, "somebody else holds the lock");
     }
+}
+
+pub(crate) fn campaign_refused(key: &Key, redact: bool, reason: &str) {
+    warn!(key = %shown(key, redact), reason, "the lock backend refuses this replica, so it cannot lead; it keeps campaigning");
 }
 
 /// Emits an event: each caller counts by its own number.

@@ -6,6 +6,7 @@
 //! A backend knows no policy, no waiting call and no body. A new one is a folder here that implements [`Backend`], and a scheme in
 //! `open_url.rs`.
 
+mod capability;
 pub(crate) mod credentials_callback;
 #[cfg(feature = "queue")]
 pub(crate) mod job_store;
@@ -16,6 +17,7 @@ pub(crate) mod postgres;
 pub(crate) mod redis;
 pub(crate) mod redlock;
 mod release_retries;
+pub(crate) mod retry;
 mod socket;
 pub(crate) mod tls;
 mod topic;
@@ -38,6 +40,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+pub(crate) use self::capability::Capability;
 use crate::background::runtime::BackgroundRuntime;
 use crate::error::LockError;
 use crate::fence::Fence;
@@ -426,9 +429,7 @@ pub(crate) trait AllNamespaces: Send + Sync {
 
 #[cfg(feature = "queue")]
 fn no_results() -> Failure {
-    Failure::permanent(
-        "independent servers (redlock) cannot remember the results of calls; leave out `once`, or use `redis://`, `redis+sentinel://` or `redis+cluster://`",
-    )
+    Failure::permanent(Capability::Results.unsupported(None).to_string())
 }
 
 /// Sorts claims by the names of their locks, so that all callers get them in one order.
@@ -443,6 +444,11 @@ pub(crate) fn in_order(mut claims: Vec<Claim>) -> Vec<Claim> {
 pub(crate) trait Backend: Send + Sync + 'static {
     /// Passes the runtime for connections, timers, and work that goes on without a caller. Called before all operations.
     fn start(&self, _runtime: &Arc<BackgroundRuntime>) {}
+
+    /// The manager sends no request that needs a capability for which this is false.
+    fn supports(&self, capability: Capability) -> bool {
+        capability != Capability::Transactions
+    }
 
     /// Connects, and checks that the server can store locks. The error names the part of the URL that is wrong.
     fn check(&self, _timeout: Duration) -> BoxFuture<'_, Result<(), LockError>> {
@@ -520,13 +526,15 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// Returns who released the lock of this claim by force. `None`: nobody did, or it is not known.
     fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>>;
 
-    /// Stores the result of a call that holds the lock `claim`. Returns false, and stores nothing, if the claim does not hold it.
+    /// Stores the result of a call. With `release`, also [releases](Self::release) its lock, in one step or in this order. Returns false,
+    /// and changes nothing, if the claim does not hold the lock and no earlier request has stored the result. `ttl`: that of the lease.
     #[cfg(feature = "queue")]
-    fn remember<'a>(
+    fn store_result<'a>(
         &'a self,
         _claim: &'a Claim,
-        _result: &'a str,
-        _remember_for: Duration,
+        _result: &'a crate::cached_result::NewResult,
+        _release: Option<AfterRelease>,
+        _ttl: Duration,
         _timeout: Duration,
     ) -> BoxFuture<'a, Result<bool, Failure>> {
         Box::pin(std::future::ready(Err(no_results())))
@@ -566,12 +574,6 @@ pub(crate) trait Backend: Send + Sync + 'static {
 
     /// Closes the connections on the callers' runtimes. No request follows.
     fn close(&self) {}
-
-    /// Returns true if a transaction of the user can reach the locks and the stored calls.
-    #[cfg(feature = "postgres")]
-    fn has_transactions(&self) -> bool {
-        false
-    }
 
     /// The stored calls of `namespace`. `None`: this backend cannot store calls.
     #[cfg(feature = "queue")]

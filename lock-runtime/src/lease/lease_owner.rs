@@ -6,10 +6,11 @@ use std::sync::atomic::Ordering;
 use crate::error::LostReason;
 use crate::lease::Lease;
 use crate::lease::keeper::LeaseKeeper;
-use crate::lease::release::PendingRelease;
+use crate::lease::release::{self, PendingRelease};
 use crate::lease::state::{LeaseInner, NewLease};
 use crate::metrics::HoldEnd;
-use crate::options::{Caller, LeaseOptions};
+use crate::options::{Caller, LeaseOptions, StoppedBy};
+use crate::shield::scope::ShieldToken;
 use crate::telemetry::Telemetry;
 
 /// Each clone is another owner.
@@ -17,12 +18,16 @@ pub(crate) struct LeaseOwner {
     lease: Lease,
     keeper: Arc<dyn AnyKeeper>,
     kind: OwnerKind,
+    /// From the beginning of the body to the end of its call, which outlasts the lease if there is a compensation.
+    shield: Option<ShieldToken>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OwnerKind {
     /// The call that acquired the lease.
     First,
+    /// The same, while its body runs.
+    Running,
     /// A re-entered call.
     Reentered,
     /// A former owner, not counted any more.
@@ -33,11 +38,16 @@ enum OwnerKind {
 /// function.
 trait AnyKeeper: Send + Sync {
     fn release(self: Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd) -> Option<PendingRelease>;
+    fn store_result(&self, lease: &Arc<LeaseInner>) -> Option<PendingRelease>;
 }
 
 impl AnyKeeper for LeaseKeeper {
     fn release(self: Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd) -> Option<PendingRelease> {
         Self::release(&self, lease, end)
+    }
+
+    fn store_result(&self, lease: &Arc<LeaseInner>) -> Option<PendingRelease> {
+        release::start_storing(lease, &self.background)
     }
 }
 
@@ -48,6 +58,7 @@ impl LeaseOwner {
             lease: Lease::new(lease),
             keeper,
             kind: OwnerKind::First,
+            shield: None,
         }
     }
 
@@ -75,7 +86,16 @@ impl LeaseOwner {
 
     /// Returns true for the call that acquired the lease.
     pub(crate) fn is_first(&self) -> bool {
-        self.kind == OwnerKind::First
+        matches!(self.kind, OwnerKind::First | OwnerKind::Running)
+    }
+
+    /// Call it before each poll of the body.
+    pub(crate) fn begin_body(&mut self) {
+        if self.kind == OwnerKind::First {
+            self.kind = OwnerKind::Running;
+            self.inner().mark_used();
+            self.shield = self.inner().shield_token();
+        }
     }
 
     pub(crate) fn inner(&self) -> &LeaseInner {
@@ -86,29 +106,35 @@ impl LeaseOwner {
         &self.lease
     }
 
-    /// Releases the lease if this is its last owner. `None`: it has other owners, or this one has released it already.
+    /// Releases the lease if this is its last owner. Otherwise only stores the result of its body, if it has one. `None`:
+    /// there is nothing to wait for.
     pub(crate) fn release(&mut self) -> Option<PendingRelease> {
         self.release_after(HoldEnd::Completed)
     }
 
     fn release_after(&mut self, end: HoldEnd) -> Option<PendingRelease> {
-        if std::mem::replace(&mut self.kind, OwnerKind::Released) == OwnerKind::Released {
+        let kind = std::mem::replace(&mut self.kind, OwnerKind::Released);
+        if kind == OwnerKind::Released {
             return None;
         }
         let owners = &self.inner().owners;
         // A count of 1 cannot grow: only an owner makes another owner.
         let is_last = owners.load(Ordering::Acquire) == 1 || owners.fetch_sub(1, Ordering::AcqRel) == 1;
-        if !is_last {
-            return None;
+        let lease = self.lease.clone_inner();
+        if is_last {
+            Arc::clone(&self.keeper).release(&lease, end)
+        } else if kind == OwnerKind::Running {
+            self.keeper.store_result(&lease)
+        } else {
+            None
         }
-        Arc::clone(&self.keeper).release(&self.lease.clone_inner(), end)
     }
 }
 
 impl Clone for LeaseOwner {
     fn clone(&self) -> Self {
         let kind = match self.kind {
-            OwnerKind::First | OwnerKind::Reentered => {
+            OwnerKind::First | OwnerKind::Running | OwnerKind::Reentered => {
                 self.inner().owners.fetch_add(1, Ordering::Relaxed);
                 OwnerKind::Reentered
             }
@@ -118,13 +144,25 @@ impl Clone for LeaseOwner {
             lease: self.lease.clone(),
             keeper: Arc::clone(&self.keeper),
             kind,
+            shield: None,
         }
     }
 }
 
 impl Drop for LeaseOwner {
     fn drop(&mut self) {
+        let is_cancelled = self.kind == OwnerKind::Running && !std::thread::panicking();
         // The caller gave up, or the body panicked. Nobody waits for the reply; the release goes on.
         drop(self.release_after(HoldEnd::of_drop()));
+        let lease = self.inner();
+        let LeaseOptions {
+            function, stopped_by, ..
+        } = lease.options;
+        if is_cancelled
+            && stopped_by == StoppedBy::Caller
+            && lease.shared.must_report_cancelled(lease.clock.now(), function)
+        {
+            lease.telemetry.cancelled(lease.key(), function);
+        }
     }
 }

@@ -16,8 +16,6 @@ use crate::lease::run::{self, LossWatch, wait_released};
 use crate::macro_support::key_template::{AnyManager, KeyValue, ManagerRef, Template};
 use crate::macro_support::return_type::{Lockable, Returns, Skippable, returns, returns_or_skips};
 use crate::manager::LockManager;
-#[cfg(feature = "queue")]
-use crate::manager::results::Once;
 use crate::options::{CallOptions, OnConflict};
 
 /// One call of an annotated function.
@@ -27,8 +25,8 @@ use crate::options::{CallOptions, OnConflict};
 pub struct Call<R> {
     options: &'static CallOptions,
     returns: Returns<R>,
-    /// Set while the body runs. Its drop releases the lock.
-    owner: Option<LeaseOwner>,
+    /// Set from the grant on. Its drop releases the lock, and ends the call for a shield.
+    pub(super) owner: Option<LeaseOwner>,
     phase: CallPhase<R>,
 }
 
@@ -192,7 +190,7 @@ impl<R> Call<R> {
             BodyEnd::Lost(reason) => self.lost(reason),
             BodyEnd::Finished | BodyEnd::Refused => None,
         };
-        let pending = self.owner.take().and_then(|mut owner| owner.release());
+        let pending = self.owner.as_mut().and_then(LeaseOwner::release);
         let awaited = release_to_await(pending, end);
         if let Some(error) = lost {
             *output = Poll::Ready((self.returns.refused)(error));
@@ -236,36 +234,22 @@ impl<R> Call<R> {
         poll_fn(|context| self.poll_acquire(context)).await
     }
 
-    /// Starts a call of which an earlier result may be remembered.
+    /// The options of a call that has not started, with the values that are not constant.
     #[cfg(feature = "queue")]
-    pub(crate) async fn acquire_once(&mut self, remember_for: Duration) -> Result<Once, LockError> {
-        let CallPhase::NotStarted { key, manager, rare } = std::mem::replace(&mut self.phase, CallPhase::Done) else {
-            return Err(no_key());
-        };
-        let (key, manager) = find_manager(key, manager)?;
-        let options = rare.as_ref().map_or(self.options, |rare| &rare.options);
-        manager.acquire_once(key, options, remember_for).await
+    pub(crate) fn options(&self) -> CallOptions {
+        match &self.phase {
+            CallPhase::NotStarted { rare: Some(rare), .. } => rare.options,
+            _ => *self.options,
+        }
     }
 
     /// Ends a call that has not started, and returns its key and its manager.
-    #[cfg(feature = "postgres")]
+    #[cfg(feature = "queue")]
     pub(crate) fn take_key(&mut self) -> Result<(Key, LockManager), LockError> {
         match std::mem::replace(&mut self.phase, CallPhase::Done) {
             CallPhase::NotStarted { key, manager, .. } => find_manager(key, manager),
             _ => Err(no_key()),
         }
-    }
-
-    /// Makes the call the owner of a lease. Its body may run.
-    #[cfg(feature = "queue")]
-    pub(crate) fn hold(&mut self, owner: LeaseOwner) {
-        self.owner = Some(owner);
-        self.phase = CallPhase::Running(LossWatch::New);
-    }
-
-    #[cfg(feature = "queue")]
-    pub(crate) fn owner(&self) -> Option<&LeaseOwner> {
-        self.owner.as_ref()
     }
 
     fn poll_acquire(&mut self, context: &mut Context<'_>) -> Poll<Result<(), LockError>> {
@@ -379,7 +363,7 @@ impl<R> Call<R> {
         outcome: BodyOutcome<R>,
         output: impl FnOnce(BodyOutcome<R>) -> T,
     ) -> impl Future<Output = T> {
-        let pending = self.owner.take().and_then(|mut owner| owner.release());
+        let pending = self.owner.as_mut().and_then(LeaseOwner::release);
         let mut released =
             release_to_await(pending, outcome.without_output()).map(|pending| Box::pin(wait_released(pending)));
         let mut rest = Some((outcome, output));

@@ -30,6 +30,7 @@ use crate::manager::holders::Holders;
 use crate::metrics::{AcquireMetrics, HoldEnd};
 use crate::options::{CallOptions, Caller, DEFAULT_TTL};
 use crate::shared::{Shared, default_owner};
+use crate::shield::scope;
 use crate::telemetry;
 
 /// The timeout of [`LockManager::inspect`] and [`LockManager::force_release`].
@@ -251,11 +252,18 @@ impl LockManager {
         // Unconstrained, because tokio's channels may never become ready when another executor polls this inside one
         // poll of a tokio task: the task's cooperative budget is not renewed there.
         Box::pin(unconstrained(async move {
+            if scope::is_finished() {
+                // The shield drops this call now, unless somebody else polls it, too.
+                tokio::task::yield_now().await;
+            }
             let acquirer = manager.acquirer(keys.first())?;
             let metrics = AcquireMetrics::start(lock, on_conflict, acquirer.keeper.background.clock.reader());
             let outcome = acquirer.acquire(keys, resolved).await;
             metrics.finish(outcome.as_ref().map(|owner| owner.inner().granted_at().since_origin()));
-            telemetry::conflict(outcome.as_ref().err(), manager.shared.redact_keys);
+            match &outcome {
+                Ok(owner) => owner.inner().enter_shield(),
+                Err(error) => telemetry::conflict(error, manager.shared.redact_keys),
+            }
             outcome
         }))
     }

@@ -35,7 +35,7 @@ pub struct Call<R> {
     job: Option<JobRun>,
     /// The option `manager`.
     manager: Option<LockManager>,
-    /// The key, if somebody else holds its lock.
+    /// The key, if somebody else holds its lock, or earlier calls wait for it.
     taken: Option<Key>,
 }
 
@@ -43,7 +43,7 @@ pub struct Call<R> {
 pub enum Entered<R> {
     /// The call holds the lock: run the body.
     Held,
-    /// Somebody else holds the lock: store the arguments.
+    /// Somebody else holds the lock, or earlier calls wait for it: store the arguments.
     Taken,
     /// The call has ended with this outcome. Boxed, so that the future of the function stays small.
     Over(Box<BodyOutcome<R>>),
@@ -115,12 +115,20 @@ impl<R> Call<R> {
         match &self.job {
             Some(job) => {
                 self.inner.manager(job.manager());
-                if !job.lease().is_early {
-                    // Otherwise a lock for which others always wait would never be free for this call.
-                    self.inner.set(CallOptions::wait_in_queue, MAX_WAIT_IN_QUEUE);
+                // Without a wait, a lock for which others always wait would never be free for this call.
+                let wait = if job.lease().is_early {
+                    Duration::ZERO
+                } else {
+                    MAX_WAIT_IN_QUEUE
+                };
+                self.inner.set(CallOptions::for_worker, wait);
+            }
+            None => {
+                self.taken = self.key_with_unfinished_jobs().await?;
+                if self.taken.is_some() {
+                    return Ok(Entered::Taken);
                 }
             }
-            None => self.check_job_store()?,
         }
         match (self.inner.acquire().await, &self.job) {
             (Ok(()), None) => Ok(Entered::Held),
@@ -162,20 +170,24 @@ impl<R> Call<R> {
         self.check_delay()?;
         let (mut key, manager) = self.inner.take_key()?;
         manager.0.shared.add_namespace(&mut key)?;
-        manager.0.shared.check_transactions(&key)?;
+        manager
+            .0
+            .shared
+            .require(crate::backend::Capability::Transactions, &key)?;
         let job = enqueue::new_job(&manager, &key, self.function, self.delay, arguments)?;
         Ok(PreparedCall::of_job(key.namespace(), &job))
     }
 
-    /// Returns an error if the backend stores no calls. That is checked on every call, so that it does not depend on whether the
-    /// lock is free.
-    fn check_job_store(&self) -> Result<(), LockError> {
+    /// Returns the key of a direct call that must be stored although its lock may be free: it would pass earlier calls.
+    fn key_with_unfinished_jobs(&self) -> impl Future<Output = Result<Option<Key>, LockError>> + use<R> {
         let manager = self.manager.clone().or_else(LockManager::installed);
-        match manager {
-            Some(manager) if manager.0.shared.jobs().is_none() => Err(LockError::NoQueue {
-                key: self.inner.requested_key().cloned(),
-            }),
-            _ => Ok(()),
+        let (key, options) = (self.inner.requested_key().cloned(), self.inner.options());
+        async move {
+            match manager.zip(key) {
+                Some((manager, key)) => enqueue::key_with_unfinished_jobs(&manager, key, &options).await,
+                // The acquire reports it.
+                None => Ok(None),
+            }
         }
     }
 

@@ -35,8 +35,8 @@ pub enum DeathCause {
     Failed,
     /// In the last attempt, the body panicked.
     Panicked,
-    /// In the last attempt, the body did not run to its end: somebody else held the lock, the backend was unavailable, the
-    /// lease was lost, or the worker stopped.
+    /// In the last attempt, the body did not run to its end: the lease was lost, the worker stopped, or an option of the worker
+    /// was invalid.
     Exhausted,
     /// For an hour, no worker had a function with the path of the call.
     UnknownFunction,
@@ -103,7 +103,7 @@ impl QueuedCall {
         match Payload::decode(&record.payload) {
             Ok(payload) => Self {
                 key,
-                arguments: serde_json::Value::Object(payload.arguments.0).to_string(),
+                arguments: payload.arguments.to_json(),
                 function: Some(payload.function),
                 record,
             },
@@ -140,7 +140,8 @@ impl QueuedCall {
         self.function.as_deref()
     }
 
-    /// Returns the arguments as a JSON object with their names, or the whole stored text if it cannot be read.
+    /// Returns the arguments as a JSON object with their names, or the whole stored text if it cannot be read. A value that
+    /// JSON would change is written in RON: `{"note":{"$ron":"Some(None)"}}`.
     #[must_use]
     pub fn arguments(&self) -> &str {
         &self.arguments

@@ -55,7 +55,7 @@ pub(super) fn run_settled(run: Option<&Span>, job: &LeasedJob, result: &JobResul
             debug!(%ticket, "call done, but it had ended before");
             "done"
         }
-        (SettleReply::NotLeased, _) => {
+        (SettleReply::NotLeased, result) if !matches!(result, JobResult::Postponed { .. }) => {
             warn!(%ticket, "the `claim_lease` of a call expired while the call ran; another worker may run it, too");
             "superseded"
         }
@@ -71,6 +71,10 @@ pub(super) fn run_settled(run: Option<&Span>, job: &LeasedJob, result: &JobResul
             debug!(%ticket, "call handed back to the queue");
             "handed back"
         }
+        (_, JobResult::Postponed { delay, error, .. }) => {
+            debug!(%ticket, delay_ms = millis(*delay), error = shown_error(error), "call did not get its lock, and will be tried again");
+            "again"
+        }
         (_, JobResult::Dead { cause, error }) => {
             error!(%ticket, cause, error = shown_error(error), "call became a dead letter; see `distributed-lock queue`");
             "dead"
@@ -79,7 +83,7 @@ pub(super) fn run_settled(run: Option<&Span>, job: &LeasedJob, result: &JobResul
             error!(%ticket, cause, error = shown_error(error), attempts = job.attempts, "call became a dead letter; see `distributed-lock queue`");
             "dead"
         }
-        (SettleReply::Settled, JobResult::Retry { delay, error, .. }) => {
+        (_, JobResult::Retry { delay, error, .. }) => {
             debug!(%ticket, delay_ms = millis(*delay), error = shown_error(error), "call failed and will be tried again");
             "again"
         }
@@ -102,6 +106,13 @@ pub(super) fn dead_lettered(calls: &[Uuid]) {
     for ticket in calls {
         error!(%ticket, "call became a dead letter, because its workers stopped or no worker could run it; see `distributed-lock queue`");
     }
+}
+
+pub(super) fn evicted(dead_letters: u64) {
+    error!(
+        dead_letters,
+        "the Redis server has evicted a part of the queue; calls that could not be restored are dead letters; set `maxmemory-policy noeviction`"
+    );
 }
 
 pub(super) fn state_missing(missing: &str) {

@@ -2,19 +2,23 @@
 
 pub(crate) mod outage_log;
 
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::backend::Backend;
+use crate::backend::{Backend, Capability};
 use crate::background::clock::BootInstant;
 use crate::error::LockError;
 use crate::key::Key;
-use crate::options::{CallOptions, Caller, ResolvedOptions};
+use crate::options::{CallOptions, Caller, LockMode, ResolvedOptions};
 use crate::shared::outage_log::{LogThrottle, Outage};
 use crate::telemetry;
+
+/// The least time between two warnings that a body of one function was cancelled.
+const CANCELLED_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Shared by all clones of a manager, and by its leases.
 pub(crate) struct Shared {
@@ -40,6 +44,8 @@ pub(crate) struct Shared {
     pub(crate) late_renewals: Mutex<LogThrottle>,
     /// Limits the events about different numbers of permits. A std mutex, held for a few instructions.
     differing_permits: Mutex<LogThrottle>,
+    /// For each function: when a cancelled body may be reported again. A std mutex, held for a map operation.
+    cancelled_bodies: Mutex<HashMap<&'static str, BootInstant>>,
     /// Cancelled when a shutdown begins.
     pub(crate) shutdown_started: CancellationToken,
     /// Cancelled when the grace of a shutdown is over.
@@ -80,6 +86,7 @@ impl Shared {
             outage: Outage::default(),
             late_renewals: Mutex::default(),
             differing_permits: Mutex::default(),
+            cancelled_bodies: Mutex::default(),
             shutdown_started: CancellationToken::new(),
             grace_over: CancellationToken::new(),
             last_deletion: CancellationToken::new(),
@@ -116,9 +123,24 @@ impl Shared {
         }
     }
 
+    /// Returns true at most once a minute for each function: clients hang up all the time.
+    pub(crate) fn must_report_cancelled(&self, now: BootInstant, function: &'static str) -> bool {
+        let mut next_reports = self.cancelled_bodies.lock().unwrap_or_else(PoisonError::into_inner);
+        let next = next_reports.entry(function).or_insert(now);
+        let is_due = now >= *next;
+        if is_due {
+            *next = now.plus(CANCELLED_LOG_INTERVAL);
+        }
+        is_due
+    }
+
     /// Adds the manager's defaults to the options of a call, and checks them.
     pub(crate) fn resolve_options(&self, options: &CallOptions, key: &Key) -> Result<ResolvedOptions, LockError> {
-        ResolvedOptions::new(options, self.default_ttl, self.default_wait, key)
+        let resolved = ResolvedOptions::new(options, self.default_ttl, self.default_wait, key)?;
+        if resolved.mode != LockMode::Exclusive {
+            self.require(Capability::SharedHolders, key)?;
+        }
+        Ok(resolved)
     }
 
     /// Checks the key, and adds the manager's namespace.
@@ -134,17 +156,13 @@ impl Shared {
         self.jobs.get_or_init(|| self.backend.jobs(&self.namespace)).clone()
     }
 
-    /// Returns an error unless a transaction of the user can reach the locks and the stored calls.
-    #[cfg(feature = "postgres")]
-    pub(crate) fn check_transactions(&self, key: &Key) -> Result<(), LockError> {
-        if self.backend.has_transactions() {
-            return Ok(());
+    /// Returns [`LockError::Unsupported`] unless the backend has this capability.
+    pub(crate) fn require(&self, capability: Capability, key: &Key) -> Result<(), LockError> {
+        if self.backend.supports(capability) {
+            Ok(())
+        } else {
+            Err(capability.unsupported(Some(key)))
         }
-        Err(LockError::InvalidOption {
-            key: Some(key.clone()),
-            option: "url",
-            reason: "`Tie` and `PreparedCall` need the locks in the database of the transaction; connect the manager to its `postgres://` URL".to_owned(),
-        })
     }
 }
 

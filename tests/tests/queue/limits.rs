@@ -168,31 +168,30 @@ async fn a_majority_of_servers_stores_no_calls_and_says_what_to_use() {
     let shop = Shop::on(&locks);
     let _held = hold(&locks, 7).await;
     let error = lock_error(ship(&shop, 7, "never".into(), Act::Note).await);
-    assert!(matches!(error, LockError::NoQueue { .. }), "{error:?}");
+    assert!(matches!(error, LockError::Unsupported { .. }), "{error:?}");
     assert_eq!(error.key().unwrap().as_str(), key(7));
     assert!(error.to_string().contains("redis://"), "{error}");
     assert_eq!(shop.begun(), [""; 0]);
 
     let error = locks.queue().counts().await.unwrap_err();
-    assert!(matches!(error, LockError::NoQueue { .. }), "{error:?}");
+    assert!(matches!(error, LockError::Unsupported { .. }), "{error:?}");
     let error = shop.worker(&locks).run_until(std::future::pending::<()>()).await;
-    assert!(matches!(error, Err(LockError::NoQueue { .. })), "{error:?}");
+    assert!(matches!(error, Err(LockError::Unsupported { .. })), "{error:?}");
 }
 
 #[tokio::test]
-async fn an_argument_that_could_not_be_read_again_is_an_error_that_names_it() {
+async fn an_argument_that_json_does_not_have_comes_back_equal() {
     each_backend(async |fixture: Fixture| {
-        let (shop, _held) = (Shop::on(fixture.manager()), hold(fixture.another_manager(), 7).await);
-        ship_weight(&shop, 7, 1.5).await.unwrap();
-        for weight in [f64::NAN, f64::INFINITY] {
-            let error = lock_error(ship_weight(&shop, 7, weight).await);
-            assert!(
-                matches!(error, LockError::Unstorable { argument: "weight", .. }),
-                "{error:?}"
-            );
-            assert_plain(&error);
+        let (shop, guard) = (Shop::on(fixture.manager()), hold(fixture.another_manager(), 7).await);
+        let mut last = None;
+        for weight in [1.5, f64::NAN, f64::INFINITY] {
+            last = ship_weight(&shop, 7, weight).await.unwrap().ticket();
         }
-        assert_eq!(counts(fixture.manager()).await, [0, 1, 0, 0]);
+        guard.release().await.unwrap();
+        let worker = shop.work(fixture.manager());
+        crate::support::done(fixture.manager(), last.unwrap()).await;
+        assert_eq!(shop.ended(), ["1.5 kg", "NaN kg", "inf kg"]);
+        worker.stop().await;
     })
     .await;
 }

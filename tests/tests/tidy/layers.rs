@@ -7,16 +7,17 @@ use crate::{File, assert_none, files};
 const SOURCES: &str = "lock-runtime/src";
 
 /// From the top. A name is a file or a folder of `lock-runtime/src`.
-const LAYERS: [&[&str]; 14] = [
+const LAYERS: [&[&str]; 15] = [
     &["bin"],
     &["cli", "postgres"],
     &["queue"],
-    &["macro_support"],
     &["request", "guard"],
+    &["macro_support"],
     &["builder"],
     &["manager"],
     &["acquire"],
     &["lease"],
+    &["shield"],
     &["shared"],
     &["backend"],
     &["background"],
@@ -25,6 +26,8 @@ const LAYERS: [&[&str]; 14] = [
         "options",
         "telemetry",
         "error",
+        "encoding",
+        "cached_result",
         "holder",
         "metrics",
         "key",

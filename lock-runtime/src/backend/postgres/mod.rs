@@ -26,8 +26,8 @@ use super::job_store::JobStore;
 use super::open_url::{BackendSettings, invalid};
 use super::release_retries::{LateRequest, ReleaseRetries, SendRelease, runtime_ended};
 use super::{
-    AcquireRequest, Acquired, AfterRelease, Applied, Backend, BoxFuture, Claim, Failure, Fences, HeldLock, Released,
-    Renewed, StoredLock, SubscribeTo, Subscription,
+    AcquireRequest, Acquired, AfterRelease, Applied, Backend, BoxFuture, Capability, Claim, Failure, Fences, HeldLock,
+    Released, Renewed, StoredLock, SubscribeTo, Subscription,
 };
 use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
 use crate::error::LockError;
@@ -170,12 +170,8 @@ impl PostgresBackend {
     fn release_sender(&self, claim: &Claim) -> impl SendRelease + use<> {
         let (backend, name, token) = (self.clone(), claim.name().to_owned(), claim.value.token.to_string());
         move |after, timeout| -> BoxFuture<'static, _> {
-            let keep_ms = match after {
-                AfterRelease::Nothing => 0,
-                AfterRelease::TakenFor(time) => json::millis(time),
-            };
             let request = json!({
-                "do": "release", "names": [name], "token": token, "keep_ms": keep_ms, "namespace": *backend.namespace,
+                "do": "release", "names": [name], "token": token, "keep_ms": keep_ms(after), "namespace": *backend.namespace,
             });
             Box::pin(
                 backend
@@ -386,7 +382,14 @@ impl Backend for PostgresBackend {
         after: AfterRelease,
         ttl: Duration,
     ) -> BoxFuture<'a, Result<Released, Failure>> {
-        Box::pin(self.database.releases.release(after, ttl, self.release_sender(claim)))
+        Box::pin(async move {
+            let releases = &self.database.releases;
+            let released = releases.release(after, ttl, self.release_sender(claim)).await;
+            if released.is_err() && after == AfterRelease::Nothing {
+                releases.record_released(claim.value.token);
+            }
+            released
+        })
     }
 
     fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<Option<HeldLock>, Failure>> {
@@ -429,16 +432,18 @@ impl Backend for PostgresBackend {
         Box::pin(async move { operator.await.ok().flatten() })
     }
 
-    fn remember<'a>(
+    fn store_result<'a>(
         &'a self,
         claim: &'a Claim,
-        result: &'a str,
-        remember_for: Duration,
+        result: &'a crate::cached_result::NewResult,
+        release: Option<AfterRelease>,
+        _ttl: Duration,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<bool, Failure>> {
         let request = json!({
-            "do": "remember", "names": [claim.name()], "token": claim.value.token.to_string(),
-            "result": result, "keep_ms": json::millis(remember_for),
+            "do": "release_with_result", "names": [claim.name()], "token": claim.value.token.to_string(),
+            "keep_ms": release.map(keep_ms), "namespace": *self.namespace,
+            "result": result.record, "result_ms": json::millis(result.ttl),
         });
         Box::pin(self.database.locks.request(request, timeout, Value::as_bool))
     }
@@ -490,7 +495,7 @@ impl Backend for PostgresBackend {
         )))
     }
 
-    fn has_transactions(&self) -> bool {
+    fn supports(&self, _capability: Capability) -> bool {
         true
     }
 }
@@ -530,6 +535,14 @@ impl super::AllNamespaces for PostgresBackend {
             database: Arc::clone(&self.database),
             namespace: namespace.into(),
         })
+    }
+}
+
+/// For how long a lock stays taken after its release.
+fn keep_ms(after: AfterRelease) -> u64 {
+    match after {
+        AfterRelease::Nothing => 0,
+        AfterRelease::TakenFor(time) => json::millis(time),
     }
 }
 

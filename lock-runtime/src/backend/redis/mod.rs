@@ -22,11 +22,14 @@ mod hash_slot;
 mod jobs;
 mod key_names;
 mod list;
+mod moving_slot;
 mod quorum_member;
 mod release;
 mod replication;
 mod reply;
 mod restart_guard;
+#[cfg(feature = "queue")]
+mod results;
 mod script_routing;
 mod scripts;
 #[cfg(feature = "cli-core")]
@@ -62,16 +65,15 @@ pub(super) use self::quorum_member::{QuorumRequest, Wake};
 use self::replication::ReplicatedServer;
 pub(super) use self::reply::Vote;
 pub(super) use self::restart_guard::RestartGuard;
-use self::script_routing::{Topology, retry_until_answered};
+use self::script_routing::Topology;
 use self::scripts::INSPECT;
-#[cfg(feature = "queue")]
-use self::scripts::{REMEMBER, TokenArg};
 use self::sentinel::SentinelLocator;
 use self::server_check::{CheckSettings, HealthChecked};
 pub(super) use self::subscriptions::ChannelSubscription;
 use self::subscriptions::Subscriptions;
 pub(super) use self::url::endpoint;
 use super::release_retries::{ReleaseRetries, runtime_ended};
+use super::retry::retry_until_answered;
 use super::{
     AcquireRequest, Acquired, AfterRelease, AnyOf, Backend, BoxFuture, Claim, Failure, Notification, Released, Renewed,
     SubscribeTo, Subscription,
@@ -277,8 +279,7 @@ impl RedisBackend {
     /// Runs a command on a helper key of the lock `name`, perhaps twice. Locks work without these keys.
     pub(super) async fn run_beside_lock(&self, name: &str, command: &Cmd, timeout: Duration) -> Result<Value, Failure> {
         retry_until_answered(&self.deadline(timeout)?, |deadline| async move {
-            let connection = self.0.topology.connection(name, &deadline).await?;
-            Ok(connection.run_command(command, &deadline).await?)
+            self.0.topology.run_command(name, command, &deadline).await
         })
         .await
     }
@@ -419,39 +420,23 @@ impl Backend for RedisBackend {
     }
 
     #[cfg(feature = "queue")]
-    fn remember<'a>(
+    fn store_result<'a>(
         &'a self,
         claim: &'a Claim,
-        result: &'a str,
-        remember_for: Duration,
+        result: &'a crate::cached_result::NewResult,
+        release: Option<AfterRelease>,
+        ttl: Duration,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<bool, Failure>> {
         Box::pin(async move {
-            let name = claim.name();
-            let script = REMEMBER.keys(2).arg((name, self.names().result(name)));
-            let script = script.arg((TokenArg(&claim.value), result, millis(remember_for)));
-            let reply = self
-                .0
-                .topology
-                .run(name, &script, None, &self.deadline(timeout)?)
-                .await?;
-            Ok(reply == Value::Int(1))
+            self.write_result(claim, result, release, ttl, &self.deadline(timeout)?)
+                .await
         })
     }
 
     #[cfg(feature = "queue")]
     fn recall<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<Option<String>, Failure>> {
-        Box::pin(async move {
-            // A script, because it finds the key also while its slot moves.
-            let script = &INSPECT.keys(1).arg(self.names().result(name));
-            let deadline = self.deadline(timeout)?;
-            let reply = retry_until_answered(&deadline, |deadline| async move {
-                self.0.topology.run(name, script, None, &deadline).await
-            });
-            let reply = reply.await?;
-            let result = reply::raw_value(&reply)?;
-            Ok(result.map(|result| String::from_utf8_lossy(result).into_owned()))
-        })
+        Box::pin(self.read_result(name, timeout))
     }
 
     #[cfg(feature = "queue")]

@@ -1,4 +1,4 @@
--- The schema of lock-runtime, version 1. Run all of it in one transaction. You can run it again, also while locks are held.
+-- The schema of lock-runtime, version 2. Run all of it in one transaction. You can run it again, also while locks are held.
 DO $$
 BEGIN
   -- Replicas that start at the same time run this one after the other.
@@ -8,11 +8,12 @@ BEGIN
   END IF;
   -- One row. A program works with this schema if its own version is between `oldest_client` and `version`.
   CREATE TABLE IF NOT EXISTS distributed_lock.version (version integer PRIMARY KEY, oldest_client integer NOT NULL);
-  IF EXISTS (SELECT FROM distributed_lock.version WHERE version > 1) THEN
+  IF EXISTS (SELECT FROM distributed_lock.version WHERE version > 2) THEN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
 
-  IF NOT EXISTS (SELECT FROM distributed_lock.version) THEN
+  -- Not by the row in `version`: a database that was restored without its data has the tables, and no rows.
+  IF to_regclass('distributed_lock.fence') IS NULL THEN
     CREATE SEQUENCE distributed_lock.fence;
     CREATE SEQUENCE distributed_lock.job_position;
 
@@ -63,7 +64,7 @@ BEGIN
       key text NOT NULL,
       -- The jobs of one group need the same lock, and run in the order of their positions. NULL: the job is dead.
       job_group text COLLATE "C",
-      position bigint NOT NULL DEFAULT nextval('distributed_lock.job_position'),
+      position bigint NOT NULL,
       is_first boolean NOT NULL DEFAULT false,
       -- A transaction of the user has stored it, and no worker has seen it yet.
       is_new boolean NOT NULL DEFAULT true,
@@ -93,6 +94,6 @@ BEGIN
   END IF;
 
   DELETE FROM distributed_lock.version;
-  INSERT INTO distributed_lock.version VALUES (1, 1);
+  INSERT INTO distributed_lock.version VALUES (2, 2);
 END $$;
 

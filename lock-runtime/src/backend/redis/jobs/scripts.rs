@@ -1,4 +1,4 @@
-//! The scripts of the job store. Each has the text of `lib.lua` in front.
+//! The scripts of the job store. Each has the texts of `lib.lua` and `repair.lua` in front.
 
 use redis::Script;
 
@@ -7,13 +7,20 @@ use super::super::scripts::LuaScript;
 macro_rules! script {
     ($file:literal) => {
         LuaScript::new(
-            || Script::new(concat!(include_str!("lib.lua"), include_str!($file))),
-            concat!(include_str!("lib.lua"), include_str!($file)),
+            || {
+                Script::new(concat!(
+                    include_str!("lib.lua"),
+                    include_str!("repair.lua"),
+                    include_str!($file)
+                ))
+            },
+            concat!(include_str!("lib.lua"), include_str!("repair.lua"), include_str!($file)),
         )
     };
 }
 
 pub(super) static ENQUEUE: LuaScript = script!("enqueue.lua");
+pub(super) static HAS_UNFINISHED: LuaScript = script!("has_unfinished.lua");
 pub(super) static LEASE: LuaScript = script!("lease.lua");
 pub(super) static EXTEND: LuaScript = script!("extend.lua");
 pub(super) static SETTLE: LuaScript = script!("settle.lua");
