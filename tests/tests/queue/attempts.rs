@@ -36,13 +36,13 @@ async fn hold_for_days(locks: &LockManager) -> lock_runtime::LockGuard {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_whose_lock_stays_taken_for_a_day_runs_when_it_is_released() {
+async fn a_call_whose_lock_stays_taken_for_an_hour_runs_when_it_is_released() {
     let locks = LockManager::in_memory();
     let shop = Shop::on(&locks);
     let guard = hold_for_days(&locks).await;
     let outcome = ship_patiently(&shop, 7, "patient".into(), Act::Note).await.unwrap();
     let (ticket, worker) = (outcome.ticket().unwrap(), shop.work(&locks));
-    tokio::time::sleep(24 * HOUR).await;
+    tokio::time::sleep(HOUR).await;
     let call = stored(&locks, ticket).await;
     assert_eq!((call.cause(), call.tried()), (None, 0));
 

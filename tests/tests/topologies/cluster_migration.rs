@@ -246,7 +246,8 @@ async fn a_shared_lock_that_was_released_while_its_slot_moved_does_not_last_for_
     let migration = opened(&cluster);
     guard.release().await.unwrap();
     migration.finish();
-    two.lock("job").wait(Duration::from_secs(60)).acquire().await.unwrap();
+    let next = two.lock("job").wait(Duration::from_secs(60));
+    next.run(async {}).await.unwrap();
 }
 
 #[tokio::test]

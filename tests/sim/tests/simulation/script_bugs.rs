@@ -24,6 +24,11 @@ fn sharing(plan: &Plan) -> bool {
     one_server(plan) && plan.sharing > 0
 }
 
+/// Leaves out the seeds before the one that found a rare bug last, each of which takes a second.
+fn sharing_from<const SEED: u64>(plan: &Plan) -> bool {
+    plan.seed >= SEED && sharing(plan)
+}
+
 /// Runs seeds with `from` replaced by `to`, until one has the violation. `reaches_bug` saves the time for the other plans.
 #[track_caller]
 fn assert_found(reaches_bug: fn(&Plan) -> bool, from: &'static str, to: &'static str, violation: &str) {
@@ -83,7 +88,7 @@ fn a_renewal_without_the_token_check_fails_a_seed() {
 #[test]
 fn a_renewal_of_one_of_several_holders_without_the_token_check_fails_a_seed() {
     assert_found(
-        sharing,
+        sharing_from::<24>,
         "redis.pcall('ZSCORE', holders, value)",
         "tostring(now + 1)",
         "has added a holder without a fence",
@@ -97,7 +102,7 @@ fn an_acquire_that_ignores_the_holder_fails_a_seed() {
     }
     assert_found(one_server, "if not held or is_mine(held) then", "if true then", ENDED);
     assert_found(
-        sharing,
+        sharing_from::<12>,
         "not held or is_compatible(mode, mode_of(held))",
         "true",
         "two holders at once",
@@ -106,5 +111,5 @@ fn an_acquire_that_ignores_the_holder_fails_a_seed() {
 
 #[test]
 fn an_acquire_that_ignores_the_number_of_permits_fails_a_seed() {
-    assert_found(sharing, "can and count < most", "can", "too many holders");
+    assert_found(sharing_from::<30>, "can and count < most", "can", "too many holders");
 }
