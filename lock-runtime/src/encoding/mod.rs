@@ -33,7 +33,7 @@ const RON_FIELD: &str = "$ron";
 pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> Result<Box<RawValue>, EncodingError> {
     let digest = Digest::of(value)?;
     let checked = |text: Box<RawValue>| Ok::<_, EncodingError>((read_back(text.get())?, text));
-    let as_json = || match to_raw_value(value)? {
+    let as_json = || match to_raw_value(&value)? {
         text if is_ron(text.get()) => Err(format!("its first field is named `{RON_FIELD}`").into()),
         text => checked(text),
     };
