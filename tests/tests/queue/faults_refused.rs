@@ -125,12 +125,17 @@ async fn waiting_calls_run_when_the_server_has_memory_again() {
     out_of_memory(server);
     let worker = shop.work(fixture.manager());
     unavailable(&shop, 9).await;
+    crate::support::until_postponed(fixture.manager(), bad).await;
     assert_eq!(shop.begun(), [""; 0]);
     memory_again(server);
     let ended = async || waiting(fixture.another_manager()).await == 0;
     eventually("both have ended", LATE, ended).await;
     done(fixture.manager(), good).await;
-    dead(fixture.manager(), bad).await;
+    // The outage has not used its only attempt.
+    assert_eq!(
+        dead(fixture.manager(), bad).await.cause(),
+        Some(lock_runtime::DeathCause::Failed)
+    );
     worker.stop().await;
 }
 

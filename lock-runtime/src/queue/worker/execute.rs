@@ -112,6 +112,9 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
     work.instrument(span).await;
 }
 
+/// The longest delay of a call whose backend was away. No release wakes it, and its own `delay` may be hours.
+const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(2);
+
 /// The result of a run, and what the worker does next.
 struct AfterRun {
     result: JobResult,
@@ -155,6 +158,8 @@ impl AfterRun {
         if for_lock {
             // The delay grows without attempts, too: each try keeps a place of the worker, and the release ends the delay.
             delay = delay.max((job.age / 2).min(MAX_RETRY_DELAY));
+        } else if !error.is_conflict() {
+            delay = delay.min(MAX_OUTAGE_DELAY);
         }
         Self {
             result: JobResult::Postponed {
