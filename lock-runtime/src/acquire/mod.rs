@@ -123,6 +123,7 @@ impl Acquirer {
         };
         let mut attempt = Attempt::new(self, options.caller);
         let mut delays = JitteredBackoff::new(FAILURE_BACKOFF.0, FAILURE_BACKOFF.1);
+        let mut previous = None;
         loop {
             // The backend releases the claim of a request that failed, which must not hit the next one.
             let claim = new_claim(self.shared(), keys.clone(), options, false);
@@ -139,8 +140,13 @@ impl Acquirer {
                 Err(not_granted) => not_granted,
             };
             let now = clock.now();
-            if is_final(&not_granted, options) || now >= retries_until {
+            if is_final(&not_granted, options) {
                 return Err(not_granted);
+            }
+            if now >= retries_until {
+                // The last request may have had too little time for a reply. Then the one before it has the cause.
+                let cause = previous.filter(|_| now >= replies_until);
+                return Err(cause.map_or(not_granted, |failure: Box<_>| NotGranted::Failed(*failure)));
             }
             let next = now.plus(delays.next()).min(retries_until);
             if self
@@ -155,6 +161,10 @@ impl Acquirer {
                 // No time is left for a reply.
                 return Err(not_granted);
             }
+            previous = match not_granted {
+                NotGranted::Failed(failure) if failure.source.is_some() => Some(Box::new(failure)),
+                _ => None,
+            };
         }
     }
 }

@@ -95,6 +95,18 @@ async fn a_call_on_a_hanging_backend_ends_after_four_seconds_or_its_wait() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_last_request_that_runs_out_of_time_does_not_hide_the_cause() {
+    let refusal = || crate::backend::Failure {
+        source: Some("OOM".into()),
+        ..crate::backend::Failure::transient("the server is out of memory")
+    };
+    let refuses = Scripted::default().acquires((0..4).map(|_| (ms(900), Err(refusal()))));
+    let (outcome, _, sent) = call(refuses, &CallOptions::fail()).await;
+    assert_eq!(sent.len(), 5);
+    assert!(outcome.unwrap_err().to_string().contains("out of memory"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_waiting_call_retries_an_unreachable_backend_until_its_wait_is_over() {
     let down = Scripted::default().acquires((0..1_000).map(|_| (AT_ONCE, unsent())));
     let (outcome, took, sent) = call(down, &waiting(ms(2_000))).await;
