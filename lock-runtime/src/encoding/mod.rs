@@ -1,13 +1,15 @@
 //! The stored form of results and of job arguments: JSON, or RON inside JSON for a value that JSON would change.
 //!
 //! ```text
-//! Some(7)       7
-//! Some(None)    {"$ron":"Some(None)"}
+//! Some(7)                       7
+//! Patch { note: Some(None) }    {"$ron":"{\"note\":Some(None)}"}
 //! ```
 //!
-//! RON alone would not do: it refuses field names such as `@type`, and newtypes inside tagged enums (README of ron 0.12).
+//! RON gets a [`Value`], not the type itself: its syntax for structs refuses field names such as `@type`, and tagged enums cannot
+//! read its newtypes (README of ron 0.12).
 
-mod digest;
+mod to_value;
+mod value;
 
 use std::collections::BTreeMap;
 
@@ -16,36 +18,41 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use serde_json::value::{RawValue, to_raw_value};
 
-pub(crate) use self::digest::Digest;
+use self::to_value::to_value;
+pub(crate) use self::value::Value;
 
 pub(crate) type EncodingError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The fields of a JSON object. Their texts stay as they are: a `Value` would sort maps, and round large integers.
+/// The fields of a JSON object. Their texts stay as they are: a `serde_json::Value` would sort maps, and round large integers.
 pub(crate) type Fields = BTreeMap<String, Box<RawValue>>;
 
 /// [`read_back`] for the type that will read a value.
-pub(crate) type ReadBack = fn(&str) -> Result<Digest, EncodingError>;
+pub(crate) type ReadBack = fn(&str) -> Result<Value, EncodingError>;
 
 /// The only field of an object that stands for a text in RON.
 const RON_FIELD: &str = "$ron";
 
 /// Encodes `value` in the first format from which it comes back unchanged.
 pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> Result<Box<RawValue>, EncodingError> {
-    let digest = Digest::of(value)?;
     let checked = |text: Box<RawValue>| Ok::<_, EncodingError>((read_back(text.get())?, text));
     let as_json = || match to_raw_value(&value)? {
         text if is_ron(text.get()) => Err(format!("its first field is named `{RON_FIELD}`").into()),
         text => checked(text),
     };
-    let as_ron = || checked(to_raw_value(&json!({ RON_FIELD: ron::to_string(value)? }))?);
+    let as_ron = || checked(to_raw_value(&json!({ RON_FIELD: ron::to_string(&to_value(value)?)? }))?);
+    let expected = to_value(value)?.sorted();
     let json = match as_json() {
-        Ok((found, text)) if found == digest => return Ok(text),
+        Ok((found, text)) if found == expected => return Ok(text),
         json => json,
     };
     match (json, as_ron()) {
-        (_, Ok((found, text))) if found == digest => Ok(text),
-        // JSON has lost nothing. The type itself does not read all that it writes, as with `skip_deserializing`.
-        (Ok((found, text)), _) if found.ambiguous_nulls == digest.ambiguous_nulls && !found.is_null => Ok(text),
+        (_, Ok((found, text))) if found == expected => Ok(text),
+        // The format has lost nothing. The type itself does not read all that it writes, as with `skip_deserializing`.
+        (Ok((found, text)), _) | (_, Ok((found, text)))
+            if found.ambiguous_nulls() == expected.ambiguous_nulls() && !found.is_null() =>
+        {
+            Ok(text)
+        }
         (json, ron) => {
             let [json, ron] = [json, ron].map(|read| read.err().unwrap_or_else(|| "it comes back changed".into()));
             Err(format!("as JSON: {json}; as RON: {ron}").into())
@@ -58,14 +65,14 @@ pub(crate) fn decode<T: DeserializeOwned>(text: &str) -> Result<T, EncodingError
     if is_ron(text)
         && let Some(ron) = field::<String>(&serde_json::from_str(text)?, RON_FIELD)
     {
-        return Ok(ron::from_str(&ron)?);
+        return Ok(T::deserialize(ron::from_str::<Value>(&ron)?)?);
     }
     Ok(serde_json::from_str(text)?)
 }
 
-/// Decodes `text`, and returns the digest of what comes back.
-pub(crate) fn read_back<T: Serialize + DeserializeOwned>(text: &str) -> Result<Digest, EncodingError> {
-    Ok(Digest::of(&decode::<T>(text)?)?)
+/// Decodes `text`, and returns what comes back, sorted. Stored types need not be `PartialEq`.
+pub(crate) fn read_back<T: Serialize + DeserializeOwned>(text: &str) -> Result<Value, EncodingError> {
+    Ok(to_value(&decode::<T>(text)?)?.sorted())
 }
 
 /// `None`: the field is missing, or has another type.

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
 use crate::cached_result::{Fingerprint, Function, ResultSpec};
-use crate::encoding::{self, Digest, EncodingError};
+use crate::encoding::{self, EncodingError, Value};
 use crate::macro_support::call::{BodyOutcome, Call};
 use crate::macro_support::return_type::Fallible;
 use crate::manager::results::Remembers;
@@ -27,7 +27,7 @@ pub trait Memorable: Sized {
     #[doc(hidden)]
     fn read(text: &str) -> Result<Self, EncodingError>;
     #[doc(hidden)]
-    fn read_back(text: &str) -> Result<Digest, EncodingError>;
+    fn read_back(text: &str) -> Result<Value, EncodingError>;
 }
 
 #[diagnostic::do_not_recommend]
@@ -40,7 +40,7 @@ impl<T: Serialize + DeserializeOwned> Memorable for T {
         encoding::decode(text)
     }
 
-    fn read_back(text: &str) -> Result<Digest, EncodingError> {
+    fn read_back(text: &str) -> Result<Value, EncodingError> {
         encoding::read_back::<T>(text)
     }
 }

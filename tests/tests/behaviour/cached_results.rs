@@ -1,6 +1,7 @@
 //! What `once` stores: which calls a result answers, and which values come back.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ffi::CString;
 use std::fmt::Debug;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use lock_tests::{RedlockGroup, each_backend};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::json;
+use serde_json::value::to_raw_value;
 
 use crate::support::{Count, held};
 
@@ -177,26 +179,92 @@ enum Ids {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Report {
-    #[serde(skip_deserializing)]
-    draft: Option<u8>,
-    pages: u8,
+enum Status {
+    Open,
+    Held(Id),
+    Split(u8, i8),
+    Sent { to: char },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "@type")]
+enum Change {
+    Edit {
+        #[serde(rename = "@id")]
+        id: Id,
+        status: Vec<Status>,
+        note: Option<Option<String>>,
+        seats: BTreeMap<(u8, u8), Option<()>>,
+        rows: BTreeMap<u8, f32>,
+    },
 }
 
 #[tokio::test]
-async fn a_value_that_a_format_would_change_is_an_error_and_one_that_its_type_changes_is_none() {
-    // JSON would lose the NaN, and RON would read `Many([7])`.
-    let changed = cached(&LockManager::in_memory(), (Ids::One(Id(7)), f64::NAN)).await;
+async fn what_json_would_change_comes_back_equal_inside_every_kind_of_type() {
+    let locks = &LockManager::in_memory();
+    let all = || {
+        vec![
+            Status::Open,
+            Status::Held(Id(1)),
+            Status::Split(2, -3),
+            Status::Sent { to: '"' },
+        ]
+    };
+    let change = Change::Edit {
+        id: Id(7),
+        status: all(),
+        note: Some(None),
+        seats: [((1, 2), Some(())), ((1, 3), None)].into(),
+        // The second becomes another number if its shortest text is read as an `f64` first.
+        rows: [(1, f32::NAN), (2, 7.038531e-26)].into(),
+    };
+    assert_comes_back(locks, change).await;
+    assert_comes_back(locks, (Ids::One(Id(7)), all(), f64::NAN)).await;
+    assert_comes_back(
+        locks,
+        (
+            Patch {
+                name: Some(Some("a".into())),
+            },
+            f64::NAN,
+        ),
+    )
+    .await;
+    assert_comes_back(locks, (json!({"a": [1.0, 1e300, null, {}, []]}), i128::MIN, f64::NAN)).await;
+    assert_comes_back(
+        locks,
+        (to_raw_value(&[1]).unwrap(), CString::new("a").unwrap(), f64::NAN),
+    )
+    .await;
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Report {
+    #[serde(skip_deserializing)]
+    draft: Option<u8>,
+    pages: f64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Reading {
+    Json(serde_json::Value),
+    Number(f64),
+}
+
+#[tokio::test]
+async fn a_value_that_would_turn_into_null_is_an_error_and_one_that_its_type_changes_is_none() {
+    // The first variant reads NaN as `null`.
+    let changed = cached(&LockManager::in_memory(), Reading::Number(f64::NAN)).await;
     assert!(
         matches!(changed, Err(LockError::UnreadableResult { .. })),
         "{changed:?}"
     );
-    let report = Report {
-        draft: Some(1),
-        pages: 2,
-    };
-    let read = cached(&LockManager::in_memory(), report).await.unwrap();
-    assert_eq!((read.draft, read.pages), (None, 2));
+    for pages in [2.0, f64::INFINITY] {
+        let report = Report { draft: Some(1), pages };
+        let read = cached(&LockManager::in_memory(), report).await.unwrap();
+        assert_eq!((read.draft, read.pages), (None, pages));
+    }
 }
 
 #[tokio::test]

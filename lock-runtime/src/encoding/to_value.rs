@@ -1,0 +1,141 @@
+//! Converts any `Serialize` to a [`Value`].
+
+use serde::ser::{self, Error as _, Serialize, Serializer};
+use serde_json::Error;
+
+use super::value::Value;
+
+/// Fails only if the value's own `Serialize` does.
+pub(super) fn to_value<T: Serialize + ?Sized>(value: &T) -> Result<Value, Error> {
+    value.serialize(ValueSerializer)
+}
+
+fn in_variant(variant: Option<&str>, content: Value) -> Value {
+    match variant {
+        Some(name) => Value::Map(vec![(Value::String(name.to_owned()), content)]),
+        None => content,
+    }
+}
+
+struct ValueSerializer;
+
+macro_rules! scalars {
+    ($($($method:ident($ty:ty))* => $convert:expr;)*) => {
+        $($(fn $method(self, value: $ty) -> Result<Value, Error> { Ok($convert(value.into())) })*)*
+    };
+}
+
+macro_rules! compounds {
+    ($($compound:ident $method:ident($($name:tt: $ty:ty),*) => $variant:expr;)*) => {$(
+        type $compound = Compound;
+        fn $method(self, $($name: $ty),*) -> Result<Compound, Error> {
+            Ok(Compound { variant: $variant, parts: Vec::new() })
+        }
+    )*};
+}
+
+impl Serializer for ValueSerializer {
+    type Ok = Value;
+    type Error = Error;
+
+    scalars! {
+        serialize_bool(bool) => Value::Bool;
+        serialize_char(char) serialize_str(&str) => Value::String;
+        serialize_bytes(&[u8]) => Value::Bytes;
+        serialize_f32(f32) serialize_f64(f64) => Value::float;
+        serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64) serialize_i128(i128) => Value::signed;
+        serialize_u8(u8) serialize_u16(u16) serialize_u32(u32) serialize_u64(u64) serialize_u128(u128) => Value::Unsigned;
+    }
+    compounds! {
+        SerializeSeq serialize_seq(_: Option<usize>) => None;
+        SerializeTuple serialize_tuple(_: usize) => None;
+        SerializeTupleStruct serialize_tuple_struct(_: &'static str, _: usize) => None;
+        SerializeTupleVariant serialize_tuple_variant(_: &'static str, _: u32, name: &'static str, _: usize) => Some(name);
+        SerializeMap serialize_map(_: Option<usize>) => None;
+        SerializeStruct serialize_struct(_: &'static str, _: usize) => None;
+        SerializeStructVariant serialize_struct_variant(_: &'static str, _: u32, name: &'static str, _: usize) => Some(name);
+    }
+
+    fn serialize_none(self) -> Result<Value, Error> {
+        Ok(Value::None)
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<Value, Error> {
+        to_value(value).map(Value::some)
+    }
+
+    fn serialize_unit(self) -> Result<Value, Error> {
+        Ok(Value::Unit)
+    }
+
+    fn serialize_unit_struct(self, _: &'static str) -> Result<Value, Error> {
+        Ok(Value::Unit)
+    }
+
+    fn serialize_unit_variant(self, _: &'static str, _: u32, variant: &'static str) -> Result<Value, Error> {
+        self.serialize_str(variant)
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> Result<Value, Error> {
+        to_value(value)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: &'static str,
+        _: u32,
+        variant: &'static str,
+        value: &T,
+    ) -> Result<Value, Error> {
+        Ok(in_variant(Some(variant), to_value(value)?))
+    }
+}
+
+struct Compound {
+    variant: Option<&'static str>,
+    /// The elements so far, or keys and values in turns.
+    parts: Vec<Value>,
+}
+
+impl Compound {
+    fn into_seq(self) -> Result<Value, Error> {
+        Ok(in_variant(self.variant, Value::Seq(self.parts)))
+    }
+
+    fn into_map(self) -> Result<Value, Error> {
+        let mut parts = self.parts.into_iter();
+        let entries = std::iter::from_fn(|| Some(Some(parts.next()?).zip(parts.next())));
+        let entries = entries
+            .collect::<Option<_>>()
+            .ok_or_else(|| Error::custom("a key has no value"))?;
+        Ok(in_variant(self.variant, Value::Map(entries)))
+    }
+}
+
+macro_rules! parts {
+    ($($name:ident { $($method:ident($($field:ident)?))* } => $end:ident;)*) => {$(
+        impl ser::$name for Compound {
+            type Ok = Value;
+            type Error = Error;
+
+            $(fn $method<T: Serialize + ?Sized>(&mut self, $($field: &'static str,)? value: &T) -> Result<(), Error> {
+                self.parts.extend([$(to_value($field)?,)? to_value(value)?]);
+                Ok(())
+            })*
+
+            fn end(self) -> Result<Value, Error> {
+                self.$end()
+            }
+        }
+    )*};
+}
+
+parts! {
+    SerializeSeq { serialize_element() } => into_seq;
+    SerializeTuple { serialize_element() } => into_seq;
+    SerializeTupleStruct { serialize_field() } => into_seq;
+    SerializeTupleVariant { serialize_field() } => into_seq;
+    SerializeMap { serialize_key() serialize_value() } => into_map;
+    SerializeStruct { serialize_field(field) } => into_map;
+    SerializeStructVariant { serialize_field(field) } => into_map;
+}

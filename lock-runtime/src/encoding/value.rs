@@ -1,0 +1,227 @@
+//! A value as serde sees it, without the names of its types.
+
+use std::fmt;
+
+use serde::de::value::{MapAccessDeserializer, MapDeserializer, SeqDeserializer};
+use serde::de::{self, Deserialize, Deserializer, IntoDeserializer, Visitor};
+use serde::{Serialize, Serializer};
+use serde_json::Error;
+
+/// JSON's data model, and what that lacks. As in JSON, a struct is a map, a variant is its name or a map with one entry, and a
+/// newtype is its content: serde's tagged, untagged and flattened types can read no other shapes.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Value {
+    /// `()`, and a struct without fields.
+    Unit,
+    /// `None`.
+    None,
+    /// `Some` of `Unit`, `None` or `Some`. Any other `Some` is its content.
+    Some(Box<Value>),
+    /// A `bool`.
+    Bool(bool),
+    /// An integer from zero on.
+    Unsigned(u128),
+    /// An integer below zero.
+    Negative(i128),
+    /// The bits of an `f64`, which unlike the number are equal to themselves.
+    Float(u64),
+    /// A string, or a `char`.
+    String(String),
+    /// A byte string.
+    Bytes(Vec<u8>),
+    /// A sequence, or a tuple.
+    Seq(Vec<Value>),
+    /// The entries of a map, in the order in which they were written.
+    Map(Vec<(Value, Value)>),
+}
+
+impl Value {
+    pub(super) fn signed(number: i128) -> Self {
+        u128::try_from(number).map_or(Self::Negative(number), Self::Unsigned)
+    }
+
+    pub(super) fn float(number: f64) -> Self {
+        Self::Float(if number.is_nan() { f64::NAN } else { number }.to_bits())
+    }
+
+    pub(super) fn some(self) -> Self {
+        if self.is_null() {
+            Self::Some(Box::new(self))
+        } else {
+            self
+        }
+    }
+
+    pub(super) fn is_null(&self) -> bool {
+        matches!(self, Self::Unit | Self::None | Self::Some(_))
+    }
+
+    /// Counts the parts that JSON writes as `null`, and reads as something else.
+    pub(super) fn ambiguous_nulls(&self) -> usize {
+        match self {
+            Self::Some(inner) => 1 + inner.ambiguous_nulls(),
+            Self::Float(bits) => usize::from(!f64::from_bits(*bits).is_finite()),
+            Self::Seq(elements) => elements.iter().map(Self::ambiguous_nulls).sum(),
+            Self::Map(entries) => entries
+                .iter()
+                .map(|(k, v)| k.ambiguous_nulls() + v.ambiguous_nulls())
+                .sum(),
+            _ => 0,
+        }
+    }
+
+    /// For a comparison: the order of elements differs between equal hash maps and sets.
+    pub(super) fn sorted(self) -> Self {
+        fn sort<T: Ord>(parts: impl Iterator<Item = T>) -> Vec<T> {
+            let mut parts: Vec<T> = parts.collect();
+            parts.sort_unstable();
+            parts
+        }
+        match self {
+            Self::Seq(elements) => Self::Seq(sort(elements.into_iter().map(Self::sorted))),
+            Self::Map(entries) => Self::Map(sort(entries.into_iter().map(|(k, v)| (k.sorted(), v.sorted())))),
+            scalar => scalar,
+        }
+    }
+}
+
+impl Serialize for Value {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Unit => serializer.serialize_unit(),
+            Self::None => serializer.serialize_none(),
+            Self::Some(inner) => serializer.serialize_some(inner),
+            Self::Bool(flag) => serializer.serialize_bool(*flag),
+            Self::Unsigned(number) => serializer.serialize_u128(*number),
+            Self::Negative(number) => serializer.serialize_i128(*number),
+            Self::Float(bits) => serializer.serialize_f64(f64::from_bits(*bits)),
+            Self::String(text) => serializer.serialize_str(text),
+            Self::Bytes(bytes) => serializer.serialize_bytes(bytes),
+            Self::Seq(elements) => serializer.collect_seq(elements),
+            Self::Map(entries) => serializer.collect_map(entries.iter().map(|(key, value)| (key, value))),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Value {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(ValueVisitor)
+    }
+}
+
+struct ValueVisitor;
+
+macro_rules! scalars {
+    ($($method:ident($($name:ident: $ty:ty)?) => $value:expr;)*) => {
+        $(fn $method<E>(self, $($name: $ty)?) -> Result<Value, E> { Ok($value) })*
+    };
+}
+
+impl<'de> Visitor<'de> for ValueVisitor {
+    type Value = Value;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("any value")
+    }
+
+    scalars! {
+        visit_unit() => Value::Unit;
+        visit_none() => Value::None;
+        visit_bool(flag: bool) => Value::Bool(flag);
+        visit_u64(number: u64) => Value::Unsigned(number.into());
+        visit_u128(number: u128) => Value::Unsigned(number);
+        visit_i64(number: i64) => Value::signed(number.into());
+        visit_i128(number: i128) => Value::signed(number);
+        visit_f64(number: f64) => Value::float(number);
+        visit_str(text: &str) => Value::String(text.to_owned());
+        visit_bytes(bytes: &[u8]) => Value::Bytes(bytes.to_owned());
+    }
+
+    fn visit_some<D: Deserializer<'de>>(self, inner: D) -> Result<Value, D::Error> {
+        Value::deserialize(inner).map(Value::some)
+    }
+
+    fn visit_seq<A: de::SeqAccess<'de>>(self, mut seq: A) -> Result<Value, A::Error> {
+        let elements = std::iter::from_fn(|| seq.next_element().transpose());
+        elements.collect::<Result<_, _>>().map(Value::Seq)
+    }
+
+    fn visit_map<A: de::MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
+        let entries = std::iter::from_fn(|| map.next_entry().transpose());
+        entries.collect::<Result<_, _>>().map(Value::Map)
+    }
+}
+
+impl IntoDeserializer<'_, Error> for Value {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
+}
+
+impl<'de> Deserializer<'de> for Value {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self {
+            Self::Unit => visitor.visit_unit(),
+            Self::None => visitor.visit_none(),
+            Self::Some(inner) => visitor.visit_some(*inner),
+            Self::Bool(flag) => visitor.visit_bool(flag),
+            // Most visitors take no 128 bits.
+            Self::Unsigned(number) => match u64::try_from(number) {
+                Ok(small) => visitor.visit_u64(small),
+                Err(_) => visitor.visit_u128(number),
+            },
+            Self::Negative(number) => match i64::try_from(number) {
+                Ok(small) => visitor.visit_i64(small),
+                Err(_) => visitor.visit_i128(number),
+            },
+            Self::Float(bits) => visitor.visit_f64(f64::from_bits(bits)),
+            Self::String(text) => visitor.visit_string(text),
+            Self::Bytes(bytes) => visitor.visit_byte_buf(bytes),
+            Self::Seq(elements) => SeqDeserializer::new(elements.into_iter()).deserialize_any(visitor),
+            Self::Map(entries) => MapDeserializer::new(entries.into_iter()).deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        if self.is_null() {
+            self.deserialize_any(visitor)
+        } else {
+            visitor.visit_some(self)
+        }
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Result<V::Value, Error> {
+        // serde_json's `RawValue` writes a struct with one field, and asks for a newtype of that field's name.
+        if name.starts_with('$')
+            && let Self::Map(entries) = &self
+            && matches!(&entries[..], [(Self::String(field), _)] if field == name)
+        {
+            return self.deserialize_any(visitor);
+        }
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        match self {
+            Self::String(variant) => visitor.visit_enum(variant.into_deserializer()),
+            Self::Map(entries) if entries.len() == 1 => {
+                visitor.visit_enum(MapAccessDeserializer::new(MapDeserializer::new(entries.into_iter())))
+            }
+            other => other.deserialize_any(visitor),
+        }
+    }
+
+    serde::forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf unit unit_struct seq tuple tuple_struct
+        map struct identifier ignored_any
+    }
+}
