@@ -134,7 +134,7 @@ impl<R> Call<R> {
             (Ok(()), None) => Ok(Entered::Held),
             (Ok(()), Some(job)) => {
                 // The job lease may have expired while this waited, and another worker may have run the call.
-                if job.lease().confirm().await? {
+                if job.lease().start().await? {
                     // The lease of the lock may have been lost during that request.
                     self.inner.ensure_held()?;
                     return Ok(Entered::Held);

@@ -16,7 +16,6 @@ use super::status::DeathCause;
 use super::store_client::{JobStoreClient, RetryLimits};
 use crate::backend::Failure;
 use crate::backend::job_store::{JobResult, LeasedJob, SettleReply, retry_delay};
-use crate::background::clock::BootInstant;
 use crate::error::LockError;
 
 const LEASES_PER_REQUEST: usize = 100;
@@ -25,19 +24,12 @@ const LEASES_PER_REQUEST: usize = 100;
 pub(super) struct JobLeases {
     client: JobStoreClient,
     lease: Duration,
-    /// Held only for map operations, never across an await.
-    held: Mutex<BTreeMap<Uuid, RenewedJob>>,
+    /// The token of each job. Held only for map operations, never across an await.
+    held: Mutex<BTreeMap<Uuid, Uuid>>,
     /// The requests that store results.
     settling: TaskTracker,
     /// True after `stop`: the worker leases no more jobs.
     stopping: AtomicBool,
-}
-
-#[derive(Clone, Copy)]
-struct RenewedJob {
-    token: Uuid,
-    /// The time before the request that returned or extended the lease. The lease lasts from then on.
-    since: BootInstant,
 }
 
 impl JobLeases {
@@ -66,10 +58,6 @@ impl JobLeases {
         self.lease
     }
 
-    fn now(&self) -> BootInstant {
-        self.client.background().clock.now()
-    }
-
     /// Tells the other workers, from now on, when there are jobs to lease.
     pub(super) fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
@@ -91,7 +79,7 @@ impl JobLeases {
     }
 
     pub(super) async fn extend_all(&self) {
-        let all: Vec<(Uuid, Uuid)> = self.held().iter().map(|(id, held)| (*id, held.token)).collect();
+        let all: Vec<(Uuid, Uuid)> = self.held().iter().map(|(id, token)| (*id, *token)).collect();
         // Concurrently, so that a slow reply does not delay the other requests.
         join_all(all.chunks(LEASES_PER_REQUEST).map(|batch| async move {
             if let Err(failure) = self.extend(batch.to_vec()).await {
@@ -101,11 +89,11 @@ impl JobLeases {
         .await;
     }
 
-    /// Extends these leases, and returns for each if it is still ours.
+    /// Extends these leases.
     ///
     /// A lease that is not ours any more is forgotten. Its body continues under the lock, and its result still counts.
-    async fn extend(&self, leases: Vec<(Uuid, Uuid)>) -> Result<Vec<bool>, Failure> {
-        let (sent, lease, since) = (leases.clone(), self.lease, self.now());
+    async fn extend(&self, leases: Vec<(Uuid, Uuid)>) -> Result<(), Failure> {
+        let (sent, lease) = (leases.clone(), self.lease);
         // The timeouts are short, so that there is time for more tries before the leases expire.
         let limits = RetryLimits::new(
             (lease / 6).min(Duration::from_secs(1)),
@@ -122,26 +110,23 @@ impl JobLeases {
                 |extended| extended,
             )
             .await?;
-        for ((id, token), extended) in sent.iter().zip(&extended) {
-            let mut held = self.held();
-            match held.get_mut(id).filter(|held| held.token == *token) {
-                Some(held) if *extended => held.since = held.since.max(since),
-                Some(_) => drop(held.remove(id)),
-                None => {}
+        for ((id, token), extended) in sent.into_iter().zip(extended) {
+            if !extended {
+                self.forget(id, token);
             }
         }
-        Ok(extended)
+        Ok(())
     }
 
     /// Removes the lease, unless the job has a newer one.
     fn forget(&self, id: Uuid, token: Uuid) {
         let mut held = self.held();
-        if held.get(&id).is_some_and(|held| held.token == token) {
+        if held.get(&id) == Some(&token) {
             held.remove(&id);
         }
     }
 
-    fn held(&self) -> MutexGuard<'_, BTreeMap<Uuid, RenewedJob>> {
+    fn held(&self) -> MutexGuard<'_, BTreeMap<Uuid, Uuid>> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -191,10 +176,10 @@ pub(super) struct JobLease {
 }
 
 impl JobLease {
-    /// Adds the lease to those that are extended. `since`: the time before the request for it.
-    pub(super) fn new(leases: &Arc<JobLeases>, job: &LeasedJob, since: BootInstant) -> Self {
+    /// Adds the lease to those that are extended.
+    pub(super) fn new(leases: &Arc<JobLeases>, job: &LeasedJob) -> Self {
         let token = job.token;
-        leases.held().insert(job.id, RenewedJob { token, since });
+        leases.held().insert(job.id, token);
         Self {
             leases: Arc::clone(leases),
             id: job.id,
@@ -211,19 +196,16 @@ impl JobLease {
         Ticket(self.id)
     }
 
-    /// Returns true if the lease is still ours, for at least half of its time.
-    pub(super) async fn confirm(&self) -> Result<bool, LockError> {
-        let held = self.leases.held().get(&self.id).copied();
-        let Some(held) = held.filter(|held| held.token == self.token) else {
-            return Ok(false);
-        };
-        if self.leases.now().since(held.since) < self.leases.lease / 2 {
-            return Ok(true);
-        }
-        match self.leases.extend(vec![(self.id, self.token)]).await {
-            Ok(extended) => Ok(extended.first() == Some(&true)),
-            Err(failure) => Err(self.leases.client.error(None, failure)),
-        }
+    /// Records that the body begins, so that the expiry of the lease uses an attempt. Returns false if the lease is not ours any
+    /// more.
+    pub(super) async fn start(&self) -> Result<bool, LockError> {
+        let (id, token, lease, client) = (self.id, self.token, self.leases.lease, &self.leases.client);
+        let started = client.request(
+            RetryLimits::FOR_CALLER,
+            move |store, timeout| store.start(id, token, lease, timeout),
+            |is_ours| is_ours,
+        );
+        started.await.map_err(|failure| client.error(None, failure))
     }
 
     /// Stores the result of the job, which ends the lease.

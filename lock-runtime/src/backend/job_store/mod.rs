@@ -35,8 +35,11 @@ use super::{BoxFuture, Failure};
 /// The longest delay between two attempts, unless the first delay is longer.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// If a worker is killed, its job has at least so many attempts, even if its option `attempts` is lower: the worker may have been
-/// killed before the body began.
+/// killed between [`JobStore::start`] and the body.
 pub(crate) const MAX_WORKER_DEATHS: u32 = 3;
+/// A job dies after so many stalls: leases that expired before [`JobStore::start`]. They use no attempt, and a job whose arguments
+/// abort the process would otherwise kill workers for ever.
+pub(crate) const MAX_STALLS: u32 = 20;
 /// The store remembers the end of a job for so long: for callers that wait for the end, and so that a late repeated `enqueue` does
 /// not store the job again.
 pub(crate) const ENDED_JOB_MEMORY: Duration = Duration::from_secs(600);
@@ -187,7 +190,7 @@ pub(crate) enum SettleReply {
     /// The job is dead, because that was its last attempt.
     Exhausted,
     /// The lease is not ours any more, or the job has ended. Nothing was changed, but [`JobResult::Postponed`] has given back
-    /// the attempt that the expiry of its lease had used.
+    /// the attempt that the expiry of a started lease had used.
     NotLeased,
 }
 
@@ -306,7 +309,8 @@ pub(crate) trait JobStore: Send + Sync + 'static {
 
     /// Leases jobs to a worker: first the unsupported ones that it can run, then those that are due or whose lock may be free.
     ///
-    /// Before that, it ends expired leases. Each counts as a failed attempt.
+    /// Before that, it ends expired leases. One counts as a failed attempt if its body was [started](Self::start); the job
+    /// of any other is handed back.
     ///
     /// If the payloads are large, the reply has fewer jobs than there are tokens, and its `next` is zero.
     fn lease<'a>(
@@ -323,6 +327,9 @@ pub(crate) trait JobStore: Send + Sync + 'static {
         lease: Duration,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Vec<bool>, Failure>>;
+
+    /// Extends a lease, and records that the body of its job begins. Returns false if the lease is not valid.
+    fn start(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BoxFuture<'_, Result<bool, Failure>>;
 
     /// Stores the result of a job, which ends the lease. `notify`: send a message if there may be another job to lease.
     ///

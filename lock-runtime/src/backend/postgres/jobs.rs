@@ -10,8 +10,8 @@ use super::Database;
 use super::json::{array, duration, millis, optional, text};
 use crate::backend::job_store::{
     CallState, Cancellation, DeadJobAction, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobStore,
-    LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_WORKER_DEATHS, NewJob, QueueCounts,
-    SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob,
+    LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_STALLS, MAX_WORKER_DEATHS, NewJob,
+    QueueCounts, SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob,
 };
 use crate::backend::{BoxFuture, Failure};
 
@@ -101,7 +101,7 @@ impl JobStore for PostgresJobStore {
             "worker": request.worker, "worker_id": request.worker_id.to_string(), "soonest": soonest, "latest": latest,
             "supported": texts(&request.supported), "last_checked": request.last_checked,
             "check_limit": request.check_limit, "max_unsupported_ms": millis(request.max_unsupported_time),
-            "unsupported_error": UNSUPPORTED_ERROR, "min_attempts": MAX_WORKER_DEATHS,
+            "unsupported_error": UNSUPPORTED_ERROR, "min_attempts": MAX_WORKER_DEATHS, "max_stalls": MAX_STALLS,
             "max_delay_ms": millis(MAX_RETRY_DELAY), "max_bytes": MAX_REPLY_BYTES,
         });
         self.change(request, timeout, read_leased)
@@ -111,6 +111,11 @@ impl JobStore for PostgresJobStore {
         let tokens: Value = leases.iter().map(|(_, token)| token.to_string()).collect();
         let request = json!({"do": "extend", "tokens": tokens, "lease_ms": millis(lease)});
         self.change(request, timeout, |reply| array(reply, Value::as_bool))
+    }
+
+    fn start(&self, _id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> Reply<bool> {
+        let request = json!({"do": "extend", "tokens": [token.to_string()], "lease_ms": millis(lease), "starts": true});
+        self.change(request, timeout, |reply| reply[0].as_bool())
     }
 
     fn settle<'a>(

@@ -16,7 +16,9 @@ use super::super::status::DeathCause;
 use super::super::telemetry;
 use super::WorkerState;
 use super::free_lock_watch::LockWatches;
-use crate::backend::job_store::{JobResult, LeasedJob, MAX_RETRY_DELAY, SettleReply, retry_delay};
+use crate::backend::job_store::{
+    JobResult, LeasedJob, MAX_RETRY_DELAY, MAX_UNSUPPORTED_TIME, SettleReply, retry_delay,
+};
 use crate::error::{LockError, LostReason};
 use crate::manager::LockManager;
 
@@ -186,7 +188,7 @@ impl AfterRun {
             Some(RunReport::Ended(Ok(()))) => Self::settled(JobResult::Done),
             Some(RunReport::Ended(Err(error))) => Self::again_because(DeathCause::Failed, job, &error),
             Some(RunReport::Unreadable(unreadable)) => Self::unsupported(unreadable.cause, &unreadable.reason),
-            // Another worker has the job now, or has ended it. This gives back the attempt that the expiry has used.
+            // Another worker has the job now, or has ended it.
             Some(RunReport::Superseded) => Self::settled(JobResult::Postponed {
                 delay: job.delay,
                 for_lock: true,
@@ -214,8 +216,8 @@ impl AfterRun {
                 watch_after: Some(Duration::from_millis(fastrand::u64(RETRY_DELAY_MS.0..RETRY_DELAY_MS.1))),
             },
             error if error.is_conflict() || error.is_unavailable() || error.is_lost() => Self::postponed(job, error),
-            // An option of this worker is wrong. The next worker may have a correct one. If none has, the attempts run out.
-            LockError::InvalidOption { .. } => Self::again(job, &error.to_string()),
+            // An option of this worker is wrong. The next worker may have a correct one. The call waits as long as an unsupported one.
+            LockError::InvalidOption { .. } if job.age < MAX_UNSUPPORTED_TIME => Self::postponed(job, error),
             error => Self::dead(DeathCause::Refused, &error.to_string()),
         }
     }

@@ -278,7 +278,6 @@ async fn lease_jobs(
     leases: &Arc<JobLeases>,
     request: LeaseJobsRequest,
 ) -> Result<(LeasedJobs, Vec<(JobLease, LeasedJob)>), Failure> {
-    let since = leases.client().background().clock.now();
     let owner = Arc::clone(leases);
     leases
         .client()
@@ -290,10 +289,7 @@ async fn lease_jobs(
             },
             move |mut reply: LeasedJobs| {
                 let jobs = std::mem::take(&mut reply.leased);
-                let leased = jobs
-                    .into_iter()
-                    .map(|job| (JobLease::new(&owner, &job, since), job))
-                    .collect();
+                let leased = jobs.into_iter().map(|job| (JobLease::new(&owner, &job), job)).collect();
                 (reply, leased)
             },
         )

@@ -1,7 +1,7 @@
 //! Leases: how they begin, are extended, and expire.
 
 use super::*;
-use crate::backend::job_store::retry_delay;
+use crate::backend::job_store::{MAX_STALLS, retry_delay};
 
 pub(in crate::backend) async fn an_empty_store_leases_nothing(fixture: StoreFixture) {
     assert_eq!(fixture.lease(&request(5, LONG)).await, LeasedJobs::default());
@@ -66,6 +66,33 @@ pub(in crate::backend) async fn an_expired_lease_counts_as_an_attempt(fixture: S
     assert!((before + delay..=latest).contains(&record.at), "{before} {}", record.at);
     let job = fixture.lease_soon().await;
     assert_eq!((job.id, job.tried), (id, 1));
+}
+
+pub(in crate::backend) async fn a_lease_that_expires_before_the_start_uses_no_attempt(fixture: StoreFixture) {
+    let id = fixture.due("a").await;
+    let mut former = fixture.abandon(id).await;
+    for _ in 0..MAX_STALLS {
+        let job = fixture.lease(&request(1, SHORT)).await.leased.pop().unwrap();
+        assert_eq!(job.tried, 1, "only the first lease was started");
+        assert!(!fixture.start(&former, LONG).await);
+        former = job;
+        fixture.after(SHORT).await;
+    }
+    assert_eq!(fixture.lease(&request(1, SHORT)).await.dead, [id]);
+    let postponed = JobResult::Postponed {
+        delay: LONG,
+        for_lock: true,
+        error: "late".to_owned(),
+    };
+    assert_eq!(fixture.record(id).await.tried, 1);
+
+    assert!(fixture.store.retry(id, Uuid::new_v4(), TIMEOUT).await.unwrap());
+    fixture.abandon(id).await;
+    let stalled = fixture.lease(&request(1, SHORT)).await.leased.pop().unwrap();
+    fixture.after(SHORT).await;
+    fixture.lease_one().await;
+    fixture.settle(&stalled, postponed).await;
+    assert_eq!(fixture.record(id).await.tried, 1, "it had no attempt to give back");
 }
 
 pub(in crate::backend) async fn an_extended_lease_does_not_expire(fixture: StoreFixture) {

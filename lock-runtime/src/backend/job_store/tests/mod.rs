@@ -97,11 +97,12 @@ impl StoreFixture {
         soon("a call can be job", async || self.lease_due(1).await.pop()).await
     }
 
-    /// Leases the next call, which must be `id`, and waits until the lease has expired.
+    /// Leases the next call, which must be `id`, starts it, and waits until the lease has expired.
     async fn abandon(&self, id: Uuid) -> LeasedJob {
         let mut job = self.lease(&request(1, SHORT)).await.leased;
         let job = job.pop().expect("a call can be job");
         assert_eq!(job.id, id);
+        assert!(self.start(&job, SHORT).await);
         self.after(SHORT).await;
         job
     }
@@ -112,6 +113,7 @@ impl StoreFixture {
         let given_up = soon("it is given up", async || {
             let mut leases = self.lease(&request(1, SHORT)).await;
             if let Some(job) = leases.leased.pop() {
+                assert!(self.start(&job, SHORT).await);
                 last = job;
             }
             (!leases.dead.is_empty()).then_some(leases.dead)
@@ -155,6 +157,10 @@ impl StoreFixture {
     async fn extend(&self, job: &LeasedJob, lease: Duration) -> bool {
         let leases = [(job.id, job.token)];
         self.store.extend(&leases, lease, TIMEOUT).await.unwrap()[0]
+    }
+
+    async fn start(&self, job: &LeasedJob, lease: Duration) -> bool {
+        self.store.start(job.id, job.token, lease, TIMEOUT).await.unwrap()
     }
 
     async fn make_due(&self, id: Uuid) {
@@ -293,6 +299,7 @@ macro_rules! conformance {
                 the_same_tokens_get_the_same_calls
                 a_call_is_not_leased_before_its_time
                 an_expired_lease_counts_as_an_attempt
+                a_lease_that_expires_before_the_start_uses_no_attempt
                 an_extended_lease_does_not_expire
                 an_ended_lease_is_not_extended
                 a_call_whose_workers_stop_each_time_dies

@@ -5,8 +5,8 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::super::super::job_store::{
-    FindReply, JobResult, LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_WORKER_DEATHS, SettleReply,
-    UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob, retry_delay,
+    FindReply, JobResult, LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_STALLS, MAX_WORKER_DEATHS,
+    SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob, retry_delay,
 };
 use super::millis;
 use super::table::{JobPhase, JobTable, Notifications, StoredJob};
@@ -126,17 +126,29 @@ impl JobTable {
             let Some(job) = self.jobs.get_mut(&id) else {
                 return;
             };
-            if let JobPhase::Running { token, .. } = job.phase {
-                job.expired = Some(token);
-            }
-            let delay = retry_delay(job.delay, job.tried);
-            let result = JobResult::Retry {
-                delay,
-                for_lock: false,
-                cause: EXHAUSTED.to_owned(),
-                error: WORKER_STOPPED.to_owned(),
+            let (cause, error) = (EXHAUSTED.to_owned(), WORKER_STOPPED.to_owned());
+            let is_dead = if matches!(job.phase, JobPhase::Running { token, .. } if job.started == Some(token)) {
+                job.expired = job.started;
+                let result = JobResult::Retry {
+                    delay: retry_delay(job.delay, job.tried),
+                    for_lock: false,
+                    cause,
+                    error,
+                };
+                self.end_lease(id, &result, MAX_WORKER_DEATHS, now, notifications) == SettleReply::Exhausted
+            } else {
+                job.stalls += 1;
+                job.error = Some(error);
+                let is_last = job.stalls >= MAX_STALLS;
+                if is_last {
+                    self.stop_running(id);
+                    self.dead_letter(id, cause, now, notifications);
+                } else {
+                    self.end_lease(id, &JobResult::HandedBack, 1, now, notifications);
+                }
+                is_last
             };
-            if self.end_lease(id, &result, MAX_WORKER_DEATHS, now, notifications) == SettleReply::Exhausted {
+            if is_dead {
                 dead.push(id);
             }
         }
@@ -186,6 +198,14 @@ impl JobTable {
         *until = new_until;
         self.running.insert((new_until, id));
         true
+    }
+
+    pub(super) fn start(&mut self, id: Uuid, token: Uuid, until: u64) -> bool {
+        let is_valid = self.extend(id, token, until);
+        if let Some(job) = self.jobs.get_mut(&id).filter(|_| is_valid) {
+            job.started = Some(token);
+        }
+        is_valid
     }
 
     pub(super) fn settle(

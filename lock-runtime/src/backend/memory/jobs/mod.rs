@@ -147,6 +147,18 @@ impl JobStore for MemoryJobStore {
         })))
     }
 
+    fn start(
+        &self,
+        id: Uuid,
+        token: Uuid,
+        lease: Duration,
+        _timeout: Duration,
+    ) -> BoxFuture<'_, Result<bool, Failure>> {
+        ready(Ok(self.step(|table, now, _| {
+            table.start(id, token, now.saturating_add(millis(lease)))
+        })))
+    }
+
     fn settle<'a>(
         &'a self,
         id: Uuid,

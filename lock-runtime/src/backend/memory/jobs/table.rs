@@ -57,7 +57,11 @@ pub(super) struct StoredJob {
     pub(super) delay: Duration,
     pub(super) attempts: u32,
     pub(super) tried: u32,
-    /// The token of the last lease that has expired, and so counts in `tried`.
+    /// The number of leases that expired before the body was started.
+    pub(super) stalls: u32,
+    /// The token of the last lease whose body was started.
+    pub(super) started: Option<Uuid>,
+    /// The token of the last started lease that has expired, and so counts in `tried`.
     pub(super) expired: Option<Uuid>,
     /// True if the job waits for its lock, so that a release makes it due.
     pub(super) for_lock: bool,
@@ -104,6 +108,8 @@ impl JobTable {
             delay: new.delay,
             attempts: new.attempts,
             tried: 0,
+            stalls: 0,
+            started: None,
             expired: None,
             for_lock: true,
             phase: JobPhase::Waiting { head: None },
@@ -290,6 +296,8 @@ impl JobTable {
         let again = StoredJob {
             due: now,
             tried: 0,
+            stalls: 0,
+            started: None,
             expired: None,
             for_lock: true,
             phase: JobPhase::Waiting { head: None },

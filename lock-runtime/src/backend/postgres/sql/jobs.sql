@@ -60,7 +60,7 @@ CREATE OR REPLACE FUNCTION distributed_lock.end_lease(j distributed_lock.job, re
 BEGIN
   IF j.token IS NOT NULL THEN
     PERFORM set_memo('job lease', j.token::text, result, '1 minute');
-    UPDATE job SET token = NULL, worker = NULL, leased_at = NULL WHERE id = j.id;
+    UPDATE job SET token = NULL, worker = NULL, leased_at = NULL, is_started = false, stalls = j.stalls WHERE id = j.id;
   END IF;
 END $$;
 
@@ -92,7 +92,7 @@ END $$;
 CREATE OR REPLACE FUNCTION distributed_lock.send_back(job_id uuid, clock timestamptz) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   UPDATE job SET state = 'waiting', state_at = clock, due_at = clock, job_group = group_name(namespace, namespace || key),
-    position = next_position(), tried = 0, waits_for_lock = true, cause = NULL, error = NULL WHERE id = job_id;
+    position = next_position(), tried = 0, stalls = 0, waits_for_lock = true, cause = NULL, error = NULL WHERE id = job_id;
   PERFORM admit(job_id, NULL);
 END $$;
 
@@ -113,17 +113,22 @@ DECLARE
   checked bigint;
 BEGIN
   FOR j IN SELECT * FROM job WHERE namespace = queue AND state = 'running' AND state_at <= clock ORDER BY state_at LIMIT 32 LOOP
-    PERFORM end_lease(j, 'expired');
     j.error := 'the worker stopped without a result: it was killed, or had no connection for longer than its `claim_lease` ('
       || j.worker || ')';
-    j.tried := j.tried + 1;
-    j.waits_for_lock := false;
-    IF j.tried >= greatest(j.attempts, (request->'min_attempts')::bigint) THEN
+    IF j.is_started THEN
+      j.due_at := clock + from_ms(
+        least(j.delay_ms * 2 ^ least(j.tried, 40), greatest(j.delay_ms, (request->'max_delay_ms')::bigint))::bigint);
+      j.tried := j.tried + 1;
+      j.waits_for_lock := false;
+    ELSE
+      j.stalls := j.stalls + 1;
+    END IF;
+    PERFORM end_lease(j, CASE WHEN j.is_started THEN 'expired' ELSE 'ended' END);
+    IF j.tried >= greatest(j.attempts, (request->'min_attempts')::bigint) OR j.stalls >= (request->'max_stalls')::bigint THEN
       j.cause := 'exhausted';
       dying := dying || j;
     ELSE
-      PERFORM reschedule(j, clock + from_ms(
-        least(j.delay_ms * 2 ^ least(j.tried - 1, 40), greatest(j.delay_ms, (request->'max_delay_ms')::bigint))::bigint));
+      PERFORM reschedule(j, j.due_at);
     END IF;
   END LOOP;
   IF EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'unsupported') THEN
@@ -315,7 +320,8 @@ BEGIN
   WHEN 'lease' THEN RETURN lease_jobs(request, queue, clock);
   WHEN 'extend' THEN
     FOR lease_token IN SELECT jsonb_array_elements_text(request->'tokens') LOOP
-      UPDATE job SET state_at = clock + from_ms((request->'lease_ms')::bigint) WHERE token = lease_token;
+      UPDATE job SET state_at = clock + from_ms((request->'lease_ms')::bigint), is_started = is_started OR request ? 'starts'
+        WHERE token = lease_token;
       extended := extended || FOUND;
     END LOOP;
     RETURN to_jsonb(extended);

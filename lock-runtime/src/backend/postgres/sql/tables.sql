@@ -93,6 +93,12 @@ BEGIN
     CREATE INDEX ON distributed_lock.job (token) WHERE token IS NOT NULL;
   END IF;
 
+  -- Not ADD COLUMN IF NOT EXISTS, which waits for every transaction that has stored a call, also if there is nothing to add.
+  IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = 'distributed_lock.job'::regclass AND attname = 'stalls') THEN
+    -- `stalls` counts the leases that expired before the body was started.
+    ALTER TABLE distributed_lock.job ADD is_started boolean NOT NULL DEFAULT false, ADD stalls bigint NOT NULL DEFAULT 0;
+  END IF;
+
   DELETE FROM distributed_lock.version;
   INSERT INTO distributed_lock.version VALUES (2, 2);
 END $$;

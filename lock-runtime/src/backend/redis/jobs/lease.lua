@@ -1,7 +1,7 @@
 -- ARGV: lease duration, longest retry delay, owner label; number and kind ('soonest', 'latest') of the upcoming jobs to
 -- return; least number of attempts of a job whose worker stopped; worker id, position of the last unsupported job it has
 -- checked, number of unsupported jobs to return, longest time for which a job may be unsupported, beginning of its error
--- then; number of the unsupported jobs that the worker can run, their ids; tokens.
+-- then; largest number of stalls; number of the unsupported jobs that the worker can run, their ids; tokens.
 -- Returns {leased, upcoming, dead, unsupported, ms until there may be another job or -1}. leased: {id, token, group,
 -- payload, tried, attempts, delay, early, age}; upcoming: {id, group}; unsupported: {id, position, payload}. After a repair
 -- (repair.lua), the number of lost jobs follows.
@@ -9,8 +9,9 @@ local lease, max_delay, worker, upcoming = tonumber(ARGV[3]), tonumber(ARGV[4]),
 local is_latest, min_attempts = ARGV[7] == 'latest', tonumber(ARGV[8])
 local worker_id, last_checked, check_limit = ARGV[9], ARGV[10], tonumber(ARGV[11])
 local max_unsupported, error_prefix = tonumber(ARGV[12]), ARGV[13]
-local SUPPORTED = 15
-local TOKENS = SUPPORTED + tonumber(ARGV[14])
+local max_stalls = tonumber(ARGV[14])
+local SUPPORTED = 16
+local TOKENS = SUPPORTED + tonumber(ARGV[15])
 -- A worker without a request for so long is taken for dead.
 local WORKER_MEMORY = 60000
 local refusal = begin()
@@ -23,17 +24,19 @@ local dead = {}
 local must_notify = false
 for _, id in ipairs(redis.call('ZRANGEBYSCORE', RUNNING, '-inf', now, 'LIMIT', 0, 32)) do
   local record = read(id)
-  local delay = record.delay * 2 ^ math.min(record.tried, 40)
-  record.tried = record.tried + 1
-  local error = 'the worker stopped without a result: it was killed, or had no connection for longer than its `claim_lease` ('
+  record.error = 'the worker stopped without a result: it was killed, or had no connection for longer than its `claim_lease` ('
     .. record.worker .. ')'
-  if record.tried >= math.max(record.attempts, min_attempts) then
-    must_notify = dead_letter(id, record, 'exhausted', error, 'ended') or must_notify
+  if record.started then
+    record.due = now + math.min(record.delay * 2 ^ math.min(record.tried, 40), math.max(record.delay, max_delay))
+    record.tried, record.for_lock = record.tried + 1, 0
+  else
+    record.stalls = (record.stalls or 0) + 1
+  end
+  if record.tried >= math.max(record.attempts, min_attempts) or (record.stalls or 0) >= max_stalls then
+    must_notify = dead_letter(id, record, 'exhausted', record.error, 'ended') or must_notify
     dead[#dead + 1] = id
   else
-    end_lease(id, record, 'expired')
-    record.due = now + math.min(delay, math.max(record.delay, max_delay))
-    record.for_lock, record.error = 0, error
+    end_lease(id, record, record.started and 'expired' or 'ended')
     wait(id, record, true)
   end
 end

@@ -2,15 +2,17 @@
 --
 -- KEYS, all in one slot:
 --   calls        hash  id -> record (JSON): group, stored, due, delay, attempts, tried, for_lock (1: waits for its lock),
---                      previous (id of the job before it in its group; none for the first); if running: token, worker,
---                      leased (time), lease (ms); if dead: cause; if unsupported: unsupported (cause); error
+--                      previous (id of the job before it in its group; none for the first), stalls (leases that expired
+--                      before the body was started); if running: token, worker, leased (time), lease (ms), started;
+--                      if dead: cause; if unsupported: unsupported (cause); error
 --   payloads     hash  id -> payload
 --   groups       hash  group -> id of its last job
 --   nexts        hash  id -> id of the next job in its group
 --   pending      zset  waiting jobs: id -> due time
 --   heads        zset  waiting jobs that are the first of their group: id -> time from which they can be leased
 --   running      zset  id -> time at which the lease expires
---   leases       hash  token -> id; for a minute after the end of the lease: '=' and its result
+--   leases       hash  token -> id; for a minute after the end of the lease: '=' and its result; also the fields
+--                      of repair.lua
 --   dead         zset  id -> time of death, with fractions: unique within a group
 --   ended        zset  'd:' done id, 'c:' cancelled id, 't:' lease token, 's:' retry request, 'w:' worker id -> time at which
 --                      the entry is forgotten
@@ -132,7 +134,7 @@ local function end_lease(id, record, how)
   redis.call('ZREM', RUNNING, id)
   redis.call('HSET', LEASES, record.token, '=' .. how)
   remember('t:' .. record.token, LEASE_MEMORY)
-  record.token, record.worker, record.leased, record.lease = nil, nil, nil, nil
+  record.token, record.worker, record.leased, record.lease, record.started = nil, nil, nil, nil, nil
 end
 
 -- Removes a job from its state and its group. Returns true if there may be another job to lease: the next one of the group,
@@ -189,7 +191,7 @@ end
 -- Adds a dead job to the end of its group. Returns true if it can be leased now.
 local function retry(id, record)
   leave(id, record)
-  record.cause, record.error = nil, nil
+  record.cause, record.error, record.stalls = nil, nil, nil
   record.due, record.tried, record.for_lock = now, 0, 1
   local is_first = append(id, record)
   wait(id, record, is_first)

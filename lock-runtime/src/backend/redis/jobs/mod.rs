@@ -15,12 +15,12 @@ use redis::Value;
 use uuid::Uuid;
 
 use self::scripts::{
-    CANCEL, COUNT, ENQUEUE, EXTEND, FIND, HAS_UNFINISHED, LEASE, LIST, MAKE_DUE, RETRY, SETTLE, SWEEP_DEAD,
+    CANCEL, COUNT, ENQUEUE, EXTEND, FIND, HAS_UNFINISHED, LEASE, LIST, MAKE_DUE, RETRY, SETTLE, START, SWEEP_DEAD,
 };
 use super::super::job_store::{
     CallState, Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult,
-    JobStore, LeaseJobsRequest, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_WORKER_DEATHS, NewJob, SettleReply,
-    UNSUPPORTED_ERROR,
+    JobStore, LeaseJobsRequest, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_STALLS, MAX_WORKER_DEATHS, NewJob,
+    SettleReply, UNSUPPORTED_ERROR,
 };
 use super::super::release_retries::runtime_ended;
 use super::super::{BoxFuture, Failure};
@@ -174,7 +174,7 @@ impl JobStore for RedisJobStore {
                 check_limit.min(MAX_LISTED as usize),
                 millis(request.max_unsupported_time),
             ))
-            .arg((UNSUPPORTED_ERROR, supported.len()))
+            .arg((UNSUPPORTED_ERROR, MAX_STALLS, supported.len()))
             .args(supported.iter().chain(tokens).map(Uuid::to_string));
         Box::pin(self.request("lease", script, timeout, reply::leased_jobs))
     }
@@ -188,6 +188,13 @@ impl JobStore for RedisJobStore {
         let claims = leases.iter().map(|(id, token)| (id.to_string(), token.to_string()));
         let script = self.call(&EXTEND).arg(lease_millis(lease)).args(claims);
         Box::pin(self.request("extend", script, timeout, |reply| reply::extended(reply, leases.len())))
+    }
+
+    fn start(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BoxFuture<'_, Result<bool, Failure>> {
+        let script = self
+            .call(&START)
+            .arg((id.to_string(), token.to_string(), lease_millis(lease)));
+        Box::pin(self.request("start", script, timeout, reply::flag))
     }
 
     fn settle<'a>(

@@ -23,6 +23,7 @@ pub(super) static ENQUEUE: LuaScript = script!("enqueue.lua");
 pub(super) static HAS_UNFINISHED: LuaScript = script!("has_unfinished.lua");
 pub(super) static LEASE: LuaScript = script!("lease.lua");
 pub(super) static EXTEND: LuaScript = script!("extend.lua");
+pub(super) static START: LuaScript = script!("start.lua");
 pub(super) static SETTLE: LuaScript = script!("settle.lua");
 pub(super) static MAKE_DUE: LuaScript = script!("make_due.lua");
 pub(super) static COUNT: LuaScript = script!("count.lua");

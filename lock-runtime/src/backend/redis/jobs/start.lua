@@ -1,0 +1,14 @@
+-- ARGV: id, token, lease duration. Returns 1 if the lease was extended and the body may begin, 0 if it is not valid.
+local id = ARGV[3]
+local record = read(id)
+if not record or record.token ~= ARGV[4] then
+  return 0
+end
+local refusal = begin()
+if refusal then
+  return refusal
+end
+record.started = 1
+write(id, record)
+redis.call('ZADD', RUNNING, now + tonumber(ARGV[5]), id)
+return 1
