@@ -82,11 +82,17 @@ impl RedisJobStore {
         call.arg(&self.channel).arg(millis(ENDED_JOB_MEMORY))
     }
 
-    /// Runs a script on the node that has the keys. One key is enough to find it.
+    /// Runs a script on the node that has the keys. One key is enough to find it. After an eviction, it takes as many runs as the
+    /// repair has steps.
     async fn run(&self, call: &ScriptCall, timeout: Duration) -> Result<Value, Failure> {
         let background = self.background.get().ok_or_else(runtime_ended)?;
         let deadline = Deadline::after(&background, timeout);
-        self.servers.run(&self.keys[0], call, None, &deadline).await
+        loop {
+            let reply = self.servers.run(&self.keys[0], call, None, &deadline).await?;
+            if !reply::is_repairing(&reply) {
+                return Ok(reply);
+            }
+        }
     }
 
     /// Runs a script and converts its reply with `read`. `name` is the script's name in errors.
@@ -140,6 +146,7 @@ impl JobStore for RedisJobStore {
             let deadline = Deadline::after(&background, timeout);
             let [calls, _, groups, ..] = &self.keys;
             let last_job = match self.servers.run_unsplit(calls, &script, None, &deadline).await? {
+                Some(reply) if reply::is_repairing(&reply) => self.run(&script, deadline.left()).await?,
                 Some(reply) => reply,
                 // The slot is moving. Direct calls go on, because a command with one key finds it.
                 None => {

@@ -1,9 +1,15 @@
 -- Runs after lib.lua, before each operation. With `maxmemory-policy allkeys-*` the server evicts single keys of the queue. The
 -- records have all that the other keys index, so these are built again. A job without its record or its payload becomes a dead
 -- letter.
+--
+-- The server does nothing else while it runs a script, so a script visits only STEP entries. If the repair is not complete then,
+-- it returns the status REPAIRING instead of running its operation, and the client sends it again.
+local STEP = 1000
 
 -- The field of LEASES that has the number of lost jobs, until a worker has read it.
 local LOST = 'lost'
+-- The field of LEASES that has the progress of a repair.
+local PROGRESS = 'repair'
 
 -- Returns false without the permission, and for a key of another type. Then the operation goes on, or reports it.
 local function size(command, key)
@@ -23,106 +29,163 @@ local function is_damaged()
     or nexts ~= unfinished - groups or (running > 0 and size('HLEN', LEASES) == 0)
 end
 
--- Makes dead letters of the jobs that other keys name, and that have no record. Returns their number.
-local function bury_jobs_without_record(records)
-  local previous, places, linked, count = {}, {}, {}, 0
-  for _, id in ipairs(redis.call('HKEYS', NEXTS)) do
-    local after = redis.call('HGET', NEXTS, id)
-    previous[after] = id
-    table.insert(linked, id)
-    table.insert(linked, after)
+-- Returns the size of all keys. Between two steps of a repair, only an eviction changes it.
+local function total_size()
+  local total = 0
+  for i = 1, 9 do
+    total = total + (size('HLEN', KEYS[i]) or size('ZCARD', KEYS[i]) or 0)
   end
-  for _, group in ipairs(redis.call('HKEYS', GROUPS)) do
-    local id, at = redis.call('HGET', GROUPS, group), now_exactly
-    table.insert(linked, id)
-    while id and not places[id] do
-      -- The times of death keep the order in which the jobs are sent back.
-      places[id] = {group = group, at = at}
-      id, at = previous[id], at - 0.001
-    end
-  end
-  local lists = {redis.call('HKEYS', PAYLOADS), linked}
-  for _, key in ipairs({PENDING, HEADS, RUNNING, UNSUPPORTED, DEAD}) do
-    lists[#lists + 1] = redis.call('ZRANGE', key, 0, -1)
-  end
-  for _, ids in ipairs(lists) do
-    for _, id in ipairs(ids) do
-      if not records[id] then
-        local place = places[id] or {group = '', at = now_exactly}
-        records[id] = {
-          group = place.group, stored = now, due = now, delay = 1000, attempts = 1, tried = 0, for_lock = 0, cause = 'unreadable',
-          error = 'the Redis server has evicted the record of this call; it can be sent back, for one attempt',
-        }
-        write(id, records[id])
-        redis.call('ZREM', RUNNING, id)
-        redis.call('ZREM', UNSUPPORTED, id)
-        redis.call('ZADD', DEAD, 'NX', place.at, id)
-        notify_end(id)
-        count = count + 1
-      end
-    end
-  end
-  return count
+  return total
 end
 
-local function index(records)
-  redis.call('DEL', GROUPS, NEXTS, PENDING, HEADS)
-  local has_next = {}
-  for id, record in pairs(records) do
-    if not record.cause and record.previous then
-      redis.call('HSET', NEXTS, record.previous, id)
-      has_next[record.previous] = true
+-- Returns the phases of a repair. One scans a key, and calls `visit` with each field and value, or member and score; twice must
+-- do no harm. `visit` can return the arguments for one more call. A function, because only few requests need all these closures.
+local function phases(progress)
+  -- Returns the record of a job. Makes a dead letter of one that has none.
+  local function record_of(id)
+    local record = read(id)
+    if not record then
+      record = {
+        group = '', stored = now, due = now, delay = 1000, attempts = 1, tried = 0, for_lock = 0, cause = 'unreadable',
+        error = 'the Redis server has evicted the record of this call; it can be sent back, for one attempt',
+      }
+      write(id, record)
+      redis.call('ZREM', RUNNING, id)
+      redis.call('ZREM', UNSUPPORTED, id)
+      redis.call('ZADD', DEAD, 'NX', progress.began, id)
+      notify_end(id)
+      progress.lost = progress.lost + 1
+    end
+    return record
+  end
+  local function bury(id)
+    record_of(id)
+  end
+
+  local function bury_neighbours(id, after)
+    bury(id)
+    local record = record_of(after)
+    if record.cause then
+      record.previous = id
+      write(after, record)
     end
   end
-  for id, record in pairs(records) do
+
+  -- From the last job to the first. The times of death keep the order in which the jobs are sent back.
+  local function bury_group(group, id, behind)
+    local record = record_of(id)
+    if record.cause and record.group == '' then
+      record.group, behind = group, behind or 0
+      write(id, record)
+      redis.call('ZADD', DEAD, progress.began - behind / 1000, id)
+      return record.previous and {group, record.previous, behind + 1}
+    end
+  end
+
+  -- Deletes the tokens of lost jobs, and the results that ENDED would never delete.
+  local function check_lease(token, id)
+    local is_valid = token == LOST or token == PROGRESS or is_remembered('t:' .. token) or (read(id) or {}).token == token
+    if not is_valid then
+      redis.call('HDEL', LEASES, token)
+    end
+  end
+
+  local function index(id)
+    local record = read(id)
     if record.cause then
       redis.call('ZADD', DEAD, 'NX', now_exactly, id)
-    elseif record.token then
+      return
+    end
+    if record.previous then
+      redis.call('HSET', NEXTS, record.previous, id)
+    end
+    if record.token then
       redis.call('ZADD', RUNNING, 'NX', now + record.lease, id)
       redis.call('HSET', LEASES, record.token, id)
     elseif not redis.call('ZSCORE', UNSUPPORTED, id) then
       record.unsupported = nil
       wait(id, record, not record.previous)
     end
-    if not record.cause and not has_next[id] then
+  end
+
+  local function index_last(id)
+    local record = not redis.call('HGET', NEXTS, id) and read(id)
+    if record and not record.cause then
       redis.call('HSET', GROUPS, record.group, id)
     end
   end
-end
 
--- Makes dead letters of the jobs without a payload. Returns their number.
-local function bury_jobs_without_payload(records)
-  local count = 0
-  for id, record in pairs(records) do
+  local function bury_without_payload(id)
     if not redis.call('HGET', PAYLOADS, id) then
       redis.call('HSET', PAYLOADS, id, '')
+      local record = read(id)
       if not record.cause then
-        -- Read again: the death of the job before it has changed it.
-        dead_letter(id, read(id), 'unreadable', 'the Redis server has evicted the arguments of this call', 'ended')
-        count = count + 1
+        dead_letter(id, record, 'unreadable', 'the Redis server has evicted the arguments of this call', 'ended')
+        progress.lost = progress.lost + 1
       end
     end
   end
-  return count
+
+  return {
+    {scan = 'HSCAN', key = NEXTS, visit = bury_neighbours, needs_values = true},
+    {scan = 'HSCAN', key = GROUPS, visit = bury_group, needs_values = true},
+    {scan = 'HSCAN', key = PAYLOADS, visit = bury},
+    {scan = 'ZSCAN', key = PENDING, visit = bury},
+    {scan = 'ZSCAN', key = HEADS, visit = bury},
+    {scan = 'ZSCAN', key = RUNNING, visit = bury},
+    {scan = 'ZSCAN', key = UNSUPPORTED, visit = bury},
+    {scan = 'ZSCAN', key = DEAD, visit = bury},
+    {scan = 'HSCAN', key = LEASES, visit = check_lease, needs_values = true, then_delete = {GROUPS, NEXTS, PENDING, HEADS}},
+    {scan = 'HSCAN', key = CALLS, visit = index},
+    {scan = 'HSCAN', key = CALLS, visit = index_last},
+    {scan = 'HSCAN', key = CALLS, visit = bury_without_payload},
+  }
 end
 
-if is_damaged() then
-  local refusal = begin()
+-- Returns true if the repair is complete.
+local function repair_step(progress)
+  local all = phases(progress)
+  for _ = 1, STEP do
+    local phase, entry = all[progress.phase], table.remove(progress.entries)
+    if not phase then
+      return true
+    elseif entry then
+      progress.entries[#progress.entries + 1] = phase.visit(unpack(entry))
+    elseif progress.cursor then
+      local cursor, found = unpack(redis.call(phase.scan, phase.key, progress.cursor, 'COUNT', 32))
+      progress.cursor = cursor ~= '0' and cursor
+      for i = 1, #found, 2 do
+        table.insert(progress.entries, {found[i], phase.needs_values and found[i + 1] or nil})
+      end
+    else
+      if phase.then_delete then
+        redis.call('DEL', unpack(phase.then_delete))
+      end
+      progress.phase, progress.cursor = progress.phase + 1, '0'
+    end
+  end
+  return false
+end
+
+local progress = redis.pcall('HGET', LEASES, PROGRESS)
+progress = type(progress) == 'string' and cjson.decode(progress)
+if progress or is_damaged() then
+  local refusal = begin() or refused('HSCAN', LEASES, 0) or refused('ZSCAN', RUNNING, 0)
   if refusal then
     return refusal
   end
-  local records = {}
-  for _, id in ipairs(redis.call('HKEYS', CALLS)) do
-    records[id] = read(id)
+  redis.call('HDEL', LEASES, PROGRESS)
+  if not progress or progress.size ~= total_size() then
+    progress = {phase = 1, cursor = '0', entries = {}, began = now}
   end
-  local earlier = tonumber(redis.call('HGET', LEASES, LOST)) or 0
-  local lost = bury_jobs_without_record(records)
-  if lost > 0 then
-    -- Their tokens must not extend a lease any more.
-    redis.call('DEL', LEASES)
+  progress.lost = tonumber(redis.call('HGET', LEASES, LOST)) or 0
+  local is_complete = repair_step(progress)
+  redis.call('HSET', LEASES, LOST, progress.lost)
+  if not is_complete then
+    progress.size = total_size()
+    redis.call('HSET', LEASES, PROGRESS, cjson.encode(progress))
+    return {ok = 'REPAIRING'}
   end
-  index(records)
-  redis.call('HSET', LEASES, LOST, earlier + lost + bury_jobs_without_payload(records))
   notify()
 end
 

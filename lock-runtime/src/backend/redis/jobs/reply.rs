@@ -20,6 +20,11 @@ pub(super) fn unexpected(script: &str) -> Failure {
     )
 }
 
+/// Returns true if the script has made a step of a repair instead of its operation.
+pub(super) fn is_repairing(reply: &Value) -> bool {
+    matches!(reply, Value::SimpleString(status) if status == "REPAIRING")
+}
+
 pub(super) fn enqueued(reply: &Value) -> Option<EnqueueReply> {
     match array(reply)? {
         [Value::Int(1)] => Some(EnqueueReply::Stored),

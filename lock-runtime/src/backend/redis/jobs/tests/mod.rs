@@ -195,7 +195,7 @@ async fn a_late_lease_request_gets_no_other_call() {
 #[tokio::test]
 async fn an_end_is_forgotten_after_ten_minutes() {
     let (store, server) = calls();
-    let key = |name: &str| format!("shop:distributed-lock:{{queue:shop:}}:{name}");
+    let key = queue_key;
     let lease = enqueue_and_lease(&*store, "a").await;
     settle(&*store, lease, &JobResult::Done).await;
     let (done, token) = (format!("d:{}", lease.0), format!("t:{}", lease.1));
@@ -354,4 +354,88 @@ async fn the_documented_permissions_are_all_needed_and_sufficient() {
         assert!(failure.reason.contains("permission"), "{missing}: {}", failure.reason);
         assert!(failure.reason.contains(missing), "{missing}: {}", failure.reason);
     }
+}
+
+/// Stores jobs in two groups, too many for one step of a repair. Returns their ids.
+async fn many_jobs(store: &dyn JobStore) -> Vec<Uuid> {
+    let jobs: Vec<_> = (0..1_200)
+        .map(|n| NewJob {
+            limit: 10_000,
+            ..call(if n < 1_100 { "long" } else { "short" })
+        })
+        .collect();
+    for job in &jobs {
+        store.enqueue(job, TIMEOUT).await.unwrap();
+    }
+    jobs.iter().map(|job| job.id).collect()
+}
+
+/// Runs the script that counts, once. Returns true if it only made a step of a repair.
+fn is_repair_step(server: &Server) -> bool {
+    let keys = KEYS.map(queue_key);
+    let script = concat!(
+        include_str!("../lib.lua"),
+        include_str!("../repair.lua"),
+        include_str!("../count.lua")
+    );
+    let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+    reply::is_repairing(&server.run(&[&["EVAL", script, "12"], &keys[..], &["channel", "600000"]].concat()))
+}
+
+fn queue_key(name: &str) -> String {
+    format!("shop:distributed-lock:{{queue:shop:}}:{name}")
+}
+
+/// Leases and ends all jobs. Returns the ids of the group `long`, then those of the other.
+async fn drain(store: &dyn JobStore) -> Vec<Uuid> {
+    let mut ran = Vec::new();
+    loop {
+        let leased = store.lease(&request(&[Uuid::new_v4()]), TIMEOUT).await.unwrap().leased;
+        let [job] = &leased[..] else { break };
+        settle(store, (job.id, job.token), &JobResult::Done).await;
+        ran.push((job.group.clone(), job.id));
+    }
+    ran.sort_by(|a, b| a.0.cmp(&b.0));
+    ran.into_iter().map(|(_, id)| id).collect()
+}
+
+#[tokio::test]
+async fn a_large_queue_is_repaired_in_steps_also_if_more_is_evicted_between_them() {
+    let (store, server) = calls();
+    let ids = many_jobs(&*store).await;
+    let evict = |name: &str| server.run::<u8>(&["DEL", &queue_key(name)]);
+    assert_eq!(evict("heads"), 1);
+    let steps = std::iter::repeat_with(|| is_repair_step(&server))
+        .take_while(|is_step| *is_step)
+        .count();
+    assert!(steps > 4, "{steps}");
+    for (before, name) in [
+        (1, "groups"),
+        (steps / 2, "leases"),
+        (steps - 1, "pending"),
+        (steps - 1, "nexts"),
+    ] {
+        assert_eq!(evict("heads"), 1);
+        assert!((0..before).all(|_| is_repair_step(&server)));
+        assert_eq!(evict(name), 1, "{name}");
+        assert!(!store.has_unfinished("other", LONG).await.unwrap());
+        assert!(!is_repair_step(&server), "{name}");
+    }
+    assert_eq!(drain(&*store).await, ids);
+}
+
+#[tokio::test]
+async fn many_jobs_without_a_record_are_sent_back_in_their_order() {
+    let (store, server) = calls();
+    let ids = many_jobs(&*store).await;
+    assert_eq!(server.run::<u8>(&["DEL", &queue_key("calls")]), 1);
+    let reply = store.lease(&request(&[]), LONG).await.unwrap();
+    assert_eq!(reply.lost_to_eviction, Some(1_200));
+    while store
+        .sweep_dead(u64::MAX, 200, DeadJobAction::SendBack, TIMEOUT)
+        .await
+        .unwrap()
+        > 0
+    {}
+    assert_eq!(drain(&*store).await, ids);
 }
