@@ -35,8 +35,7 @@ pub enum DeathCause {
     Failed,
     /// In the last attempt, the body panicked.
     Panicked,
-    /// In the last attempt, the body did not run to its end: the lease was lost, the worker stopped, or an option of the worker
-    /// was invalid.
+    /// In the last attempt, the body did not run to its end: the lease was lost, or the worker stopped.
     Exhausted,
     /// For an hour, no worker had a function with the path of the call.
     UnknownFunction,

@@ -4,12 +4,12 @@
 
 use std::time::Duration;
 
-use lock_runtime::{CallEnd, DeathCause, LockManager, QueuedCall, Ticket};
-use lock_tests::{Fixture, each_backend};
+use lock_runtime::{CallEnd, CallState, DeathCause, LockManager, Outcome, QueuedCall, Ticket, distributed_lock};
+use lock_tests::{Fixture, RedisServer, Topology, each_backend};
 use tokio::time::Instant;
 
 use crate::functions::{ship_from_stock, ship_once_soon, ship_patiently, ship_soon};
-use crate::support::{Act, SOON, Shop, counts, done, hold, hold_key, ms, stored};
+use crate::support::{Act, SOON, Shop, ShopError, Working, counts, done, hold, hold_key, ms, stored};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -177,6 +177,64 @@ async fn a_taken_lock_does_not_use_the_only_attempt() {
         worker.stop().await;
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_worker_that_is_cut_off_before_the_body_uses_no_attempt() {
+    for topology in [Topology::Redis, Topology::Postgres] {
+        let fixture = Fixture::remote(topology, ms(2)).await;
+        let url = fixture.server().map(RedisServer::url);
+        let url = url.unwrap_or_else(|| fixture.database().unwrap().url());
+        let locks = &LockManager::builder().url(url).owner("near").connect().await.unwrap();
+        let (shop, guard) = (Shop::on(locks), hold(locks, 7).await);
+        let ticket = ship_once_soon(&shop, 7).await.unwrap().ticket().unwrap();
+        let cut_off = Working::start(shop.worker(fixture.manager()).claim_lease(ms(500)));
+        let is_leased = async || stored(locks, ticket).await.state() == CallState::Running;
+        lock_tests::eventually("it has the lease when it is cut off", SOON, async || {
+            fixture.proxies()[0].freeze();
+            tokio::time::sleep(ms(50)).await;
+            is_leased().await || {
+                fixture.proxies()[0].thaw();
+                tokio::time::sleep(ms(50)).await;
+                false
+            }
+        })
+        .await;
+        let worker = shop.work(locks);
+        let has_changed = async || stored(locks, ticket).await.worker() == Some("near");
+        lock_tests::eventually("the other worker has the call", SOON, has_changed).await;
+        assert_eq!(stored(locks, ticket).await.tried(), 0);
+        guard.release().await.unwrap();
+        done(locks, ticket).await;
+        fixture.proxies()[0].thaw();
+        worker.stop().await;
+        cut_off.stop().await;
+    }
+}
+
+/// Its renewal does not fit into a ttl of a second.
+#[distributed_lock(key = "order:<order>", on_conflict = "queue", attempts = 1, renew = "2s", manager = shop)]
+async fn ship_slowly(#[state] shop: &Shop, order: u64) -> Result<Outcome<u64>, ShopError> {
+    shop.perform(order, "slowly", &Act::Note).await.map(Outcome::Done)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_with_an_invalid_option_uses_no_attempt_and_gives_up_after_an_hour() {
+    let builder = || LockManager::builder().url("memory://invalid-option");
+    let locks = &builder().connect().await.unwrap();
+    let wrong = builder().default_ttl(ms(1_000)).connect().await.unwrap();
+    let (shop, guard) = (Shop::on(locks), hold(locks, 7).await);
+    let ticket = ship_slowly(&shop, 7).await.unwrap().ticket().unwrap();
+    guard.release().await.unwrap();
+    let worker = shop.work(&wrong);
+    for (minutes, cause) in [(59, None), (2, Some(DeathCause::Refused))] {
+        tokio::time::sleep(HOUR / 60 * minutes).await;
+        let call = stored(locks, ticket).await;
+        assert_eq!(call.cause(), cause);
+        assert!(call.last_error().unwrap().contains("renew"), "{call:?}");
+        assert!(cause.is_some() || call.tried() == 0, "{call:?}");
+    }
+    worker.stop().await;
 }
 
 #[tokio::test]
