@@ -212,10 +212,17 @@ async fn a_stored_call_outlives_a_worker_whose_setting_cannot_work() {
     let ticket = with_setting(&replica(HOUR)).await.unwrap().ticket().unwrap();
     guard.release().await.unwrap();
     let queue = locks.queue();
-    let was_tried = async || queue.get(ticket).await.unwrap().is_some_and(|call| call.tried() > 0);
+    let was_tried = async || {
+        queue
+            .get(ticket)
+            .await
+            .unwrap()
+            .is_some_and(|call| call.last_error().is_some())
+    };
     let mistaken = locks.worker().state(replica(Duration::ZERO));
     let tried = eventually("it was tried", Duration::from_secs(30), was_tried);
     mistaken.run_until(tried).await.unwrap();
+    assert_eq!(queue.get(ticket).await.unwrap().unwrap().tried(), 0);
     let worker = locks.worker().state(replica(HOUR));
     let ended = async { assert_eq!(queue.wait(ticket).await.unwrap(), CallEnd::Done) };
     worker.run_until(ended).await.unwrap();

@@ -219,7 +219,7 @@ async fn ship_slowly(#[state] shop: &Shop, order: u64) -> Result<Outcome<u64>, S
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_worker_with_an_invalid_option_uses_no_attempt_and_gives_up_after_an_hour() {
+async fn a_call_is_dead_after_an_hour_if_all_workers_have_an_invalid_option() {
     let builder = || LockManager::builder().url("memory://invalid-option");
     let locks = &builder().connect().await.unwrap();
     let wrong = builder().default_ttl(ms(1_000)).connect().await.unwrap();
@@ -232,7 +232,6 @@ async fn a_worker_with_an_invalid_option_uses_no_attempt_and_gives_up_after_an_h
         let call = stored(locks, ticket).await;
         assert_eq!(call.cause(), cause);
         assert!(call.last_error().unwrap().contains("renew"), "{call:?}");
-        assert!(cause.is_some() || call.tried() == 0, "{call:?}");
     }
     worker.stop().await;
 }
