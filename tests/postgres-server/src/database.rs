@@ -1,7 +1,9 @@
 //! A database for one test, on a server that tests share: a new server takes a second.
 
 use std::ffi::OsString;
+use std::fs;
 use std::hash::{BuildHasher as _, RandomState};
+use std::path::PathBuf;
 use std::sync::{LazyLock, OnceLock};
 
 use crate::server::{PgBouncer, PostgresServer, TEMPLATE, TEMPLATE_VARIABLE, run_script, run_sql, url};
@@ -29,7 +31,7 @@ impl SharedServer {
         // Statistics of one test's rows must not choose the next test's query plans.
         server.sql("ALTER SYSTEM SET autovacuum = off");
         server.set("shared_buffers", "128MB");
-        server.sql("CREATE TABLE unused (name text)");
+        fs::create_dir_all(unused_folder(server.port())).unwrap();
         Self(server)
     }
 
@@ -70,21 +72,23 @@ impl TestDatabase {
     #[must_use]
     pub fn recycled() -> Self {
         let name = unique_name();
-        // With a new name, what is left of the earlier test cannot connect again.
-        let script = format!(
-            r"WITH taken AS (DELETE FROM unused WHERE name = (SELECT name FROM unused LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING name)
-            SELECT count(*) > 0 AS found, min(name) AS old FROM taken \gset
-            \if :found
-                SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = :'old';
-                ALTER DATABASE :old RENAME TO {name};
+        // Of several tests that see a file, only one can remove it.
+        let mut files = fs::read_dir(unused_folder(*PORT)).unwrap().flatten();
+        let script = match files.find(|file| fs::remove_file(file.path()).is_ok()) {
+            // With a new name, what is left of the earlier test cannot connect again.
+            Some(file) => format!(
+                r"ALTER DATABASE {old} ALLOW_CONNECTIONS false;
+                SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_get_activity(NULL)
+                    WHERE datid = (SELECT oid FROM pg_database WHERE datname = '{old}');
+                ALTER DATABASE {old} RENAME TO {name};
                 ALTER DATABASE {name} ALLOW_CONNECTIONS true;
                 \connect {name}
                 SELECT 'TRUNCATE ' || string_agg(oid::regclass::text, ',') FROM pg_class WHERE relkind = 'r' AND relname <> 'version'
-                    AND relnamespace = to_regnamespace('distributed_lock') AND pg_relation_size(oid) > 0 \gexec
-            \else
-                CREATE DATABASE {name} OWNER shop;
-            \endif"
-        );
+                    AND relnamespace = to_regnamespace('distributed_lock') AND pg_relation_size(oid) > 0 \gexec",
+                old = file.file_name().display()
+            ),
+            None => format!("CREATE DATABASE {name} OWNER shop"),
+        };
         run_script(*PORT, &script);
         Self {
             name,
@@ -135,17 +139,17 @@ impl Drop for TestDatabase {
     fn drop(&mut self) {
         self.pooler = None;
         let name = &self.name;
-        let script = if self.is_recycled {
-            format!(
-                "ALTER DATABASE {name} ALLOW_CONNECTIONS false;
-                 SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{name}';
-                 INSERT INTO unused VALUES ('{name}')"
-            )
+        if self.is_recycled {
+            fs::write(unused_folder(*PORT).join(name), "").unwrap();
         } else {
-            format!("DROP DATABASE {name} WITH (FORCE)")
-        };
-        run_script(*PORT, &script);
+            run_script(*PORT, &format!("DROP DATABASE {name} WITH (FORCE)"));
+        }
     }
+}
+
+/// Has an empty file for each database of the server at `port` that can be recycled. A table would cost each test a connection.
+fn unused_folder(port: u16) -> PathBuf {
+    TEMPLATE.with_file_name(format!("unused-{port}"))
 }
 
 fn unique_name() -> String {

@@ -1,6 +1,7 @@
 //! The two servers. The role `shop` is no superuser, and owns the database `shop`.
 
 use std::ffi::OsStr;
+use std::fs::File;
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::Command;
@@ -18,8 +19,12 @@ pub(crate) static TEMPLATE: LazyLock<PathBuf> = LazyLock::new(|| {
     std::env::var_os(TEMPLATE_VARIABLE)
         .map(PathBuf::from)
         .unwrap_or_else(|| {
-            let arguments = "-D data -U postgres -A trust -E UTF8 --no-locale --no-sync";
+            let arguments = "-D data -U postgres -A trust -E UTF8 --no-locale --no-sync --wal-segsize 1";
             output(OWNER.command("initdb").args(arguments.split(' '))).unwrap();
+            OWNER.write("shop.sql", "CREATE ROLE shop LOGIN\nCREATE DATABASE shop OWNER shop\n");
+            let script = File::open(OWNER.folder.join("shop.sql")).unwrap();
+            let arguments = "--single -F -c exit_on_error=on -D data postgres";
+            output(OWNER.command("postgres").args(arguments.split(' ')).stdin(script)).unwrap();
             OWNER.folder.join("data")
         })
 });
@@ -36,7 +41,7 @@ impl PostgresServer {
         output(service.command("cp").arg("-Rp").arg(&*TEMPLATE).arg("data")).unwrap();
         service.write(
             "data/postgresql.conf",
-            "listen_addresses = '127.0.0.1'\nfsync = off\nshared_buffers = 32MB\nmax_connections = 300\ndynamic_shared_memory_type = mmap\n",
+            "listen_addresses = '127.0.0.1'\nfsync = off\nshared_buffers = 32MB\nmax_connections = 300\nshared_preload_libraries = plpgsql\ndynamic_shared_memory_type = mmap\n",
         );
         service.write(
             "data/pg_hba.conf",
@@ -44,8 +49,6 @@ impl PostgresServer {
         );
         let mut server = Self(service);
         server.restart();
-        server.sql_in("postgres", "CREATE ROLE shop LOGIN");
-        server.sql_in("postgres", "CREATE DATABASE shop OWNER shop");
         server
     }
 
@@ -94,12 +97,8 @@ impl PostgresServer {
 
     /// Runs SQL in the database `shop`, as the superuser. Returns a line for each row.
     pub fn sql(&self, sql: &str) -> String {
-        self.sql_in("shop", sql)
-    }
-
-    fn sql_in(&self, database: &str, sql: &str) -> String {
         // Over the socket, because a test may close TCP to everybody without TLS.
-        let mut psql = psql(&self.0.folder, self.port(), database);
+        let mut psql = psql(&self.0.folder, self.port(), "shop");
         output(psql.args(["-c", sql])).unwrap_or_else(|error| panic!("{sql:.200}: {error}"))
     }
 
