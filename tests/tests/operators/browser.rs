@@ -33,6 +33,11 @@ impl Browser {
             "--disable-background-networking",
             "--disable-component-update",
             "--disable-sync",
+            "--disable-extensions",
+            "--disable-component-extensions-with-background-pages",
+            "--disable-software-rasterizer",
+            "--in-process-gpu",
+            "--disable-features=SpareRendererForSitePerProcess,OptimizationHints,Translate,MediaRouter,WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI",
             "--hide-scrollbars",
             "--remote-debugging-port=0",
         ]);

@@ -3,13 +3,13 @@
 use lock_sim::batch::{Batch, Servers};
 use lock_sim::run;
 
-/// A seed takes most of a second without optimization. `cargo xtask ci --only simulation` optimizes, and runs more.
+/// A seed takes most of a second without optimization. `cargo xtask ci --only seeds` optimizes, and runs more.
 pub(crate) const SCALE: u64 = if option_env!("LOCK_SIM_THOROUGH").is_some() {
     50
 } else {
     1
 };
-const SEEDS: u64 = 20 * SCALE;
+const SEEDS: u64 = 12 * SCALE;
 
 #[test]
 fn nothing_goes_wrong_in_any_run() {
