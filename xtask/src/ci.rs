@@ -54,12 +54,13 @@ const PAYMENTS: &[&str] = &[
 ];
 
 /// In the order in which they fail soonest.
-const STEPS: [Step; 19] = [
+const STEPS: [Step; 21] = [
     ("format", When::Always, format),
     ("clippy", When::Always, clippy),
     ("without features", When::Always, clippy_without_features),
     ("documentation", When::Always, documentation),
     ("test", When::Always, test::run),
+    ("compile-fail", When::Always, test::compile_fail),
     ("newest dependencies", When::Changed(MANIFESTS), dependencies::newest),
     ("oldest dependencies", When::Changed(MANIFESTS), dependencies::oldest),
     ("models", When::Changed(&["tests/models"]), models),
@@ -67,6 +68,7 @@ const STEPS: [Step; 19] = [
     ("payments", When::Changed(PAYMENTS), |shell| {
         programs::payments(shell, 300)
     }),
+    ("seeds of all tests", When::Thorough, simulation_tests),
     ("soak", When::Thorough, soak),
     ("pgbouncer", When::Thorough, test::behind_pgbouncer),
     ("aws-lc", When::Thorough, test::with_aws_lc),
@@ -187,8 +189,13 @@ fn models(shell: &Shell) -> Result<()> {
     shell.run(&mut shell.cargo(["test", "--package", "lock-models"]))
 }
 
-/// Fifty times as many seeds as in the tests.
+/// The program and not the tests, whose dependencies would double the time of the optimized build.
 fn simulation(shell: &Shell) -> Result<()> {
+    programs::simulation(shell, &["--seeds".into(), "1000".into()])
+}
+
+/// Each test of the simulation with fifty times as many seeds.
+fn simulation_tests(shell: &Shell) -> Result<()> {
     packages::missing(shell, packages::REDIS).provide(shell)?;
     let mut command = shell.cargo(["test", "--release", "--package", "lock-sim"]);
     shell.run(command.env("LOCK_SIM_THOROUGH", "1"))
