@@ -45,14 +45,12 @@ pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> R
         Ok((found, text)) if found == expected => return Ok(text),
         json => json,
     };
+    // The format has lost nothing. The type itself does not read all that it writes, as with `skip_deserializing`.
+    let is_intact = |found: &Value| found.ambiguous_nulls() == expected.ambiguous_nulls() && !found.is_null();
     match (json, as_ron()) {
-        (_, Ok((found, text))) if found == expected => Ok(text),
-        // The format has lost nothing. The type itself does not read all that it writes, as with `skip_deserializing`.
-        (Ok((found, text)), _) | (_, Ok((found, text)))
-            if found.ambiguous_nulls() == expected.ambiguous_nulls() && !found.is_null() =>
-        {
-            Ok(text)
-        }
+        (Ok((found, text)), Ok((same, _))) if found == same && is_intact(&found) => Ok(text),
+        (_, Ok((found, text))) if found == expected || is_intact(&found) => Ok(text),
+        (Ok((found, text)), Err(_)) if is_intact(&found) => Ok(text),
         (json, ron) => {
             let [json, ron] = [json, ron].map(|read| read.err().unwrap_or_else(|| "it comes back changed".into()));
             Err(format!("as JSON: {json}; as RON: {ron}").into())

@@ -243,6 +243,14 @@ struct Report {
     #[serde(skip_deserializing)]
     draft: Option<u8>,
     pages: f64,
+    /// JSON's keys are texts, which serde cannot read as numbers here. It would take that for `None`.
+    #[serde(flatten)]
+    index: Option<Index>,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Index {
+    chapters: BTreeMap<u8, u8>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -261,9 +269,18 @@ async fn a_value_that_would_turn_into_null_is_an_error_and_one_that_its_type_cha
         "{changed:?}"
     );
     for pages in [2.0, f64::INFINITY] {
-        let report = Report { draft: Some(1), pages };
+        let index = || {
+            Some(Index {
+                chapters: [(1, 2)].into(),
+            })
+        };
+        let report = Report {
+            draft: Some(1),
+            pages,
+            index: index(),
+        };
         let read = cached(&LockManager::in_memory(), report).await.unwrap();
-        assert_eq!((read.draft, read.pages), (None, pages));
+        assert_eq!((read.draft, read.pages, read.index), (None, pages, index()));
     }
 }
 
