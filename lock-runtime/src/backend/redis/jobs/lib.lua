@@ -4,7 +4,7 @@
 --   calls        hash  id -> record (JSON): group, stored, due, delay, attempts, tried, for_lock (1: waits for its lock),
 --                      previous (id of the job before it in its group; none for the first), stalls (leases that expired
 --                      before the body was started); if running: token, worker, leased (time), lease (ms), started;
---                      if dead: cause; if unsupported: unsupported (cause); error
+--                      if dead: cause, died (time); if unsupported: unsupported (cause); error
 --   payloads     hash  id -> payload
 --   groups       hash  group -> id of its last job
 --   nexts        hash  id -> id of the next job in its group
@@ -178,12 +178,18 @@ local function finish(id, record, kind, how)
   return has_due
 end
 
+-- The record has the time as a text, because cjson would round it.
+local function add_dead(id, record, time)
+  record.died = string.format('%.3f', time)
+  write(id, record)
+  redis.call('ZADD', DEAD, record.died, id)
+end
+
 -- Makes a job dead. Returns the same as `leave`.
 local function dead_letter(id, record, cause, error, how)
   local has_due = leave(id, record, how)
   record.cause, record.error, record.unsupported = cause, error, nil
-  write(id, record)
-  redis.call('ZADD', DEAD, now_exactly, id)
+  add_dead(id, record, now_exactly)
   notify_end(id)
   return has_due
 end
@@ -191,7 +197,7 @@ end
 -- Adds a dead job to the end of its group. Returns true if it can be leased now.
 local function retry(id, record)
   leave(id, record)
-  record.cause, record.error, record.stalls = nil, nil, nil
+  record.cause, record.error, record.stalls, record.died = nil, nil, nil, nil
   record.due, record.tried, record.for_lock = now, 0, 1
   local is_first = append(id, record)
   wait(id, record, is_first)

@@ -32,8 +32,8 @@ end
 -- Returns the size of all keys. Between two steps of a repair, only an eviction changes it.
 local function total_size()
   local total = 0
-  for i = 1, 9 do
-    total = total + (size('HLEN', KEYS[i]) or size('ZCARD', KEYS[i]) or 0)
+  for _, key in ipairs(KEYS) do
+    total = total + (size('HLEN', key) or size('ZCARD', key) or 0)
   end
   return total
 end
@@ -41,15 +41,16 @@ end
 -- Returns the phases of a repair. One scans a key, and calls `visit` with each field and value, or member and score; twice must
 -- do no harm. `visit` can return the arguments for one more call. A function, because only few requests need all these closures.
 local function phases(progress)
-  -- Returns the record of a job. Makes a dead letter of one that has none.
+  -- Returns the record of a job. Makes a dead letter of one that has none, in little memory: the server would evict more.
   local function record_of(id)
     local record = read(id)
     if not record then
       record = {
         group = '', stored = now, due = now, delay = 1000, attempts = 1, tried = 0, for_lock = 0, cause = 'unreadable',
-        error = 'the Redis server has evicted the record of this call; it can be sent back, for one attempt',
+        error = 'Redis has evicted its record',
       }
       write(id, record)
+      redis.call('ZREM', PENDING, id)
       redis.call('ZREM', RUNNING, id)
       redis.call('ZREM', UNSUPPORTED, id)
       redis.call('ZADD', DEAD, 'NX', progress.began, id)
@@ -74,11 +75,12 @@ local function phases(progress)
   -- From the last job to the first. The times of death keep the order in which the jobs are sent back.
   local function bury_group(group, id, behind)
     local record = record_of(id)
-    if record.cause and record.group == '' then
-      record.group, behind = group, behind or 0
-      write(id, record)
-      redis.call('ZADD', DEAD, progress.began - behind / 1000, id)
-      return record.previous and {group, record.previous, behind + 1}
+    if record.cause then
+      local previous = record.previous
+      behind = behind or 0
+      record.group, record.previous = group, nil
+      add_dead(id, record, progress.began - behind / 1000)
+      return previous and {group, previous, behind + 1}
     end
   end
 
@@ -93,10 +95,13 @@ local function phases(progress)
   local function index(id)
     local record = read(id)
     if record.cause then
-      redis.call('ZADD', DEAD, 'NX', now_exactly, id)
+      redis.call('ZADD', DEAD, 'NX', record.died or now_exactly, id)
       return
     end
-    if record.previous then
+    local before = record.previous and read(record.previous)
+    if not before or before.cause then
+      record.previous = nil
+    else
       redis.call('HSET', NEXTS, record.previous, id)
     end
     if record.token then

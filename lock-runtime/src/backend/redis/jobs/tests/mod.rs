@@ -403,6 +403,10 @@ async fn drain(store: &dyn JobStore) -> Vec<Uuid> {
 async fn a_large_queue_is_repaired_in_steps_also_if_more_is_evicted_between_them() {
     let (store, server) = calls();
     let ids = many_jobs(&*store).await;
+    let token = Uuid::new_v4();
+    let first = store.lease(&request(&[token]), TIMEOUT).await.unwrap().leased[0].id;
+    let (cause, error) = ("unreadable".to_owned(), "too new".to_owned());
+    settle(&*store, (first, token), &JobResult::Unsupported { cause, error }).await;
     let evict = |name: &str| server.run::<u8>(&["DEL", &queue_key(name)]);
     assert_eq!(evict("heads"), 1);
     let steps = std::iter::repeat_with(|| is_repair_step(&server))
@@ -414,6 +418,7 @@ async fn a_large_queue_is_repaired_in_steps_also_if_more_is_evicted_between_them
         (steps / 2, "leases"),
         (steps - 1, "pending"),
         (steps - 1, "nexts"),
+        (steps - 1, "unsupported"),
     ] {
         assert_eq!(evict("heads"), 1);
         assert!((0..before).all(|_| is_repair_step(&server)));
@@ -425,12 +430,13 @@ async fn a_large_queue_is_repaired_in_steps_also_if_more_is_evicted_between_them
 }
 
 #[tokio::test]
-async fn many_jobs_without_a_record_are_sent_back_in_their_order() {
+async fn many_jobs_without_a_record_are_sent_back_in_their_order_also_without_the_set_of_the_dead() {
     let (store, server) = calls();
     let ids = many_jobs(&*store).await;
     assert_eq!(server.run::<u8>(&["DEL", &queue_key("calls")]), 1);
     let reply = store.lease(&request(&[]), LONG).await.unwrap();
     assert_eq!(reply.lost_to_eviction, Some(1_200));
+    assert_eq!(server.run::<u8>(&["DEL", &queue_key("dead")]), 1);
     while store
         .sweep_dead(u64::MAX, 200, DeadJobAction::SendBack, TIMEOUT)
         .await
