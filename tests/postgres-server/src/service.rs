@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, geteuid, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, geteuid, kill_process, waitid};
 
 /// Neither PostgreSQL nor PgBouncer runs as root.
 const NOBODY: u32 = 65_534;
@@ -128,8 +128,10 @@ impl Service {
     /// Sends a signal to the server and to its children, which are each in a group of their own.
     pub(crate) fn signal(&self, signal: Signal) {
         let Some(process) = &self.process else { return };
-        // It must start no further child meanwhile.
+        // It must start no further child meanwhile. A fork that has begun goes on after the signal, hence the wait.
         kill_process(Pid::from_child(process), Signal::STOP).unwrap();
+        let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(Pid::from_child(process)), stopped).unwrap();
         let children = output(Command::new("pgrep").args(["-P", &process.id().to_string()])).unwrap_or_default();
         for child in children.lines().filter_map(|id| Pid::from_raw(id.parse().ok()?)) {
             // It may have ended.
