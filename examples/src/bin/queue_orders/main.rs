@@ -15,7 +15,7 @@ use lock_examples::Replica;
 use lock_runtime::{CallEnd, Outcome, Ticket};
 use tokio::time::{sleep, timeout};
 
-use crate::orders::{Change, change};
+use crate::orders::{Change, TABLE, change};
 use crate::worker::Worker;
 
 /// What went wrong, in words.
@@ -71,7 +71,7 @@ async fn run() -> Result<(), Failure> {
     );
     let mut worker = Worker::start(&locks, "worker-a").await?;
     packing.await??;
-    worker.has_begun("Wrap").await?;
+    worker.holds(TABLE).await?;
     worker.kill().await?;
 
     println!(

@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 const WORK: Duration = Duration::from_millis(400);
+/// The lock of the shop's only table for wrapping.
+pub(crate) const TABLE: &str = "wrapping-table";
 
 /// What a request asks for. It is stored as JSON where it has to wait.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -65,7 +67,16 @@ impl From<LockError> for ShopError {
 )]
 pub(crate) async fn change(#[state] who: &Replica, order: u64, change: Change) -> Result<Outcome<()>, ShopError> {
     who.says(format_args!("has order {order}, begins: {change}"));
-    sleep(WORK).await;
+    match change {
+        Change::Wrap { .. } => {
+            who.locks
+                .lock(TABLE)
+                .ttl(Duration::from_secs(2))
+                .run(sleep(WORK))
+                .await?
+        }
+        _ => sleep(WORK).await,
+    }
     if let Change::Address(address) = &change
         && address.contains("Nowhere")
     {

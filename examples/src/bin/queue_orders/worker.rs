@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use lock_examples::Replica;
-use lock_runtime::{CallState, LockError, LockManager};
+use lock_runtime::{LockError, LockManager};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -56,18 +56,17 @@ impl Worker {
         Ok(Self { name, locks, life })
     }
 
-    /// Waits until it is in the middle of the call that has this in its arguments.
-    pub(crate) async fn has_begun(&self, call: &str) -> Result<(), Failure> {
-        loop {
-            let running = self.locks.queue().list(CallState::Running, 0, 10).await?;
-            if let Some(running) = running.iter().find(|running| running.arguments().contains(call)) {
-                let holder = self.locks.inspect(running.key().clone()).await?;
-                if holder.is_some_and(|holder| holder.owner() == self.name) {
-                    return Ok(());
-                }
-            }
+    /// Waits until it holds this lock.
+    pub(crate) async fn holds(&self, key: &str) -> Result<(), Failure> {
+        while self
+            .locks
+            .inspect(key)
+            .await?
+            .is_none_or(|holder| holder.owner() != self.name)
+        {
             sleep(Duration::from_millis(5)).await;
         }
+        Ok(())
     }
 
     /// Ends it at once, in the middle of whatever it does.
