@@ -83,12 +83,8 @@ async fn life(server: &RedisServer, number: usize, act: Act, good: bool) -> usiz
     } else {
         assert!(matches!(end, CallEnd::Dead { .. }), "{namespace}: {end:?}");
     }
-    // Nobody was killed. One that fails has three attempts, of which the first may have met the lock.
-    let runs = shop.runs("call");
-    assert!(
-        if good { runs == 1 } else { (2..=3).contains(&runs) },
-        "{namespace}: {runs}"
-    );
+    // Nobody was killed. One that fails has three attempts.
+    assert_eq!(shop.runs("call"), if good { 1 } else { 3 }, "{namespace}");
     worker.stop().await;
     assert_eq!(counts(&ways.direct).await, [0, 0, 0, u64::from(!good)], "{namespace}");
     no_violation(&shop);
@@ -100,7 +96,7 @@ async fn lives(act: Act, good: bool) {
     // The first life also loads the scripts, which the lives below find on the server.
     life(&server, 0, act.clone(), good).await;
     let requests = life(&server, usize::MAX, act.clone(), good).await;
-    assert!((4..40).contains(&requests), "{requests} requests in the life of a call");
+    assert!((4..50).contains(&requests), "{requests} requests in the life of a call");
     let numbers: Vec<usize> = (1..=requests).collect();
     for some in numbers.chunks(LIVES) {
         let lives = some.iter().map(|number| life(&server, *number, act.clone(), good));
