@@ -192,9 +192,9 @@ pub(crate) async fn client(Work { url, ttl }: &Work) -> Result<()> {
         .into_iter()
         .flat_map(|level| [(level, "tied"), (level, "not tied")])
     {
-        let (locks, url) = (locks.clone(), url.to_owned());
+        let (locks, url, ttl) = (locks.clone(), url.to_owned(), *ttl);
         tasks.spawn(async move {
-            while count(&locks, &url, level, kind).await.is_err() {
+            while count(&locks, &url, ttl, level, kind).await.is_err() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
@@ -203,7 +203,7 @@ pub(crate) async fn client(Work { url, ttl }: &Work) -> Result<()> {
 }
 
 /// Counts until something fails.
-async fn count(locks: &LockManager, url: &str, level: &str, kind: &str) -> Result<()> {
+async fn count(locks: &LockManager, url: &str, ttl: Duration, level: &str, kind: &str) -> Result<()> {
     let (database, connection) = tokio_postgres::connect(url, NoTls).await?;
     tokio::spawn(connection);
     let counter = format!("{kind}, {level}");
@@ -211,6 +211,9 @@ async fn count(locks: &LockManager, url: &str, level: &str, kind: &str) -> Resul
         // Half of the leases have a second lock, which comes first.
         let keys = [format!("other {}", fastrand::u32(..50)), counter.clone()];
         let request = locks.lock_all(&keys[fastrand::usize(..2)..]);
+        // Some holders outstay their lease. A random pause hits one at the right moment too seldom for a short run.
+        let stalls = fastrand::u32(..30) == 0;
+        let request = if stalls { request.never_renew() } else { request };
         let guard = request
             .backoff(Duration::from_millis(10), Duration::from_millis(40))
             .acquire()
@@ -238,6 +241,9 @@ async fn count(locks: &LockManager, url: &str, level: &str, kind: &str) -> Resul
             .query_typed(insert, &[(&counter, Type::TEXT), (&tie.fence(), Type::INT8)])
             .await?;
         tokio::time::sleep(Duration::from_millis(fastrand::u64(..60))).await;
+        if stalls {
+            tokio::time::sleep(4 * ttl).await;
+        }
         if kind == "tied" && !ties_first {
             run_tie().await?;
         }

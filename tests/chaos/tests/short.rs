@@ -100,7 +100,7 @@ fn nothing_is_lost_with_a_distant_server() {
 /// The program fails if a tied transaction did harm, and also if no other one did.
 #[test]
 fn only_transactions_without_a_tie_do_harm_on_postgres() {
-    run("postgres --seconds 8 --pgbouncer");
+    run("postgres --seconds 12 --pgbouncer");
 }
 
 #[test]
