@@ -72,9 +72,8 @@ async fn an_old_worker_leaves_new_calls_to_a_new_one_which_has_them_at_once() {
 }
 
 #[tokio::test]
-async fn many_new_calls_hold_up_neither_an_old_worker_nor_a_new_one() {
-    // A worker checks a hundred in one poll.
-    const CALLS: u64 = 350;
+async fn a_thousand_new_calls_hold_up_neither_an_old_worker_nor_a_new_one() {
+    const CALLS: u64 = 1_000;
     each_backend(async |fixture: Fixture| {
         let (locks, shop) = (fixture.manager(), Shop::on(fixture.manager()));
         let orders: Vec<u64> = (0..CALLS).collect();
