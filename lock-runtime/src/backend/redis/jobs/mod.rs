@@ -3,6 +3,7 @@
 //! Every operation is one script. `lib.lua` describes the keys. All keys of a namespace have the same hash tag, so that they are
 //! on one node of a cluster. All times are by the clock of the server.
 
+mod repair;
 mod reply;
 mod scripts;
 #[cfg(test)]
@@ -14,8 +15,10 @@ use std::time::Duration;
 use redis::Value;
 use uuid::Uuid;
 
+use self::repair::Repair;
 use self::scripts::{
-    CANCEL, COUNT, ENQUEUE, EXTEND, FIND, HAS_UNFINISHED, LEASE, LIST, MAKE_DUE, RETRY, SETTLE, START, SWEEP_DEAD,
+    CANCEL, COUNT, ENQUEUE, EXTEND, FIND, HAS_UNFINISHED, LEASE, LIST, MAKE_DUE, REPAIR, RETRY, SETTLE, START,
+    SWEEP_DEAD,
 };
 use super::super::job_store::{
     CallState, Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult,
@@ -60,6 +63,7 @@ pub(super) struct RedisJobStore {
     keys: [String; KEYS.len()],
     /// The channel for "there may be jobs to lease". Also the prefix of all keys.
     channel: String,
+    repair: Repair,
 }
 
 impl RedisJobStore {
@@ -72,6 +76,7 @@ impl RedisJobStore {
             background,
             keys: KEYS.map(|key| format!("{bell}:{key}")),
             channel: bell,
+            repair: Repair::default(),
         }
     }
 
@@ -82,16 +87,17 @@ impl RedisJobStore {
         call.arg(&self.channel).arg(millis(ENDED_JOB_MEMORY))
     }
 
-    /// Runs a script on the node that has the keys. One key is enough to find it. After an eviction, it takes as many runs as the
-    /// repair has steps.
+    /// Runs a script on the node that has the keys. One key is enough to find it. After an eviction, it waits for the repair.
     async fn run(&self, call: &ScriptCall, timeout: Duration) -> Result<Value, Failure> {
         let background = self.background.get().ok_or_else(runtime_ended)?;
         let deadline = Deadline::after(&background, timeout);
         loop {
             let reply = self.servers.run(&self.keys[0], call, None, &deadline).await?;
-            if !reply::is_repairing(&reply) {
+            if reply::repair_status(&reply).is_none() {
                 return Ok(reply);
             }
+            let step = || self.call(&REPAIR).arg(Uuid::new_v4().to_string());
+            self.repair.wait(&self.servers, &self.keys[0], step, &deadline).await?;
         }
     }
 
@@ -146,7 +152,7 @@ impl JobStore for RedisJobStore {
             let deadline = Deadline::after(&background, timeout);
             let [calls, _, groups, ..] = &self.keys;
             let last_job = match self.servers.run_unsplit(calls, &script, None, &deadline).await? {
-                Some(reply) if reply::is_repairing(&reply) => self.run(&script, deadline.left()).await?,
+                Some(reply) if reply::repair_status(&reply).is_some() => self.run(&script, deadline.left()).await?,
                 Some(reply) => reply,
                 // The slot is moving. Direct calls go on, because a command with one key finds it.
                 None => {

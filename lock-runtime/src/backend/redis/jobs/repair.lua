@@ -1,10 +1,11 @@
--- Runs after lib.lua, before each operation. With `maxmemory-policy allkeys-*` the server evicts single keys of the queue. The
--- records have all that the other keys index, so these are built again. A job without its record or its payload becomes a dead
--- letter.
+-- With `maxmemory-policy allkeys-*` the server evicts single keys of the queue. The records have all that the other keys index,
+-- so these are built again. A job without its record or its payload becomes a dead letter.
 --
--- The server does nothing else while it runs a script, so a script visits only STEP entries. If the repair is not complete then,
--- it returns the status REPAIRING instead of running its operation, and the client sends it again.
+-- The server does nothing else while it runs a script, so a script visits only STEP entries. The operation that finds the damage
+-- makes the first step, and one client makes all others: a step for each caller of a crowd would block the locks for seconds.
 local STEP = 1000
+-- Another client takes over from one that has made no step for this many ms.
+local TAKEOVER = 1000
 
 -- The field of LEASES that has the number of lost jobs, until a worker has read it.
 local LOST = 'lost'
@@ -163,7 +164,8 @@ local function repair_step(progress)
         table.insert(progress.entries, {found[i], phase.needs_values and found[i + 1] or nil})
       end
     else
-      if phase.then_delete then
+      -- DEL blocks the server while it frees the memory, but not every user has the permission for UNLINK.
+      if phase.then_delete and refused('UNLINK', unpack(phase.then_delete)) then
         redis.call('DEL', unpack(phase.then_delete))
       end
       progress.phase, progress.cursor = progress.phase + 1, '0'
@@ -172,9 +174,18 @@ local function repair_step(progress)
   return false
 end
 
-local progress = redis.pcall('HGET', LEASES, PROGRESS)
-progress = type(progress) == 'string' and cjson.decode(progress)
-if progress or is_damaged() then
+-- Makes a step, if one is needed and it is the turn of `client`, which an operation leaves out. Returns nothing if the queue is
+-- intact, else the script's reply: an error, REPAIRING if the client is to go on, or BUSY if another one does.
+local function repair(client)
+  local progress = redis.pcall('HGET', LEASES, PROGRESS)
+  progress = type(progress) == 'string' and cjson.decode(progress)
+  if not progress and not is_damaged() then
+    return
+  end
+  local is_taken = progress and progress.client and progress.client ~= client and math.abs(now - progress.at) < TAKEOVER
+  if is_taken or (progress and not client) then
+    return {ok = 'BUSY'}
+  end
   local refusal = begin() or refused('HSCAN', LEASES, 0) or refused('ZSCAN', RUNNING, 0)
   if refusal then
     return refusal
@@ -187,7 +198,7 @@ if progress or is_damaged() then
   local is_complete = repair_step(progress)
   redis.call('HSET', LEASES, LOST, progress.lost)
   if not is_complete then
-    progress.size = total_size()
+    progress.size, progress.client, progress.at = total_size(), client, now
     redis.call('HSET', LEASES, PROGRESS, cjson.encode(progress))
     return {ok = 'REPAIRING'}
   end

@@ -10,6 +10,7 @@ use super::super::super::job_store::{
     SettleReply, UnsupportedJob, UpcomingJob,
 };
 use super::super::super::{Applied, Failure, FailureKind};
+use super::repair::RepairStatus;
 
 /// The error does not contain the reply, which may be megabytes of the user's data.
 pub(super) fn unexpected(script: &str) -> Failure {
@@ -20,9 +21,13 @@ pub(super) fn unexpected(script: &str) -> Failure {
     )
 }
 
-/// Returns true if the script has made a step of a repair instead of its operation.
-pub(super) fn is_repairing(reply: &Value) -> bool {
-    matches!(reply, Value::SimpleString(status) if status == "REPAIRING")
+/// `None`: the queue is intact, and `reply` is that of the operation.
+pub(super) fn repair_status(reply: &Value) -> Option<RepairStatus> {
+    match reply {
+        Value::SimpleString(status) if status == "REPAIRING" => Some(RepairStatus::Advanced),
+        Value::SimpleString(status) if status == "BUSY" => Some(RepairStatus::Busy),
+        _ => None,
+    }
 }
 
 pub(super) fn enqueued(reply: &Value) -> Option<EnqueueReply> {

@@ -5,20 +5,20 @@ use redis::Script;
 use super::super::scripts::LuaScript;
 
 macro_rules! script {
+    (@text $($part:expr),+) => {
+        concat!(include_str!("lib.lua"), include_str!("repair.lua"), $($part),+)
+    };
+    // An operation, which runs only on an intact queue.
     ($file:literal) => {
-        LuaScript::new(
-            || {
-                Script::new(concat!(
-                    include_str!("lib.lua"),
-                    include_str!("repair.lua"),
-                    include_str!($file)
-                ))
-            },
-            concat!(include_str!("lib.lua"), include_str!("repair.lua"), include_str!($file)),
-        )
+        script!(@whole "local damage = repair() if damage then return damage end\n", include_str!($file))
+    };
+    (@whole $($part:expr),+) => {
+        LuaScript::new(|| Script::new(script!(@text $($part),+)), script!(@text $($part),+))
     };
 }
 
+/// The next step of a repair. `ARGV[3]` identifies the client.
+pub(super) static REPAIR: LuaScript = script!(@whole "return repair(ARGV[3])");
 pub(super) static ENQUEUE: LuaScript = script!("enqueue.lua");
 pub(super) static HAS_UNFINISHED: LuaScript = script!("has_unfinished.lua");
 pub(super) static LEASE: LuaScript = script!("lease.lua");

@@ -8,6 +8,7 @@ use ::url::Url;
 use super::super::hash_slot::slot;
 use super::super::test_server::{Server, started};
 use super::super::{BackendSettings, RedisBackend};
+use super::repair::RepairStatus;
 use super::*;
 use crate::backend::job_store::tests::{StoreFixture, conformance};
 use crate::backend::{Applied, Backend};
@@ -370,16 +371,24 @@ async fn many_jobs(store: &dyn JobStore) -> Vec<Uuid> {
     jobs.iter().map(|job| job.id).collect()
 }
 
-/// Runs the script that counts, once. Returns true if it only made a step of a repair.
-fn is_repair_step(server: &Server) -> bool {
+/// Runs `script` once.
+fn repair_status(server: &Server, script: &ScriptCall) -> Option<RepairStatus> {
+    let command = script.with_source();
+    let words = command.args_iter().map(|word| match word {
+        redis::Arg::Simple(word) => str::from_utf8(word).unwrap(),
+        _ => panic!("only simple arguments"),
+    });
+    reply::repair_status(&server.run(&words.collect::<Vec<_>>()))
+}
+
+fn script_call(script: &'static LuaScript) -> ScriptCall {
     let keys = KEYS.map(queue_key);
-    let script = concat!(
-        include_str!("../lib.lua"),
-        include_str!("../repair.lua"),
-        include_str!("../count.lua")
-    );
-    let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-    reply::is_repairing(&server.run(&[&["EVAL", script, "12"], &keys[..], &["channel", "600000"]].concat()))
+    script.keys(keys.len()).args(keys.iter()).arg(("channel", 600_000))
+}
+
+/// Makes a step of a repair. Returns true if more are needed.
+fn is_repair_step(server: &Server) -> bool {
+    repair_status(server, &script_call(&REPAIR).arg("test")) == Some(RepairStatus::Advanced)
 }
 
 fn queue_key(name: &str) -> String {
@@ -443,5 +452,28 @@ async fn many_jobs_without_a_record_are_sent_back_in_their_order_also_without_th
         .unwrap()
         > 0
     {}
+    assert_eq!(drain(&*store).await, ids);
+}
+
+#[tokio::test]
+async fn a_crowd_makes_no_steps_of_a_repair_and_waits_for_the_one_client_that_does() {
+    let (store, server) = calls();
+    let ids = many_jobs(&*store).await;
+    assert_eq!(server.run::<u8>(&["DEL", &queue_key("heads")]), 1);
+    let operation = || repair_status(&server, &script_call(&COUNT));
+    assert_eq!(operation(), Some(RepairStatus::Advanced));
+    assert_eq!(operation(), Some(RepairStatus::Busy));
+
+    let began = std::time::Instant::now();
+    assert!(is_repair_step(&server));
+    let other = repair_status(&server, &script_call(&REPAIR).arg("other"));
+    // On a busy machine, the time for a takeover can pass.
+    assert!(other == Some(RepairStatus::Busy) || began.elapsed() > Duration::from_millis(990));
+
+    // That client makes no more steps, so the store takes over, also without the permission for UNLINK.
+    server.run::<()>(&["ACL", "SETUSER", "default", "-unlink"]);
+    let crowd = (0..200).map(|_| store.has_unfinished("long", LONG));
+    let replies = futures_util::future::try_join_all(crowd).await.unwrap();
+    assert_eq!(replies, [true; 200]);
     assert_eq!(drain(&*store).await, ids);
 }
