@@ -1,9 +1,10 @@
 //! Several workers share the calls of a namespace; those of another namespace have no part in it.
 
+use futures_util::future::join_all;
 use lock_runtime::LockManager;
-use lock_tests::{Fixture, each_backend};
+use lock_tests::{Fixture, Topology, each_backend};
 
-use crate::support::{Act, SOON, Shop, Working, counts, done, hold, hold_key, key, no_violation, stored};
+use crate::support::{Act, SOON, Shop, Working, counts, done, hold, hold_key, key, ms, no_violation, stored};
 
 #[tokio::test]
 async fn two_workers_share_the_calls() {
@@ -139,4 +140,33 @@ async fn calls_stored_in_this_process_live_as_long_as_it_does() {
     done(&locks, ticket).await;
     assert_eq!(shop.ended(), ["later"]);
     worker.stop().await;
+}
+
+#[tokio::test]
+async fn a_distant_worker_replaces_all_runs_that_have_ended_with_one_request() {
+    const PLACES: usize = 64;
+    for topology in [Topology::Redis, Topology::Postgres] {
+        let fixture = Fixture::remote(topology, ms(40)).await;
+        let shop = Shop::on(fixture.manager());
+        join_all((0..PLACES as u64).map(async |order| {
+            let holder = hold(fixture.manager(), order).await;
+            shop.store(order, "first", Act::Gate).await;
+            shop.store(order, "second", Act::Gate).await;
+            holder.release().await.unwrap();
+        }))
+        .await;
+        let working = Working::start(shop.worker(fixture.manager()).concurrency(PLACES));
+        shop.until_inside(PLACES).await;
+
+        // Only a request for jobs has this text, for those that it makes dead letters.
+        let polls = || fixture.proxies()[0].requests_with("no worker could run");
+        let before = polls();
+        shop.open(PLACES);
+        shop.until_begun(2 * PLACES).await;
+        let polls = polls() - before;
+        assert!((1..PLACES / 2).contains(&polls), "{polls} requests for {PLACES} jobs");
+        shop.open(PLACES);
+        working.stop().await;
+        no_violation(&shop);
+    }
 }

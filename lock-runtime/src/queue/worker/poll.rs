@@ -24,7 +24,8 @@ use crate::backend::{Failure, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::shared::outage_log::{FailingOperation, FailureGuard};
 
-const JOBS_PER_POLL: usize = 32;
+/// The server does nothing else for the queue while it leases, and Redis leases no more in one request.
+const JOBS_PER_POLL: usize = 100;
 /// A worker watches at most so many locks. Jobs for other locks start at the time of their next attempt.
 const MAX_WATCHED_LOCKS: usize = 1_000;
 /// After a message about new jobs, the worker asks for so many of the newest. The others are in the next survey.
@@ -72,6 +73,11 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
             }
             _ = subscription.notified(), if has_room => poller.poll_soon(LookAhead::Latest(NEWEST_WATCHED)),
             () = sleep_until(poller.next_poll(has_room)) => {}
+        }
+        // One poll replaces all runs that have ended. Otherwise the worker would start one job for each round trip.
+        while let Some(ended) = running.try_join_next() {
+            telemetry::run_ended(&ended);
+            poller.poll_soon(LookAhead::Nothing);
         }
         let room = worker.concurrency.saturating_sub(running.len());
         if Instant::now() < poller.next_poll(room > 0) {
