@@ -76,7 +76,7 @@ impl RedisJobStore {
             background,
             keys: KEYS.map(|key| format!("{bell}:{key}")),
             channel: bell,
-            repair: Repair::default(),
+            repair: Repair::new(),
         }
     }
 
@@ -96,7 +96,7 @@ impl RedisJobStore {
             if reply::repair_status(&reply).is_none() {
                 return Ok(reply);
             }
-            let step = || self.call(&REPAIR).arg(Uuid::new_v4().to_string());
+            let step = self.call(&REPAIR);
             self.repair.wait(&self.servers, &self.keys[0], step, &deadline).await?;
         }
     }

@@ -132,6 +132,11 @@ local function phases(progress)
     end
   end
 
+  -- No worker could extend a lease during the repair.
+  local function extend(id)
+    redis.call('ZADD', RUNNING, now + read(id).lease, id)
+  end
+
   return {
     {scan = 'HSCAN', key = NEXTS, visit = bury_neighbours, needs_values = true},
     {scan = 'HSCAN', key = GROUPS, visit = bury_group, needs_values = true},
@@ -145,6 +150,7 @@ local function phases(progress)
     {scan = 'HSCAN', key = CALLS, visit = index},
     {scan = 'HSCAN', key = CALLS, visit = index_last},
     {scan = 'HSCAN', key = CALLS, visit = bury_without_payload},
+    {scan = 'ZSCAN', key = RUNNING, visit = extend},
   }
 end
 

@@ -1,10 +1,11 @@
 //! Drives the repair of a queue after an eviction; see `repair.lua`.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use tokio::sync::Mutex;
+use uuid::Uuid;
 
 use super::super::super::Failure;
 use super::super::script_routing::Topology;
@@ -12,9 +13,10 @@ use super::super::scripts::ScriptCall;
 use super::reply::repair_status;
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 
-/// So that a distant server does not idle between two steps. A request for a lock waits behind at most this many.
-const STEPS_IN_FLIGHT: usize = 4;
-const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// So that a distant server idles less. A request for a lock waits behind at most this many.
+const STEPS_PER_ROUND_TRIP: usize = 4;
+/// Leaves a caller the time for a new connection.
+const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// While another client repairs.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -28,27 +30,36 @@ pub(super) enum RepairStatus {
 }
 
 /// One task repairs for all callers of a store, and goes on after their timeouts.
-#[derive(Default)]
 pub(super) struct Repair {
-    /// The task holds the mutex while it runs, and leaves its failure there.
+    /// The same for each task, which so continues at once after a lost connection.
+    client: Uuid,
+    /// The task holds the mutex while it runs. It leaves a failure there that no retry changes.
     failure: Arc<Mutex<Option<Failure>>>,
 }
 
 impl Repair {
-    /// Waits until the queue on the server of `key` is intact. Starts the task, which repeats `step`, unless it runs. Cancel safe.
+    pub(super) fn new() -> Self {
+        Self {
+            client: Uuid::new_v4(),
+            failure: Arc::default(),
+        }
+    }
+
+    /// Waits until an operation on the queue is worth another try. Starts the task unless it runs; that sends `step` to the
+    /// server of `key`. Cancel safe.
     pub(super) async fn wait(
         &self,
         servers: &Arc<Topology>,
         key: &str,
-        step: impl FnOnce() -> ScriptCall,
+        step: ScriptCall,
         deadline: &Deadline,
     ) -> Result<(), Failure> {
         if let Ok(mut failure) = Arc::clone(&self.failure).try_lock_owned() {
-            let (servers, key, step) = (Arc::clone(servers), key.to_owned(), step());
-            let background = Arc::clone(deadline.runtime());
+            let (servers, key, step) = (Arc::clone(servers), key.to_owned(), step.arg(self.client.to_string()));
+            let background = Arc::downgrade(deadline.runtime());
             deadline.runtime().spawn(async move {
-                let steps = (0..STEPS_IN_FLIGHT).map(|_| repeat(&servers, &key, &step, &background));
-                *failure = try_join_all(steps).await.err();
+                let repaired = repair(&servers, &key, &step, &background).await;
+                *failure = repaired.err().filter(|failure| failure.kind.is_final());
             });
         }
         match deadline.limit(self.failure.lock()).await {
@@ -61,18 +72,21 @@ impl Repair {
     }
 }
 
-async fn repeat(
+/// `background` is weak, so that the task ends with its manager.
+async fn repair(
     servers: &Topology,
     key: &str,
     step: &ScriptCall,
-    background: &Arc<BackgroundRuntime>,
+    background: &Weak<BackgroundRuntime>,
 ) -> Result<(), Failure> {
-    loop {
-        let deadline = Deadline::after(background, STEP_TIMEOUT);
-        match repair_status(&servers.run(key, step, None, &deadline).await?) {
-            None => return Ok(()),
+    while let Some(background) = background.upgrade() {
+        let deadline = Deadline::after(&background, STEP_TIMEOUT);
+        let steps = (0..STEPS_PER_ROUND_TRIP).map(|_| servers.run(key, step, None, &deadline));
+        match try_join_all(steps).await?.last().and_then(repair_status) {
+            None => break,
             Some(RepairStatus::Advanced) => {}
             Some(RepairStatus::Busy) => background.sleep(POLL_INTERVAL).await,
         }
     }
+    Ok(())
 }

@@ -12,6 +12,7 @@ use super::repair::RepairStatus;
 use super::*;
 use crate::backend::job_store::tests::{StoreFixture, conformance};
 use crate::backend::{Applied, Backend};
+use crate::background::runtime::BackgroundRuntime;
 
 conformance!(fixture);
 
@@ -476,4 +477,45 @@ async fn a_crowd_makes_no_steps_of_a_repair_and_waits_for_the_one_client_that_do
     let replies = futures_util::future::try_join_all(crowd).await.unwrap();
     assert_eq!(replies, [true; 200]);
     assert_eq!(drain(&*store).await, ids);
+}
+
+#[tokio::test]
+async fn a_lease_that_its_worker_could_not_extend_during_a_repair_begins_anew() {
+    let (store, server) = calls();
+    let (id, token) = enqueue_and_lease(&*store, "running").await;
+    many_jobs(&*store).await;
+    assert_eq!(server.run::<u8>(&["DEL", &queue_key("heads")]), 1);
+    assert!(is_repair_step(&server));
+    server.run::<()>(&["ZADD", &queue_key("running"), "XX", "1", &id.to_string()]);
+    while is_repair_step(&server) {}
+    store.lease(&request(&[]), TIMEOUT).await.unwrap();
+    assert_eq!(store.extend(&[(id, token)], LONG, TIMEOUT).await.unwrap(), [true]);
+}
+
+#[tokio::test]
+async fn the_task_of_a_repair_does_not_keep_the_runtime_of_its_manager() {
+    let (first, server) = calls();
+    many_jobs(&*first).await;
+    assert_eq!(server.run::<u8>(&["DEL", &queue_key("heads")]), 1);
+    assert!(is_repair_step(&server));
+
+    let background = Arc::new(BackgroundRuntime::on_own_thread().unwrap());
+    let second = RedisBackend::single(&Url::parse(&server.url()).unwrap(), &BackendSettings::default()).unwrap();
+    second.start(&background);
+    let store = second.jobs("shop:").unwrap();
+    // Evictions go on, so the repair would never be complete.
+    let evict_until = async |is_over: &dyn Fn() -> bool| {
+        while !is_over() {
+            server.run::<()>(&["DEL", &queue_key("nexts"), &queue_key("leases")]);
+            is_repair_step(&server);
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let caller = tokio::spawn(async move { store.count(Duration::from_millis(500)).await });
+    evict_until(&|| caller.is_finished()).await;
+
+    let weak = Arc::downgrade(&background);
+    drop(background);
+    let ended = tokio::time::timeout(TIMEOUT, evict_until(&|| weak.strong_count() == 0)).await;
+    assert!(ended.is_ok(), "the runtime lives on");
 }
