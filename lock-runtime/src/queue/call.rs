@@ -193,7 +193,13 @@ impl<R> Call<R> {
 
     /// Runs `body` while the call holds the lock.
     pub async fn run<F: Future<Output = R>>(&mut self, body: Pin<&mut F>) -> BodyOutcome<R> {
-        self.inner.run(body).await
+        let outcome = self.inner.run(body).await;
+        if let (Some(job), BodyOutcome::Finished(output)) = (&self.job, &outcome)
+            && (self.returns.is_success)(output)
+        {
+            job.lease().record_success();
+        }
+        outcome
     }
 
     /// Stores the call. Returns the outcome with the ticket.

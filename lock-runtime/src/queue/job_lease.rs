@@ -160,7 +160,7 @@ impl JobLeases {
     }
 }
 
-/// The lease of one job. Dropping it without a result hands the job back.
+/// The lease of one job. Dropping it without a result hands the job back, unless its body has succeeded.
 pub(super) struct JobLease {
     leases: Arc<JobLeases>,
     id: Uuid,
@@ -170,6 +170,7 @@ pub(super) struct JobLease {
     tried: u32,
     /// The job was leased before its planned time, because its lock may be free.
     pub(super) is_early: bool,
+    has_succeeded: AtomicBool,
     settled: AtomicBool,
     /// Makes a shutdown wait until the result is stored, which happens after the lock was released.
     _unfinished: TaskTrackerToken,
@@ -187,6 +188,7 @@ impl JobLease {
             delay: job.delay,
             tried: job.tried,
             is_early: !job.early.is_zero(),
+            has_succeeded: AtomicBool::new(false),
             settled: AtomicBool::new(false),
             _unfinished: leases.client.shared().releases.token(),
         }
@@ -208,6 +210,11 @@ impl JobLease {
         started.await.map_err(|failure| client.error(None, failure))
     }
 
+    /// Makes the job done even if its run is dropped while it releases the lock.
+    pub(super) fn record_success(&self) {
+        self.has_succeeded.store(true, Ordering::Release);
+    }
+
     /// Stores the result of the job, which ends the lease.
     pub(super) async fn settle(&self, result: JobResult) -> Result<SettleReply, Failure> {
         self.settled.store(true, Ordering::Release);
@@ -223,12 +230,14 @@ impl JobLease {
 }
 
 impl Drop for JobLease {
-    /// Hands the job back if the run was dropped. A panic counts as an attempt, because it would probably come again.
+    /// Hands the job back if the run was dropped before its success. A panic counts as an attempt, because it would probably come again.
     fn drop(&mut self) {
         if self.settled.load(Ordering::Acquire) {
             return;
         }
-        let result = if std::thread::panicking() {
+        let result = if self.has_succeeded.load(Ordering::Acquire) {
+            JobResult::Done
+        } else if std::thread::panicking() {
             JobResult::Retry {
                 delay: retry_delay(self.delay, self.tried),
                 for_lock: false,

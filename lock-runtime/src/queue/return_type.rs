@@ -80,6 +80,8 @@ pub trait Queueable: Sized {
     fn from_lock_error(error: LockError) -> Self;
     /// Returns the value for a stored call.
     fn queued(ticket: Ticket) -> Self;
+    /// Returns true for `Ok`.
+    fn is_success(&self) -> bool;
 }
 
 impl<T: Queued, E: CarriesLockError> Queueable for Result<T, E> {
@@ -90,12 +92,17 @@ impl<T: Queued, E: CarriesLockError> Queueable for Result<T, E> {
     fn queued(ticket: Ticket) -> Self {
         Ok(T::queued(ticket))
     }
+
+    fn is_success(&self) -> bool {
+        self.is_ok()
+    }
 }
 
 /// Makes an `R` if the body does not run: from an error, or from the ticket of the stored call.
 pub struct QueueReturns<R> {
     pub(super) refused: fn(LockError) -> R,
     pub(super) queued: fn(Ticket) -> R,
+    pub(super) is_success: fn(&R) -> bool,
 }
 
 /// The functions for a return type with `E: From<LockError>`.
@@ -104,6 +111,7 @@ pub const fn returns_or_queues<R: Queueable>() -> QueueReturns<R> {
     QueueReturns {
         refused: R::from_lock_error,
         queued: R::queued,
+        is_success: R::is_success,
     }
 }
 
@@ -131,5 +139,6 @@ pub fn returns_or_queues_by<R: FallibleOrQueued<Value = T, Error = E>, T, E>(
     QueueReturns {
         refused: R::refused(refused),
         queued: R::queued,
+        is_success: |output| output.value().is_some(),
     }
 }

@@ -1,7 +1,7 @@
 //! How a worker ends: told to stop, dropped, or with its manager. What runs ends or is handed back, nothing is lost.
 
 use lock_runtime::{CallEnd, LockManager, Outcome, Ticket, distributed_lock};
-use lock_tests::{Fixture, each_backend, eventually};
+use lock_tests::{Fixture, Topology, each_backend, eventually};
 
 use crate::functions::ship;
 use crate::support::{
@@ -83,6 +83,24 @@ async fn a_body_that_outlasts_the_grace_is_dropped_and_its_call_is_handed_back()
         worker.stop().await;
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_call_is_done_if_its_worker_is_dropped_between_the_success_and_the_release() {
+    for topology in [Topology::Redis, Topology::Postgres] {
+        let fixture = Fixture::remote(topology, ms(1)).await;
+        let (shop, proxy) = (Shop::on(fixture.manager()), &fixture.proxies()[0]);
+        let ticket = shop.store_free(7, "gate", Act::Gate).await;
+        let worker = shop.work(fixture.manager());
+        shop.until_inside(1).await;
+        proxy.freeze();
+        shop.open(1);
+        shop.until_inside(0).await;
+        worker.drop_it().await;
+        proxy.thaw();
+        done(fixture.another_manager(), ticket).await;
+        assert_eq!(shop.runs("gate"), 1);
+    }
 }
 
 #[tokio::test]
