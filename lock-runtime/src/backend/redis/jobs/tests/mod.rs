@@ -503,19 +503,19 @@ async fn the_task_of_a_repair_does_not_keep_the_runtime_of_its_manager() {
     let second = RedisBackend::single(&Url::parse(&server.url()).unwrap(), &BackendSettings::default()).unwrap();
     second.start(&background);
     let store = second.jobs("shop:").unwrap();
-    // Evictions go on, so the repair would never be complete.
-    let evict_until = async |is_over: &dyn Fn() -> bool| {
+    // This test keeps the turn, and never completes the repair: each change of a size makes it begin again.
+    let repair_until = async |is_over: &dyn Fn() -> bool| {
         while !is_over() {
-            server.run::<()>(&["DEL", &queue_key("nexts"), &queue_key("leases")]);
+            server.run::<()>(&["ZADD", &queue_key("workers"), "0", &Uuid::new_v4().to_string()]);
             is_repair_step(&server);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
     let caller = tokio::spawn(async move { store.count(Duration::from_millis(500)).await });
-    evict_until(&|| caller.is_finished()).await;
+    repair_until(&|| caller.is_finished()).await;
 
     let weak = Arc::downgrade(&background);
     drop(background);
-    let ended = tokio::time::timeout(TIMEOUT, evict_until(&|| weak.strong_count() == 0)).await;
+    let ended = tokio::time::timeout(TIMEOUT, repair_until(&|| weak.strong_count() == 0)).await;
     assert!(ended.is_ok(), "the runtime lives on");
 }
