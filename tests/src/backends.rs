@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use lock_runtime::{LockManager, LockManagerBuilder};
 use lock_test_postgres::TestDatabase;
 
@@ -154,6 +155,11 @@ impl Fixture {
 /// # Panics
 /// When the test does; the backend is named on standard error.
 pub async fn each_backend(test: impl AsyncFn(Fixture)) {
+    on_each_backend(&|fixture| Box::pin(test(fixture))).await;
+}
+
+/// Not generic, so that it is compiled once and not for each test.
+async fn on_each_backend<'a>(test: &dyn Fn(Fixture) -> LocalBoxFuture<'a, ()>) {
     let chosen = std::env::var(BACKENDS);
     for name in chosen.as_deref().unwrap_or("memory,redis,postgres").split(',') {
         let _name = NamedInPanics(name);

@@ -70,6 +70,7 @@ pub mod replication;
 pub mod resource;
 pub mod sentinel_group;
 pub mod server;
+pub mod task;
 pub mod traces;
 pub mod waiting;
 
@@ -85,4 +86,5 @@ pub use remote::{Remote, Topology};
 pub use replication::Replication;
 pub use sentinel_group::SentinelGroup;
 pub use server::RedisServer;
+pub use task::spawn;
 pub use waiting::{Stopwatch, eventually, eventually_blocking, poll_until, until_renewed, until_waited_for, within};

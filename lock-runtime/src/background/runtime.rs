@@ -62,6 +62,8 @@ impl BackgroundRuntime {
     where
         F: Future<Output: Send> + Send + 'static,
     {
+        // Boxed, so that tokio's code for a task is compiled for each type of output, and not for each future.
+        let future: Pin<Box<dyn Future<Output = F::Output> + Send>> = Box::pin(future);
         self.handle.spawn(future)
     }
 

@@ -6,7 +6,7 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_tests::{RedlockGroup, each_backend};
+use lock_tests::{RedlockGroup, each_backend, spawn};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::json;
@@ -329,7 +329,7 @@ async fn a_success_whose_value_cannot_be_stored_still_counts() {
                 .lock("panic")
                 .run_once(DAY, async { Ok::<_, ()>(Unstorable::Panics) })
         };
-        assert!(tokio::spawn(call()).await.unwrap_err().is_panic());
+        assert!(spawn(call()).await.unwrap_err().is_panic());
         assert!(matches!(call().await, Err(LockError::UnreadableResult { .. })));
     })
     .await;

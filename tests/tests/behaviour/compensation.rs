@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, LostReason, current, distributed_lock};
-use lock_tests::{Fixture, each_backend, eventually};
+use lock_tests::{Fixture, each_backend, eventually, spawn};
 
 use crate::support::{BodyError, Count, End, Gate, Log, SOON, end, free_soon, held, ms, soon};
 
@@ -45,7 +45,7 @@ async fn ship(locks: LockManager, id: u64, gate: Gate, log: Log) -> Result<Outco
 async fn the_output_of_the_compensation_becomes_the_functions_output() {
     each_backend(async |fixture: Fixture| {
         let (gate, log) = (Gate::default(), Log::default());
-        let call = tokio::spawn(ship(fixture.manager().clone(), 7, gate.clone(), log.clone()));
+        let call = spawn(ship(fixture.manager().clone(), 7, gate.clone(), log.clone()));
         gate.entered().await;
         fixture.another_manager().force_release("order:7").await.unwrap();
         let outcome = soon("the compensation ends", call).await.unwrap().unwrap();
@@ -58,7 +58,7 @@ async fn the_output_of_the_compensation_becomes_the_functions_output() {
 async fn the_compensation_runs_once_and_after_the_body_was_dropped() {
     each_backend(async |fixture: Fixture| {
         let (gate, log) = (Gate::default(), Log::default());
-        let call = tokio::spawn(ship(fixture.manager().clone(), 7, gate.clone(), log.clone()));
+        let call = spawn(ship(fixture.manager().clone(), 7, gate.clone(), log.clone()));
         gate.entered().await;
         fixture.another_manager().force_release("order:7").await.unwrap();
         soon("the compensation ends", call).await.unwrap().unwrap();
@@ -187,7 +187,7 @@ async fn endless(locks: LockManager, gate: Gate) -> Result<LostReason, LockError
 async fn the_compensation_learns_that_another_took_the_lock() {
     each_backend(async |fixture: Fixture| {
         let gate = Gate::default();
-        let call = tokio::spawn(endless(fixture.manager().clone(), gate.clone()));
+        let call = spawn(endless(fixture.manager().clone(), gate.clone()));
         gate.entered().await;
         let next = fixture.another_manager().lock("job").wait(SOON);
         let free = fixture.another_manager().force_release("job");
@@ -204,7 +204,7 @@ async fn the_compensation_learns_that_another_took_the_lock() {
 async fn the_compensation_learns_that_the_manager_was_shut_down() {
     each_backend(async |fixture: Fixture| {
         let gate = Gate::default();
-        let call = tokio::spawn(endless(fixture.manager().clone(), gate.clone()));
+        let call = spawn(endless(fixture.manager().clone(), gate.clone()));
         gate.entered().await;
         soon("it shuts down", fixture.manager().shutdown(Duration::ZERO)).await;
         let reason = soon("the compensation ends", call).await.unwrap().unwrap();
@@ -293,7 +293,7 @@ async fn the_compensation_runs_without_the_lock() {
     each_backend(async |fixture: Fixture| {
         let gate = Gate::default();
         let others = fixture.another_manager().clone();
-        let call = tokio::spawn(endless(fixture.manager().clone(), others, gate.clone()));
+        let call = spawn(endless(fixture.manager().clone(), others, gate.clone()));
         gate.entered().await;
         soon("it shuts down", fixture.manager().shutdown(Duration::ZERO)).await;
         assert!(soon("the compensation ends", call).await.unwrap().unwrap());
@@ -313,7 +313,7 @@ async fn a_compensation_that_is_dropped_does_not_run_again() {
     }
     each_backend(async |fixture: Fixture| {
         let begun = Count::default();
-        let call = tokio::spawn(expires(fixture.manager().clone(), begun.clone()));
+        let call = spawn(expires(fixture.manager().clone(), begun.clone()));
         eventually("the compensation has begun", SOON, async || begun.get() == 1).await;
         call.abort();
         assert!(call.await.unwrap_err().is_cancelled());

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, current, distributed_lock};
-use lock_tests::{Fixture, each_backend};
+use lock_tests::{Fixture, each_backend, spawn};
 
 use crate::support::{drift, free_soon, key_here, ms};
 
@@ -154,9 +154,7 @@ async fn bodies_that_move_between_threads_keep_their_own_lease() {
         Ok(())
     }
     each_backend(async |fixture: Fixture| {
-        let bodies: Vec<_> = (0..32)
-            .map(|id| tokio::spawn(body(fixture.manager().clone(), id)))
-            .collect();
+        let bodies: Vec<_> = (0..32).map(|id| spawn(body(fixture.manager().clone(), id))).collect();
         for body in bodies {
             body.await.unwrap().unwrap();
         }

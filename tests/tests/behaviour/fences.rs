@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use lock_runtime::{Fence, LockError, LockManager, distributed_lock};
-use lock_tests::{Fixture, each_backend, eventually};
+use lock_tests::{Fixture, each_backend, eventually, spawn};
 
 use crate::support::{SOON, free_soon, lease_here, ms, soon};
 
@@ -190,7 +190,7 @@ async fn fences_grow_when_many_tasks_take_turns() {
         let tasks: Vec<_> = (0..10)
             .map(|number| {
                 let locks = [fixture.manager(), fixture.another_manager()][number % 2];
-                tokio::spawn(note(locks.clone(), std::sync::Arc::clone(&notes)))
+                spawn(note(locks.clone(), std::sync::Arc::clone(&notes)))
             })
             .collect();
         for task in tasks {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::{LockGuard, LockManager};
-use lock_tests::{Fixture, each_backend};
+use lock_tests::{Fixture, each_backend, spawn};
 
 use crate::support::{free_soon, held, ms, runtime, threaded_runtime};
 
@@ -36,7 +36,7 @@ async fn after_the_drop_of_a_guard_its_lease_is_not_held() {
 async fn the_drop_of_a_guard_in_a_panic_frees_its_lock() {
     each_backend(async |fixture: Fixture| {
         let locks = fixture.manager().clone();
-        let task = tokio::spawn(async move {
+        let task = spawn(async move {
             let _guard = guard(&locks).await;
             panic!("this task panics because the test wants it to");
         });
@@ -50,7 +50,7 @@ async fn the_drop_of_a_guard_in_a_panic_frees_its_lock() {
 async fn the_drop_of_a_guard_in_another_task_frees_its_lock() {
     each_backend(async |fixture: Fixture| {
         let guard = guard(fixture.manager()).await;
-        tokio::spawn(async move { drop(guard) }).await.unwrap();
+        spawn(async move { drop(guard) }).await.unwrap();
         free_soon(fixture.another_manager(), "job").await;
     })
     .await;

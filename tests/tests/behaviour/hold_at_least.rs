@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockManager, distributed_lock};
-use lock_tests::{Fixture, each_backend};
+use lock_tests::{Fixture, each_backend, spawn};
 
 use crate::support::{BodyError, ENDS, End, Gate, SOON, end, free_soon, held, ms, run_to_end, soon};
 
@@ -86,7 +86,7 @@ async fn hold_at_least_may_be_longer_than_the_ttl() {
 async fn hold_at_least_counts_from_the_acquisition_and_not_from_the_end_of_the_body() {
     each_backend(async |fixture: Fixture| {
         let gate = Gate::default();
-        let call = tokio::spawn(job(fixture.manager().clone(), gate.clone(), End::Returns));
+        let call = spawn(job(fixture.manager().clone(), gate.clone(), End::Returns));
         gate.entered().await;
         let begun = Instant::now();
         while begun.elapsed() < LEAST {

@@ -6,7 +6,7 @@ use futures_util::TryStreamExt as _;
 use futures_util::future::try_join_all;
 use lock_runtime::{Holder, LockError, LockGuard, LockManager, LockRequest, distributed_lock};
 use lock_tests::traces::Traces;
-use lock_tests::{Fixture, each_backend, eventually};
+use lock_tests::{Fixture, each_backend, eventually, spawn};
 
 use crate::support::{Gate, SOON, ms, soon};
 
@@ -123,7 +123,7 @@ async fn all_waiting_calls_are_counted_and_their_processes_are_named() {
         let guard = one.lock("job").acquire().await.unwrap();
         let wait = |locks: &LockManager, name| {
             let acquire = locks.lock("job").name(name).wait(SOON * 10).acquire();
-            tokio::spawn(async move { drop(acquire.await.unwrap()) })
+            spawn(async move { drop(acquire.await.unwrap()) })
         };
         let mut waiting: Vec<_> = (0..4).map(|_| wait(one, "first")).collect();
         eventually("four calls wait", SOON, async || {
@@ -172,7 +172,7 @@ async fn a_call_that_waited_holds_the_lock_since_it_got_it() {
     each_backend(async |fixture: Fixture| {
         let guard = fixture.manager().lock("job").acquire().await.unwrap();
         let acquire = fixture.another_manager().lock("job").wait(SOON).acquire();
-        let waiting = tokio::spawn(acquire);
+        let waiting = spawn(acquire);
         eventually("it waits", SOON, async || {
             fixture.manager().inspect("job").await.unwrap().unwrap().waiters() == 1
         })

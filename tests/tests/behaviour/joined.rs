@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use lock_runtime::{Fence, LockError, LockManager, current, distributed_lock};
-use lock_tests::{Fixture, each_backend};
+use lock_tests::{Fixture, each_backend, spawn};
 
 use crate::support::{lease_here, ms, soon};
 
@@ -127,7 +127,7 @@ async fn a_branch_beside_a_body_is_not_nested_in_it() {
 async fn a_spawned_task_is_a_stranger() {
     #[distributed_lock(key = "job", manager = locks)]
     async fn outer(locks: LockManager) -> Result<(), LockError> {
-        let stranger = tokio::spawn(async move { (current().is_some(), joins(&locks).await) });
+        let stranger = spawn(async move { (current().is_some(), joins(&locks).await) });
         let (surrounded, refused) = stranger.await.unwrap();
         assert!(!surrounded, "current() is Some in a spawned task");
         assert!(refused.unwrap_err().is_conflict());
@@ -142,7 +142,7 @@ async fn a_spawned_task_is_a_stranger_on_a_runtime_of_many_threads() {
     async fn outer(locks: LockManager) -> Result<(), LockError> {
         for _ in 0..20 {
             let locks = locks.clone();
-            let stranger = tokio::spawn(async move { (current().is_some(), joins(&locks).await) });
+            let stranger = spawn(async move { (current().is_some(), joins(&locks).await) });
             let (surrounded, refused) = stranger.await.unwrap();
             assert!(!surrounded, "current() is Some in a spawned task");
             assert!(refused.unwrap_err().is_conflict());

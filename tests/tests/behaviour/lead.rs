@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use lock_runtime::{Fence, Lease, LockError, LockManager};
-use lock_tests::{Fixture, each_backend, within};
+use lock_tests::{Fixture, each_backend, spawn, within};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::support::{SOON, ms};
@@ -46,7 +46,7 @@ fn replica(
     projection: &Arc<Projection>,
 ) -> tokio::task::JoinHandle<Result<(), LockError>> {
     let (locks, projection) = (locks.clone(), Arc::clone(projection));
-    tokio::spawn(async move {
+    spawn(async move {
         let request = locks.lock("projector").renew_every(ms(50));
         request.lead(|lease| Arc::clone(&projection).run(name, lease)).await
     })

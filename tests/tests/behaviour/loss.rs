@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
-use lock_tests::{Fixture, each_backend, eventually};
+use lock_tests::{Fixture, each_backend, eventually, spawn};
 
 use crate::support::{Count, Gate, Log, SOON, held, lease_here, ms, soon};
 
@@ -57,7 +57,7 @@ async fn take_it_over(fixture: &Fixture) -> lock_runtime::LockGuard {
 async fn a_key_that_is_gone_is_lost_as_missing() {
     each_backend(async |fixture: Fixture| {
         let (gate, log) = (Gate::default(), Log::default());
-        let call = tokio::spawn(endless(fixture.manager().clone(), gate.clone(), log.clone()));
+        let call = spawn(endless(fixture.manager().clone(), gate.clone(), log.clone()));
         gate.entered().await;
         take_it_away(&fixture).await;
         let error = soon("the loss is noticed", call).await.unwrap().unwrap_err();
@@ -74,7 +74,7 @@ async fn a_key_that_is_gone_is_lost_as_missing() {
 async fn a_lost_key_is_not_made_again() {
     each_backend(async |fixture: Fixture| {
         let (gate, log) = (Gate::default(), Log::default());
-        let call = tokio::spawn(endless(fixture.manager().clone(), gate.clone(), log));
+        let call = spawn(endless(fixture.manager().clone(), gate.clone(), log));
         gate.entered().await;
         take_it_away(&fixture).await;
         soon("the loss is noticed", call).await.unwrap().unwrap_err();
@@ -87,7 +87,7 @@ async fn a_lost_key_is_not_made_again() {
 async fn a_key_that_another_holds_is_lost_as_taken() {
     each_backend(async |fixture: Fixture| {
         let (gate, log) = (Gate::default(), Log::default());
-        let call = tokio::spawn(endless(fixture.manager().clone(), gate.clone(), log.clone()));
+        let call = spawn(endless(fixture.manager().clone(), gate.clone(), log.clone()));
         gate.entered().await;
         let next = take_it_over(&fixture).await;
         let error = soon("the loss is noticed", call).await.unwrap().unwrap_err();
@@ -102,7 +102,7 @@ async fn a_key_that_another_holds_is_lost_as_taken() {
 async fn a_key_with_a_foreign_token_is_lost_as_taken() {
     let fixture = Fixture::redis().await;
     let (gate, log) = (Gate::default(), Log::default());
-    let call = tokio::spawn(endless(fixture.manager().clone(), gate.clone(), log));
+    let call = spawn(endless(fixture.manager().clone(), gate.clone(), log));
     gate.entered().await;
     fixture
         .server()
@@ -119,7 +119,7 @@ async fn a_key_with_a_foreign_token_is_lost_as_taken() {
 async fn the_loss_of_a_lock_leaves_its_next_holder_alone() {
     each_backend(async |fixture: Fixture| {
         let (gate, log) = (Gate::default(), Log::default());
-        let call = tokio::spawn(endless(fixture.manager().clone(), gate.clone(), log));
+        let call = spawn(endless(fixture.manager().clone(), gate.clone(), log));
         gate.entered().await;
         let next = take_it_over(&fixture).await;
         soon("the loss is noticed", call).await.unwrap().unwrap_err();
@@ -250,7 +250,7 @@ async fn a_loss_is_not_tried_again_under_retry() {
 async fn with_continue_a_body_goes_on_and_learns_that_its_key_is_missing() {
     each_backend(async |fixture: Fixture| {
         let gate = Gate::default();
-        let call = tokio::spawn(goes_on(fixture.manager().clone(), gate.clone()));
+        let call = spawn(goes_on(fixture.manager().clone(), gate.clone()));
         gate.entered().await;
         take_it_away(&fixture).await;
         gate.open();
@@ -263,7 +263,7 @@ async fn with_continue_a_body_goes_on_and_learns_that_its_key_is_missing() {
 async fn with_continue_a_body_goes_on_and_learns_that_its_key_was_taken() {
     each_backend(async |fixture: Fixture| {
         let gate = Gate::default();
-        let call = tokio::spawn(goes_on(fixture.manager().clone(), gate.clone()));
+        let call = spawn(goes_on(fixture.manager().clone(), gate.clone()));
         gate.entered().await;
         let next = take_it_over(&fixture).await;
         gate.open();
@@ -331,7 +331,7 @@ async fn every_clone_of_a_lease_learns_of_the_loss() {
         let watchers: Vec<_> = (0..3)
             .map(|_| {
                 let lease = guard.lease().clone();
-                tokio::spawn(async move { lease.lost().await })
+                spawn(async move { lease.lost().await })
             })
             .collect();
         take_it_away(&fixture).await;

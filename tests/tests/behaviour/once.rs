@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager};
-use lock_tests::{Fixture, each_backend, within};
+use lock_tests::{Fixture, each_backend, spawn, within};
 
 use crate::support::{BodyError, Count, End, Gate, SOON, end, held, ms, soon};
 
@@ -40,7 +40,7 @@ async fn an_error_a_panic_and_a_dropped_call_are_not_remembered() {
         for how in [End::Fails, End::Panics, End::Cancelled] {
             let (locks, gate) = (fixture.manager().clone(), Gate::default());
             let inside = gate.clone();
-            let failing = tokio::spawn(async move {
+            let failing = spawn(async move {
                 let body = async {
                     inside.entered_and_open();
                     end(how).await
@@ -84,7 +84,7 @@ async fn those_who_wait_get_the_result_and_after_a_failure_the_next_one_runs_at_
         let (gate, ran) = (Gate::default(), Count::default());
         let call = |locks: &LockManager, fails: bool| {
             let (locks, gate, ran) = (locks.clone(), gate.clone(), ran.clone());
-            tokio::spawn(async move {
+            spawn(async move {
                 let seconds = Duration::from_secs;
                 let request = locks.lock(KEY).wait(seconds(60)).backoff(seconds(50), seconds(55));
                 let body = async {

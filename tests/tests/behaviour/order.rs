@@ -1,7 +1,7 @@
 //! Section 5: first the body's locals and all parameters are dropped, then the lock is released.
 
 use lock_runtime::{LockManager, distributed_lock};
-use lock_tests::{Fixture, each_backend};
+use lock_tests::{Fixture, each_backend, spawn};
 
 use crate::support::{BodyError, ENDS, End, Gate, Log, Witness, end, free_soon, run_to_end};
 
@@ -235,7 +235,7 @@ async fn a_body_that_a_shutdown_stops_is_dropped_under_the_lock() {
             },
             [witness("before last"), witness("last")],
         );
-        let call = tokio::spawn(call);
+        let call = spawn(call);
         gate.entered().await;
         fixture.manager().shutdown(std::time::Duration::ZERO).await;
         assert!(matches!(call.await.unwrap(), Err(BodyError::Lock(error)) if error.is_lost()));
@@ -260,7 +260,7 @@ async fn a_body_that_is_awaited_in_one_step_is_dropped_under_the_lock_when_it_is
             witness("underscored"),
             witness("unnamed"),
         );
-        let call = tokio::spawn(call);
+        let call = spawn(call);
         gate.entered().await;
         fixture.manager().shutdown(std::time::Duration::ZERO).await;
         assert!(matches!(call.await.unwrap(), Err(BodyError::Lock(error)) if error.is_lost()));

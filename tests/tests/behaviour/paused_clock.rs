@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockGuard, LockManager, LostReason, distributed_lock};
+use lock_tests::spawn;
 use tokio::time::{Instant, advance, sleep};
 
 use crate::support::{drift, held, lease_here};
@@ -198,7 +199,7 @@ async fn the_grace_of_a_shutdown_is_virtual_time() {
         Ok(())
     }
     let locks = LockManager::in_memory();
-    let call = tokio::spawn(long(locks.clone()));
+    let call = spawn(long(locks.clone()));
     sleep(SECOND).await;
     let begun = Instant::now();
     locks.shutdown(HOUR).await;
@@ -215,7 +216,7 @@ async fn many_virtual_jobs_take_their_turns() {
         Ok(())
     }
     let (locks, begun) = (LockManager::in_memory(), Instant::now());
-    let turns: Vec<_> = (0..10).map(|_| tokio::spawn(turn(locks.clone()))).collect();
+    let turns: Vec<_> = (0..10).map(|_| spawn(turn(locks.clone()))).collect();
     for turn in turns {
         turn.await.unwrap().unwrap();
     }

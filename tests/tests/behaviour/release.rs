@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_tests::{Fixture, each_backend, eventually};
+use lock_tests::{Fixture, each_backend, eventually, spawn};
 
 use crate::support::{Gate, SOON, free_soon, held, ms, runtime, soon, threaded_runtime};
 
@@ -45,7 +45,7 @@ async fn when_run_returns_its_lock_is_free_for_the_next_call() {
 async fn a_dropped_body_frees_its_lock_at_once() {
     each_backend(async |fixture: Fixture| {
         let gate = Gate::default();
-        let call = tokio::spawn(job(fixture.manager().clone(), gate.clone()));
+        let call = spawn(job(fixture.manager().clone(), gate.clone()));
         gate.entered().await;
         call.abort();
         free_soon(fixture.another_manager(), "job").await;
@@ -58,7 +58,7 @@ async fn a_dropped_body_frees_its_lock_at_once_on_a_runtime_of_many_threads() {
     each_backend(async |fixture: Fixture| {
         let gates: Vec<_> = (0..8).map(|_| Gate::default()).collect();
         for gate in gates {
-            let call = tokio::spawn(job(fixture.manager().clone(), gate.clone()));
+            let call = spawn(job(fixture.manager().clone(), gate.clone()));
             gate.entered().await;
             call.abort();
             free_soon(fixture.another_manager(), "job").await;
@@ -162,7 +162,7 @@ async fn a_release_deletes_only_our_own_token() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     let gate = Gate::default();
-    let call = tokio::spawn(job(fixture.manager().clone(), gate.clone()));
+    let call = spawn(job(fixture.manager().clone(), gate.clone()));
     gate.entered().await;
     server.cli(&["SET", "lock:job", "somebody-else", "PX", "60000"]);
     gate.open();
@@ -176,7 +176,7 @@ async fn a_release_that_fails_does_not_replace_the_bodys_result_and_goes_on_in_t
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     let gate = Gate::default();
-    let call = tokio::spawn(job(fixture.manager().clone(), gate.clone()));
+    let call = spawn(job(fixture.manager().clone(), gate.clone()));
     gate.entered().await;
     server.pause();
     gate.open();
@@ -201,7 +201,7 @@ async fn a_release_that_fails_does_not_replace_the_bodys_error() {
     }
     let fixture = Fixture::redis().await;
     let gate = Gate::default();
-    let call = tokio::spawn(breaks(fixture.manager().clone(), gate.clone()));
+    let call = spawn(breaks(fixture.manager().clone(), gate.clone()));
     gate.entered().await;
     fixture.server().unwrap().pause();
     gate.open();
@@ -241,7 +241,7 @@ async fn drop_one_body_and_let_one_panic(fixture: Fixture) {
     }
     for drops in [true, false] {
         let gate = Gate::default();
-        let call = tokio::spawn(panics(fixture.manager().clone(), gate.clone()));
+        let call = spawn(panics(fixture.manager().clone(), gate.clone()));
         gate.entered().await;
         if drops {
             call.abort()

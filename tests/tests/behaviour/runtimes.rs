@@ -7,7 +7,7 @@ use std::thread::Thread;
 use std::time::Instant;
 
 use lock_runtime::{Fence, LockError, LockManager, LostReason, Outcome, distributed_lock};
-use lock_tests::{Fixture, each_backend, eventually_blocking};
+use lock_tests::{Fixture, each_backend, eventually_blocking, spawn};
 
 use crate::support::{SOON, free_soon, held, key_here, lease_here, ms, runtime, soon, threaded_runtime};
 
@@ -215,7 +215,7 @@ fn another_executor_may_run_any_number_of_calls_inside_one_poll_of_a_tokio_task(
         make().block_on(each_backend(async |fixture: Fixture| {
             let locks = fixture.manager().clone();
             // A task of its own: what `block_on` polls has no limit.
-            tokio::spawn(async move { calls_in_one_poll(&locks) }).await.unwrap();
+            spawn(async move { calls_in_one_poll(&locks) }).await.unwrap();
         }));
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, LockRequest, current};
-use lock_tests::{Fixture, each_backend, eventually};
+use lock_tests::{Fixture, each_backend, eventually, spawn};
 
 use crate::support::{SOON, held, ms, soon};
 
@@ -42,7 +42,7 @@ async fn while_the_call_waits_it_holds_none_of_the_locks() {
             let holder = two.lock(taken).acquire().await.unwrap();
             assert!(both(one, ["a", "b"]).try_acquire().await.unwrap().is_none());
             assert!(!held(two, free).await);
-            let waits = tokio::spawn(both(one, ["a", "b"]).acquire());
+            let waits = spawn(both(one, ["a", "b"]).acquire());
             let waiters = async || two.inspect(taken).await.unwrap().unwrap().waiters();
             eventually("the call waits", SOON, async || waiters().await == 1).await;
             drop(
@@ -108,7 +108,7 @@ async fn three_calls_for_pairs_of_locks_do_not_refuse_each_other_for_ever() {
             // Each waits in the queue of another lock.
             let calls = [["a", "b"], ["b", "c"], ["c", "a"], ["b", "a"]].map(|keys| {
                 let request = both(one, keys);
-                tokio::spawn(async move { request.acquire().await.unwrap().release().await.unwrap() })
+                spawn(async move { request.acquire().await.unwrap().release().await.unwrap() })
             });
             let waiters = async |key| two.inspect(key).await.unwrap().unwrap().waiters();
             let waiting = async || waiters("a").await + waiters("b").await + waiters("c").await;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockGuard, LockManager, LockRequest, LostReason, current};
-use lock_tests::{Fixture, each_backend, eventually};
+use lock_tests::{Fixture, each_backend, eventually, spawn};
 use tokio::task::JoinHandle;
 
 use crate::support::{SOON, held, ms, soon};
@@ -28,7 +28,7 @@ async fn try_now(request: LockRequest) -> Option<LockGuard> {
 async fn waiting(locks: &LockManager, request: LockRequest) -> JoinHandle<Result<LockGuard, LockError>> {
     let waiters = async || locks.inspect(KEY).await.unwrap().map_or(0, |holder| holder.waiters());
     let before = waiters().await;
-    let waits = tokio::spawn(request.acquire());
+    let waits = spawn(request.acquire());
     eventually("the request waits", SOON, async || waiters().await > before).await;
     waits
 }

@@ -7,7 +7,7 @@ use axum::Router;
 use axum::routing::post;
 use lock_runtime::{LockError, LockManager, ShieldLayer, distributed_lock, shield};
 use lock_tests::traces::Traces;
-use lock_tests::{each_backend, eventually, poll_until, until_waited_for};
+use lock_tests::{each_backend, eventually, poll_until, spawn, until_waited_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
@@ -138,7 +138,7 @@ async fn a_guard_counts_until_another_task_drops_it() {
     let shop = Shop::on(&LockManager::in_memory());
     let lines = hang_up(&shop, SECOND, async |shop| {
         let guard = shop.locks.lock("order").acquire().await.unwrap();
-        tokio::spawn(async move {
+        spawn(async move {
             sleep(SECOND * 2).await;
             drop(guard);
         });
@@ -197,7 +197,7 @@ async fn a_panic_reaches_the_caller_and_frees_the_lock() {
         tokio::task::yield_now().await;
         panic!("the test wants it");
     };
-    let task = tokio::spawn(shield(async move { own.lock("order").run(body).await }));
+    let task = spawn(shield(async move { own.lock("order").run(body).await }));
     assert!(task.await.unwrap_err().is_panic());
     free_soon(&locks, "order").await;
 }
@@ -254,7 +254,7 @@ async fn behind_the_layer_a_handler_goes_on_when_its_client_hangs_up() {
         }
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let server = tokio::spawn(axum::serve(listener, app).into_future());
+        let server = spawn(axum::serve(listener, app).into_future());
         client
             .write_all(b"POST / HTTP/1.1\r\nhost: shop\r\n\r\n")
             .await

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
-use lock_tests::{Fixture, each_backend, eventually};
+use lock_tests::{Fixture, each_backend, eventually, spawn};
 
 use crate::support::{Count, Gate, SOON, held, lease_here, ms, soon};
 
@@ -67,7 +67,7 @@ async fn after_shutdown_there_are_no_new_holds_under_any_policy() {
 async fn while_it_shuts_down_there_are_no_new_holds() {
     each_backend(async |fixture: Fixture| {
         let (locks, gate) = (fixture.manager().clone(), Gate::default());
-        let call = tokio::spawn(job(locks.clone(), gate.clone()));
+        let call = spawn(job(locks.clone(), gate.clone()));
         gate.entered().await;
         let mut shutdown = Box::pin(locks.shutdown(LONG));
         assert!(
@@ -90,7 +90,7 @@ async fn while_it_shuts_down_there_are_no_new_holds() {
 async fn shutdown_waits_for_the_bodies_and_no_longer() {
     each_backend(async |fixture: Fixture| {
         let (locks, gate) = (fixture.manager().clone(), Gate::default());
-        let call = tokio::spawn(job(locks.clone(), gate.clone()));
+        let call = spawn(job(locks.clone(), gate.clone()));
         gate.entered().await;
         let mut shutdown = Box::pin(locks.shutdown(LONG));
         assert!(
@@ -109,7 +109,7 @@ async fn shutdown_waits_for_the_bodies_and_no_longer() {
 async fn bodies_that_still_run_after_the_grace_are_lost_as_shut_down() {
     each_backend(async |fixture: Fixture| {
         let (locks, gate) = (fixture.manager().clone(), Gate::default());
-        let call = tokio::spawn(job(locks.clone(), gate.clone()));
+        let call = spawn(job(locks.clone(), gate.clone()));
         gate.entered().await;
         let begun = Instant::now();
         soon("it shuts down", locks.shutdown(ms(500))).await;
@@ -174,7 +174,7 @@ async fn during_the_grace_leases_are_renewed() {
     }
     each_backend(async |fixture: Fixture| {
         let (locks, gate) = (fixture.manager().clone(), Gate::default());
-        let call = tokio::spawn(long(locks.clone(), gate.clone()));
+        let call = spawn(long(locks.clone(), gate.clone()));
         gate.entered().await;
         soon("it shuts down", locks.shutdown(LONG)).await;
         assert!(call.await.unwrap().unwrap());
@@ -191,7 +191,7 @@ async fn a_waiter_is_refused_when_its_manager_shuts_down() {
         let lock = locks.lock("job").wait(LONG).backoff(LONG, LONG);
         let mut waiter = Box::pin(lock.acquire());
         assert!(tokio::time::timeout(ms(200), waiter.as_mut()).await.is_err());
-        let waiter = tokio::spawn(waiter);
+        let waiter = spawn(waiter);
         soon("it shuts down", locks.shutdown(LONG)).await;
         let error = soon("the waiter gives up", waiter).await.unwrap().unwrap_err();
         assert_shut_down(&error);
@@ -271,7 +271,7 @@ async fn a_body_that_goes_on_after_a_loss_learns_of_the_shutdown() {
     }
     each_backend(async |fixture: Fixture| {
         let gate = Gate::default();
-        let call = tokio::spawn(goes_on(fixture.manager().clone(), gate.clone()));
+        let call = spawn(goes_on(fixture.manager().clone(), gate.clone()));
         gate.entered().await;
         soon("it shuts down", fixture.manager().shutdown(ms(100))).await;
         assert_eq!(
@@ -287,7 +287,7 @@ async fn a_body_that_goes_on_after_a_loss_learns_of_the_shutdown() {
 async fn a_shutdown_works_from_another_runtime() {
     each_backend(async |fixture: Fixture| {
         let (locks, gate) = (fixture.manager().clone(), Gate::default());
-        let call = tokio::spawn(job(locks.clone(), gate.clone()));
+        let call = spawn(job(locks.clone(), gate.clone()));
         gate.entered().await;
         let shut_down = std::thread::spawn(move || crate::support::runtime().block_on(locks.shutdown(ms(100))));
         let error = soon("the call ends", call).await.unwrap().unwrap_err();

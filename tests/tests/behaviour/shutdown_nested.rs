@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_tests::{Fixture, each_backend};
+use lock_tests::{Fixture, each_backend, spawn};
 
 use crate::support::{Gate, held, ms, soon};
 
@@ -21,7 +21,7 @@ where
         begun.pass().await;
         body.await
     });
-    let call = tokio::spawn(call);
+    let call = spawn(call);
     gate.entered().await;
     let mut shutdown = Box::pin(locks.shutdown(grace));
     assert!(
@@ -70,7 +70,7 @@ async fn a_running_body_gets_every_kind_of_second_lock() {
 async fn a_task_spawned_by_a_running_body_gets_no_lock() {
     each_backend(async |fixture: Fixture| {
         let refused = in_a_shutdown(fixture.manager(), LONG, |locks: LockManager| async move {
-            let spawned = tokio::spawn(locks.lock("second").acquire());
+            let spawned = spawn(locks.lock("second").acquire());
             is_shut_down(spawned.await.unwrap())
         });
         assert!(refused.await);
@@ -86,9 +86,9 @@ async fn a_running_body_waits_for_a_second_lock_that_is_taken() {
         // So rare re-checks that only the release can be what ends the wait.
         let second = locks.lock("second").wait(LONG).backoff(LONG, LONG);
         // One waits already when the shutdown begins, behind a stranger; one begins to wait in it.
-        let stranger = tokio::spawn(second.clone().acquire());
+        let stranger = spawn(second.clone().acquire());
         tokio::time::sleep(ms(50)).await;
-        let early = tokio::spawn(locks.lock("early").run(second.clone().run(async {})));
+        let early = spawn(locks.lock("early").run(second.clone().run(async {})));
         tokio::time::sleep(ms(50)).await;
         let late = in_a_shutdown(locks, LONG, |_| async move {
             let frees = async {

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lock_runtime::{Lease, LockManager};
-use lock_tests::{eventually, within};
+use lock_tests::{eventually, spawn, within};
 use tokio::sync::Notify;
 
 /// The longest that something may take which happens at once, on a machine with other work. Far
@@ -203,7 +203,7 @@ pub(crate) async fn run_to_end<F>(call: F, gate: &Gate, end: End)
 where
     F: Future<Output = Result<(), BodyError>> + Send + 'static,
 {
-    let task = tokio::spawn(call);
+    let task = spawn(call);
     gate.entered().await;
     gate.open();
     if end == End::Cancelled {

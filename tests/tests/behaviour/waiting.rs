@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockGuard, LockManager, distributed_lock};
-use lock_tests::{Fixture, each_backend, eventually, poll_until, until_waited_for};
+use lock_tests::{Fixture, each_backend, eventually, poll_until, spawn, until_waited_for};
 use tokio::task::JoinHandle;
 
 use crate::support::{Count, SOON, drift, free_soon, ms, soon};
@@ -28,7 +28,7 @@ async fn waiting(locks: &LockManager) -> JoinHandle<Result<Instant, LockError>> 
     // Time for the refusal, and for whatever the backend needs to be woken.
     let still_waits = tokio::time::timeout(ms(300), call.as_mut()).await.is_err();
     assert!(still_waits, "the lock is held");
-    tokio::spawn(call)
+    spawn(call)
 }
 
 async fn hold(locks: &LockManager) -> LockGuard {
@@ -92,7 +92,7 @@ async fn retry_is_woken_when_the_holders_body_ends() {
         let mut holder = Box::pin(holds(fixture.another_manager().clone(), release.clone()));
         let is_held = async || fixture.manager().inspect("job").await.unwrap().is_some();
         poll_until(&mut holder, eventually("it is held", SOON, is_held)).await;
-        let holder = tokio::spawn(holder);
+        let holder = spawn(holder);
         let waiter = waiting(fixture.manager()).await;
         release.notify_one();
         soon("the waiter is woken", waiter).await.unwrap().unwrap();
@@ -229,7 +229,7 @@ async fn all_waiters_get_the_lock_one_after_the_other() {
         let waiters: Vec<_> = (0..12)
             .map(|number| {
                 let locks = [fixture.manager(), fixture.another_manager()][number % 2];
-                tokio::spawn(alone(locks.clone(), inside.clone()))
+                spawn(alone(locks.clone(), inside.clone()))
             })
             .collect();
         holder.release().await.unwrap();
@@ -289,7 +289,7 @@ async fn no_release_is_missed_by_a_waiter_that_has_just_arrived() {
     each_backend(async |fixture: Fixture| {
         for round in 0..60 {
             let holder = hold(fixture.another_manager()).await;
-            let waiter = tokio::spawn(woken(fixture.manager().clone()));
+            let waiter = spawn(woken(fixture.manager().clone()));
             // The release falls into every moment between the refusal and the sleep.
             let begun = Instant::now();
             while begun.elapsed() < Duration::from_micros(round * 50) {
@@ -342,7 +342,7 @@ async fn a_waiter_goes_on_when_the_server_comes_back_empty() {
     server.cli(&["SET", "lock:job", "somebody-else", "PX", "60000"]);
     let mut call = Box::pin(checking(locks));
     assert!(tokio::time::timeout(ms(300), call.as_mut()).await.is_err());
-    let waiter = tokio::spawn(call);
+    let waiter = spawn(call);
     server.restart();
     soon("the waiter gets the lock", waiter).await.unwrap().unwrap();
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, Outcome, current, distributed_lock};
-use lock_tests::{Fixture, each_backend, eventually, within};
+use lock_tests::{Fixture, each_backend, eventually, spawn, within};
 
 use crate::support::{LATE, LONG, Room, ask, hold, job, manager, soon, until_they_wait};
 
@@ -146,7 +146,7 @@ async fn stored_calls_run_beside_waiters_and_never_with_them() {
             let stop = Arc::new(tokio::sync::Notify::new());
             let worker = {
                 let (stop, worker) = (stop.clone(), locks.worker().state(stage.clone()));
-                tokio::spawn(async move { worker.run_until(async move { stop.notified().await }).await })
+                spawn(async move { worker.run_until(async move { stop.notified().await }).await })
             };
             let mut was_stored = 0;
             for number in 0..CALLS {

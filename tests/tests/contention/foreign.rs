@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockManager, current};
-use lock_tests::{RedisServer, eventually, within};
+use lock_tests::{RedisServer, eventually, spawn, within};
 
 use crate::support::{LATE, LONG, Room, SOON, Waiting, all_served, ask, hold, job, soon, until_queued, usual};
 
@@ -147,7 +147,7 @@ async fn foreign_clients_and_ours_exclude_each_other_and_both_go_on() {
     let ours: Vec<_> = (0..6)
         .map(|number| {
             let (locks, shared) = (managers[number % 2].clone(), Arc::clone(&shared));
-            tokio::spawn(async move {
+            spawn(async move {
                 while !shared.end.load(Ordering::SeqCst) {
                     let body = async {
                         assert!(current().unwrap().is_held());

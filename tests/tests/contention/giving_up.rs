@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::LockRequest;
-use lock_tests::{Fixture, each_backend, within};
+use lock_tests::{Fixture, each_backend, spawn, within};
 
 use crate::support::{
     LONG, Room, SOON, all_served, ask, helper_keys, hold, job, manager, ms, soon, until_only, until_queued,
@@ -98,7 +98,7 @@ async fn those_dropped_in_the_moment_when_they_are_served_leave_the_lock_free() 
                 if round % 2 == 0 {
                     until_they_wait(&fixture, 1).await;
                 }
-                let release = tokio::spawn(guard.release());
+                let release = spawn(guard.release());
                 let begun = Instant::now();
                 while begun.elapsed() < Duration::from_micros(round * 25) {
                     tokio::task::yield_now().await;
@@ -157,7 +157,7 @@ async fn waiters_get_the_lock_after_those_before_them_gave_up() {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;
         let impatient = (0..20).map(|_| in_vain(job(&locks), ms(300)));
-        let impatient: Vec<_> = impatient.map(|call| tokio::spawn(call)).collect();
+        let impatient: Vec<_> = impatient.map(|call| spawn(call)).collect();
         tokio::task::yield_now().await;
         let patient: Vec<_> = (0..3).map(|_| ask(job(&locks))).collect();
         for call in impatient {

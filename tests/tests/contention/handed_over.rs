@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockManager, LostReason, current, distributed_lock};
-use lock_tests::{Fixture, RedisServer, each_backend, eventually, within};
+use lock_tests::{Fixture, RedisServer, each_backend, eventually, spawn, within};
 
 use crate::support::{
     LATE, Room, SOON, Visit, Waiting, ask, hold, job, manager, ms, served, soon, until_queued, until_they_wait,
@@ -140,7 +140,7 @@ async fn the_present_holder_learns_of_its_loss_on_time_when_the_server_dies_afte
     server.kill();
     let killed = Instant::now();
     let lease = guard.lease().clone();
-    let looks = tokio::spawn(async move {
+    let looks = spawn(async move {
         tokio::time::sleep_until((killed + ttl).into()).await;
         assert!(!lease.is_held(), "held when its ttl {ttl:?} is over");
     });
@@ -245,7 +245,7 @@ async fn a_lease_is_handed_on_when_all_that_the_body_had_is_gone() {
         let calls: Vec<_> = (0..WAITERS)
             .map(|who| {
                 let (locks, room, tokens) = (locks.clone(), room.clone(), Arc::clone(&tokens));
-                tokio::spawn(async move { leaves_with_its_parameters(&locks, who, &room, &tokens, Slow(None)).await })
+                spawn(async move { leaves_with_its_parameters(&locks, who, &room, &tokens, Slow(None)).await })
             })
             .collect();
         until_they_wait(&fixture, 1).await;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockManager, LockRequest};
-use lock_tests::{Fixture, RedisServer, each_backend, within};
+use lock_tests::{Fixture, RedisServer, each_backend, spawn, within};
 
 use crate::neighbour::Neighbour;
 use crate::support::{
@@ -220,7 +220,7 @@ async fn a_caller_that_is_not_polled_any_more_lets_the_others_go_on_when_it_is_d
         until_they_wait(&fixture, 1).await;
         guard.release().await.unwrap();
         let room = Room::default();
-        let others = tokio::spawn(async move { all_served(waiting, &room).await });
+        let others = spawn(async move { all_served(waiting, &room).await });
         tokio::time::sleep(ms(100)).await;
         drop(first);
         let order = within(SOON + DEAD_CLAIM, "the others go on", others).await.unwrap();

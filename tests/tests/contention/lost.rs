@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockGuard, LockManager, LostReason};
-use lock_tests::{Fixture, RedisServer, each_backend, within};
+use lock_tests::{Fixture, RedisServer, each_backend, spawn, within};
 
 use crate::support::{
     DEAD_CLAIM, LATE, LONG, Room, SOON, Waiting, all_served, ask, manager, ms, soon, until_queued, until_they_wait,
@@ -128,7 +128,7 @@ async fn a_body_that_goes_on_after_its_lease_was_lost_does_not_keep_others_of_it
                     drop(room.enter(who, guard.lease()));
                     guard.release().await.unwrap();
                 };
-                tokio::spawn(call)
+                spawn(call)
             });
             let calls = futures_util::future::join_all(calls);
             soon("the others go on", calls)

@@ -1,7 +1,7 @@
 //! First come, first served inside a process.
 
 use lock_runtime::LockManager;
-use lock_tests::{Fixture, each_backend, within};
+use lock_tests::{Fixture, each_backend, spawn, within};
 
 use crate::support::{LATE, Room, ask, ask_all, hold, job, manager, served, soon, until_they_wait};
 
@@ -12,7 +12,7 @@ async fn kept(fixture: &Fixture, locks: &LockManager, holder: &LockManager) {
     let waiting = (0..WAITERS).map(|_| ask(job(locks))).collect();
     until_they_wait(fixture, 1).await;
     let room = Room::default();
-    let served = tokio::spawn(async move { served(waiting, &room).await });
+    let served = spawn(async move { served(waiting, &room).await });
     guard.release().await.unwrap();
     let order = within(LATE, "all are served", served).await.unwrap();
     assert_eq!(order, (0..WAITERS).collect::<Vec<_>>());
@@ -47,10 +47,10 @@ async fn a_released_lock_is_reserved_for_a_waiter_that_takes_it_itself() {
     for waits in [one.lock("job").shared(), one.lock_all(["job", "other"])] {
         for _ in 0..20 {
             let guard = hold(two).await;
-            let waiting = tokio::spawn(waits.clone().wait(LATE).acquire());
+            let waiting = spawn(waits.clone().wait(LATE).acquire());
             until_they_wait(&fixture, 1).await;
             let late = two.clone();
-            let comes_later = tokio::spawn(async move {
+            let comes_later = spawn(async move {
                 loop {
                     if let Some(guard) = late.lock("job").try_acquire().await.unwrap() {
                         return guard.fence();
@@ -87,7 +87,7 @@ async fn callers_that_come_while_one_waits_keep_their_order() {
             let guard = hold(fixture.another_manager()).await;
             let waiting = ask_all(&fixture, (0..WAITERS).map(|_| job(&locks))).await;
             let room = Room::default();
-            let served = tokio::spawn(async move { served(waiting.into(), &room).await });
+            let served = spawn(async move { served(waiting.into(), &room).await });
             guard.release().await.unwrap();
             let order = within(LATE, "all are served", served).await.unwrap();
             assert_eq!(order, (0..WAITERS).collect::<Vec<_>>());

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, current};
-use lock_tests::{Fixture, each_backend, within};
+use lock_tests::{Fixture, each_backend, spawn, within};
 
 use crate::support::{
     LATE, LONG, Room, SOON, Waiting, all_served, ask, helper_keys, hold, job, manager, ms, soon, until_only,
@@ -36,7 +36,7 @@ async fn all_waiters_are_refused_at_once_and_nothing_is_left_behind() {
             until_they_wait(&fixture, 1).await;
             let ends = {
                 let locks = locks.clone();
-                tokio::spawn(async move { locks.shutdown(LATE).await })
+                spawn(async move { locks.shutdown(LATE).await })
             };
             all_are_refused(waiting).await;
             within(SOON * 2, "the shutdown ends", ends).await.unwrap();
@@ -125,7 +125,7 @@ async fn a_shutdown_in_the_middle_of_hand_overs_leaves_the_lock_free() {
             let tasks: Vec<_> = (0..32)
                 .map(|who| {
                     let (locks, room) = (locks.clone(), room.clone());
-                    tokio::spawn(async move {
+                    spawn(async move {
                         loop {
                             let body = async {
                                 let _visit = room.enter(who, &current().unwrap());

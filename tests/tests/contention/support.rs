@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use lock_runtime::{Lease, LockError, LockGuard, LockManager, LockRequest};
-use lock_tests::{Fixture, RedisServer, eventually, within};
+use lock_tests::{Fixture, RedisServer, eventually, spawn, within};
 use tokio::task::JoinHandle;
 
 /// "At once", with room for a loaded machine.
@@ -73,7 +73,7 @@ impl Drop for Waiting {
 pub(crate) fn ask(request: LockRequest) -> Waiting {
     let mut call = request.acquire().boxed();
     assert!(call.as_mut().now_or_never().is_none(), "the lock is held");
-    Waiting(tokio::spawn(call))
+    Waiting(spawn(call))
 }
 
 /// Waits until so many processes are in the queue for the job.
@@ -198,7 +198,7 @@ pub(crate) async fn served(waiting: Vec<Waiting>, room: &Room) -> Vec<usize> {
         .enumerate()
         .map(|(who, call)| {
             let room = room.clone();
-            tokio::spawn(async move {
+            spawn(async move {
                 let guard = call.await.unwrap();
                 let visit = room.enter(who, guard.lease());
                 tokio::task::yield_now().await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::LockManager;
-use lock_tests::RedisServer;
+use lock_tests::{RedisServer, spawn};
 
 use crate::support::{LONG, ask, hold, job, ms, until_queued};
 
@@ -67,7 +67,7 @@ async fn waiters_that_give_up_one_after_the_other_do_not_all_ask_the_server() {
     let _front = ask(job(&locks));
     until_queued(&server, 1).await;
     let waiting: Vec<_> = (0..500)
-        .map(|number| tokio::spawn(job(&locks).wait(ms(number)).acquire()))
+        .map(|number| spawn(job(&locks).wait(ms(number)).acquire()))
         .collect();
     for call in waiting {
         assert!(call.await.unwrap().unwrap_err().is_conflict());

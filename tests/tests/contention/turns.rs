@@ -1,7 +1,7 @@
 //! Many tasks, one lock: one at a time, each gets its turns, and fences grow in the order in which they come in.
 
 use lock_runtime::{LockManager, current};
-use lock_tests::{Fixture, RedisServer, each_backend, within};
+use lock_tests::{Fixture, RedisServer, each_backend, spawn, within};
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 
@@ -29,7 +29,7 @@ async fn everybody_gets_turns(managers: &[LockManager]) {
     let tasks: Vec<_> = (0..TASKS)
         .map(|who| {
             let (locks, room) = (managers[who % managers.len()].clone(), room.clone());
-            tokio::spawn(async move {
+            spawn(async move {
                 for _ in 0..TURNS {
                     let body = async {
                         let _visit = room.enter(who, &current().unwrap());
@@ -119,7 +119,7 @@ async fn however_the_bodies_end_every_task_holds_the_lock_alone() {
         let tasks: Vec<_> = (0..TASKS)
             .map(|who| {
                 let (locks, room) = (locks.clone(), room.clone());
-                tokio::spawn(async move {
+                spawn(async move {
                     let drop_me = Notify::new();
                     let body = async {
                         let _visit = room.enter(who, &current().unwrap());

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockGuard, LockManager, LockManagerBuilder};
-use lock_tests::{Fixture, Proxy, RedisServer, each_backend, within};
+use lock_tests::{Fixture, Proxy, RedisServer, each_backend, spawn, within};
 
 use crate::neighbour::Neighbour;
 use crate::support::{LATE, LONG, Room, SOON, Waiting, all_served, ask, hold, job, ms, until_queued, usual};
@@ -111,7 +111,7 @@ async fn a_release_while_the_network_stands_still_wakes_when_it_goes_on() {
         waiting,
     } = scene;
     guard.release().await.unwrap();
-    let served = tokio::spawn(async move { all_served(waiting, &Room::default()).await });
+    let served = spawn(async move { all_served(waiting, &Room::default()).await });
     tokio::time::sleep(ms(300)).await;
     proxy.thaw();
     let order = within(RECHECK, "the network goes on", served).await.unwrap();
@@ -345,7 +345,7 @@ async fn a_release_wakes_a_waiter_in_a_namespace_with_a_space() {
     );
     let guard = hold(&holder).await;
     let rarely = Duration::from_secs(50);
-    let waiting = tokio::spawn(locks.lock("job").wait(LONG).backoff(rarely, rarely).acquire());
+    let waiting = spawn(locks.lock("job").wait(LONG).backoff(rarely, rarely).acquire());
     lock_tests::eventually("it waits", SOON, async || {
         server
             .keys()

@@ -8,6 +8,7 @@ use std::time::Duration;
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::{
     DropPoint, Fixture, RedisServer, drop_at, drop_at_each_await, each_backend, each_topology, eventually, poll_until,
+    spawn,
 };
 
 use crate::support::{CountsItsDrop, LATE, LONG, SOON};
@@ -140,7 +141,7 @@ async fn a_waiter_given_up_when_the_lock_comes_free_does_not_keep_it() {
         for _ in 0..20 {
             let guard = fixture.another_manager().lock("job").ttl(LONG).acquire().await.unwrap();
             let manager = fixture.manager().clone();
-            let waiting = tokio::spawn(async move { manager.lock("job").ttl(LONG).wait(LONG).acquire().await });
+            let waiting = spawn(async move { manager.lock("job").ttl(LONG).wait(LONG).acquire().await });
             tokio::task::yield_now().await;
             // The release and the end of the waiter race.
             let (released, ()) = tokio::join!(guard.release(), async { waiting.abort() });
@@ -159,7 +160,7 @@ async fn a_task_aborted_in_its_body_leaves_the_lock_free() {
             let reached = Arc::new(tokio::sync::Notify::new());
             let manager = fixture.manager().clone();
             let here = Arc::clone(&reached);
-            let task = tokio::spawn(async move {
+            let task = spawn(async move {
                 let body = async {
                     for _ in 0..point {
                         tokio::task::yield_now().await;
@@ -185,7 +186,7 @@ async fn tasks_aborted_at_any_time_leave_their_locks_free() {
         let mut tasks = Vec::new();
         for number in 0..200_u64 {
             let manager = fixture.manager().clone();
-            let task = tokio::spawn(async move {
+            let task = spawn(async move {
                 let runs = AtomicUsize::new(0);
                 manager
                     .lock(format!("job:{}", number % 10))
@@ -195,7 +196,7 @@ async fn tasks_aborted_at_any_time_leave_their_locks_free() {
                     .await
             });
             let abort = task.abort_handle();
-            tokio::spawn(async move {
+            spawn(async move {
                 tokio::time::sleep(Duration::from_micros(number * 97 % 5_000)).await;
                 abort.abort();
             });

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, LockManagerBuilder};
-use lock_tests::{ClusterGroup, RedisServer, eventually, within};
+use lock_tests::{ClusterGroup, RedisServer, eventually, spawn, within};
 
 use crate::connect::sentinel;
 use crate::support::{ANSWER, LATE, LONG};
@@ -99,7 +99,7 @@ async fn a_waiter_is_notified_of_a_release_over_a_connection_with_the_credential
     let (holder, waiter) = (holder.connect().await.unwrap(), waiter.connect().await.unwrap());
     let guard = holder.lock("job").ttl(LONG).acquire().await.unwrap();
     let (min, max) = (Duration::from_secs(50), Duration::from_secs(55));
-    let waiting = tokio::spawn(waiter.lock("job").wait(LONG).backoff(min, max).acquire());
+    let waiting = spawn(waiter.lock("job").wait(LONG).backoff(min, max).acquire());
     eventually("somebody listens", LATE, async || {
         server.cli(&["PUBSUB", "CHANNELS"]).contains("distributed-lock")
     })

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::server::until_gone;
-use lock_tests::{Fixture, RedisServer, each_backend, eventually, eventually_blocking, until_renewed};
+use lock_tests::{Fixture, RedisServer, each_backend, eventually, eventually_blocking, spawn, until_renewed};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::support::{LATE, LONG, SOON};
@@ -33,9 +33,7 @@ async fn panics(locks: &LockManager, at_once: bool) -> Result<(), LockError> {
 async fn a_body_that_panics_before_its_first_await_releases() {
     each_backend(async |fixture| {
         let manager = fixture.manager().clone();
-        let error = tokio::spawn(async move { panics(&manager, true).await })
-            .await
-            .unwrap_err();
+        let error = spawn(async move { panics(&manager, true).await }).await.unwrap_err();
         assert!(error.is_panic());
         is_free_soon(&fixture).await;
     })
@@ -46,9 +44,7 @@ async fn a_body_that_panics_before_its_first_await_releases() {
 async fn a_body_that_panics_after_an_await_releases() {
     each_backend(async |fixture| {
         let manager = fixture.manager().clone();
-        let error = tokio::spawn(async move { panics(&manager, false).await })
-            .await
-            .unwrap_err();
+        let error = spawn(async move { panics(&manager, false).await }).await.unwrap_err();
         assert!(error.is_panic());
         is_free_soon(&fixture).await;
     })
@@ -59,7 +55,7 @@ async fn a_body_that_panics_after_an_await_releases() {
 async fn a_run_that_panics_releases() {
     each_backend(async |fixture| {
         let manager = fixture.manager().clone();
-        let task = tokio::spawn(async move {
+        let task = spawn(async move {
             let body = async { panic!("the body of the test panics on purpose") };
             manager
                 .lock("job")
@@ -102,7 +98,7 @@ fn a_panic_while_a_guard_is_held_releases() {
 async fn a_guard_dropped_in_a_task_releases() {
     each_backend(async |fixture| {
         let guard = fixture.manager().lock("job").ttl(LONG).acquire().await.unwrap();
-        tokio::spawn(async move { drop(guard) }).await.unwrap();
+        spawn(async move { drop(guard) }).await.unwrap();
         is_free_soon(&fixture).await;
     })
     .await;

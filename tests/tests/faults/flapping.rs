@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use lock_runtime::LockManager;
-use lock_tests::{Proxy, RedisServer, eventually};
+use lock_tests::{Proxy, RedisServer, eventually, spawn};
 
 use crate::support::{LATE, LONG, SOON};
 
@@ -43,7 +43,7 @@ async fn two_are_never_inside(flap: impl Fn(&Proxy, u32)) -> Proxy {
     let tasks: Vec<_> = (0..8)
         .map(|number| {
             let manager = if number % 2 == 0 { &near } else { &far };
-            tokio::spawn(holds(manager.clone(), number, Arc::clone(&end), Arc::clone(&inside)))
+            spawn(holds(manager.clone(), number, Arc::clone(&end), Arc::clone(&inside)))
         })
         .collect();
     let start = Instant::now();

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockGuard, LockManager};
-use lock_tests::{RedisServer, eventually, until_renewed, within};
+use lock_tests::{RedisServer, eventually, spawn, until_renewed, within};
 
 use crate::support::{ANSWER, LATE, LONG, SOON, behind_proxy, read_only, wakeup_channel};
 
@@ -90,7 +90,7 @@ async fn a_shutdown_overtakes_an_acquire() -> (RedisServer, Result<(), LockError
     let before = server.last_fence_id();
     server.pause();
     let acquire = manager.lock("job").ttl(LONG).acquire();
-    let acquiring = tokio::spawn(async move { acquire.await.map(drop) });
+    let acquiring = spawn(async move { acquire.await.map(drop) });
     eventually("the request is on its way", LATE, async || {
         proxy.requests_with("lock:job") == 1
     })
@@ -195,7 +195,7 @@ async fn a_forced_release_that_is_sent_again_does_not_take_the_lock_from_the_nex
     // not hear of it, and what it sends then is under way for a while.
     let release = wakeup_channel("job");
     proxy.lose_reply_and_freeze(&release);
-    let forced = tokio::spawn(async move { operator.force_release("job").await });
+    let forced = spawn(async move { operator.force_release("job").await });
     let next = direct.lock("job").ttl(LONG).wait(LATE);
     let next = next.renew_every(Duration::from_millis(100)).acquire().await.unwrap();
     eventually("the release is sent again", LATE, async || {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::LockManager;
-use lock_tests::{Proxy, RedisServer, until_renewed};
+use lock_tests::{Proxy, RedisServer, spawn, until_renewed};
 
 use crate::support::{LATE, LONG};
 
@@ -76,7 +76,7 @@ async fn a_lease_is_counted_from_before_the_request() {
 async fn a_waiter_gets_the_lock() {
     let (_server, _proxy, manager) = far_away().await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
-    let waiting = tokio::spawn({
+    let waiting = spawn({
         let manager = manager.clone();
         async move { manager.lock("job").wait(LATE).acquire().await }
     });

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager};
 use lock_tests::server::unused_port;
-use lock_tests::{Proxy, RedisServer, within};
+use lock_tests::{Proxy, RedisServer, spawn, within};
 
 use crate::support::{ANSWER, read_only};
 
@@ -70,7 +70,7 @@ async fn calls_work_as_soon_as_the_server_is_there() {
     server.kill();
     let manager = LockManager::connect_lazy(server.url()).unwrap();
     refused(&manager).await;
-    let call = tokio::spawn(manager.lock("job").try_acquire());
+    let call = spawn(manager.lock("job").try_acquire());
     server.restart();
     // One that was made before.
     let guard = within(ANSWER, "the call", call).await.unwrap().unwrap();

@@ -4,7 +4,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use lock_runtime::LockManager;
-use lock_tests::{RedisServer, within};
+use lock_tests::{RedisServer, spawn, within};
 use tokio::sync::mpsc::unbounded_channel;
 
 use crate::support::LATE;
@@ -15,7 +15,7 @@ async fn a_leader_comes_back_after_each_outage() {
     server.kill();
     let locks = LockManager::builder().url(server.url()).connect_lazy().unwrap();
     let (began, mut leases) = unbounded_channel();
-    let leading = tokio::spawn(async move {
+    let leading = spawn(async move {
         let request = locks.lock("projector").ttl(Duration::from_secs(3));
         let lead = request.lead(|lease| {
             began.send(lease).unwrap();
@@ -40,7 +40,7 @@ async fn a_standby_keeps_campaigning_while_logins_are_refused() {
     server.user("app", "secret", &["+@all", "~*", "&*"]);
     server.cli(&["ACL", "SETUSER", "app", "off"]);
     let locks = LockManager::connect_lazy(server.url_with("app:secret@", "")).unwrap();
-    let leading = tokio::spawn(locks.lock("refused standby").lead(async |_| "led"));
+    let leading = spawn(locks.lock("refused standby").lead(async |_| "led"));
     let is_warning = |event: &lock_tests::traces::Traced| event.is_warning() && event.fields.say("refused standby");
     lock_tests::eventually("a warning", LATE, async || !traces.events(is_warning).is_empty()).await;
     server.cli(&["ACL", "SETUSER", "app", "on"]);

@@ -4,7 +4,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockGuard, LockManager, LostReason};
-use lock_tests::{RedisServer, eventually, until_renewed, within};
+use lock_tests::{RedisServer, eventually, spawn, until_renewed, within};
 
 use crate::support::{LATE, SOON, redis};
 
@@ -36,7 +36,7 @@ async fn is_lost_on_time(fault: impl FnOnce(&mut RedisServer)) {
     let acquired = Instant::now();
     fault(&mut server);
     let lease = guard.lease().clone();
-    let looks = tokio::spawn(async move {
+    let looks = spawn(async move {
         tokio::time::sleep_until((acquired + TTL).into()).await;
         assert!(!lease.is_held(), "held when its ttl {TTL:?} is over");
     });

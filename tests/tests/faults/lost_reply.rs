@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lock_runtime::LockManager;
-use lock_tests::{RedisServer, eventually, until_renewed, within};
+use lock_tests::{RedisServer, eventually, spawn, until_renewed, within};
 
 use crate::support::{ANSWER, LATE, LONG, Policy, SOON, behind_proxy, full};
 
@@ -225,7 +225,7 @@ async fn a_release_that_is_sent_again_does_not_take_the_lock_from_the_next_holde
     // The server releases, the reply does not come, and what is sent again cannot arrive yet.
     proxy.lose_reply_to("lock:job");
     proxy.refuse(true);
-    let release = tokio::spawn(guard.release());
+    let release = spawn(guard.release());
     eventually("the release is applied", LATE, async || proxy.lost_replies() == 1).await;
     let next = direct.lock("job").ttl(LONG).acquire().await.unwrap();
     proxy.refuse(false);

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager};
-use lock_tests::{Fixture, RedisServer, Topology, within};
+use lock_tests::{Fixture, RedisServer, Topology, spawn, within};
 
 use crate::support::LATE;
 
@@ -48,7 +48,7 @@ async fn each_of_a_hundred_nights_ends_in_one_success_and_every_caller_gets_its_
     }
     let successes = Arc::new([const { AtomicU32::new(0) }; NIGHTS]);
     let connect = async || LockManager::connect(server.url()).await.unwrap();
-    let start = |locks| tokio::spawn(replica(locks, Arc::clone(&successes)));
+    let start = |locks| spawn(replica(locks, Arc::clone(&successes)));
     let mut replicas = vec![start(connect().await), start(connect().await)];
     let is_over = |night: usize| successes[night].load(Ordering::SeqCst) > 0;
     lock_tests::eventually("the middle", LATE, async || is_over(NIGHTS / 2)).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use lock_runtime::LockManager;
 use lock_tests::traces::Traces;
-use lock_tests::{RedisServer, eventually};
+use lock_tests::{RedisServer, eventually, spawn};
 
 use crate::support::{LATE, Policy, redis};
 
@@ -66,7 +66,7 @@ async fn a_call_that_skips_waits_for_a_server_that_restarts() {
     let (mut server, manager) = redis().await;
     server.kill();
     let runs = Arc::new(AtomicUsize::new(0));
-    let mut job = tokio::spawn({
+    let mut job = spawn({
         let runs = Arc::clone(&runs);
         async move { Policy::Skip.call(&manager, &runs).await }
     });
@@ -82,7 +82,7 @@ async fn a_call_that_waits_for_ever_waits_for_a_server_that_is_away_and_logs_it(
     Traces::of_process();
     let (mut server, manager) = redis().await;
     server.kill();
-    let waiting = tokio::spawn(manager.lock("for ever").wait_forever().acquire());
+    let waiting = spawn(manager.lock("for ever").wait_forever().acquire());
     let says = |text: &String| text.contains("for ever") && text.contains("acquires=1 ");
     eventually("it says so", LATE, async || warnings().iter().any(says)).await;
     assert!(!waiting.is_finished());

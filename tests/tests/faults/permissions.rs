@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use lock_runtime::LockManager;
-use lock_tests::{RedisServer, eventually, until_renewed, within};
+use lock_tests::{RedisServer, eventually, spawn, until_renewed, within};
 
 use crate::support::{ANSWER, LATE, LONG, redis, until_subscribed};
 
@@ -122,7 +122,7 @@ async fn a_user_for_one_prefix_may_do_everything_in_that_namespace() {
     let guard = holder.lock("job").ttl(LONG).acquire().await.unwrap();
     let (min, max) = (Duration::from_secs(50), Duration::from_secs(55));
     let waiting = other.lock("job").ttl(LONG).wait(LONG).backoff(min, max);
-    let waiting = tokio::spawn(waiting.acquire());
+    let waiting = spawn(waiting.acquire());
     eventually("it is in the queue", LATE, async || {
         server
             .keys()
@@ -167,9 +167,9 @@ async fn the_guide_names_all_that_shared_locks_and_several_keys_need() {
             })
             .await;
         };
-        let waiting = tokio::spawn(request.clone().renew_every(period).wait(LATE).acquire());
+        let waiting = spawn(request.clone().renew_every(period).wait(LATE).acquire());
         until_waiting(1).await;
-        let another = tokio::spawn(two.lock("job").shared().renew_every(period).wait(LATE).acquire());
+        let another = spawn(two.lock("job").shared().renew_every(period).wait(LATE).acquire());
         until_waiting(2).await;
         holder.release().await.unwrap();
         let guard = within(LATE, "the first", waiting).await.unwrap().unwrap();
@@ -230,7 +230,7 @@ async fn a_user_with_the_least_permissions_is_woken_by_a_release() {
     // Re-checks so rare that none of them is taken for the wake-up.
     let (min, max) = (Duration::from_secs(50), Duration::from_secs(55));
     let waiting = manager.lock("job").ttl(LONG).wait(LONG).backoff(min, max);
-    let waiting = tokio::spawn(waiting.acquire());
+    let waiting = spawn(waiting.acquire());
     until_subscribed(&server, "job").await;
     guard.release().await.unwrap();
     drop(within(ANSWER, "the waiter", waiting).await.unwrap().unwrap());
@@ -251,7 +251,7 @@ async fn a_user_with_the_least_permissions_may_inspect_and_force_a_release() {
 /// The second caller gets the lock soon after the first one released it, though it cannot be told.
 async fn a_release_is_found_out_by_a_timer(manager: &LockManager) {
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
-    let mut waiting = tokio::spawn(manager.lock("job").ttl(LONG).wait(LONG).acquire());
+    let mut waiting = spawn(manager.lock("job").ttl(LONG).wait(LONG).acquire());
     // Long enough to try what is forbidden.
     tokio::time::timeout(Duration::from_secs(1), &mut waiting)
         .await

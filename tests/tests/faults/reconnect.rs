@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockGuard, LockManager};
-use lock_tests::{Proxy, RedisServer, eventually, until_renewed, within};
+use lock_tests::{Proxy, RedisServer, eventually, spawn, until_renewed, within};
 
 use crate::support::{ANSWER, LATE, LONG, SOON, redis, until_subscribed};
 
@@ -165,7 +165,7 @@ async fn a_waiter_whose_connection_was_cut_gets_the_lock_when_it_is_released() {
     let direct = LockManager::connect(&server.url()).await.unwrap();
     let manager = LockManager::connect(&proxy.url()).await.unwrap();
     let guard = direct.lock("job").ttl(LONG).acquire().await.unwrap();
-    let waiting = tokio::spawn(async move { manager.lock("job").ttl(LONG).wait(LONG).acquire().await });
+    let waiting = spawn(async move { manager.lock("job").ttl(LONG).wait(LONG).acquire().await });
     eventually("the waiter asked", LATE, async || proxy.requests_with("lock:job") > 0).await;
     proxy.cut();
     guard.release().await.unwrap();
@@ -177,7 +177,7 @@ async fn a_waiter_whose_subscription_was_killed_gets_the_lock_when_it_is_release
     let (server, manager) = redis().await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     let another = LockManager::connect(&server.url()).await.unwrap();
-    let waiting = tokio::spawn(async move { another.lock("job").ttl(LONG).wait(LONG).acquire().await });
+    let waiting = spawn(async move { another.lock("job").ttl(LONG).wait(LONG).acquire().await });
     let clients = || server.cli(&["CLIENT", "LIST", "TYPE", "pubsub"]);
     let subscribed = tokio::time::timeout(SOON, async {
         while clients().is_empty() {
@@ -198,7 +198,7 @@ async fn a_waiter_gets_the_lock_that_a_restart_freed() {
     let (mut server, manager) = redis().await;
     let _guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     let another = LockManager::connect(&server.url()).await.unwrap();
-    let waiting = tokio::spawn(async move { another.lock("job").ttl(LONG).wait(LONG).acquire().await });
+    let waiting = spawn(async move { another.lock("job").ttl(LONG).wait(LONG).acquire().await });
     server.restart();
     match within(LATE, "the waiter", waiting).await.unwrap() {
         Ok(_guard) => {}
@@ -211,7 +211,7 @@ async fn a_waiter_gets_the_lock_that_a_restart_freed() {
 fn waits_for_a_wake_up(manager: LockManager) -> tokio::task::JoinHandle<Result<LockGuard, LockError>> {
     let (min, max) = (Duration::from_secs(50), Duration::from_secs(55));
     let request = manager.lock("job").ttl(LONG).wait(LONG).backoff(min, max);
-    tokio::spawn(request.acquire())
+    spawn(request.acquire())
 }
 
 #[tokio::test]

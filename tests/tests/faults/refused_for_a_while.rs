@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use lock_runtime::LockManager;
-use lock_tests::{Proxy, RedisServer, eventually, until_renewed, within};
+use lock_tests::{Proxy, RedisServer, eventually, spawn, until_renewed, within};
 
 use crate::support::{ANSWER, LATE, LONG, read_only, redis};
 
@@ -50,7 +50,7 @@ async fn a_call_is_refused_and_then_served() {
             assert!(manager.lock("job").try_acquire().await.unwrap().is_some());
             continue;
         }
-        let call = tokio::spawn(manager.lock("job").try_acquire());
+        let call = spawn(manager.lock("job").try_acquire());
         until_refused(&server, code).await;
         server.cli(allow);
         let guard = within(ANSWER, code, call).await.unwrap();
@@ -62,7 +62,7 @@ async fn a_call_is_refused_and_then_served() {
 async fn a_call_outlives_the_restart_of_its_server() {
     let (mut server, manager) = redis().await;
     server.kill();
-    let call = tokio::spawn(manager.lock("job").try_acquire());
+    let call = spawn(manager.lock("job").try_acquire());
     server.restart();
     assert!(within(ANSWER, "the call", call).await.unwrap().unwrap().is_some());
 }

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
-use lock_tests::{RedisServer, eventually, within};
+use lock_tests::{RedisServer, eventually, spawn, within};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
 const SOON: Duration = Duration::from_secs(10);
@@ -98,7 +98,7 @@ async fn calls_that_return_an_earlier_result_are_counted() {
 async fn waiting_calls_are_pending_until_they_have_the_lock_or_give_up() {
     let locks = locks();
     let guard = locks.lock("a").name("holder").acquire().await.unwrap();
-    let wait = || tokio::spawn(locks.lock("a").name("waits").wait(TTL).acquire());
+    let wait = || spawn(locks.lock("a").name("waits").wait(TTL).acquire());
     let (one, two) = (wait(), wait());
     until("acquire_pending", "lock=\"waits\"", 2.0).await;
     one.abort();
@@ -120,7 +120,7 @@ async fn each_end_of_a_hold_is_counted() {
     until_held("guard", "completed", 1.0).await;
 
     for (name, panics) in [("is cancelled", false), ("panics", true)] {
-        let held = tokio::spawn(run(name).run(async move {
+        let held = spawn(run(name).run(async move {
             assert!(!panics, "as the test wants it");
             std::future::pending::<()>().await;
         }));
@@ -172,7 +172,7 @@ async fn a_worker_measures_its_queue() {
     stored(1).await.unwrap();
     until_acquired("stored:<id>", "queued", 1.0).await;
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let worker = tokio::spawn(locks.worker().run_until(stopped));
+    let worker = spawn(locks.worker().run_until(stopped));
     until("queue_calls", "state=\"delayed\"", 1.0).await;
     drop(guard);
     until("queue_calls", "state=\"delayed\"", 0.0).await;

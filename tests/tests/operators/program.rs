@@ -8,7 +8,7 @@ use lock_runtime::{LockManager, LostReason};
 use lock_test_postgres::TestDatabase;
 use lock_tests::process::{Owned, Piped, command};
 use lock_tests::traces::Traces;
-use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, SentinelGroup, eventually_blocking, within};
+use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, SentinelGroup, eventually_blocking, spawn, within};
 use serde_json::Value;
 
 use crate::support::{SOON, dead_letter, program, run, web_1};
@@ -255,7 +255,7 @@ async fn show_names_the_processes_that_wait() {
     let [one, two] = ["web-1", "web-2"].map(|owner| builder.clone().owner(owner));
     let (one, two) = (one.connect().await.unwrap(), two.connect().await.unwrap());
     let guard = one.lock("job").name("ship").acquire().await.unwrap();
-    let waiting = tokio::spawn(async move { two.lock("job").name("refund").wait(SOON).acquire().await });
+    let waiting = spawn(async move { two.lock("job").name("refund").wait(SOON).acquire().await });
     eventually_blocking("it waits", SOON, || {
         run(&server.url(), &["show", "job"])
             .output
@@ -481,7 +481,7 @@ async fn workers_are_told_who_changed_their_calls() {
     let locks = LockManager::connect(server.url()).await.unwrap();
     let ticket = dead_letter(&locks, 1).await;
     let (_stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let worker = tokio::spawn(locks.worker().state(locks.clone()).run_until(stopped));
+    let worker = spawn(locks.worker().state(locks.clone()).run_until(stopped));
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     eventually_blocking("a worker has logged it", SOON, || {
         // A message may be lost before the worker listens.

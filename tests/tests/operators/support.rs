@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use lock_runtime::{CallState, LockManager, Outcome, Ticket, distributed_lock};
-use lock_tests::{RedisServer, eventually, process, within};
+use lock_tests::{RedisServer, eventually, process, spawn, within};
 
 /// The longest that something may take, on a machine with other work.
 pub(crate) const SOON: Duration = Duration::from_secs(20);
@@ -66,7 +66,7 @@ pub(crate) async fn dead_letter(locks: &LockManager, id: u32) -> Ticket {
     };
     guard.release().await.unwrap();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let worker = tokio::spawn(locks.worker().state(locks.clone()).run_until(stopped));
+    let worker = spawn(locks.worker().state(locks.clone()).run_until(stopped));
     eventually("the call is a dead letter", SOON, async || {
         let call = locks.queue().get(ticket).await.unwrap();
         call.is_some_and(|call| call.state() == CallState::Dead)

@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use lock_test_postgres::{PostgresServer, TestDatabase};
-use lock_tests::{Proxy, eventually};
+use lock_tests::{Proxy, eventually, spawn};
 
 use crate::support::*;
 
@@ -29,7 +29,7 @@ async fn waiters_and_refused_calls_write_nothing() {
     let locks = connect(&format!("postgres://shop@127.0.0.1:{}/shop", proxy.port())).await;
     let _guard = hold(&locks, "a").await;
     for locks in vec![locks.clone(); 100] {
-        tokio::spawn(async move { hold(&locks, "a").await });
+        spawn(async move { hold(&locks, "a").await });
     }
     until_waiting(&locks, "a", 100).await;
     // Only a transaction that writes, or locks a row, gets an id.

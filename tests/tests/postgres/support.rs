@@ -5,7 +5,7 @@ use std::time::Duration;
 use lock_runtime::postgres::Tie;
 use lock_runtime::{Lease, LockGuard, LockManager};
 use lock_test_postgres::{PgBouncer, PostgresServer};
-use lock_tests::{Fixture, eventually};
+use lock_tests::{Fixture, eventually, spawn};
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error, NoTls};
 
@@ -55,7 +55,7 @@ pub(crate) async fn until_waiting(locks: &LockManager, key: &str, count: u64) {
 /// Opens a connection of the user, and runs these statements.
 pub(crate) async fn session(url: &str, statements: &str) -> Client {
     let (client, connection) = tokio_postgres::connect(url, NoTls).await.unwrap();
-    tokio::spawn(connection);
+    spawn(connection);
     client.batch_execute(statements).await.unwrap();
     client
 }

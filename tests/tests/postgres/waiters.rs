@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use lock_runtime::LockManager;
 use lock_tests::process::{Piped, command};
-use lock_tests::{Fixture, within};
+use lock_tests::{Fixture, spawn, within};
 
 use crate::support::*;
 
@@ -14,7 +14,7 @@ async fn processes_get_the_lock_in_the_order_in_which_they_came() {
         let (guard, mut calls) = (hold(fixture.manager(), "a").await, Vec::new());
         for count in 1..=4 {
             let locks = connect(fixture.url()).await;
-            calls.push(tokio::spawn(async move { hold(&locks, "a").await.fence() }));
+            calls.push(spawn(async move { hold(&locks, "a").await.fence() }));
             until_waiting(fixture.manager(), "a", count).await;
         }
         guard.release().await.unwrap();

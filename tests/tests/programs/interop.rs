@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lock_runtime::LockManager;
 use lock_tests::process::{self, find_program};
-use lock_tests::{Proxy, RedisServer, eventually};
+use lock_tests::{Proxy, RedisServer, eventually, spawn};
 
 const LATE: Duration = Duration::from_secs(20);
 const SOON: Duration = Duration::from_secs(2);
@@ -62,7 +62,7 @@ async fn a_waiter_gets_the_lock_that_a_plain_client_released() {
     let proxy = Proxy::to(&server);
     let builder = LockManager::builder().url(proxy.url()).namespace("");
     let manager = builder.connect().await.unwrap();
-    let waiting = tokio::spawn(async move { manager.lock("order:42").wait(LONG).acquire().await });
+    let waiting = spawn(async move { manager.lock("order:42").wait(LONG).acquire().await });
     // Nobody tells us of a plain client's release: the re-check finds it, every 500 ms at the latest.
     eventually("the waiter asked", LATE, async || proxy.requests_with("order:42") > 0).await;
     assert!(plain_release(&server, "order:42", "theirs"));

@@ -1,7 +1,7 @@
 //! Who calls: callers that give up in the middle of it, on runtimes that end, with keys and namespaces of odd letters.
 
 use lock_runtime::{LockManager, shield};
-use lock_tests::{DropPoint, Fixture, drop_at, each_backend, eventually, poll_until};
+use lock_tests::{DropPoint, Fixture, drop_at, each_backend, eventually, poll_until, spawn};
 
 use crate::functions::{ship, ship_traced};
 use crate::support::{Act, SOON, Shop, counts, done, hold, hold_key, no_violation, waiting};
@@ -96,7 +96,7 @@ async fn the_calls_of_a_worker_whose_runtime_ends_are_handed_back() {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.unwrap();
             runtime.block_on(async {
-                let worker = tokio::spawn(worker.run_until(std::future::pending::<()>()));
+                let worker = spawn(worker.run_until(std::future::pending::<()>()));
                 // When the runtime ends, the worker does too, in the middle of everything.
                 let _ = stopped.await;
                 drop(worker);

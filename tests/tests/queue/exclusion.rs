@@ -1,6 +1,6 @@
 //! A stored call's body runs under its lock, like that of a direct call: never beside any other holder.
 
-use lock_tests::{Fixture, each_backend};
+use lock_tests::{Fixture, each_backend, spawn};
 use tokio::task::yield_now;
 
 use crate::functions::{ship, ship_around};
@@ -49,7 +49,7 @@ async fn stored_and_direct_calls_for_one_key_never_run_side_by_side() {
         for caller in 0..6 {
             let locks = [fixture.manager(), fixture.another_manager()][caller % 2];
             let shop = shop.at(locks);
-            callers.push(tokio::spawn(async move {
+            callers.push(spawn(async move {
                 let mut tickets = Vec::new();
                 for number in 0..8 {
                     let name = format!("{caller}: {number}");

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use lock_runtime::{CallEnd, CallState, Cancellation, LockManager, Ticket};
-use lock_tests::{Proxy, RedisServer, Stopwatch};
+use lock_tests::{Proxy, RedisServer, Stopwatch, spawn};
 
 use crate::functions::{ship, ship_soon, ship_stubbornly};
 use crate::support::{ANSWER, Act, SOON, Shop, Working, counts, dead, end, hold, ms, no_violation, soon, waiting};
@@ -185,7 +185,7 @@ async fn a_call_that_has_died_once_more_is_not_sent_back_by_the_same_request() {
     // What is sent again cannot arrive yet.
     ways.proxy.refuse(true);
     let (queue, ticket) = (ways.watched.queue(), tickets[0]);
-    let sending = tokio::spawn(async move { queue.send_back(ticket).await });
+    let sending = spawn(async move { queue.send_back(ticket).await });
     let again = async || shop.begun().len() == 4 && counts(&ways.direct).await == [0, 0, 0, 3];
     lock_tests::eventually("it has run and died again", SOON, again).await;
     ways.proxy.refuse(false);

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
 
 use lock_runtime::{CallEnd, CallState, Cancellation, DeathCause, LockManager, Ticket};
-use lock_tests::{Fixture, Stopwatch, each_backend, eventually};
+use lock_tests::{Fixture, Stopwatch, each_backend, eventually, spawn};
 
 use crate::functions::ship_soon;
 use crate::support::{Act, SOON, Shop, counts, dead, done, end, hold, key, ms, soon};
@@ -285,7 +285,7 @@ async fn many_wait_for_one_call() {
             .map(|number| {
                 let locks = [fixture.manager(), fixture.another_manager()][number % 2];
                 let queue = locks.queue();
-                tokio::spawn(async move { queue.wait(ticket).await })
+                spawn(async move { queue.wait(ticket).await })
             })
             .collect();
         let worker = shop.work(fixture.manager());

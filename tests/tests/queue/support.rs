@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lock_runtime::{CallEnd, LockError, LockGuard, LockManager, Outcome, QueuedCall, Ticket, Worker};
-use lock_tests::{eventually, within};
+use lock_tests::{eventually, spawn, within};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
@@ -300,7 +300,7 @@ pub(crate) struct Working {
 impl Working {
     pub(crate) fn start(worker: Worker) -> Working {
         let (stop, stopped) = oneshot::channel();
-        let task = tokio::spawn(worker.run_until(stopped));
+        let task = spawn(worker.run_until(stopped));
         Working { stop, task }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lock_runtime::{LockError, LockGuard, LockManager, distributed_lock};
-use lock_tests::{Fixture, each_backend, eventually};
+use lock_tests::{Fixture, each_backend, eventually, spawn};
 use tokio::sync::Notify;
 
 use crate::functions::{ship, ship_soon};
@@ -92,7 +92,7 @@ async fn a_call_runs_soon_after_the_body_ends_that_it_met() {
         let worker = shop.work(fixture.manager());
         let (entered, release) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
         let locks = fixture.another_manager().clone();
-        let holder = tokio::spawn(holds(locks, entered.clone(), release.clone()));
+        let holder = spawn(holds(locks, entered.clone(), release.clone()));
         soon("the body has begun", entered.notified()).await;
         let ticket = shop.store(7, "call", Act::Note).await;
         release.notify_one();
@@ -184,7 +184,7 @@ async fn no_release_is_missed_that_falls_into_the_moment_of_storing() {
             let guard = hold(fixture.another_manager(), 7).await;
             let caller = shop.clone();
             let name = format!("call {round}");
-            let call = tokio::spawn(async move { ship(&caller, 7, name, Act::Note).await });
+            let call = spawn(async move { ship(&caller, 7, name, Act::Note).await });
             // The release falls into every moment between the refusal, the storing and the worker's watch.
             let begun = Instant::now();
             while begun.elapsed() < Duration::from_micros(round * 100) {

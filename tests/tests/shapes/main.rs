@@ -40,6 +40,7 @@ mod several_keys;
 mod signatures;
 
 use lock_runtime::LockManager;
+use std::pin::Pin;
 use std::sync::{Mutex, Once, PoisonError};
 
 /// Runs a future to its end, with an in-process manager installed: one at a time, because there is one such manager and
@@ -48,11 +49,15 @@ fn run<T>(future: impl Future<Output = T>) -> T {
     static ALONE: Mutex<()> = Mutex::new(());
     install();
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut output = None;
+    // Without its type, so that the runtime's code is compiled once and not for each test.
+    let future: Pin<Box<dyn Future<Output = ()>>> = Box::pin(async { output = Some(future.await) });
     tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .build()
         .expect("a runtime")
-        .block_on(future)
+        .block_on(future);
+    output.expect("the future has ended")
 }
 
 /// Installs an in-process manager, once for all tests.

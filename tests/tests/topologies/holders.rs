@@ -1,7 +1,7 @@
 //! `holders` where the locks are on several servers.
 
 use lock_runtime::{Holder, LockManager};
-use lock_tests::{ClusterGroup, RedlockGroup, SentinelGroup, eventually, within};
+use lock_tests::{ClusterGroup, RedlockGroup, SentinelGroup, eventually, spawn, within};
 
 use crate::support::{LATE, SOON, manager, two_managers};
 
@@ -21,7 +21,7 @@ async fn an_operator_finds_holder_and_waiters(url: &str) {
     let guard = one.lock("order:42").name("ship").acquire().await.unwrap();
     let _other = one.lock("other").acquire().await.unwrap();
     let waiting = [two, three]
-        .map(|locks| tokio::spawn(async move { drop(locks.lock("order:42").wait(LATE).acquire().await.unwrap()) }));
+        .map(|locks| spawn(async move { drop(locks.lock("order:42").wait(LATE).acquire().await.unwrap()) }));
     eventually("two processes wait", LATE, async || {
         let holders = holders(&operator, "order:").await;
         let [holder] = &holders[..] else {

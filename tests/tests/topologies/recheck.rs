@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::LockManager;
-use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, SentinelGroup, eventually, within};
+use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, SentinelGroup, eventually, spawn, within};
 
 use crate::support::{LATE, LONG, SOON, manager, until_subscribed};
 
@@ -27,7 +27,7 @@ async fn is_found_free(url: &str, servers: &[&RedisServer], listeners: usize) {
     let [one, two]: [LockManager; 2] = [manager(url, "one").await, manager(url, "two").await];
     // Renewed so seldom that its holder says nothing about it either.
     let _holder = one.lock("job").ttl(LONG).acquire().await.unwrap();
-    let waiter = tokio::spawn(two.lock("job").ttl(LONG).wait(LONG).acquire());
+    let waiter = spawn(two.lock("job").ttl(LONG).wait(LONG).acquire());
     until_subscribed(servers, "job", listeners).await;
     // By itself, long after the last subscription was a reason to look.
     let (before, looks) = (scripts(servers), 8 * listeners);

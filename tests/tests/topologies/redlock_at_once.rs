@@ -1,7 +1,7 @@
 //! `redlock://`: all members are asked at once, and who does not answer costs nothing.
 
 use lock_runtime::LockManager;
-use lock_tests::{RedlockGroup, eventually, within};
+use lock_tests::{RedlockGroup, eventually, spawn, within};
 
 use crate::redlock_runtime_connections::with_runtime_connections;
 use crate::support::{LATE, LONG, SOON, until_no_lock_is_left, works_again};
@@ -26,7 +26,7 @@ async fn all_are_asked<T: Send + 'static>(
     let sent = |member: usize| group.proxy(member).requests_with(key);
     let before: Vec<_> = members.clone().map(sent).collect();
     members.clone().for_each(|member| group.proxy(member).freeze());
-    let call = tokio::spawn(call);
+    let call = spawn(call);
     eventually("all are asked though none has answered", SOON, async || {
         members.clone().all(|member| sent(member) > before[member])
     })

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lock_runtime::LockManager;
-use lock_tests::{RedisServer, RedlockGroup, eventually, within};
+use lock_tests::{RedisServer, RedlockGroup, eventually, spawn, within};
 
 use crate::support::{LATE, LONG, manager, two_managers, works_again};
 
@@ -160,7 +160,7 @@ async fn they_take_turns(group: &RedlockGroup, tasks: usize, turns: usize) {
     for task in 0..tasks {
         let manager = managers[task % 2].clone();
         let (inside, last) = (Arc::clone(&inside), Arc::clone(&last));
-        running.push(tokio::spawn(async move {
+        running.push(spawn(async move {
             for _ in 0..turns {
                 let request = manager.lock("job").ttl(LONG).wait(LATE);
                 let guard = request.acquire().await.unwrap();

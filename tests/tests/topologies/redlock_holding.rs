@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use lock_runtime::LostReason;
-use lock_tests::{RedlockGroup, eventually, until_renewed, within};
+use lock_tests::{RedlockGroup, eventually, spawn, until_renewed, within};
 
 use crate::support::{
     ANSWER, LATE, LONG, SOON, conflicts, is_lost, manager, two_managers, until_no_lock_is_left, until_not_renewed_for,
@@ -223,7 +223,7 @@ async fn a_release_goes_behind_its_acquire_on_every_member() {
     }
     let all = (0..100).map(|number| {
         let manager = manager.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             let request = manager.lock(format!("job:{number}")).ttl(LONG);
             request.acquire().await.unwrap().release().await.unwrap();
         })
@@ -288,7 +288,7 @@ async fn an_acquire_that_is_dropped_halfway_leaves_no_keys() {
     works_again(&manager, "warm-up").await.release().await.unwrap();
     group.proxy(1).freeze();
     group.proxy(2).freeze();
-    let acquiring = tokio::spawn(manager.lock("job").ttl(LONG).acquire());
+    let acquiring = spawn(manager.lock("job").ttl(LONG).acquire());
     eventually("one member has granted it", LATE, async || {
         group.members[0].exists("lock:job")
     })

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::LockManager;
-use lock_tests::{RedisServer, RedlockGroup, eventually, eventually_blocking, within};
+use lock_tests::{RedisServer, RedlockGroup, eventually, eventually_blocking, spawn, within};
 use tokio::runtime::Builder;
 
 use crate::support::{LATE, LONG, SOON, conflicts, manager, until_no_lock_is_left};
@@ -115,7 +115,7 @@ async fn a_release_over_a_runtime_connection_follows_its_acquire_on_every_member
     }
     let all = (0..100).map(|number| {
         let manager = manager.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             let request = manager.lock(format!("job:{number}")).ttl(LONG);
             // On a busy machine the replies may be late. What counts is that no lock is left.
             let released = request.acquire().await.unwrap().release().await;
@@ -192,7 +192,7 @@ async fn an_acquire_over_runtime_connections_that_is_dropped_halfway_leaves_no_k
     let manager = with_runtime_connections(&group).await;
     group.proxy(1).freeze();
     group.proxy(2).freeze();
-    let acquiring = tokio::spawn(manager.lock("job").ttl(LONG).acquire());
+    let acquiring = spawn(manager.lock("job").ttl(LONG).acquire());
     eventually("one member has granted it", LATE, async || {
         group.members[0].exists("lock:job")
     })

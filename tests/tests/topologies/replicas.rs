@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager};
-use lock_tests::{Proxy, RedisServer, RedlockGroup, Replication, SentinelGroup, eventually, until_renewed, within};
+use lock_tests::{
+    Proxy, RedisServer, RedlockGroup, Replication, SentinelGroup, eventually, spawn, until_renewed, within,
+};
 
 use crate::support::{
     ANSWER, LONG, SOON, conflicts, locks, unavailable, until_no_lock_is_left, watched, works, works_again,
@@ -93,7 +95,7 @@ async fn calls_that_wait_for_a_replica_do_not_delay_other_calls() {
     let manager = needing(1, &replication.master.url()).await;
     let guard = watched(&manager, "held").await;
     replication.replicas[0].pause();
-    let acquiring = tokio::spawn(manager.lock("job").wait(Duration::from_secs(3)).acquire());
+    let acquiring = spawn(manager.lock("job").wait(Duration::from_secs(3)).acquire());
     eventually("the lock waits for its replica", SOON, async || {
         replication.master.exists("lock:job")
     })
@@ -111,7 +113,7 @@ async fn calls_that_wait_for_a_replica_do_not_wait_for_each_other() {
     works(&manager, "warm-up").await;
     replication.replicas[0].pause();
     let acquiring: Vec<_> = (0..8)
-        .map(|number| tokio::spawn(manager.lock(format!("job:{number}")).try_acquire()))
+        .map(|number| spawn(manager.lock(format!("job:{number}")).try_acquire()))
         .collect();
     eventually("all are taken, and wait for the replica", SOON, async || {
         locks(&replication.master).len() == 8
@@ -151,7 +153,7 @@ async fn a_dropped_attempt_that_waits_for_its_replica_is_undone() {
     let manager = needing(1, &replication.master.url()).await;
     works(&manager, "warm-up").await;
     replication.replicas[0].pause();
-    let acquiring = tokio::spawn(manager.lock("job").acquire());
+    let acquiring = spawn(manager.lock("job").acquire());
     eventually("the lock waits for its replica", SOON, async || {
         replication.master.exists("lock:job")
     })

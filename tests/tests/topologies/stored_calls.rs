@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use lock_runtime::{CallEnd, LockError, LockManager, Outcome, Ticket, distributed_lock};
-use lock_tests::{ClusterGroup, SentinelGroup, eventually, within};
+use lock_tests::{ClusterGroup, SentinelGroup, eventually, spawn, within};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -46,7 +46,7 @@ impl Shop {
     fn worker(&self) -> (oneshot::Sender<()>, JoinHandle<Result<(), LockError>>) {
         let (stop, stopped) = oneshot::channel();
         let worker = self.locks.worker().state(self.clone());
-        (stop, tokio::spawn(worker.run_until(stopped)))
+        (stop, spawn(worker.run_until(stopped)))
     }
 
     async fn all_done(&self, tickets: &[Ticket]) {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lock_runtime::{Lease, LockError, LockGuard, LockManager, LostReason};
-use lock_tests::{RedisServer, eventually, eventually_blocking, within};
+use lock_tests::{RedisServer, eventually, eventually_blocking, spawn, within};
 
 /// "At once", "quickly": with room for a loaded machine.
 pub(crate) const SOON: Duration = Duration::from_secs(2);
@@ -138,7 +138,7 @@ pub(crate) fn locks(server: &RedisServer) -> Vec<String> {
 pub(crate) fn waiting(manager: &LockManager, key: &str) -> tokio::task::JoinHandle<Result<LockGuard, LockError>> {
     let (min, max) = (Duration::from_secs(50), Duration::from_secs(55));
     let request = manager.lock(key).ttl(LONG).wait(LONG).backoff(min, max);
-    tokio::spawn(request.acquire())
+    spawn(request.acquire())
 }
 
 /// Waits until `count` of the servers have a listener for the release of `key`.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::{Fence, LockError, LockManager, LockRequest};
-use lock_tests::{ClusterGroup, RedlockGroup, Replication, SentinelGroup, eventually, within};
+use lock_tests::{ClusterGroup, RedlockGroup, Replication, SentinelGroup, eventually, spawn, within};
 use tokio::task::JoinSet;
 
 use crate::support::{LATE, SOON, sharded, two_managers, works};
@@ -64,7 +64,7 @@ async fn a_lock_has_several_holders([one, two]: &[LockManager; 2]) {
         two.lock("catalogue").shared().ttl(ttl).acquire().await.unwrap(),
     ];
     assert_eq!(one.inspect("catalogue").await.unwrap().unwrap().shared_by(), 2);
-    let writer = tokio::spawn(two.lock("catalogue").wait(LATE).acquire());
+    let writer = spawn(two.lock("catalogue").wait(LATE).acquire());
     tokio::time::sleep(ttl + ttl / 4).await;
     assert!(!writer.is_finished() && readers.iter().all(|reader| reader.lease().is_held()));
     for reader in readers {
