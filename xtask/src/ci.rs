@@ -154,6 +154,8 @@ fn clippy(shell: &Shell) -> Result<()> {
         "--locked",
         "--workspace",
         "--all-targets",
+        "--test",
+        "ui",
         "--",
         "-D",
         "warnings",
@@ -180,8 +182,9 @@ fn clippy_without_features(shell: &Shell) -> Result<()> {
     Ok(())
 }
 
+/// With `--examples` the dependencies have the features that they had for clippy, so they are not checked again.
 fn documentation(shell: &Shell) -> Result<()> {
-    let mut command = shell.cargo(["doc", "--workspace", "--no-deps"]);
+    let mut command = shell.cargo(["doc", "--workspace", "--no-deps", "--lib", "--bins", "--examples"]);
     shell.run(command.env("RUSTDOCFLAGS", "-D warnings"))
 }
 

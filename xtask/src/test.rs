@@ -16,9 +16,6 @@ const PACKAGES: [&str; 3] = ["--workspace", "--exclude", "lock-models"];
 /// The test programs that run on every backend.
 const BACKEND_SUITES: [&str; 4] = ["behaviour", "contention", "queue", "faults"];
 
-/// It compares the compiler's messages word for word, so it fails with another version of Rust. A step of `cargo xtask ci`.
-const COMPILE_FAIL_TEST: &str = "misuse_is_refused";
-
 /// The tests mostly wait, for a ttl or for a server. `.cargo/nextest.toml` has the same number.
 const THREADS: &str = "12";
 
@@ -34,25 +31,24 @@ pub(crate) fn run(shell: &Shell) -> Result<()> {
     missing.provide(shell)?;
     let has_nextest = shell.succeeds(&mut shell.cargo(["nextest", "--version"]));
     let postgres = SharedServer::start();
-    let skip = ["--", "--skip", COMPILE_FAIL_TEST];
     if !has_nextest {
         println!("  cargo-nextest is not installed, so one test program runs after the other");
-        return shell.run(cargo_test(shell).args(skip).envs(postgres.environment()));
+        return shell.run(cargo_test(shell).envs(postgres.environment()));
     }
     let mut nextest = shell.cargo(["nextest", "run", "--config-file", ".cargo/nextest.toml"]);
     // Otherwise nextest starts itself once more for each test, only so that Ctrl-Z cannot stop it halfway.
     nextest.env("NEXTEST_DOUBLE_SPAWN", "0");
-    let tests = shell.run(nextest.args(PACKAGES).args(skip).envs(postgres.environment()));
+    let tests = shell.run(nextest.args(PACKAGES).envs(postgres.environment()));
     let doctests = shell.run(cargo_test(shell).arg("--doc").envs(postgres.environment()));
     tests.and(doctests)
 }
 
-/// Runs the compile-fail tests, with the program that [`run`] has built.
+/// Runs the compile-fail tests, with the libraries that [`run`] has built.
 ///
 /// # Errors
 /// When a message of the compiler differs.
 pub(crate) fn compile_fail(shell: &Shell) -> Result<()> {
-    shell.run(cargo_test(shell).args(["--test", "ui", COMPILE_FAIL_TEST]))
+    shell.run(cargo_test(shell).args(["--test", "ui"]))
 }
 
 /// Builds the tests and the programs that they start.

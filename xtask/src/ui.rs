@@ -10,7 +10,7 @@ use crate::shell::Shell;
 /// When output differs; with `bless`, when it cannot be produced.
 pub(crate) fn run(shell: &Shell, bless: bool) -> Result<()> {
     let mut expansions = shell.cargo(["test", "--package", "lock-macros", "--lib"]);
-    let mut messages = shell.cargo(["test", "--package", "lock-ui"]);
+    let mut messages = shell.cargo(["test", "--package", "lock-ui", "--test", "ui"]);
     if bless {
         expansions.env("UPDATE_EXPECT", "1");
         messages.env("TRYBUILD", "overwrite");
