@@ -54,7 +54,7 @@ const PAYMENTS: &[&str] = &[
 ];
 
 /// In the order in which they fail soonest.
-const STEPS: [Step; 21] = [
+const STEPS: [Step; 22] = [
     ("format", When::Always, format),
     ("clippy", When::Always, clippy),
     ("without features", When::Always, clippy_without_features),
@@ -76,6 +76,7 @@ const STEPS: [Step; 21] = [
     ("bench", When::Thorough, bench::check),
     ("instructions", When::Thorough, instructions::check),
     ("readme", When::Thorough, readme::check),
+    ("links in programs", When::Thorough, programs_documentation),
     ("package", When::Thorough, package),
     ("oldest toolchain", When::Thorough, oldest_toolchain),
 ];
@@ -184,7 +185,13 @@ fn clippy_without_features(shell: &Shell) -> Result<()> {
 
 /// With `--examples` the dependencies have the features that they had for clippy, so they are not checked again.
 fn documentation(shell: &Shell) -> Result<()> {
-    let mut command = shell.cargo(["doc", "--workspace", "--no-deps", "--lib", "--bins", "--examples"]);
+    let mut command = shell.cargo(["doc", "--workspace", "--no-deps", "--lib", "--examples"]);
+    shell.run(command.env("RUSTDOCFLAGS", "-D warnings"))
+}
+
+/// Nobody reads their documentation, but its links should hold.
+fn programs_documentation(shell: &Shell) -> Result<()> {
+    let mut command = shell.cargo(["doc", "--workspace", "--no-deps"]);
     shell.run(command.env("RUSTDOCFLAGS", "-D warnings"))
 }
 
@@ -200,7 +207,7 @@ fn simulation(shell: &Shell) -> Result<()> {
 /// Each test of the simulation with fifty times as many seeds.
 fn simulation_tests(shell: &Shell) -> Result<()> {
     packages::missing(shell, packages::REDIS).provide(shell)?;
-    let mut command = shell.cargo(["test", "--release", "--package", "lock-sim"]);
+    let mut command = shell.cargo(["test", "--profile", "simulation", "--package", "lock-sim"]);
     shell.run(command.env("LOCK_SIM_THOROUGH", "1"))
 }
 

@@ -12,7 +12,7 @@ use crate::{packages, test};
 /// # Errors
 /// When it cannot be built, or finds something.
 pub(crate) fn simulation(shell: &Shell, arguments: &[OsString]) -> Result<()> {
-    run(shell, "lock-sim", arguments)
+    run(shell, "lock-sim", "simulation", arguments)
 }
 
 /// Real servers and processes, and what happens to them.
@@ -27,7 +27,7 @@ pub(crate) fn chaos(shell: &Shell, arguments: &[OsString]) -> Result<()> {
         packages::REDIS
     };
     packages::missing(shell, servers).provide(shell)?;
-    run(shell, "lock-chaos", arguments)
+    run(shell, "lock-chaos", "release", arguments)
 }
 
 /// The payment service of the example `accounts` under clients that hang up.
@@ -51,7 +51,7 @@ pub(crate) fn payments(shell: &Shell, count: u32) -> Result<()> {
     )
 }
 
-fn run(shell: &Shell, program: &str, arguments: &[OsString]) -> Result<()> {
-    let mut command = shell.cargo(["run", "--release", "--package", program, "--"]);
+fn run(shell: &Shell, program: &str, profile: &str, arguments: &[OsString]) -> Result<()> {
+    let mut command = shell.cargo(["run", "--profile", profile, "--package", program, "--"]);
     shell.run(command.args(arguments))
 }

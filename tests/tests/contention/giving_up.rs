@@ -157,7 +157,7 @@ async fn waiters_get_the_lock_after_those_before_them_gave_up() {
         let locks = manager(&fixture, true).await;
         let guard = hold(fixture.another_manager()).await;
         let impatient = (0..20).map(|_| in_vain(job(&locks), ms(300)));
-        let impatient: Vec<_> = impatient.map(|call| spawn(call)).collect();
+        let impatient: Vec<_> = impatient.map(spawn).collect();
         tokio::task::yield_now().await;
         let patient: Vec<_> = (0..3).map(|_| ask(job(&locks))).collect();
         for call in impatient {
