@@ -31,7 +31,8 @@ pub(super) enum RepairStatus {
 
 /// One task repairs for all callers of a store, and goes on after their timeouts.
 pub(super) struct Repair {
-    /// The same for each task, which so continues at once after a lost connection.
+    /// Identifies this store to the server, which lets one client repair at a time. A new task keeps it, so that it need not wait for
+    /// the turn of the old one to expire.
     client: Uuid,
     /// The task holds the mutex while it runs. It leaves a failure there that no retry changes.
     failure: Arc<Mutex<Option<Failure>>>,
@@ -45,8 +46,8 @@ impl Repair {
         }
     }
 
-    /// Waits until an operation on the queue is worth another try. Starts the task unless it runs; that sends `step` to the
-    /// server of `key`. Cancel safe.
+    /// Waits until the repair has ended, or has failed for the moment; then the caller retries its operation. If no task repairs yet,
+    /// starts one that sends `step` to the server of `key`. Cancel safe.
     pub(super) async fn wait(
         &self,
         servers: &Arc<Topology>,
