@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::holder::{Holder, StoredLock};
-use crate::key::Key;
+use crate::key::{Key, Keys};
 
 /// The errors of annotated functions, requests, guards and managers.
 ///
@@ -256,7 +256,13 @@ impl LockError {
         }
     }
 
-    pub(crate) fn conflict(key: Key, waited: Duration, holder: Option<StoredLock>) -> Self {
+    /// The error names the one of `keys` that `holder` has.
+    pub(crate) fn conflict(keys: &Keys, waited: Duration, holder: Option<StoredLock>) -> Self {
+        let key = holder
+            .as_ref()
+            .and_then(|holder| keys.all().get(holder.key_index))
+            .unwrap_or(keys.first())
+            .clone();
         let holder = holder.map(|stored| Box::new(Holder::of_conflict(key.clone(), stored)));
         Self::Conflict { key, waited, holder }
     }

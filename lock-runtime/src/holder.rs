@@ -14,6 +14,8 @@ pub(crate) struct StoredLock {
     pub(crate) value: String,
     /// The remaining time without a renewal; `None`: the lock has no ttl.
     pub(crate) remaining: Option<Duration>,
+    /// In the reply to a claim for several locks: which of its keys this is. Otherwise 0.
+    pub(crate) key_index: usize,
 }
 
 /// A held lock, and who waits for it.
@@ -252,6 +254,7 @@ mod tests {
         let lock = StoredLock {
             value: value.to_owned(),
             remaining: None,
+            key_index: 0,
         };
         Holder::of_conflict(Key::from("job"), lock)
     }

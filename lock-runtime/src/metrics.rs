@@ -85,6 +85,8 @@ mod nothing {
         }
 
         pub(crate) fn finish(self, _granted: Result<Duration, &LockError>) {}
+
+        pub(crate) fn discard(self) {}
     }
 }
 
@@ -293,6 +295,13 @@ mod recorded {
                 now,
             };
             Self { pending: Some(pending) }
+        }
+
+        /// Ends the acquire without an outcome, because its caller records one.
+        pub(crate) fn discard(mut self) {
+            if let Some(pending) = self.pending.take() {
+                pending.gauge.decrement(1.0);
+            }
         }
 
         /// `granted`: when the lock was granted, by the clock of `now`, or why it was not.

@@ -58,6 +58,8 @@ pub(crate) enum NotGranted {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Granted {
     pub(crate) fences: Fences,
+    /// See [`Acquired::Granted`].
+    pub(crate) free_permits: u32,
     /// The time of the request. The lease counts from here.
     pub(crate) sent: BootInstant,
     pub(crate) ttl: Duration,
@@ -98,7 +100,7 @@ impl Attempt {
         }
     }
 
-    /// Sends one request.
+    /// Sends one request, or some for several locks. `timeout` returns the timeout of a request that is sent now.
     ///
     /// Cancel safe: after a drop the backend releases what the request has locked.
     ///
@@ -109,7 +111,7 @@ impl Attempt {
         &mut self,
         claim: &Claim,
         request: AcquireRequest,
-        timeout: Duration,
+        timeout: impl Fn() -> Duration + Sync,
     ) -> Result<Granted, NotGranted> {
         let (shared, clock) = (self.acquirer.shared(), self.acquirer.clock());
         if shared.is_closed_to(self.caller) {
@@ -119,16 +121,26 @@ impl Attempt {
         // shows what happens otherwise).
         let sent = clock.now();
         let reply = if claim.keys.are_several() {
-            Box::pin(several::acquire(&self.acquirer, claim, request, timeout)).await
+            Box::pin(several::acquire(&self.acquirer, claim, request, &timeout)).await
         } else {
-            shared.backend.acquire(claim, request, timeout).await
+            shared.backend.acquire(claim, request, timeout()).await
         };
         match reply {
             Ok(reply) => {
                 self.failing = None;
                 self.acquirer.shared().backend_answered(sent, &Telemetry::DISABLED);
                 match reply {
-                    Acquired::Granted(fences) => self.check_grant(claim, request.ttl, fences, sent),
+                    Acquired::Granted { fences, free_permits } => self.acquirer.check_grant(
+                        claim,
+                        self.caller,
+                        Granted {
+                            fences,
+                            free_permits,
+                            sent,
+                            ttl: request.ttl,
+                            granted_at: clock.now(),
+                        },
+                    ),
                     Acquired::Busy(holder) => {
                         self.compare_permits(claim, holder.as_ref());
                         Err(NotGranted::Busy(holder))
@@ -158,30 +170,6 @@ impl Attempt {
         }
     }
 
-    fn check_grant(
-        &self,
-        claim: &Claim,
-        ttl: Duration,
-        fences: Fences,
-        sent: BootInstant,
-    ) -> Result<Granted, NotGranted> {
-        let granted_at = self.acquirer.clock().now();
-        let not_granted = if self.acquirer.shared().is_closed_to(self.caller) {
-            NotGranted::ShutDown
-        } else if granted_at >= deadline(sent, ttl) {
-            NotGranted::Failed(late_reply_failure(granted_at.since(sent), ttl))
-        } else {
-            return Ok(Granted {
-                fences,
-                sent,
-                ttl,
-                granted_at,
-            });
-        };
-        self.acquirer.give_up(claim.clone(), ttl);
-        Err(not_granted)
-    }
-
     /// Counts this acquire as failing, until it gets a reply or is dropped.
     fn record_failure(&mut self, key: &Key, failure: &Failure) {
         // A conflict is no outage, and a permanent failure is reported to the caller.
@@ -198,6 +186,22 @@ impl Attempt {
 }
 
 impl Acquirer {
+    /// Releases a grant that came too late.
+    fn check_grant(&self, claim: &Claim, caller: Caller, granted: Granted) -> Result<Granted, NotGranted> {
+        let Granted {
+            sent, ttl, granted_at, ..
+        } = granted;
+        let not_granted = if self.shared().is_closed_to(caller) {
+            NotGranted::ShutDown
+        } else if granted_at >= deadline(sent, ttl) {
+            NotGranted::Failed(late_reply_failure(granted_at.since(sent), ttl))
+        } else {
+            return Ok(granted);
+        };
+        self.give_up(claim.clone(), ttl);
+        Err(not_granted)
+    }
+
     /// Releases a claim that nobody needs any more, in the background.
     pub(crate) fn give_up(&self, claim: Claim, ttl: Duration) {
         release::give_up(self.shared(), self.background(), claim, ttl);

@@ -4,6 +4,7 @@ pub(crate) mod attempt;
 pub(crate) mod position;
 mod several;
 pub(crate) mod task;
+mod turns;
 pub(crate) mod waiter;
 pub(crate) mod waiters;
 
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use crate::acquire::attempt::{Attempt, NotGranted, REPLY_TIMEOUT, new_claim};
 use crate::acquire::position::{QueuePosition, REPLY_GRACE};
+use crate::acquire::turns::Turns;
 use crate::acquire::waiter::Waiter;
 use crate::acquire::waiters::Waiters;
 use crate::backend::{AcquireRequest, BoxFuture, FailureKind};
@@ -39,6 +41,7 @@ pub(crate) type PendingAcquire = BoxFuture<'static, Result<LeaseOwner, LockError
 pub(crate) struct Acquirer {
     pub(crate) keeper: Arc<LeaseKeeper>,
     pub(crate) waiters: Arc<Waiters>,
+    turns: Arc<Turns>,
 }
 
 impl Acquirer {
@@ -49,6 +52,7 @@ impl Acquirer {
         Self {
             keeper: Arc::new(LeaseKeeper::new(shared, background, next_holder)),
             waiters,
+            turns: Arc::default(),
         }
     }
 
@@ -91,11 +95,12 @@ impl Acquirer {
         };
         let (waited, key) = (self.clock().now().since(started), keys.first());
         match (not_granted, position) {
-            (NotGranted::Busy(_), Some(position)) if waited < options.wait.holder.unwrap_or_default() => {
+            (NotGranted::Busy(holder), Some(position)) if waited < options.wait.holder.unwrap_or_default() => {
+                position.record_holder(holder);
                 position.wait().await
             }
             (NotGranted::Busy(holder) | NotGranted::Queued(holder), _) => {
-                Err(LockError::conflict(key.clone(), waited, holder))
+                Err(LockError::conflict(&keys, waited, holder))
             }
             (NotGranted::Failed(failure), _) => Err(failure.into_lock_error(key)),
             (NotGranted::ShutDown, _) => Err(LockError::ShutDown { key: Some(key.clone()) }),
@@ -117,17 +122,14 @@ impl Acquirer {
         };
         // There is time for a second request after one that hangs.
         let longest = (replies_until.since(started) / 2).min(REPLY_TIMEOUT);
-        let request = AcquireRequest {
-            ttl: options.lease.ttl,
-            queue: None,
-        };
+        let request = AcquireRequest::new(options.lease.ttl);
         let mut attempt = Attempt::new(self, options.caller);
         let mut delays = JitteredBackoff::new(FAILURE_BACKOFF.0, FAILURE_BACKOFF.1);
         let mut previous = None;
         loop {
             // The backend releases the claim of a request that failed, which must not hit the next one.
             let claim = new_claim(self.shared(), keys.clone(), options, false);
-            let timeout = longest.min(replies_until.since(clock.now()));
+            let timeout = || longest.min(replies_until.since(clock.now()));
             let not_granted = match attempt.request(&claim, request, timeout).await {
                 Ok(granted) => {
                     let waited = || granted.granted_at.since(started);

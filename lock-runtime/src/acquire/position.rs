@@ -7,6 +7,7 @@ use crate::acquire::waiter::Waiter;
 use crate::acquire::waiters::{KeyWaiters, remove_if_empty, start_task};
 use crate::acquire::{Acquirer, task};
 use crate::error::LockError;
+use crate::holder::StoredLock;
 use crate::lease::lease_owner::LeaseOwner;
 
 /// The time that a caller waits for a last reply of the backend after its wait; the contract allows 1 s.
@@ -35,7 +36,7 @@ impl<'a> QueuePosition<'a> {
             position.waiter.finish(Err(position.waiter.shut_down_error()));
             return position;
         }
-        let Some(queue) = keys.get_mut(position.name()) else {
+        let Some(queue) = keys.get_mut(position.name()).filter(|queue| !queue.has_room) else {
             if !position.waiter.is_plain() {
                 // Calls that can hold the lock together do not wait for each other's first requests.
                 position.tries_itself = true;
@@ -67,6 +68,13 @@ impl<'a> QueuePosition<'a> {
     /// Returns true if the queue was empty, so that the caller must send its own requests.
     pub(crate) fn tries_itself(&self) -> bool {
         self.tries_itself
+    }
+
+    /// Records who was in the way of the caller's own request.
+    pub(crate) fn record_holder(&self, holder: Option<StoredLock>) {
+        if let Some(holder) = holder {
+            self.waiter.busy_key.get_or_init(|| holder.key_index);
+        }
     }
 
     /// Waits for the lock until the caller's wait is over.
@@ -167,7 +175,13 @@ impl<'a> QueuePosition<'a> {
             let index = if self.waiter.is_plain() {
                 usize::from(queue.first_tries)
             } else {
-                queue.waiters.len()
+                // The replies to first requests can come in any order.
+                let started = self.waiter.started();
+                queue
+                    .waiters
+                    .iter()
+                    .rposition(|other| other.started() <= started)
+                    .map_or(0, |index| index + 1)
             };
             queue.waiters.insert(index, Arc::clone(&self.waiter));
         }

@@ -1,7 +1,8 @@
 //! Acquires several locks for one claim: all or none.
 
-use std::sync::Arc;
 use std::time::Duration;
+
+use futures_util::future::join_all;
 
 use crate::acquire::Acquirer;
 use crate::backend::{AcquireRequest, Acquired, AfterRelease, Claim, Failure, Fences, QueueRequest};
@@ -26,20 +27,21 @@ impl Drop for Taken<'_> {
     }
 }
 
-/// Acquires all locks of `claim`, or none. What a backend can give in one step is one request. The steps have the same order for
-/// all claims, so two claims never wait for each other.
+/// Acquires all locks of `claim`, or none. What a backend can give in one step is one request.
+///
+/// The first step goes alone: it is the same for claims for the same locks, so one of them wins. The others follow in parallel.
 ///
 /// Cancel safe: after a drop, all locks are released in the background.
 pub(super) async fn acquire(
     acquirer: &Acquirer,
     claim: &Claim,
     request: AcquireRequest,
-    timeout: Duration,
+    timeout: &(dyn Fn() -> Duration + Sync),
 ) -> Result<Acquired, Failure> {
-    let (backend, clock) = (&acquirer.shared().backend, acquirer.clock());
+    let backend = &acquirer.shared().backend;
     let steps = backend.steps(claim);
     if steps.len() < 2 {
-        return backend.acquire(claim, request, timeout).await;
+        return backend.acquire(claim, request, timeout()).await;
     }
     // A release must not grant one of the locks to a claim that waits for all of them.
     let queue = request.queue.map(|queue| QueueRequest {
@@ -47,57 +49,98 @@ pub(super) async fn acquire(
         ..queue
     });
     let request = AcquireRequest { queue, ..request };
-    let until = clock.now().plus(timeout);
-    // A claim that has waited may have a position in the queue of each lock.
-    let was_waiting = request.is_repeated();
     let mut taken = Taken {
         acquirer,
-        steps: Vec::new(),
+        // A claim that has waited may have a position in the queue of each lock.
+        steps: if request.is_repeated() {
+            steps.clone()
+        } else {
+            Vec::new()
+        },
         ttl: request.ttl,
     };
-    let mut fences = Vec::new();
-    for (index, step) in steps.iter().enumerate() {
-        match backend.acquire(step, request, until.since(clock.now())).await {
-            Ok(Acquired::Granted(granted)) => {
-                taken.steps.push(step.clone());
-                fences.push(granted.first);
-            }
-            refused => {
-                if was_waiting {
-                    taken.steps.extend(steps.iter().skip(index + 1).cloned());
-                }
-                if release(&mut taken).await || !matches!(refused, Ok(Acquired::Queued(_))) {
-                    return refused;
-                }
-                // The release may still arrive. It must not end a lease that the same claim gets later.
-                taken.steps.push(step.clone());
-                return Err(Failure::transient(
-                    "one of several locks was given back, and the server has not confirmed that",
-                ));
-            }
+    let mut replies = vec![backend.acquire(&steps[0], request, timeout()).await];
+    if let [Ok(Acquired::Granted { .. })] = replies[..] {
+        taken.steps.clone_from(&steps);
+        let timeout = timeout();
+        replies.extend(join_all(steps[1..].iter().map(|step| backend.acquire(step, request, timeout))).await);
+    }
+    if let Some(index) = worst_refusal(&replies) {
+        // After other replies, the backend cleans up itself.
+        let is_left = |(other, _): &(usize, &Claim)| match replies.get(*other) {
+            Some(reply) => *other != index && matches!(reply, Ok(Acquired::Granted { .. } | Acquired::Queued(_))),
+            None => request.is_repeated(),
+        };
+        let left: Vec<_> = steps
+            .iter()
+            .enumerate()
+            .filter(is_left)
+            .map(|(_, step)| step.clone())
+            .collect();
+        let refusal = replies.swap_remove(index);
+        let is_queued = matches!(refusal, Ok(Acquired::Queued(_)));
+        taken.steps = left.iter().chain(is_queued.then_some(&steps[index])).cloned().collect();
+        let is_confirmed = release(acquirer, &left, request.ttl).await;
+        if is_queued && !is_confirmed {
+            // A release may still arrive. It must not end a lease that the same claim gets later.
+            taken.steps = vec![steps[index].clone()];
+            return Err(Failure::transient(
+                "one of several locks was given back, and the server has not confirmed that",
+            ));
         }
+        taken.steps.clear();
+        return refusal.map(|refusal| for_claim(refusal, &steps[index], claim));
     }
+    let grants = replies.iter().filter_map(|reply| match reply {
+        Ok(Acquired::Granted { fences, free_permits }) => Some((fences.first, *free_permits)),
+        _ => None,
+    });
+    let (fences, free_permits): (Vec<_>, Vec<_>) = grants.unzip();
     let fence = fences.iter().copied().max().unwrap_or(Fence::from(0));
-    for (step, _) in steps.iter().zip(&fences).filter(|(_, own)| **own < fence) {
-        backend
-            .raise_fence(step.name(), fence, until.since(clock.now()))
-            .await?;
-    }
+    let (behind, timeout) = (steps.iter().zip(&fences).filter(|(_, own)| **own < fence), timeout());
+    let raised: Vec<_> = behind
+        .map(|(step, _)| backend.raise_fence(step.name(), fence, timeout))
+        .collect();
+    join_all(raised).await.into_iter().collect::<Result<(), _>>()?;
     taken.steps.clear();
-    Ok(Acquired::Granted(Fences::one(fence)))
+    Ok(Acquired::Granted {
+        fences: Fences::one(fence),
+        free_permits: free_permits.into_iter().min().unwrap_or(0),
+    })
 }
 
-/// Releases the locks that were taken, and waits for the replies, so that nobody finds them taken after this call. Returns false if a
-/// request may still arrive.
-async fn release(taken: &mut Taken<'_>) -> bool {
-    let (shared, clock) = (Arc::clone(taken.acquirer.shared()), taken.acquirer.clock());
-    let mut is_confirmed = true;
-    while let Some(step) = taken.steps.last() {
-        let sent = clock.now();
-        // The backend repeats a release that fails.
-        let released = release_each(&shared, step, AfterRelease::Nothing, taken.ttl).await;
-        is_confirmed &= released.is_ok() && clock.now().since(sent) < SLOW_RELEASE;
-        taken.steps.pop();
+/// Returns the index of the reply that counts for the whole claim. `None`: all are grants.
+///
+/// The claim may be used again only after `Queued`, so that counts only if no step has another refusal.
+fn worst_refusal(replies: &[Result<Acquired, Failure>]) -> Option<usize> {
+    let ranked = replies.iter().enumerate().filter_map(|(index, reply)| match reply {
+        Err(failure) if failure.kind.is_final() => Some((0, index)),
+        Err(_) => Some((1, index)),
+        Ok(Acquired::Busy(_)) => Some((2, index)),
+        Ok(Acquired::Queued(_)) => Some((3, index)),
+        Ok(Acquired::Granted { .. }) => None,
+    });
+    ranked.min().map(|(_, index)| index)
+}
+
+/// Turns the reply to one step into one to the whole claim, whose keys have other indices.
+fn for_claim(mut reply: Acquired, step: &Claim, claim: &Claim) -> Acquired {
+    if let Acquired::Busy(Some(holder)) | Acquired::Queued(Some(holder)) = &mut reply {
+        let busy = step.keys.all().get(holder.key_index);
+        holder.key_index = claim.keys.all().iter().position(|key| Some(key) == busy).unwrap_or(0);
     }
-    is_confirmed
+    reply
+}
+
+/// Releases these steps, and waits for the replies, so that nobody finds their locks taken after this call. Returns false if a request
+/// may still arrive.
+async fn release(acquirer: &Acquirer, steps: &[Claim], ttl: Duration) -> bool {
+    let (clock, sent) = (acquirer.clock(), acquirer.clock().now());
+    // The backend repeats a release that fails.
+    let releases: Vec<_> = steps
+        .iter()
+        .map(|step| release_each(acquirer.shared(), step, AfterRelease::Nothing, ttl))
+        .collect();
+    let released = join_all(releases).await;
+    released.iter().all(Result::is_ok) && clock.now().since(sent) < SLOW_RELEASE
 }

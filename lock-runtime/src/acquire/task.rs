@@ -3,12 +3,15 @@
 //! It runs on the background runtime and has a claim of its own. The first of the [waiters](crate::acquire::waiters)
 //! gets what is granted. If the backend has a queue, the tasks of all processes have positions there.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Notify;
 
 use crate::acquire::attempt::{Attempt, Granted, NotGranted, REPLY_TIMEOUT, new_claim, wall_time};
+use crate::acquire::turns::Turn;
 use crate::acquire::waiter::Waiter;
 use crate::acquire::waiters::{FENCES_PER_GRANT, NextStep, hand_off_budget};
 use crate::acquire::{Acquirer, FAILURE_BACKOFF};
@@ -20,6 +23,7 @@ use crate::background::clock::BootInstant;
 use crate::error::LockError;
 use crate::holder::StoredLock;
 use crate::key::Key;
+use crate::lease::state::deadline;
 use crate::options::{Caller, LockMode};
 
 /// The longest ttl of a lock that a release grants to the first queue position. It bounds how long the lock stays taken
@@ -27,10 +31,12 @@ use crate::options::{Caller, LockMode};
 const GRANT_TTL: Duration = Duration::from_millis(1_500);
 /// The delay before a grant that came by a message is renewed. A shorter body needs no renewal.
 const FIRST_RENEWAL_DELAY: Duration = Duration::from_millis(50);
-/// The time that the first caller has for its own requests before this task starts for the callers behind it.
-const FIRST_TRY_TIMEOUT: Duration = Duration::from_millis(100);
+/// The time that this task gives callers to act before it goes on for the others: to send their own requests, or to leave with a result.
+const CALLER_TIMEOUT: Duration = Duration::from_millis(100);
 /// The ttl of a queue position is the delay until its next request, and this time.
 const QUEUE_POSITION_GRACE: Duration = Duration::from_secs(1);
+/// The most waiters that are admitted together with the first one. Their requests must all get a reply within one timeout.
+const MAX_BATCH: u32 = 500;
 
 /// Acquires the lock `name` until no waiter needs the backend. `changed`: notified when waiters come or leave.
 pub(crate) async fn run(acquirer: Acquirer, name: String, changed: Arc<Notify>) {
@@ -108,7 +114,7 @@ impl AcquireTask {
         tokio::select! {
             biased;
             () = self.changed.notified() => {}
-            () = clock.sleep_until(clock.now().plus(FIRST_TRY_TIMEOUT)) => self.acquirer.waiters.skip_first(&self.name),
+            () = clock.sleep_until(clock.now().plus(CALLER_TIMEOUT)) => self.acquirer.waiters.skip_first(&self.name),
         }
     }
 
@@ -122,10 +128,29 @@ impl AcquireTask {
         let mut failures = JitteredBackoff::new(FAILURE_BACKOFF.0, FAILURE_BACKOFF.1);
         let mut claim = TaskClaim::new(&self.acquirer, waiter, waiter.options.lease.ttl);
         let mut is_first_request = true;
+        let mut turn = None;
+        self.queue_for_turn(&mut turn, waiter, waiter.busy_key.get().copied());
         loop {
             let NextStep::Waiter(_) = self.next_step() else {
                 return;
             };
+            let calls = waiters.count(&self.name);
+            let calls_behind = turn.as_ref().map_or(Some(0), |turn| turn.check(calls));
+            if calls_behind.is_none() {
+                if claim.requests > 0 {
+                    claim = TaskClaim::new(&self.acquirer, waiter, claim.ttl);
+                }
+                // An overdue waiter needs a last reply, to tell a conflict from an outage.
+                if !waiters.any_overdue(&self.name) {
+                    // The timer only keeps the number of calls current.
+                    tokio::select! {
+                        biased;
+                        () = self.changed.notified() => {}
+                        () = clock.sleep_until(clock.now().plus(longest.max(CALLER_TIMEOUT))) => {}
+                    }
+                    continue;
+                }
+            }
             let now = clock.now();
             if !std::mem::take(&mut is_first_request)
                 && waiters.is_busy_now(&self.name, now)
@@ -143,21 +168,22 @@ impl AcquireTask {
                 } else {
                     1
                 },
-                calls: waiters.count(&self.name),
+                calls: calls + calls_behind.unwrap_or(0),
                 grant_ttl: claim.ttl.min(GRANT_TTL),
-                waited: now.since(waiter.started()),
                 position_ttl: check_delay + QUEUE_POSITION_GRACE,
             };
-            let (ttl, queue) = (claim.ttl, Some(request));
+            let acquire = AcquireRequest {
+                ttl: claim.ttl,
+                waited: now.since(waiter.started()),
+                queue: calls_behind.map(|_| request),
+            };
             claim.position_ttl = request.position_ttl;
             let sent = clock.now();
-            let reply = attempt
-                .request(&claim.claim, AcquireRequest { ttl, queue }, REPLY_TIMEOUT)
-                .await;
+            let reply = attempt.request(&claim.claim, acquire, || REPLY_TIMEOUT).await;
             let not_granted = match reply {
                 Ok(granted) => {
                     claim.is_stored = true;
-                    match self.grant_to_first(&mut claim, granted, false) {
+                    match self.admit(&mut claim, granted).await {
                         Ok(()) => return,
                         Err(OtherTtl) => continue,
                     }
@@ -169,6 +195,7 @@ impl AcquireTask {
                 NotGranted::Busy(holder) | NotGranted::Queued(holder) => {
                     claim.answered_at = sent;
                     waiters.record_busy(&self.name, holder.as_ref(), clock.now());
+                    self.queue_for_turn(&mut turn, waiter, holder.as_ref().map(|holder| holder.key_index));
                     if self.refuse_if_overdue(&not_granted) {
                         return;
                     }
@@ -180,10 +207,16 @@ impl AcquireTask {
             if self.refuse(&not_granted) {
                 return;
             }
+            if turn.as_ref().is_some_and(|turn| turn.check(calls).is_none())
+                && matches!(not_granted, NotGranted::Queued(_))
+            {
+                // Its position must go now, or it would be in the way of the task whose turn it is.
+                continue;
+            }
             let notification = self
                 .wait_before_retry(&mut *claim.subscription, &not_granted, check_delay, failures.next())
                 .await;
-            if let Notification::Granted { fence, request_number } = notification
+            if let Some(Notification::Granted { fence, request_number }) = notification
                 // Another request may have been answered since this grant, which was over by then.
                 && request_number == claim.requests
                 // The lease counts from the last request with a reply, because the time of the grant is unknown. It must be long
@@ -195,14 +228,21 @@ impl AcquireTask {
                         first: fence,
                         count: request.fences,
                     },
+                    free_permits: 0,
                     sent: claim.answered_at,
                     ttl: request.grant_ttl,
                     granted_at: clock.now(),
                 };
-                if self.grant_to_first(&mut claim, granted, true).is_ok() {
+                if self.grant_to_first(&mut claim, granted, Grant::ByMessage).is_ok() {
                     return;
                 }
-            } else if claim.is_stored {
+                continue;
+            }
+            #[cfg(feature = "queue")]
+            if notification.is_some() {
+                self.look_for_result(&mut claim).await;
+            }
+            if claim.is_stored {
                 // So that a later grant shows since when the lock is held, and not since when its holder waited.
                 claim.claim.value.since = wall_time();
             } else {
@@ -221,38 +261,136 @@ impl AcquireTask {
         are_overdue
     }
 
-    /// Gives the lock to the first waiter. If there is none, the drop of the claim releases it.
-    fn grant_to_first(&self, claim: &mut TaskClaim<'_>, granted: Granted, by_message: bool) -> Result<(), OtherTtl> {
-        let waiters = &self.acquirer.waiters;
-        loop {
-            let Some(waiter) = waiters.first(&self.name) else {
-                return Ok(());
-            };
-            let options = &waiter.options;
-            // A longer lease is not used either: a renewal would shorten it, and its holder would notice that too late.
-            if claim.ttl != options.lease.ttl || (by_message && options.lease.renew_every.is_none()) {
-                claim.ttl = options.lease.ttl;
-                return Err(OtherTtl);
-            }
-            let mut lease = granted.lease(claim.claim.clone(), &options.lease);
-            let remaining = lease.deadline.since(granted.granted_at);
-            if by_message {
-                // The lease has a short ttl. Its first renewal gives it the whole one.
-                let soon = granted.granted_at.plus((remaining / 4).min(FIRST_RENEWAL_DELAY));
-                lease.next_renewal = lease.next_renewal.min(soon);
-            }
-            let holder = StoredLock {
-                value: claim.claim.value.text(),
-                remaining: Some(remaining),
-            };
-            // `None`: the waiter has given up in this moment.
-            if let Some(others) = waiters.take_first(&self.name, &waiter, &holder, granted.granted_at) {
-                lease.hand_offs = hand_off_budget(granted.granted_at, granted.fences.count, others);
-                claim.is_stored = false;
-                waiter.grant(lease, Arc::clone(&self.acquirer.keeper));
-                return Ok(());
+    /// Reads the result of `once` for the calls that wait for it. If there is one, they need no lock.
+    #[cfg(feature = "queue")]
+    async fn look_for_result(&self, claim: &mut TaskClaim<'_>) {
+        let (shared, name) = (self.acquirer.shared(), &self.name);
+        // An overdue waiter has time for one more request only, and reads the result itself after a conflict.
+        if !shared.result_waiters.has(name) || self.acquirer.waiters.any_overdue(name) {
+            return;
+        }
+        let read = shared.result_waiters.begin_read();
+        // After a failure, the first waiter reads it under the lock.
+        let Ok(Some(record)) = shared.backend.recall(name, REPLY_TIMEOUT).await else {
+            return;
+        };
+        if claim.is_stored {
+            // Before the calls return, because a release may have granted the lock to the claim. The backend repeats it after a failure.
+            let (after, ttl) = (crate::backend::AfterRelease::Nothing, claim.ttl + claim.position_ttl);
+            drop(shared.backend.release(&claim.claim, after, ttl).await);
+            claim.is_stored = false;
+        }
+        shared.result_waiters.publish(name, read, &record);
+        let limit = self.acquirer.clock().now().plus(CALLER_TIMEOUT);
+        let _all_gone_or_not = self
+            .acquirer
+            .background()
+            .timeout_at(limit, self.changed.notified())
+            .await;
+    }
+
+    /// Lets a call for several locks wait for its [`Turn`] at the key with this index, unless it does already.
+    fn queue_for_turn<'a>(&'a self, turn: &mut Option<Turn<'a>>, waiter: &Waiter, busy_key: Option<usize>) {
+        // Calls that can hold a lock together must be able to get it together.
+        if waiter.keys.are_several()
+            && waiter.options.mode == LockMode::Exclusive
+            && let Some(key) = busy_key.and_then(|index| waiter.keys.all().get(index))
+            && turn.as_ref().is_none_or(|turn| turn.name() != key.name())
+        {
+            *turn = Some(self.acquirer.turns.join(key.name(), waiter.started(), &self.changed));
+        }
+    }
+
+    /// Gives the lock to the first waiter, and acquires it for those behind it that fit, too.
+    async fn admit(&self, claim: &mut TaskClaim<'_>, granted: Granted) -> Result<(), OtherTtl> {
+        let room = match claim.claim.value.mode {
+            LockMode::Exclusive => 0,
+            LockMode::Permits(_) => granted.free_permits.min(MAX_BATCH),
+            LockMode::Shared => MAX_BATCH,
+        };
+        let batch = self.acquirer.waiters.begin_batch(&self.name, room as usize);
+        if batch.is_empty() {
+            return self.grant_to_first(claim, granted, Grant::ByReply);
+        }
+        let replies: FuturesUnordered<_> = batch.iter().map(|waiter| self.request_for(waiter)).collect();
+        let mut replies = pin!(replies.peekable());
+        // The first waiter gets its lease when these requests have arrived. If its release came before them, it would pass the lock
+        // to a later writer.
+        let remaining = deadline(granted.sent, granted.ttl).since(granted.granted_at);
+        let limit = granted.granted_at.plus(remaining / 4);
+        let _arrived_or_slow = self
+            .acquirer
+            .background()
+            .timeout_at(limit, replies.as_mut().peek())
+            .await;
+        let granted_at = self.acquirer.clock().now();
+        let first = self.grant_to_first(claim, Granted { granted_at, ..granted }, Grant::InBatch);
+        while let Some((waiter, claim, reply)) = replies.next().await {
+            // After a refusal or a failure the waiter stays in the queue, and the next request finds the reason.
+            if let Ok(granted) = reply
+                && !self.grant_to(waiter, &claim, granted, Grant::InBatch)
+            {
+                self.acquirer.give_up(claim, granted.ttl);
             }
         }
+        self.acquirer.waiters.end_batch(&self.name);
+        first
+    }
+
+    /// Sends one request for a waiter, with a claim that does not join the backend's queue.
+    async fn request_for<'a>(&self, waiter: &'a Arc<Waiter>) -> (&'a Arc<Waiter>, Claim, Result<Granted, NotGranted>) {
+        let claim = new_claim(self.acquirer.shared(), waiter.keys.clone(), &waiter.options, false);
+        let request = AcquireRequest {
+            waited: self.acquirer.clock().now().since(waiter.started()),
+            ..AcquireRequest::new(waiter.options.lease.ttl)
+        };
+        let mut attempt = Attempt::new(&self.acquirer, Caller::InBody);
+        let reply = attempt.request(&claim, request, || REPLY_TIMEOUT).await;
+        (waiter, claim, reply)
+    }
+
+    /// Gives the lock to the first waiter. If there is none, the drop of the claim releases it.
+    fn grant_to_first(&self, claim: &mut TaskClaim<'_>, granted: Granted, how: Grant) -> Result<(), OtherTtl> {
+        while let Some(waiter) = self.acquirer.waiters.first(&self.name) {
+            let options = &waiter.options.lease;
+            // A longer lease is not used either: a renewal would shorten it, and its holder would notice that too late.
+            if claim.ttl != options.ttl || (how == Grant::ByMessage && options.renew_every.is_none()) {
+                claim.ttl = options.ttl;
+                return Err(OtherTtl);
+            }
+            if self.grant_to(&waiter, &claim.claim, granted, how) {
+                claim.is_stored = false;
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the claim's lease to a waiter. Returns false if that one has given up, or has another lease by now.
+    fn grant_to(&self, waiter: &Arc<Waiter>, claim: &Claim, granted: Granted, how: Grant) -> bool {
+        let (waiters, now) = (&self.acquirer.waiters, granted.granted_at);
+        let mut lease = granted.lease(claim.clone(), &waiter.options.lease);
+        let remaining = lease.deadline.since(now);
+        if how == Grant::ByMessage {
+            // The lease has a short ttl. Its first renewal gives it the whole one.
+            let soon = now.plus((remaining / 4).min(FIRST_RENEWAL_DELAY));
+            lease.next_renewal = lease.next_renewal.min(soon);
+        }
+        let holder = StoredLock {
+            value: claim.value.text(),
+            remaining: Some(remaining),
+            key_index: 0,
+        };
+        let Some(others) = waiters.take(&self.name, waiter, &holder, now) else {
+            return false;
+        };
+        if how != Grant::InBatch {
+            // The lock is full, which is the last reply that overdue waiters need.
+            self.refuse(&NotGranted::Busy(Some(holder)));
+        }
+        lease.hand_offs = hand_off_budget(now, granted.fences.count, others);
+        waiter.grant(lease, Arc::clone(&self.acquirer.keeper));
+        true
     }
 
     /// Refuses overdue waiters, or all waiters if the error is final. Returns true if it refused all.
@@ -273,7 +411,7 @@ impl AcquireTask {
         not_granted: &NotGranted,
         check_delay: Duration,
         delay: Duration,
-    ) -> Notification {
+    ) -> Option<Notification> {
         let clock = self.acquirer.clock();
         let now = clock.now();
         let next = match not_granted {
@@ -287,11 +425,21 @@ impl AcquireTask {
         let listens = matches!(not_granted, NotGranted::Busy(_) | NotGranted::Queued(_));
         tokio::select! {
             biased;
-            notification = subscription.notified(), if listens => notification,
-            () = self.changed.notified() => Notification::Changed,
-            () = clock.sleep_until(next) => Notification::Changed,
+            notification = subscription.notified(), if listens => Some(notification),
+            () = self.changed.notified() => None,
+            () = clock.sleep_until(next) => None,
         }
     }
+}
+
+/// How a grant has come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Grant {
+    ByReply,
+    /// A release has made it, with a short ttl.
+    ByMessage,
+    /// By a reply, while requests for other waiters are on their way.
+    InBatch,
 }
 
 /// The first waiter needs a lease with another ttl, which the next request asks for.

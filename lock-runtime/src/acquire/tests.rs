@@ -16,7 +16,7 @@ const LONG: Duration = Duration::from_secs(100);
 const BUSY: Acquired = Acquired::Busy(None);
 
 fn granted() -> Acquired {
-    Acquired::Granted(Fences::one(Fence::from(7)))
+    Acquired::granted(Fences::one(Fence::from(7)))
 }
 
 /// Waits this long for a holder. Its checks are so rare that only a notification or a ttl can wake it.
@@ -176,7 +176,14 @@ async fn a_waiter_asks_again_when_the_ttl_of_the_holder_is_over() {
     let busy = |left| {
         let value = "other".to_owned();
         let remaining = Some(ms(left));
-        (AT_ONCE, Ok(Acquired::Busy(Some(StoredLock { value, remaining }))))
+        (
+            AT_ONCE,
+            Ok(Acquired::Busy(Some(StoredLock {
+                value,
+                remaining,
+                key_index: 0,
+            }))),
+        )
     };
     let backend = Scripted::default().acquires([busy(3_000), busy(3_009), busy(100), (AT_ONCE, Ok(granted()))]);
     let (backend, manager) = backend.manager();

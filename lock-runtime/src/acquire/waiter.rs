@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Poll, Waker};
 
 use crate::acquire::waiters::queue_name;
@@ -22,6 +22,8 @@ pub(crate) struct Waiter {
     /// See [`queue_name`]. `None`: the name of the lock.
     queue_name: Option<String>,
     pub(crate) options: ResolvedOptions,
+    /// The index of the key that was taken at the caller's own request.
+    pub(crate) busy_key: OnceLock<usize>,
     telemetry: Telemetry,
     started: BootInstant,
     /// The wait is over, and the caller waits only for a last reply.
@@ -47,6 +49,7 @@ impl Waiter {
             keys,
             queue_name,
             options,
+            busy_key: OnceLock::new(),
             telemetry,
             started,
             overdue: AtomicBool::new(false),
@@ -82,7 +85,7 @@ impl Waiter {
 
     /// Makes the error of a wait that ended while `holder` had the lock. `None`: the holder is unknown.
     pub(crate) fn conflict_error(&self, now: BootInstant, holder: Option<StoredLock>) -> LockError {
-        LockError::conflict(self.key().clone(), now.since(self.started), holder)
+        LockError::conflict(&self.keys, now.since(self.started), holder)
     }
 
     pub(crate) fn shut_down_error(&self) -> LockError {

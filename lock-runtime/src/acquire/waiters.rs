@@ -4,6 +4,8 @@
 //! is handed to the next waiter without a request to the backend. The backend still sees one claim; the next lease has the next
 //! fence of the grant, the confirmed deadline, and the options of its own call. This goes on for as many waiters as there were
 //! at the grant, and for [`HAND_OFF_PERIOD`] at most, because other processes wait, too.
+//!
+//! If the lock has room for more holders after a grant, the task asks for all waiters that fit, in one write.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
@@ -48,6 +50,8 @@ pub(super) struct KeyWaiters {
     pub(super) waiters: VecDeque<Arc<Waiter>>,
     /// The first waiter still sends its own first requests.
     pub(super) first_tries: bool,
+    /// The lock has room for all waiters and more, and their requests are on their way. A new caller need not queue behind them.
+    pub(super) has_room: bool,
     /// The time of the last "busy" reply of the backend.
     busy_at: Option<BootInstant>,
     /// The last known holder, and when it was known.
@@ -124,29 +128,41 @@ impl Waiters {
         u64::try_from(count).unwrap_or(u64::MAX)
     }
 
-    /// Removes `waiter` if it is still the first, because it gets a lease. Refuses the overdue waiters behind
-    /// it, because the lock is taken. `holder`: what the backend has stored for the lease. Returns how many others wait.
-    /// `None`: it was not the first.
-    pub(crate) fn take_first(
-        &self,
-        name: &str,
-        waiter: &Arc<Waiter>,
-        holder: &StoredLock,
-        now: BootInstant,
-    ) -> Option<u64> {
+    /// Returns true if a waiter waits only for a last reply.
+    pub(crate) fn any_overdue(&self, name: &str) -> bool {
+        let keys = self.keys();
+        let mut waiters = keys.get(name).into_iter().flat_map(|queue| &queue.waiters);
+        waiters.any(|waiter| waiter.is_overdue())
+    }
+
+    /// Returns the waiters behind the first one, at most `room`. They stay in the queue. Call [`end_batch`](Self::end_batch) when their
+    /// requests have ended.
+    pub(crate) fn begin_batch(&self, name: &str, room: usize) -> Vec<Arc<Waiter>> {
+        let mut keys = self.keys();
+        let Some(queue) = keys.get_mut(name) else {
+            return Vec::new();
+        };
+        let batch: Vec<_> = queue.waiters.iter().skip(1).take(room).cloned().collect();
+        queue.has_room = (1..room).contains(&batch.len());
+        batch
+    }
+
+    pub(crate) fn end_batch(&self, name: &str) {
+        if let Some(queue) = self.keys().get_mut(name) {
+            queue.has_room = false;
+        }
+    }
+
+    /// Removes `waiter`, because it gets a lease. `holder`: what the backend has stored for the lease. Returns how many others wait
+    /// and are not overdue. `None`: it does not wait any more.
+    pub(crate) fn take(&self, name: &str, waiter: &Arc<Waiter>, holder: &StoredLock, now: BootInstant) -> Option<u64> {
         let mut keys = self.keys();
         let queue = keys.get_mut(name)?;
-        queue.waiters.front().filter(|first| Arc::ptr_eq(first, waiter))?;
-        queue.waiters.pop_front();
+        let index = queue.waiters.iter().position(|other| Arc::ptr_eq(other, waiter))?;
+        queue.waiters.remove(index);
         (queue.holder, queue.missing_reply) = (Some((holder.clone(), now)), None);
-        let (overdue, waiting): (VecDeque<_>, _) = queue.waiters.drain(..).partition(|waiter| waiter.is_overdue());
-        queue.waiters = waiting;
-        let others = queue.waiters.len();
+        let others = queue.waiters.iter().filter(|other| !other.is_overdue()).count();
         remove_if_empty(&mut keys, name);
-        drop(keys);
-        for waiter in overdue {
-            waiter.finish(Err(waiter.conflict_error(now, Some(holder.clone()))));
-        }
         Some(u64::try_from(others).unwrap_or(u64::MAX))
     }
 

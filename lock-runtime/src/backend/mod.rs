@@ -150,12 +150,22 @@ impl OwnerToken {
 /// The reply to an acquire.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Acquired {
-    /// The claim holds the lock.
-    Granted(Fences),
+    /// The claim holds the lock. `free_permits`: how many more claims like it fit now; 0 for a claim without permits.
+    Granted { fences: Fences, free_permits: u32 },
     /// Another claim holds the lock. `None`: the backend did not say which. The next request needs a new claim.
     Busy(Option<StoredLock>),
     /// Another claim holds the lock, and this one has a position in the backend's queue. Use it for the next request, too.
     Queued(Option<StoredLock>),
+}
+
+impl Acquired {
+    /// The grant of a claim without permits.
+    pub(crate) const fn granted(fences: Fences) -> Self {
+        Self::Granted {
+            fences,
+            free_permits: 0,
+        }
+    }
 }
 
 /// Consecutive fences that belong to one grant. The claim uses the first one; the others are for the waiters of its own
@@ -177,11 +187,22 @@ impl Fences {
 pub(crate) struct AcquireRequest {
     /// The ttl of the lease if this request gets the lock.
     pub(crate) ttl: Duration,
-    /// `None`: the claim does not wait.
+    /// For how long its caller has waited. Positions in the backend's queue that came later are not in the claim's way.
+    pub(crate) waited: Duration,
+    /// `None`: the claim does not join the backend's queue.
     pub(crate) queue: Option<QueueRequest>,
 }
 
 impl AcquireRequest {
+    /// The request of a caller that has not waited.
+    pub(crate) const fn new(ttl: Duration) -> Self {
+        Self {
+            ttl,
+            waited: Duration::ZERO,
+            queue: None,
+        }
+    }
+
     /// How many fences the claim wants. A backend may give fewer.
     pub(crate) fn fences(&self) -> u64 {
         self.queue.map_or(1, |queue| queue.fences)
@@ -206,8 +227,6 @@ pub(crate) struct QueueRequest {
     /// The ttl of the lease if a release grants the lock to this claim later. It is short, because the claim's process
     /// may be dead; a living one renews the lease. Zero: a release cannot grant it the lock, and notifies it instead.
     pub(crate) grant_ttl: Duration,
-    /// For how long the claim has waited.
-    pub(crate) waited: Duration,
     /// How long the claim keeps its queue position without another request.
     pub(crate) position_ttl: Duration,
 }

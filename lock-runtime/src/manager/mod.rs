@@ -6,7 +6,7 @@ pub(crate) mod results;
 
 use std::collections::HashMap;
 use std::fmt;
-use std::future::{Future, ready};
+use std::future::{Future, pending, ready};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -18,13 +18,14 @@ use uuid::Uuid;
 
 use crate::acquire::{Acquirer, PendingAcquire};
 use crate::backend::memory::MemoryBackend;
-use crate::backend::{Backend, Failure};
+use crate::backend::{Backend, BoxFuture, Failure};
 use crate::background::clock::{Clock, ClockSource};
 use crate::background::runtime::BackgroundRuntime;
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
 use crate::holder::Holder;
 use crate::key::{Key, Keys};
+use crate::lease::lease_owner::LeaseOwner;
 use crate::lease::reentrancy::{self, SurroundingLease};
 use crate::manager::holders::Holders;
 use crate::metrics::{AcquireMetrics, HoldEnd};
@@ -226,25 +227,36 @@ impl LockManager {
 
     /// Starts to acquire a lock. A re-entrant call joins the surrounding lease. Call it in the caller's first poll.
     pub(crate) fn acquire(&self, keys: impl Into<Keys>, options: &CallOptions) -> PendingAcquire {
-        let (shared, mut keys) = (&self.0.shared, keys.into());
+        self.acquire_unless(keys.into(), options, pending())
+    }
+
+    /// As [`acquire`](Self::acquire), but gives up when `needless` ends, and returns its output as the error.
+    fn acquire_unless<E: From<LockError> + Send + 'static>(
+        &self,
+        mut keys: Keys,
+        options: &CallOptions,
+        needless: impl Future<Output = E> + Send + 'static,
+    ) -> BoxFuture<'static, Result<LeaseOwner, E>> {
+        let shared = &self.0.shared;
         let checked = keys
             .try_change(|key| shared.add_namespace(key))
             .and_then(|()| shared.resolve_options(options, keys.first()));
         let mut resolved = match checked {
             Ok(resolved) => resolved,
-            Err(error) => return Box::pin(ready(Err(error))),
+            Err(error) => return Box::pin(ready(Err(error.into()))),
         };
         let (held, caller) = reentrancy::find_held(shared, &keys, resolved.mode);
         if let Some(held) = held {
             let key = keys.first().clone();
-            return Box::pin(ready(match held {
+            let joined = match held {
                 SurroundingLease::Covers(owner) if options.reentrant => match owner.inner().loss() {
                     None => Ok(owner),
                     Some(reason) => Err(LockError::Lost { key, reason }),
                 },
                 SurroundingLease::Covers(_) => Err(LockError::Reentered { key, wants_more: false }),
                 SurroundingLease::Overlaps(key) => Err(LockError::Reentered { key, wants_more: true }),
-            }));
+            };
+            return Box::pin(ready(joined.map_err(E::from)));
         }
         resolved.caller = caller;
         let manager = Arc::clone(&self.0);
@@ -258,13 +270,20 @@ impl LockManager {
             }
             let acquirer = manager.acquirer(keys.first())?;
             let metrics = AcquireMetrics::start(lock, on_conflict, acquirer.keeper.background.clock.reader());
-            let outcome = acquirer.acquire(keys, resolved).await;
+            let outcome = tokio::select! {
+                biased;
+                reason = needless => {
+                    metrics.discard();
+                    return Err(reason);
+                }
+                outcome = acquirer.acquire(keys, resolved) => outcome,
+            };
             metrics.finish(outcome.as_ref().map(|owner| owner.inner().granted_at().since_origin()));
             match &outcome {
                 Ok(owner) => owner.inner().enter_shield(),
                 Err(error) => telemetry::conflict(error, manager.shared.redact_keys),
             }
-            outcome
+            Ok(outcome?)
         }))
     }
 

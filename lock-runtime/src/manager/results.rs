@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use serde_json::value::RawValue;
 
 use crate::backend::retry::retry;
@@ -39,6 +40,19 @@ enum Found {
     Lock(LeaseOwner),
     /// It returns the value of this record.
     Record(String),
+}
+
+/// Why a call with `once` has not got the lock.
+enum NotAcquired {
+    /// Another call has read the result meanwhile.
+    Record(String),
+    Error(LockError),
+}
+
+impl From<LockError> for NotAcquired {
+    fn from(error: LockError) -> Self {
+        Self::Error(error)
+    }
 }
 
 impl LockManager {
@@ -108,6 +122,9 @@ impl LockManager {
         background: &Arc<BackgroundRuntime>,
     ) -> Result<Found, LockError> {
         let wait = self.0.shared.resolve_options(options, key)?.wait;
+        let (shared, mut named) = (&self.0.shared, key.clone());
+        shared.add_namespace(&mut named)?;
+        let waiter = shared.result_waiters.subscribe(named.name());
         if let Ok(Some(record)) = self.recall(key, FIRST_LOOK_TIMEOUT).await? {
             return Ok(Found::Record(record));
         }
@@ -115,23 +132,35 @@ impl LockManager {
         let timeout = || deadline.left().clamp(FIRST_LOOK_TIMEOUT, INSPECT_TIMEOUT);
         let mut options = *options;
         loop {
-            let mut owner = match self.acquire(key.clone(), &options).await {
+            let mut owner = match self
+                .acquire_unless(key.clone().into(), &options, waiter.record().map(NotAcquired::Record))
+                .await
+            {
                 Ok(owner) => owner,
-                Err(error) if error.is_conflict() => {
+                Err(NotAcquired::Record(record)) => return Ok(Found::Record(record)),
+                Err(NotAcquired::Error(error)) if error.is_conflict() => {
                     // The holder may have succeeded a moment ago.
                     let record = self.recall(key, timeout()).await?;
                     return record.ok().flatten().map(Found::Record).ok_or(error);
                 }
-                Err(error) => return Err(error),
+                Err(NotAcquired::Error(error)) => return Err(error),
             };
             // The holder before may have succeeded since the first look. The lock is kept after a failure: other replicas have
             // skipped their calls because this one holds it.
-            let (backend, name) = (&self.0.shared.backend, owner.inner().claim.name());
-            let look = Deadline::after(background, timeout());
-            let record = retry(&look, look.left(), |attempt| backend.recall(name, attempt.left())).await;
+            let (look, read) = (
+                Deadline::after(background, timeout()),
+                shared.result_waiters.begin_read(),
+            );
+            let record = retry(&look, look.left(), |attempt| {
+                shared.backend.recall(named.name(), attempt.left())
+            })
+            .await;
             let lost = owner.inner().loss();
             if matches!(record, Ok(None)) && lost.is_none() {
                 return Ok(Found::Lock(owner));
+            }
+            if let Ok(Some(record)) = &record {
+                shared.result_waiters.publish(named.name(), read, record);
             }
             if let Some(pending) = owner.release() {
                 wait_released(pending).await;

@@ -1,6 +1,8 @@
 //! The values that all layers of one manager share: the backend, the defaults, the state of a shutdown.
 
 pub(crate) mod outage_log;
+#[cfg(feature = "queue")]
+mod result_waiters;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -39,6 +41,8 @@ pub(crate) struct Shared {
     /// Set by the first use of stored calls. `None` inside: the backend cannot store calls.
     #[cfg(feature = "queue")]
     jobs: std::sync::OnceLock<Option<Arc<dyn crate::backend::job_store::JobStore>>>,
+    #[cfg(feature = "queue")]
+    pub(crate) result_waiters: result_waiters::ResultWaiters,
     pub(crate) outage: Outage,
     /// Limits the events about late renewals. A std mutex, held for a few instructions.
     pub(crate) late_renewals: Mutex<LogThrottle>,
@@ -78,6 +82,8 @@ impl Shared {
             queue: crate::queue_settings::QueueSettings::default(),
             #[cfg(feature = "queue")]
             jobs: std::sync::OnceLock::new(),
+            #[cfg(feature = "queue")]
+            result_waiters: result_waiters::ResultWaiters::default(),
             backend,
             namespace,
             owner: owner.into(),

@@ -14,6 +14,7 @@
 
 mod bounds;
 mod callers;
+mod crowds;
 mod fairness;
 mod foreign;
 mod giving_up;

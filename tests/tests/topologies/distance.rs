@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::try_join_all;
 use lock_runtime::LockManager;
 use lock_tests::{Fixture, Proxy, Remote, Topology, at_rate, each_topology};
 
@@ -51,5 +52,26 @@ async fn a_thousand_calls_for_their_own_keys_all_run() {
         let calls = at_rate(200, 1_000, call).await;
         let failed: Vec<_> = calls.iter().filter(|call| call.output.is_err()).collect();
         assert!(failed.is_empty(), "{topology:?}: {failed:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_call_gets_two_hundred_keys_of_a_cluster() {
+    let fixture = Fixture::remote(Topology::Cluster, 2 * RTT).await;
+    let keys = || (0..200).map(|seat| format!("seat:{seat}"));
+    let guard = fixture.manager().lock_all(keys()).wait(LATE).acquire().await.unwrap();
+    let error = fixture
+        .another_manager()
+        .lock_all(["free", "seat:199"])
+        .acquire()
+        .await
+        .unwrap_err();
+    assert!(error.is_conflict(), "{error}");
+    assert_eq!(error.key().unwrap().as_str(), "seat:199");
+    let fence = guard.lease().fence();
+    drop(guard);
+    let later = keys().map(|key| fixture.another_manager().lock(key).wait(LATE).acquire());
+    for later in try_join_all(later).await.unwrap() {
+        assert!(later.lease().fence() > fence);
     }
 }

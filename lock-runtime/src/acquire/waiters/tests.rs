@@ -17,7 +17,7 @@ const LONG: Duration = Duration::from_secs(100);
 const BUSY: Acquired = Acquired::Busy(None);
 
 fn granted(fence: u64) -> Acquired {
-    Acquired::Granted(Fences::one(Fence::from(fence)))
+    Acquired::granted(Fences::one(Fence::from(fence)))
 }
 
 /// Waits long. Its checks are so rare that only a notification or a hand-off can wake it.

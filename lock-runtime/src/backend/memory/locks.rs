@@ -61,6 +61,8 @@ struct LockHolder {
 struct QueuePosition {
     value: OwnerToken,
     calls: u64,
+    /// Since when its first call waits.
+    since: BootInstant,
     valid_until: BootInstant,
 }
 
@@ -139,13 +141,15 @@ impl LockTable {
     /// Gives all locks of `claim` to it, if other claims allow that.
     pub(super) fn acquire(&self, claim: &Claim, request: AcquireRequest, now: BootInstant) -> Acquired {
         let mut state = self.state();
-        let refused = |key: &&Key| {
+        let since = now.minus(request.waited);
+        let refused = |key: &Key| {
             state
                 .locks
                 .get_mut(key.name())
-                .is_some_and(|lock| !lock.admits(&claim.value, now))
+                .is_some_and(|lock| !lock.admits(&claim.value, since, now))
         };
-        let refused_by = claim.keys.all().iter().find(refused);
+        let refused_index = claim.keys.all().iter().position(refused);
+        let refused_by = refused_index.map(|index| &claim.keys.all()[index]);
         // The claim waits for one lock at a time.
         let mut left = Vec::new();
         let others = claim.keys.all().iter().filter(|key| Some(*key) != refused_by);
@@ -154,8 +158,8 @@ impl LockTable {
                 left.push(state.topic(key.name()));
             }
         }
-        let reply = match refused_by {
-            Some(key) => state.refuse(key.name(), claim, request, now),
+        let reply = match refused_index {
+            Some(index) => state.refuse(claim, index, request, now),
             None => {
                 state.sweep(now);
                 for key in claim.keys.all() {
@@ -165,7 +169,10 @@ impl LockTable {
                     };
                     state.add_holder(key.name(), holder);
                 }
-                Acquired::Granted(state.fences.next(now, request.fences()))
+                Acquired::Granted {
+                    fences: state.fences.next(now, request.fences()),
+                    free_permits: state.free_permits(claim),
+                }
             }
         };
         drop(state);
@@ -340,16 +347,32 @@ impl LockTableState {
         }
     }
 
-    /// Refuses a claim. If it waits, it joins the queue, or keeps its position.
-    fn refuse(&mut self, name: &str, claim: &Claim, request: AcquireRequest, now: BootInstant) -> Acquired {
-        let lock = self.locks.entry(name.to_owned()).or_default();
-        let holder = lock.in_the_way_of(&claim.value, now);
+    /// Returns how many more claims like this one fit into all of its locks.
+    fn free_permits(&self, claim: &Claim) -> u32 {
+        let LockMode::Permits(permits) = claim.value.mode else {
+            return 0;
+        };
+        let locks = claim.keys.all().iter().filter_map(|key| self.locks.get(key.name()));
+        let holders = locks.map(|lock| lock.holders.len()).max().unwrap_or(0);
+        permits.saturating_sub(u32::try_from(holders).unwrap_or(u32::MAX))
+    }
+
+    /// Refuses a claim because of its key with this index. If it waits, it joins the queue, or keeps its position.
+    fn refuse(&mut self, claim: &Claim, key_index: usize, request: AcquireRequest, now: BootInstant) -> Acquired {
+        let lock = self
+            .locks
+            .entry(claim.keys.all()[key_index].name().to_owned())
+            .or_default();
+        let holder = lock
+            .in_the_way_of(&claim.value, now)
+            .map(|holder| StoredLock { key_index, ..holder });
         let Some(queue) = request.queue else {
             return Acquired::Busy(holder);
         };
         let position = QueuePosition {
             value: claim.value.clone(),
             calls: queue.calls,
+            since: now.minus(request.waited),
             valid_until: now.plus(queue.position_ttl),
         };
         match lock
@@ -406,8 +429,8 @@ impl Lock {
         self.holders(now).next().is_some() || self.waiting.iter().any(|waiting| waiting.valid_until > now)
     }
 
-    /// Returns true if the claim with this value can get the lock now, or has it.
-    fn admits(&mut self, value: &OwnerToken, now: BootInstant) -> bool {
+    /// Returns true if the claim with this value can get the lock now, or has it. `since`: when its call began.
+    fn admits(&mut self, value: &OwnerToken, since: BootInstant, now: BootInstant) -> bool {
         self.holders.retain(|holder| holder.expires > now);
         self.waiting.retain(|waiting| waiting.valid_until > now);
         if self.holders.iter().any(|holder| holder.value.token == value.token) {
@@ -429,6 +452,7 @@ impl Lock {
             .waiting
             .iter()
             .take_while(|waiting| waiting.value.token != value.token)
+            .filter(|waiting| waiting.since <= since)
         {
             if !waiting.value.mode.is_compatible(value.mode) || !waiting.value.mode.allows(holders) {
                 return false;
@@ -449,6 +473,7 @@ impl Lock {
         Some(StoredLock {
             value: self.holders(now).next()?.value.text(),
             remaining: self.holders(now).map(|holder| holder.expires.since(now)).max(),
+            key_index: 0,
         })
     }
 
@@ -492,7 +517,7 @@ mod tests {
     use crate::Key;
 
     const TTL: Duration = Duration::from_secs(1);
-    const REQUEST: AcquireRequest = AcquireRequest { ttl: TTL, queue: None };
+    const REQUEST: AcquireRequest = AcquireRequest::new(TTL);
 
     /// A request of a process in which so many calls wait.
     fn waiting(calls: u64, fences: u64) -> AcquireRequest {
@@ -501,12 +526,11 @@ mod tests {
             fences,
             calls,
             grant_ttl: TTL,
-            waited: Duration::ZERO,
             position_ttl: TTL,
         };
         AcquireRequest {
-            ttl: TTL,
             queue: Some(queue),
+            ..REQUEST
         }
     }
 
@@ -528,7 +552,7 @@ mod tests {
 
     fn acquire(table: &LockTable, token: u128, now: BootInstant) -> Option<u64> {
         match table.acquire(&claim(token), REQUEST, now) {
-            Acquired::Granted(fences) => Some(fences.first.get()),
+            Acquired::Granted { fences, .. } => Some(fences.first.get()),
             Acquired::Busy(_) | Acquired::Queued(_) => None,
         }
     }
@@ -544,6 +568,7 @@ mod tests {
         let holder = StoredLock {
             value: claim(1).value.text(),
             remaining: Some(TTL),
+            key_index: 0,
         };
         assert_eq!(table.acquire(&claim(2), REQUEST, at(0)), Acquired::Busy(Some(holder)));
         assert_eq!(release(&table, 2, at(0)), Released::Taken);
@@ -557,7 +582,7 @@ mod tests {
         let table = LockTable::default();
         let first = acquire(&table, 1, at(0)).unwrap();
         assert!(acquire(&table, 1, at(0)).unwrap() > first);
-        let Acquired::Granted(block) = table.acquire(&claim(1), waiting(1, 10), at(0)) else {
+        let Acquired::Granted { fences: block, .. } = table.acquire(&claim(1), waiting(1, 10), at(0)) else {
             panic!("the claim holds the lock");
         };
         assert_eq!(block.count, 10);

@@ -253,7 +253,7 @@ impl AcquireGuard<'_> {
         let reply = self.pending.insert(pending).wait().await;
         self.pending = None;
         let acquired = reply
-            .and_then(|reply| read_acquired(&reply, self.request).ok_or_else(error::unreadable_reply))
+            .and_then(|reply| read_acquired(&reply, self.claim, self.request).ok_or_else(error::unreadable_reply))
             .inspect_err(|failure| self.give_up(failure.applied))?;
         match &acquired {
             // No body runs under that claim, so a call with `"skip"` must not take this for a conflict.
@@ -559,17 +559,29 @@ fn acquire_request(claim: &Claim, request: AcquireRequest) -> Value {
     });
     if let Some(queue) = request.queue {
         fields["calls"] = queue.calls.into();
-        fields["waited_ms"] = json::millis(queue.waited).into();
+    }
+    if request.queue.is_some() || !request.waited.is_zero() {
+        fields["waited_ms"] = json::millis(request.waited).into();
     }
     fields
 }
 
-fn read_acquired(reply: &Value, request: AcquireRequest) -> Option<Acquired> {
-    Some(match reply["fence"].as_u64() {
-        // One fence, so the lease is never handed off: a tie could not tell its holders apart.
-        Some(fence) => Acquired::Granted(Fences::one(fence.into())),
-        None if request.queue.is_some() => Acquired::Queued(Some(read_stored(reply)?)),
-        None => Acquired::Busy(Some(read_stored(reply)?)),
+fn read_acquired(reply: &Value, claim: &Claim, request: AcquireRequest) -> Option<Acquired> {
+    if let Some(fence) = reply["fence"].as_u64() {
+        return Some(Acquired::Granted {
+            // One fence, so the lease is never handed off: a tie could not tell its holders apart.
+            fences: Fences::one(fence.into()),
+            free_permits: reply["free_permits"].as_u64().unwrap_or(0).try_into().ok()?,
+        });
+    }
+    let name = json::text(&reply["name"])?;
+    let holder = Some(StoredLock {
+        key_index: claim.keys.all().iter().position(|key| key.name() == name)?,
+        ..read_stored(reply)?
+    });
+    Some(match request.queue {
+        Some(_) => Acquired::Queued(holder),
+        None => Acquired::Busy(holder),
     })
 }
 
@@ -587,6 +599,7 @@ fn read_stored(reply: &Value) -> Option<StoredLock> {
     Some(StoredLock {
         value: json::text(&reply["value"])?,
         remaining: Some(json::duration(&reply["remaining_ms"])?),
+        key_index: 0,
     })
 }
 

@@ -73,8 +73,8 @@ pub(super) struct Session {
 
 struct Request {
     text: String,
-    /// How many names it has, at least 1.
-    names: usize,
+    /// The array of its locks' names, if it has one.
+    names: Value,
     timeout: Duration,
     /// The session sets this when it sends the request, and the caller when it gives up. The first of the two decides.
     is_taken: Arc<AtomicBool>,
@@ -106,7 +106,7 @@ impl Session {
         });
         let ((sender, reply), is_taken) = (oneshot::channel(), Arc::default());
         let request = Request {
-            names: request["names"].as_array().map_or(1, Vec::len),
+            names: request["names"].clone(),
             text: encode(request),
             timeout,
             is_taken: Arc::clone(&is_taken),
@@ -181,9 +181,14 @@ async fn serve(connector: Arc<Connector>, mut requests: mpsc::UnboundedReceiver<
 }
 
 fn next_batch(queued: impl Iterator<Item = Request>) -> Vec<Request> {
-    let (mut batch, mut names, mut bytes) = (Vec::new(), 0, 0);
+    let (mut batch, mut names, mut bytes) = (Vec::<Request>::new(), 0, 0);
     for request in queued.filter(|request| !request.is_taken.swap(true, Ordering::AcqRel)) {
-        names += request.names;
+        names += match request.names.as_array() {
+            // The requests of a crowd need the same advisory locks.
+            Some(_) if batch.last().is_some_and(|last| last.names == request.names) => 0,
+            Some(names) => names.len(),
+            None => 1,
+        };
         bytes += request.text.len();
         batch.push(request);
         if names >= MAX_BATCH_NAMES || bytes > MAX_BATCH_BYTES {

@@ -153,7 +153,7 @@ impl RedisBackend {
         match (replies.next(), replies.next()) {
             (Some(Ok(Value::Nil)), Some(Ok(id))) if id != Value::Nil => {
                 let fence = reply::stream_fence(&id)?;
-                Ok(fence.map(|fence| Acquired::Granted(Fences::one(fence))))
+                Ok(fence.map(|fence| Acquired::granted(Fences::one(fence))))
             }
             (Some(Ok(Value::BulkString(holder))), _) if holder != claim.value.text().as_bytes() => {
                 if is_shared(&holder) {
@@ -184,7 +184,7 @@ impl RedisBackend {
     ) -> Result<Acquired, Failure> {
         let (name, names, topology, count) = (claim.name(), self.names(), &self.0.topology, request.fences());
         if let Some(queue) = request.queue.filter(|_| self.has_queue())
-            && let Some(acquired) = self.acquire_or_wait(claim, request.ttl, queue, deadline).await?
+            && let Some(acquired) = self.acquire_or_wait(claim, request, queue, deadline).await?
         {
             return Ok(acquired);
         }
@@ -211,25 +211,26 @@ impl RedisBackend {
         let script = NEXT_FENCE.keys(2).arg(fences()).arg(fences()).arg(count);
         let fence = topology.run(name, &script, None, deadline).await;
         let first = reply::fence(&fence.map_err(Failure::in_later_step)?)?;
-        Ok(Acquired::Granted(Fences { first, count }))
+        Ok(Acquired::granted(Fences { first, count }))
     }
 
     /// Acquires the lock or joins its queue. `None`: the queue cannot be used.
     async fn acquire_or_wait(
         &self,
         claim: &Claim,
-        ttl: Duration,
+        request: AcquireRequest,
         queue: QueueRequest,
         deadline: &Deadline,
     ) -> Result<Option<Acquired>, Failure> {
         let script = self
             .with_holders(ACQUIRE_OR_WAIT.keys(4), claim.name())
-            .arg((TokenArg(&claim.value), millis(ttl), queue.fences))
+            .arg((TokenArg(&claim.value), millis(request.ttl), queue.fences))
             .arg((millis(queue.grant_ttl), millis(queue.position_ttl)))
             .arg((
                 self.0.subscriptions.granted_channel(),
                 queue.request_number,
                 queue.calls,
+                waited_ms(request),
             ));
         let reply = match self.0.topology.run_unsplit(claim.name(), &script, None, deadline).await {
             Ok(Some(reply)) => reply,
@@ -255,15 +256,19 @@ impl RedisBackend {
         let with_keys = |script, key: &Key| self.with_holders(script, key.name());
         let script = keys.iter().fold(ACQUIRE_TOGETHER.keys(4 * keys.len()), with_keys);
         let queue = request.queue.filter(|_| self.has_queue());
-        let (position_ttl, request_number, calls, waited) = queue.map_or((0, 1, 0, 0), |queue| {
-            let waited = u64::try_from(queue.waited.as_millis()).unwrap_or(u64::MAX);
-            (millis(queue.position_ttl), queue.request_number, queue.calls, waited)
+        let (position_ttl, request_number, calls) = queue.map_or((0, 1, 0), |queue| {
+            (millis(queue.position_ttl), queue.request_number, queue.calls)
         });
         // The ttl of a later grant is 0, because a release cannot grant such a claim.
         let script = script
             .arg((TokenArg(&claim.value), millis(request.ttl), request.fences()))
             .arg((0, position_ttl))
-            .arg((self.0.subscriptions.granted_channel(), request_number, calls, waited))
+            .arg((
+                self.0.subscriptions.granted_channel(),
+                request_number,
+                calls,
+                waited_ms(request),
+            ))
             .args(keys.iter().map(|key| self.names().free_channel(key.name())));
         let confirmation = (self.0.min_replicas > 0).then(|| ReplicaConfirmation {
             replicas: self.0.min_replicas,
@@ -318,4 +323,9 @@ impl RedisBackend {
         }
         self.0.releases.give_up(ttl, late, self.clone().sender(claim.clone()));
     }
+}
+
+/// Rounded down, so that a claim never seems older than a waiter that came before it.
+fn waited_ms(request: AcquireRequest) -> u64 {
+    u64::try_from(request.waited.as_millis()).unwrap_or(u64::MAX)
 }

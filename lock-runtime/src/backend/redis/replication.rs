@@ -166,7 +166,7 @@ async fn wait_for_replicas(
 }
 
 fn is_granted(reply: &Value) -> bool {
-    matches!(reply::acquired(reply, 1), Ok(None | Some(Acquired::Granted(_))))
+    matches!(reply::acquired(reply, 1), Ok(None | Some(Acquired::Granted { .. })))
 }
 
 /// Probably the replicas do not reply.

@@ -58,13 +58,29 @@ pub(super) fn acquired(reply: &Value, count: u64) -> Result<Option<Acquired>, Fa
         Value::Int(-1) => return Ok(None),
         granted => {
             let first = fence(granted)?;
-            return Ok(Some(Acquired::Granted(Fences { first, count })));
+            return Ok(Some(Acquired::granted(Fences { first, count })));
         }
     };
     match parts {
         [Value::Int(0), Value::Int(pttl), Value::BulkString(holder)] => {
             Ok(Some(Acquired::Busy(Some(stored_lock(holder, *pttl)))))
         }
+        [
+            Value::Int(0),
+            Value::Int(pttl),
+            Value::BulkString(holder),
+            Value::Int(index),
+        ] => Ok(Some(Acquired::Busy(Some(StoredLock {
+            key_index: usize::try_from(*index).map_err(|_| unexpected(reply))?,
+            ..stored_lock(holder, *pttl)
+        })))),
+        [first, Value::Int(free_permits)] => Ok(Some(Acquired::Granted {
+            fences: Fences {
+                first: fence(first)?,
+                count,
+            },
+            free_permits: u32::try_from(*free_permits).map_err(|_| unexpected(reply))?,
+        })),
         _ => Err(unexpected(reply)),
     }
 }
@@ -220,6 +236,7 @@ fn stored_lock(value: &[u8], pttl: i64) -> StoredLock {
     StoredLock {
         value: String::from_utf8_lossy(value).into_owned(),
         remaining: remaining(pttl),
+        key_index: 0,
     }
 }
 

@@ -117,7 +117,7 @@ impl QuorumServers {
             VoteResult::Undecided => return Err(no_majority(count.failures, "voted")),
         };
         unfinished.is_granted = true;
-        Ok(Acquired::Granted(Fences::one(fence)))
+        Ok(Acquired::granted(Fences::one(fence)))
     }
 
     /// Returns the claim's fence, and true if a majority stores it already. `is_in_time`: false after [`vote_timeout`].

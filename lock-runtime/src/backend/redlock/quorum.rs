@@ -120,6 +120,7 @@ impl VoteCount {
             VoteResult::Held(self.rival_votes().map(|(holder, _)| StoredLock {
                 value: String::from_utf8_lossy(holder).into_owned(),
                 remaining: self.time_until_majority_free(),
+                key_index: 0,
             }))
         } else {
             VoteResult::Split
@@ -355,6 +356,7 @@ mod tests {
         VoteResult::Held(Some(StoredLock {
             value: holder.to_owned(),
             remaining: seconds.map(|seconds| SECOND * seconds),
+            key_index: 0,
         }))
     }
 
@@ -538,6 +540,7 @@ mod tests {
                 lock: StoredLock {
                     value: value.to_owned(),
                     remaining: seconds.map(|seconds| SECOND * seconds),
+                    key_index: 0,
                 },
                 holders: 1,
                 waiting: Vec::new(),

@@ -15,7 +15,7 @@ fn acquire_with(claim: &str, fences: &str, valid_for: &str) -> Step {
     eval(
         "acquire_or_wait",
         &KEYS,
-        &[claim, "8000", fences, "4000", valid_for, "a:granted:1", "1", "2"],
+        &[claim, "8000", fences, "4000", valid_for, "a:granted:1", "1", "2", "0"],
     )
 }
 
@@ -58,7 +58,7 @@ pub(super) fn queue() -> Vec<Case> {
             "a claim that has the lock is granted it again, with another fence and the whole time, and leaves the queue",
             [
                 ask("SET lock:a me PX 1000"),
-                words(&["RPUSH", "waiters", "1 4000 1 1 a:granted:1 1 me"]),
+                words(&["RPUSH", "waiters", "1 4000 1 5 1 a:granted:1 1 me"]),
                 acquire("me"),
                 acquire("me"),
                 ask("PTTL lock:a"),
@@ -186,11 +186,11 @@ pub(super) fn releases() -> Vec<Case> {
             [
                 subscribe(),
                 hold(),
-                words(&["RPUSH", "waiters", "1 4000 1 1 a:granted:1 1 a"]),
+                words(&["RPUSH", "waiters", "1 4000 1 5 1 a:granted:1 1 a"]),
                 words(&["RPUSH", "waiters", "b"]),
-                words(&["RPUSH", "waiters", "9999999999999 4000 x 1 a:granted:1 1 c"]),
-                words(&["RPUSH", "waiters", "9999999999999 4000 1 1  1 d"]),
-                words(&["RPUSH", "waiters", "9999999999999 4000 1 1 a:granted:1 1 me"]),
+                words(&["RPUSH", "waiters", "9999999999999 4000 x 5 1 a:granted:1 1 c"]),
+                words(&["RPUSH", "waiters", "9999999999999 4000 1 5 1  1 d"]),
+                words(&["RPUSH", "waiters", "9999999999999 4000 1 5 1 a:granted:1 1 me"]),
                 release("me"),
                 Message(1),
                 ask("EXISTS lock:a waiters"),
@@ -212,7 +212,7 @@ pub(super) fn releases() -> Vec<Case> {
                 on(1, "SUBSCRIBE free").replies(1),
                 words(&["SUBSCRIBE", "my app:granted:1"]).over(2),
                 hold(),
-                words(&["RPUSH", "waiters", "9999999999999 4000 1 1 my app:granted:1 1 a b\tc"]),
+                words(&["RPUSH", "waiters", "9999999999999 4000 1 5 1 my app:granted:1 1 a b\tc"]),
                 release("me"),
                 Message(2),
                 ask("GET lock:a"),
@@ -258,7 +258,7 @@ pub(super) fn grants() -> Vec<Case> {
                 subscribe(),
                 grant_next(),
                 Message(1),
-                words(&["RPUSH", "waiters", "1 4000 1 1 a:granted:1 1 a"]),
+                words(&["RPUSH", "waiters", "1 4000 1 5 1 a:granted:1 1 a"]),
                 words(&["RPUSH", "waiters", "b"]),
                 grant_next(),
                 Message(1),
@@ -375,14 +375,14 @@ pub(super) fn errors() -> Vec<Case> {
                 eval(
                     "acquire_or_wait",
                     &KEYS,
-                    &["me", "0", "1", "4000", "9000", "a:granted:1", "1", "2"],
+                    &["me", "0", "1", "4000", "9000", "a:granted:1", "1", "2", "0"],
                 ),
                 ask("EXISTS lock:a"),
                 hold(),
                 eval(
                     "acquire_or_wait",
                     &KEYS,
-                    &["me", "x", "1", "4000", "9000", "a:granted:1", "1", "2"],
+                    &["me", "x", "1", "4000", "9000", "a:granted:1", "1", "2", "0"],
                 ),
                 ask("PTTL lock:a"),
             ],

@@ -334,6 +334,7 @@ async fn the_second_step_of_a_release_grants_the_lock_to_a_waiter() {
         "a:granted:1",
         "1",
         "1",
+        "0",
     ];
     world.send_script("acquire_or_wait", 3, &wait);
     world.send(&["DELIFEQ", LOCK, THEIRS]);

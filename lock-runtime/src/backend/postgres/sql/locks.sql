@@ -97,6 +97,7 @@ BEGIN
     UPDATE waiter SET until = clock + waiter_ttl() WHERE name = lock_name AND until IS NULL;
   END IF;
   RETURN jsonb_build_object(
+    'name', lock_name,
     'value', coalesce((SELECT value FROM holder WHERE name = lock_name ORDER BY fence LIMIT 1), ahead.value),
     'remaining_ms', remaining_ms(CASE WHEN held.excludes THEN held.last_end ELSE coalesce(held.first_end, ahead.first_end) END, clock),
     'is_full', held.first_end > clock AND (held.is_exclusive OR (NOT held.excludes AND held.count >= room)));
@@ -119,7 +120,7 @@ BEGIN
   ON CONFLICT (name, token) DO UPDATE SET calls = excluded.calls, until = excluded.until;
 END $$;
 
--- Gives all locks to the claim, or none. Returns {fence}, or the result of `conflict`.
+-- Gives all locks to the claim, or none. Returns {fence}, with `free_permits` for a claim with permits, or the result of `conflict`.
 CREATE OR REPLACE FUNCTION distributed_lock.acquire(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   names jsonb := request->'names';
@@ -167,6 +168,10 @@ BEGIN
     INSERT INTO holder VALUES (names->>i, own, request->>'value', request->>'mode', new_fence, (request->'ttl_ms')::bigint, false,
       clock + from_ms((request->'ttl_ms')::bigint));
   END LOOP;
+  IF request->>'mode' = 'permits' THEN
+    RETURN jsonb_build_object('fence', new_fence, 'free_permits', greatest(0, (request->'max_holders')::bigint
+      - (SELECT max((SELECT count(*) FROM holder WHERE name = each_name)) FROM jsonb_array_elements_text(names) each_name)));
+  END IF;
   RETURN jsonb_build_object('fence', new_fence);
 END $$;
 
@@ -320,6 +325,8 @@ BEGIN
   IF pg_try_advisory_xact_lock(result_lock(lock_name)) THEN
     PERFORM store_result(lock_name, request);
   END IF;
+  -- All waiting processes read the result now, and not one after the other under the lock.
+  PERFORM notify('waiter ' || token) FROM waiter WHERE name = lock_name;
   IF request->>'keep_ms' IS NOT NULL THEN
     PERFORM release(request, clock);
   END IF;

@@ -1,6 +1,6 @@
 -- Runs after fences.lua, modes.lua and waiters.lua. KEYS: those of waiters.lua, and the set of holders.
 -- ARGV: value, ttl in ms, number of fences, ttl of a later grant in ms, ttl of the queue position in ms, channel,
--- request number, number of calls that wait in this process.
+-- request number, number of calls that wait in this process, for how many ms the claim has waited.
 -- Returns the same as acquire.lua. If the lock is taken, the claim joins the queue or keeps its position. If it is
 -- free, the first waiter with a valid position gets it.
 local me, ttl = ARGV[1], ARGV[2]
@@ -37,5 +37,5 @@ if not held or is_mine(held) then
   end
   return fence
 end
-join_queue(ARGV[3])
+join_queue(now - ARGV[9])
 return {0, redis.call('PTTL', lock), (oldest(held, KEYS[4], now))}

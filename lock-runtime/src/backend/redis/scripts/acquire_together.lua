@@ -1,8 +1,8 @@
 -- Acquires a lock that others may hold, too, or several locks in one step. Runs after holders.lua, with its KEYS.
--- ARGV: those of acquire_or_wait.lua, for how many ms the claim has waited, and for each lock the channel for waiters outside the queue.
+-- ARGV: those of acquire_or_wait.lua, and for each lock the channel for waiters outside the queue.
 -- The ttl of a later grant is 0. If the ttl of the queue position is 0, the claim does not wait.
--- Returns the first fence, or {0, pttl, value} of somebody who holds one of the locks. The claim joins the queue of that lock, and
--- gets none of the others.
+-- Returns the first fence, or for a claim with permits {first fence, number of free permits}. Or returns {0, pttl, value} of somebody who
+-- holds one of the locks, and the index of that lock unless it is 0. The claim joins the queue of that lock, and gets none of the others.
 local me, ttl = ARGV[1], tonumber(ARGV[2])
 local is_first_request = ARGV[7] == '1'
 -- The claim can join fewer holders than this.
@@ -10,6 +10,8 @@ local most = mode and (tonumber(mode) or math.huge) or 1
 -- The time since which the claim waits. It decides about its place in a queue, also if it waited for another lock before. Otherwise
 -- claims for several locks could refuse each other for ever.
 local waits_since = now - ARGV[9]
+-- A new call passes nobody, also if the server's clock was set back.
+local has_waited = ARGV[9] ~= '0' or not is_first_request
 
 -- Returns the value in the lock, or false. An error is a table. If the lock is free without a release, the first waiter gets it,
 -- if it is one that can be granted it.
@@ -23,7 +25,7 @@ local function read_lock()
     if type(first) ~= 'string' then
       return false
     end
-    local valid_until, grant_ttl, _, _, _, _, claim = split(first)
+    local valid_until, grant_ttl, _, _, _, _, _, claim = split(first)
     local is_valid = valid_until and tonumber(valid_until) >= now
     if is_mine(claim) or (is_valid and grant_ttl == '0') then
       return false
@@ -54,19 +56,17 @@ local function can_take(held)
   local waiter, left, next = nil, nil, nil
   local positions = redis.pcall('LRANGE', queue, 0, -1)
   for i = 1, #positions do
-    local valid_until, grant_ttl, since, _, _, _, claim = split(positions[i])
+    local valid_until, _, _, since, _, _, _, claim = split(positions[i])
     if is_mine(claim) then
       break
     end
-    if grant_ttl == '0' and tonumber(since) > waits_since then
-      next = positions[i]
-      break
-    end
-    if valid_until and tonumber(valid_until) >= now then
+    if has_waited and since and tonumber(since) > waits_since then
+      next = next or positions[i]
+    elseif valid_until and tonumber(valid_until) >= now then
       local other = mode_of(claim)
       can = can and is_compatible(mode, other) and count < (tonumber(other) or math.huge)
       count = count + 1
-      waiter, left = claim, valid_until - now
+      waiter, left, next = claim, valid_until - now, nil
     end
   end
   return can and count < most, waiter, left, next
@@ -77,7 +77,7 @@ if not is_first_request then
     use(i)
     local position = own_position()
     if position then
-      waits_since = math.min(waits_since, (select(3, split(position))))
+      waits_since = math.min(waits_since, (select(4, split(position))))
     end
   end
 end
@@ -112,7 +112,7 @@ for i = 1, #KEYS, 4 do
         end
       end
     end
-    return {0, left, holder}
+    return {0, left, holder, i > 1 and (i - 1) / 4 or nil}
   end
 end
 
@@ -120,6 +120,7 @@ local fence, refused = fences(ARGV[3])
 if refused then
   return refused
 end
+local free_permits = mode and tonumber(mode)
 -- From here on, the server allows all writes, because the fence was one.
 for i = 1, #KEYS, 4 do
   use(i)
@@ -140,8 +141,11 @@ for i = 1, #KEYS, 4 do
     end_with_last(lock, holders, now)
   end
   leave_queue()
+  if free_permits then
+    free_permits = math.min(free_permits, most - redis.call('ZCARD', holders))
+  end
   if mode and is_new then
     notify_sharing(redis.call('ZCARD', holders), mode)
   end
 end
-return fence
+return free_permits and {fence, math.max(free_permits, 0)} or fence

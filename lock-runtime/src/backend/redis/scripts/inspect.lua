@@ -25,7 +25,7 @@ local value, count = oldest(held, KEYS[3], now)
 local reply = {value, redis.call('PTTL', KEYS[1]), count}
 if #positions > 0 then
   for i = 1, #positions do
-    local valid_until, calls, claim = string.match(positions[i], '^(%d+) %d+ %d+ (%d+) .-:granted:%S+ %d+ (.*)$')
+    local valid_until, calls, claim = string.match(positions[i], '^(%d+) %d+ %d+ %d+ (%d+) .-:granted:%S+ %d+ (.*)$')
     if valid_until and tonumber(valid_until) >= now then
       reply[#reply + 1] = calls
       reply[#reply + 1] = claim

@@ -60,6 +60,7 @@ pub(super) static RELEASE_WITH_RESULT: LuaScript = script!(
     "fences.lua",
     "modes.lua",
     "waiters.lua",
+    "announce_result.lua",
     "release_to_next.lua"
 );
 // For independent servers.

@@ -1,7 +1,8 @@
 -- The queue of waiters for a lock. Runs after fences.lua and modes.lua.
 -- KEYS: lock, stream of fences, queue. The queue is a list with one position for each waiter, in their order:
---   the time until which it is valid (ms since 1970), the ttl of a grant in ms, the number of fences, the number of calls
---   that wait in this process, the channel, the number of the waiter's last request, its value
+--   the time until which it is valid (ms since 1970), the ttl of a grant in ms, the number of fences, the time since which
+--   it waits, the number of calls that wait in this process,
+--   the channel, the number of the waiter's last request, its value
 -- The list expires with its last position. A message consists of the first fence of a grant (0: the waiter should send
 -- another acquire), the request number and the value.
 -- A list, because a release is a fifth slower with a sorted set and a hash (measured). The search for a position takes
@@ -24,9 +25,9 @@ local function is_mine(value)
   return type(value) == 'string' and string.match(value, '^%S*') == token
 end
 
--- Splits a position. A namespace, and so the channel, may have a space. The fifth part is the end of a message; it consists of the last two.
+-- Splits a position. A namespace, and so the channel, may have a space. The sixth part is the end of a message; it consists of the last two.
 local function split(position)
-  return string.match(position, '^(%d+) (%d+) (%d+) %d+ (.-:granted:%S+) ((%d+) (.*))$')
+  return string.match(position, '^(%d+) (%d+) (%d+) (%d+) %d+ (.-:granted:%S+) ((%d+) (.*))$')
 end
 
 -- The position of this claim, and its index.
@@ -34,7 +35,7 @@ local function own_position()
   local positions = redis.pcall('LRANGE', queue, 0, -1)
   for i = 1, #positions do
     -- Most positions are not split, which takes longer.
-    if string.find(positions[i], token, 1, true) and is_mine(select(7, split(positions[i]))) then
+    if string.find(positions[i], token, 1, true) and is_mine(select(8, split(positions[i]))) then
       return positions[i], i - 1
     end
   end
@@ -55,11 +56,14 @@ local function keep_queue(ms)
   end
 end
 
--- Stores the position of this claim, or replaces it. `ARGV` is that of acquire_or_wait.lua. `count`: the number of fences.
+-- Stores the position of this claim, or replaces it. `ARGV` is that of acquire_or_wait.lua. `since`: the time since which it waits.
 -- `next`: the position behind it, if the claim does not join at the end.
-local function join_queue(count, next)
-  local position = table.concat({now + ARGV[5], ARGV[4], count, ARGV[8], ARGV[6], ARGV[7], ARGV[1]}, ' ')
-  local _, index = own_position()
+local function join_queue(since, next)
+  local old, index = own_position()
+  if old then
+    since = math.min(since, (select(4, split(old))))
+  end
+  local position = table.concat({now + ARGV[5], ARGV[4], ARGV[3], since, ARGV[8], ARGV[6], ARGV[7], ARGV[1]}, ' ')
   local queued
   if index then
     queued = redis.pcall('LSET', queue, index, position)
@@ -77,7 +81,7 @@ end
 local function notify_first()
   local first = redis.pcall('LINDEX', queue, 0)
   if type(first) == 'string' then
-    local valid_until, _, _, channel, ending = split(first)
+    local valid_until, _, _, _, channel, ending = split(first)
     if valid_until and tonumber(valid_until) >= now then
       redis.pcall('PUBLISH', channel, '0 ' .. ending)
     end
@@ -88,7 +92,7 @@ end
 local function notify_sharing(count, last)
   local positions = redis.pcall('LRANGE', queue, 0, MAX_SKIPPED - 1)
   for i = 1, #positions do
-    local valid_until, ttl, _, channel, ending, _, claim = split(positions[i])
+    local valid_until, ttl, _, _, channel, ending, _, claim = split(positions[i])
     if valid_until and tonumber(valid_until) >= now then
       local mode = mode_of(claim)
       if ttl ~= '0' or (last and not is_compatible(last, mode)) or count >= (tonumber(mode) or math.huge) then
@@ -112,7 +116,7 @@ local function grant(position)
     if type(position) ~= 'string' then
       return nil
     end
-    local valid_until, ttl, count, channel, ending, _, claim = split(position)
+    local valid_until, ttl, count, _, channel, ending, _, claim = split(position)
     if is_mine(claim) then
       return claim
     end

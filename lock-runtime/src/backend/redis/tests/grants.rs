@@ -60,7 +60,7 @@ async fn a_claim_that_missed_its_grant_finds_it_by_an_acquire() {
     drop(subscription);
     holder.release().await;
     let reply = super::acquire(&backend, &claim, REQUEST).await;
-    assert!(matches!(reply, Acquired::Granted(_)), "{reply:?}");
+    assert!(matches!(reply, Acquired::Granted { .. }), "{reply:?}");
 }
 
 #[tokio::test]
@@ -103,7 +103,16 @@ async fn blocks_of_fences_never_overlap() {
     next.release().await;
     let third = Process::new(&server).await;
     let (ttl, queue) = (LONG, None);
-    let plain = Backend::acquire(&third.backend, &third.claim, AcquireRequest { ttl, queue }, TIMEOUT).await;
+    let plain = Backend::acquire(
+        &third.backend,
+        &third.claim,
+        AcquireRequest {
+            queue,
+            ..AcquireRequest::new(ttl)
+        },
+        TIMEOUT,
+    )
+    .await;
     let plain = fence(&plain.unwrap());
     assert!(plain.get() >= second.get() + request.fences);
     // More blocks than fit into one millisecond of the server's clock.
@@ -174,7 +183,7 @@ async fn many_processes_exclude_each_other_and_no_grant_is_lost() {
             for _ in 0..TURNS {
                 let mut process = Process::with(backend.clone()).await;
                 let fence = match process.acquire().await {
-                    Acquired::Granted(fences) => fences.first,
+                    Acquired::Granted { fences, .. } => fences.first,
                     // Sends no other acquire: a lost grant would stay unnoticed.
                     Acquired::Busy(_) | Acquired::Queued(_) => process.granted().await,
                 };

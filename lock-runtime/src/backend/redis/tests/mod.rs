@@ -27,7 +27,6 @@ const QUEUE_KEY: &str = "lock:distributed-lock:waiters:{201312}:job";
 const REQUEST: QueueRequest = QueueRequest {
     request_number: 1,
     grant_ttl: LONG,
-    waited: Duration::ZERO,
     position_ttl: LONG,
     fences: 1,
     calls: 1,
@@ -118,14 +117,22 @@ fn claim_of(name: &str) -> Claim {
 
 async fn acquire(backend: &RedisBackend, claim: &Claim, queue: QueueRequest) -> Acquired {
     let (ttl, queue) = (LONG, Some(queue));
-    Backend::acquire(backend, claim, AcquireRequest { ttl, queue }, TIMEOUT)
-        .await
-        .unwrap()
+    Backend::acquire(
+        backend,
+        claim,
+        AcquireRequest {
+            queue,
+            ..AcquireRequest::new(ttl)
+        },
+        TIMEOUT,
+    )
+    .await
+    .unwrap()
 }
 
 fn fence(acquired: &Acquired) -> Fence {
     match acquired {
-        Acquired::Granted(fences) => fences.first,
+        Acquired::Granted { fences, .. } => fences.first,
         Acquired::Busy(_) | Acquired::Queued(_) => panic!("busy"),
     }
 }

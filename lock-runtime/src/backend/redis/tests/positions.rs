@@ -167,7 +167,7 @@ async fn a_foreign_client_and_the_waiters_exclude_each_other() {
     assert!(foreign().is_some());
     first.join_queue().await;
     server.run::<()>(&["DEL", NAME]);
-    assert!(matches!(first.acquire().await, Acquired::Granted(_)));
+    assert!(matches!(first.acquire().await, Acquired::Granted { .. }));
 }
 
 #[tokio::test]
@@ -178,7 +178,7 @@ async fn a_foreign_value_under_the_name_of_the_queue_is_ignored() {
     first.acquire().await;
     second.join_queue().await;
     assert_eq!(first.release().await, Released::Done);
-    assert!(matches!(second.acquire().await, Acquired::Granted(_)));
+    assert!(matches!(second.acquire().await, Acquired::Granted { .. }));
     assert_eq!(second.release().await, Released::Done);
     assert_eq!(server.run::<String>(&["GET", QUEUE_KEY]), "foreign");
     assert_eq!(server.run::<i64>(&["PTTL", QUEUE_KEY]), -1);
@@ -191,7 +191,16 @@ async fn a_lock_of_another_type_is_an_error_for_waiters_too() {
     let process = Process::new(&server).await;
     server.run::<()>(&["RPUSH", NAME, "x"]);
     let (ttl, queue) = (LONG, Some(REQUEST));
-    let reply = Backend::acquire(&process.backend, &process.claim, AcquireRequest { ttl, queue }, TIMEOUT).await;
+    let reply = Backend::acquire(
+        &process.backend,
+        &process.claim,
+        AcquireRequest {
+            queue,
+            ..AcquireRequest::new(ttl)
+        },
+        TIMEOUT,
+    )
+    .await;
     let failure = reply.unwrap_err();
     assert_eq!(failure.kind, crate::backend::FailureKind::WrongType);
     assert!(queue_keys(&server).is_empty());

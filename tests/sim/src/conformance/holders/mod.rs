@@ -101,7 +101,7 @@ fn request_after(keys: &[&str], claim: &str, numbers: [&str; 4]) -> Step {
 
 /// A request of a claim that wants the lock alone. A later grant has a ttl of 4 s.
 fn acquire_alone(token: &str) -> Step {
-    let arguments = [&alone(token), "8000", "1", "4000", "9000", "a:granted:1", "1", "2"];
+    let arguments = [&alone(token), "8000", "1", "4000", "9000", "a:granted:1", "1", "2", "0"];
     eval("acquire_or_wait", &KEYS, &arguments)
 }
 

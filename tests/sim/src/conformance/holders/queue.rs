@@ -49,7 +49,7 @@ pub(in crate::conformance) fn queue() -> Vec<Case> {
             [
                 subscribe(),
                 ask("SET lock:a me PX 30"),
-                words(&["RPUSH", "waiters", "1 4000 1 1 a:granted:1 1 gone"]),
+                words(&["RPUSH", "waiters", "1 4000 1 5 1 a:granted:1 1 gone"]),
                 words(&["RPUSH", "waiters", "nonsense"]),
                 acquire_alone("x"),
                 acquire(&shared("a")),

@@ -78,7 +78,7 @@ pub(in crate::conformance) fn several_locks() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "a claim that shares joins a queue before the first one that shares and has waited for a shorter time",
+            "a claim that shares joins a queue before those who have waited for a shorter time",
             [
                 ask("SET lock:a you PX 5000"),
                 request_after(&KEYS, &shared("a"), ["8000", "9000", "1", "2000"]),
@@ -90,6 +90,16 @@ pub(in crate::conformance) fn several_locks() -> Vec<Case> {
                 positions(),
                 // A shorter time does not move a claim back.
                 request_after(&KEYS, &shared("d"), ["8000", "9000", "2", "100"]),
+                positions(),
+            ],
+        ),
+        Case::new(
+            "a claim outside the queue passes a writer only if it has waited longer",
+            [
+                acquire(&shared("a")),
+                acquire_alone("x"),
+                request_after(&KEYS, &shared("b"), ["8000", "0", "1", "500"]),
+                request_after(&KEYS, &shared("c"), ["8000", "0", "1", "0"]),
                 positions(),
             ],
         ),

@@ -1,0 +1,120 @@
+//! The calls with `once` that wait for a result. When one read finds it, they all return it.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::watch;
+
+#[derive(Default)]
+pub(crate) struct ResultWaiters {
+    /// A std mutex, held for a map operation. Nobody is woken under it.
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// How many calls have subscribed so far.
+    subscriptions: u64,
+    by_name: BTreeMap<String, Subscribers>,
+}
+
+#[derive(Default)]
+struct Subscribers {
+    count: usize,
+    found: watch::Sender<Found>,
+}
+
+#[derive(Default)]
+struct Found {
+    record: String,
+    read: Read,
+}
+
+/// How many calls had subscribed when a read was sent. It does not count for a later one, which may have begun after a `forget`.
+#[derive(Default, Clone, Copy, PartialEq, PartialOrd)]
+pub(crate) struct Read(u64);
+
+/// One call's wait for the result of a lock.
+pub(crate) struct ResultWaiter<'a> {
+    waiters: &'a ResultWaiters,
+    name: &'a str,
+    number: u64,
+    found: watch::Receiver<Found>,
+}
+
+impl ResultWaiters {
+    pub(crate) fn subscribe<'a>(&'a self, name: &'a str) -> ResultWaiter<'a> {
+        let mut state = self.state();
+        state.subscriptions += 1;
+        let number = state.subscriptions;
+        let subscribers = state.by_name.entry(name.to_owned()).or_default();
+        subscribers.count += 1;
+        ResultWaiter {
+            waiters: self,
+            name,
+            number,
+            found: subscribers.found.subscribe(),
+        }
+    }
+
+    /// Returns true if a call waits for the result of the lock `name`.
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.state().by_name.contains_key(name)
+    }
+
+    /// Call it before a result is read.
+    pub(crate) fn begin_read(&self) -> Read {
+        Read(self.state().subscriptions)
+    }
+
+    /// Passes the record that a read has found to the calls that wait for it.
+    pub(crate) fn publish(&self, name: &str, read: Read, record: &str) {
+        let Some(found) = self
+            .state()
+            .by_name
+            .get(name)
+            .map(|subscribers| subscribers.found.clone())
+        else {
+            return;
+        };
+        found.send_if_modified(|found| {
+            let is_newer = read > found.read;
+            if is_newer {
+                (found.read, found.record) = (read, record.to_owned());
+            }
+            is_newer
+        });
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl ResultWaiter<'_> {
+    /// Returns a future of the record that a read finds which was sent after the subscription. Cancel safe.
+    pub(crate) fn record(&self) -> impl Future<Output = String> + use<> {
+        let (mut found, number) = (self.found.clone(), self.number);
+        async move {
+            let found = found.wait_for(|found| found.read >= Read(number)).await;
+            let record = found.map(|found| found.record.clone()).ok();
+            match record {
+                Some(record) => record,
+                // The subscription has ended.
+                None => std::future::pending().await,
+            }
+        }
+    }
+}
+
+impl Drop for ResultWaiter<'_> {
+    fn drop(&mut self) {
+        let mut state = self.waiters.state();
+        if let Some(subscribers) = state.by_name.get_mut(self.name) {
+            subscribers.count -= 1;
+            if subscribers.count == 0 {
+                state.by_name.remove(self.name);
+            }
+        }
+    }
+}

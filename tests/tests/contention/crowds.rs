@@ -1,0 +1,190 @@
+//! Many waiters, and a server that is far away.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use lock_runtime::{LockError, LockManager};
+use lock_tests::{Fixture, Topology, each_backend, eventually, poll_until, until_waited_for, within};
+use tokio::sync::oneshot;
+
+use crate::support::{LATE, LONG, Waiting, ask, hold, job, ms};
+
+const RTT: Duration = ms(100);
+const CROWD: usize = 150;
+/// A third of what a crowd needs if each waiter takes a round trip. The rest of it is room for a busy machine.
+const TOGETHER: Duration = Duration::from_secs(5);
+const SERVERS: [Topology; 2] = [Topology::Redis, Topology::Postgres];
+
+/// Connects first, so that the test's time is not spent on that.
+async fn far_away(topology: Topology) -> Fixture {
+    let fixture = Fixture::remote(topology, ms(1)).await;
+    fixture.proxies().iter().for_each(|proxy| proxy.set_rtt(RTT));
+    fixture
+}
+
+async fn until_calls_wait(locks: &LockManager, calls: usize) {
+    eventually("the server knows all waiters", LATE, async || {
+        let holder = locks.inspect("job").await.unwrap();
+        holder.is_some_and(|holder| holder.waiters() == calls as u64)
+    })
+    .await;
+}
+
+fn readers(locks: &LockManager, count: usize) -> Vec<Waiting> {
+    (0..count)
+        .map(|_| ask(job(locks).shared().backoff(ms(100), ms(200))))
+        .collect()
+}
+
+#[tokio::test]
+async fn readers_are_admitted_together() {
+    for topology in SERVERS {
+        let fixture = far_away(topology).await;
+        let writer = hold(fixture.manager()).await;
+        let readers = readers(fixture.another_manager(), CROWD);
+        until_calls_wait(fixture.manager(), CROWD).await;
+        drop(writer);
+        within(TOGETHER, topology.name(), try_join_all(readers)).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn free_permits_are_filled_together_and_no_more() {
+    const PERMITS: usize = 120;
+    for topology in SERVERS {
+        let fixture = far_away(topology).await;
+        let writer = hold(fixture.manager()).await;
+        let call = || {
+            job(fixture.another_manager())
+                .permits(PERMITS as u32)
+                .backoff(ms(100), ms(200))
+        };
+        let mut first: Vec<_> = (0..CROWD).map(|_| ask(call())).collect();
+        let rest = first.split_off(PERMITS);
+        until_calls_wait(fixture.manager(), CROWD).await;
+        drop(writer);
+        let holders = within(TOGETHER, topology.name(), try_join_all(first)).await.unwrap();
+        until_calls_wait(fixture.manager(), CROWD - PERMITS).await;
+        let holder = fixture.manager().inspect("job").await.unwrap().unwrap();
+        assert_eq!(holder.shared_by(), PERMITS as u64);
+        drop(holders);
+        within(LATE, "the rest", try_join_all(rest)).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_writer_comes_after_all_earlier_readers_and_before_all_later_ones() {
+    each_backend(async |fixture| {
+        let (writers, locks) = (fixture.manager(), fixture.another_manager());
+        if fixture.name() == "memory" {
+            // There a writer may get a free lock before anybody who waits.
+            return;
+        }
+        let first = hold(writers).await;
+        let early = readers(locks, 20);
+        until_calls_wait(writers, 20).await;
+        let writer = ask(job(writers).backoff(ms(100), ms(200)));
+        until_calls_wait(writers, 21).await;
+        let late = readers(locks, 20);
+        until_calls_wait(writers, 41).await;
+        drop(first);
+        let early = within(LATE, "the early readers", try_join_all(early)).await.unwrap();
+        drop(early);
+        let writer = within(LATE, "the writer", writer).await.unwrap();
+        let fence = writer.lease().fence();
+        drop(writer);
+        for reader in within(LATE, "the late readers", try_join_all(late)).await.unwrap() {
+            assert!(reader.lease().fence() > fence);
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn all_callers_of_once_get_its_result_together() {
+    for topology in SERVERS {
+        let fixture = far_away(topology).await;
+        let runs = AtomicU32::new(0);
+        let (finish, finished) = oneshot::channel::<()>();
+        let finished = Mutex::new(Some(finished));
+        let call = |locks| {
+            job(locks).backoff(ms(100), ms(200)).run_once(LONG, async {
+                runs.fetch_add(1, Ordering::SeqCst);
+                let finished = finished.lock().unwrap().take();
+                finished.expect("it runs once").await.map(|()| 7)
+            })
+        };
+        let managers = [fixture.manager(), fixture.another_manager()];
+        let mut calls = Box::pin(join_all(managers.into_iter().cycle().take(CROWD).map(call)));
+        poll_until(&mut calls, until_calls_wait(fixture.manager(), CROWD - 1)).await;
+        finish.send(()).unwrap();
+        for result in within(TOGETHER, topology.name(), calls).await {
+            assert_eq!(result.unwrap().unwrap(), 7);
+        }
+        assert_eq!(runs.into_inner(), 1);
+    }
+}
+
+#[tokio::test]
+async fn every_waiting_process_reads_a_result_without_getting_the_lock() {
+    each_backend(async |fixture| {
+        let third = fixture.builder().connect().await.unwrap();
+        let (finish, finished) = oneshot::channel::<()>();
+        let mut first = Box::pin(job(fixture.manager()).hold_at_least(LONG).run_once(LONG, finished));
+        let is_held = async || third.inspect("job").await.unwrap().is_some();
+        poll_until(&mut first, eventually("the lock is held", LATE, is_held)).await;
+        let wait = |locks| job(locks).run_once(LONG, async { Err::<(), _>("it has run again") });
+        let mut others = Box::pin(join_all([fixture.another_manager(), &third].map(wait)));
+        poll_until(&mut others, until_calls_wait(&third, 2)).await;
+        finish.send(()).unwrap();
+        first.await.unwrap().unwrap();
+        for result in within(LATE, "the result", others).await {
+            result.unwrap().unwrap();
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn calls_with_one_busy_key_in_common_have_one_position_on_the_server() {
+    each_backend(async |fixture| {
+        let (locks, holder) = (fixture.another_manager(), hold(fixture.manager()).await);
+        let transfer = |account: usize| locks.lock_all([format!("account:{account}"), "job".to_owned()]);
+        let mut calls = Box::pin(try_join_all(
+            (0..100).map(|account| transfer(account).wait(LONG).run(async {})),
+        ));
+        poll_until(&mut calls, until_calls_wait(locks, 100)).await;
+        let (impatient, started) = (transfer(100).wait(ms(300)).acquire(), std::time::Instant::now());
+        let error = tokio::select! {
+            _ = &mut calls => panic!("the lock is held"),
+            refused = impatient => refused.unwrap_err(),
+        };
+        assert!(started.elapsed() >= ms(300));
+        assert!(
+            matches!(&error, LockError::Conflict { key, .. } if key.as_str() == "job"),
+            "{error}"
+        );
+        assert_eq!(locks.inspect("job").await.unwrap().unwrap().waiting().len(), 1);
+        drop(holder);
+        within(LATE, "all calls run", calls).await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_call_that_waits_for_another_key_does_not_delay_those_behind_it() {
+    each_backend(async |fixture| {
+        let (locks, holder) = (fixture.another_manager(), hold(fixture.manager()).await);
+        let other = fixture.manager().lock("other").acquire().await.unwrap();
+        let blocked = ask(locks.lock_all(["job", "other"]).wait(LONG));
+        until_waited_for(locks, "job").await;
+        let behind = ask(locks.lock_all(["job", "free"]).wait(LONG));
+        drop(holder);
+        drop(within(LATE, "the call behind it", behind).await.unwrap());
+        drop(other);
+        drop(within(LATE, "the blocked call", blocked).await.unwrap());
+    })
+    .await;
+}
