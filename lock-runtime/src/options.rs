@@ -290,6 +290,8 @@ pub(crate) struct ResolvedOptions {
     pub(crate) mode: LockMode,
     /// Set from the position of the call, not from its options.
     pub(crate) caller: Caller,
+    /// The call has `once`, and needs no lock if another one stores a result.
+    pub(crate) awaits_result: bool,
 }
 
 /// How long a call waits.
@@ -436,6 +438,7 @@ impl ResolvedOptions {
             backoff: options.backoff,
             mode,
             caller: Caller::Outside,
+            awaits_result: false,
         })
     }
 }

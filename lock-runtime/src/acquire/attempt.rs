@@ -84,6 +84,8 @@ impl Granted {
 pub(crate) struct Attempt {
     acquirer: Acquirer,
     caller: Caller,
+    /// The index of the key that was taken at the last refusal.
+    pub(crate) busy_key: Option<usize>,
     /// The time of the first failure in a row. `None`: the last request did not fail.
     failing: Option<(BootInstant, FailureGuard)>,
     /// A shutdown waits for this attempt, also when its grace is over: a request may still lock something.
@@ -96,6 +98,7 @@ impl Attempt {
             _tokens: [&acquirer.shared().pending_acquires, &acquirer.shared().releases].map(TaskTracker::token),
             acquirer: acquirer.clone(),
             caller,
+            busy_key: None,
             failing: None,
         }
     }
@@ -121,13 +124,23 @@ impl Attempt {
         // shows what happens otherwise).
         let sent = clock.now();
         let reply = if claim.keys.are_several() {
-            Box::pin(several::acquire(&self.acquirer, claim, request, &timeout)).await
+            Box::pin(several::acquire(
+                &self.acquirer,
+                claim,
+                request,
+                self.busy_key,
+                &timeout,
+            ))
+            .await
         } else {
             shared.backend.acquire(claim, request, timeout()).await
         };
         match reply {
             Ok(reply) => {
                 self.failing = None;
+                if let Acquired::Busy(holder) | Acquired::Queued(holder) = &reply {
+                    self.busy_key = holder.as_ref().map(|holder| holder.key_index);
+                }
                 self.acquirer.shared().backend_answered(sent, &Telemetry::DISABLED);
                 match reply {
                     Acquired::Granted { fences, free_permits } => self.acquirer.check_grant(

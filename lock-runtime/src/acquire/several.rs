@@ -29,13 +29,16 @@ impl Drop for Taken<'_> {
 
 /// Acquires all locks of `claim`, or none. What a backend can give in one step is one request.
 ///
-/// The first step goes alone: it is the same for claims for the same locks, so one of them wins. The others follow in parallel.
+/// The steps have one order, and go in two parallel rounds. The first round ends with the step of `busy_key`, the index of the key that was
+/// taken last time, or else has one step. So claims with keys in common come to wait for the first of those, and do not take the others
+/// from the claim that has it.
 ///
 /// Cancel safe: after a drop, all locks are released in the background.
 pub(super) async fn acquire(
     acquirer: &Acquirer,
     claim: &Claim,
     request: AcquireRequest,
+    busy_key: Option<usize>,
     timeout: &(dyn Fn() -> Duration + Sync),
 ) -> Result<Acquired, Failure> {
     let backend = &acquirer.shared().backend;
@@ -49,21 +52,25 @@ pub(super) async fn acquire(
         ..queue
     });
     let request = AcquireRequest { queue, ..request };
+    let busy_key = busy_key.and_then(|index| claim.keys.all().get(index));
+    let busy_step = steps
+        .iter()
+        .position(|step| busy_key.is_some_and(|key| step.keys.all().contains(key)));
+    let (first, rest) = steps.split_at(busy_step.unwrap_or(0) + 1);
     let mut taken = Taken {
         acquirer,
         // A claim that has waited may have a position in the queue of each lock.
         steps: if request.is_repeated() {
             steps.clone()
         } else {
-            Vec::new()
+            first.to_vec()
         },
         ttl: request.ttl,
     };
-    let mut replies = vec![backend.acquire(&steps[0], request, timeout()).await];
-    if let [Ok(Acquired::Granted { .. })] = replies[..] {
+    let mut replies = acquire_each(acquirer, first, request, timeout()).await;
+    if worst_refusal(&replies).is_none() {
         taken.steps.clone_from(&steps);
-        let timeout = timeout();
-        replies.extend(join_all(steps[1..].iter().map(|step| backend.acquire(step, request, timeout))).await);
+        replies.extend(acquire_each(acquirer, rest, request, timeout()).await);
     }
     if let Some(index) = worst_refusal(&replies) {
         // After other replies, the backend cleans up itself.
@@ -107,6 +114,16 @@ pub(super) async fn acquire(
         fences: Fences::one(fence),
         free_permits: free_permits.into_iter().min().unwrap_or(0),
     })
+}
+
+async fn acquire_each(
+    acquirer: &Acquirer,
+    steps: &[Claim],
+    request: AcquireRequest,
+    timeout: Duration,
+) -> Vec<Result<Acquired, Failure>> {
+    let backend = &acquirer.shared().backend;
+    join_all(steps.iter().map(|step| backend.acquire(step, request, timeout))).await
 }
 
 /// Returns the index of the reply that counts for the whole claim. `None`: all are grants.

@@ -129,7 +129,8 @@ impl AcquireTask {
         let mut claim = TaskClaim::new(&self.acquirer, waiter, waiter.options.lease.ttl);
         let mut is_first_request = true;
         let mut turn = None;
-        self.queue_for_turn(&mut turn, waiter, waiter.busy_key.get().copied());
+        attempt.busy_key = waiter.busy_key.get().copied();
+        self.queue_for_turn(&mut turn, waiter, attempt.busy_key);
         loop {
             let NextStep::Waiter(_) = self.next_step() else {
                 return;
@@ -141,7 +142,7 @@ impl AcquireTask {
                     claim = TaskClaim::new(&self.acquirer, waiter, claim.ttl);
                 }
                 // An overdue waiter needs a last reply, to tell a conflict from an outage.
-                if !waiters.any_overdue(&self.name) {
+                if !waiters.any(&self.name, Waiter::is_overdue) {
                     // The timer only keeps the number of calls current.
                     tokio::select! {
                         biased;
@@ -195,13 +196,17 @@ impl AcquireTask {
                 NotGranted::Busy(holder) | NotGranted::Queued(holder) => {
                     claim.answered_at = sent;
                     waiters.record_busy(&self.name, holder.as_ref(), clock.now());
-                    self.queue_for_turn(&mut turn, waiter, holder.as_ref().map(|holder| holder.key_index));
+                    self.queue_for_turn(&mut turn, waiter, attempt.busy_key);
                     if self.refuse_if_overdue(&not_granted) {
                         return;
                     }
                 }
                 NotGranted::Failed(failure) if failure.kind == FailureKind::Split => waiters.record_reply(&self.name),
-                NotGranted::Failed(failure) => waiters.record_missing_reply(&self.name, sent, &failure.reason),
+                NotGranted::Failed(failure) => {
+                    waiters.record_missing_reply(&self.name, sent, &failure.reason);
+                    // The other tasks may not need the server that fails. If they do, they must notice the outage, too.
+                    turn = None;
+                }
                 NotGranted::ShutDown => {}
             }
             if self.refuse(&not_granted) {
@@ -254,7 +259,7 @@ impl AcquireTask {
 
     /// Refuses all waiters if they are overdue. Returns true if it did: then nothing must be left in the backend.
     fn refuse_if_overdue(&self, not_granted: &NotGranted) -> bool {
-        let are_overdue = self.acquirer.waiters.all_overdue(&self.name);
+        let are_overdue = !self.acquirer.waiters.any(&self.name, |waiter| !waiter.is_overdue());
         if are_overdue {
             self.refuse(not_granted);
         }
@@ -264,9 +269,9 @@ impl AcquireTask {
     /// Reads the result of `once` for the calls that wait for it. If there is one, they need no lock.
     #[cfg(feature = "queue")]
     async fn look_for_result(&self, claim: &mut TaskClaim<'_>) {
-        let (shared, name) = (self.acquirer.shared(), &self.name);
+        let (shared, waiters, name) = (self.acquirer.shared(), &self.acquirer.waiters, &self.name);
         // An overdue waiter has time for one more request only, and reads the result itself after a conflict.
-        if !shared.result_waiters.has(name) || self.acquirer.waiters.any_overdue(name) {
+        if !waiters.any(name, |waiter| waiter.options.awaits_result) || waiters.any(name, Waiter::is_overdue) {
             return;
         }
         let read = shared.result_waiters.begin_read();
@@ -274,6 +279,10 @@ impl AcquireTask {
         let Ok(Some(record)) = shared.backend.recall(name, REPLY_TIMEOUT).await else {
             return;
         };
+        if waiters.any(name, |waiter| !waiter.options.awaits_result) {
+            // That call still needs the queue position.
+            return shared.result_waiters.publish(name, read, &record);
+        }
         if claim.is_stored {
             // Before the calls return, because a release may have granted the lock to the claim. The backend repeats it after a failure.
             let (after, ttl) = (crate::backend::AfterRelease::Nothing, claim.ttl + claim.position_ttl);

@@ -22,6 +22,8 @@ pub(super) struct Turns {
 /// The tasks behind the one whose turn it is. That one keeps its turn if an older call comes, because it has a position on the server.
 #[derive(Default)]
 struct TurnQueue {
+    /// Wakes the task whose turn it is.
+    current: Arc<Notify>,
     /// How to wake each other task, and how many calls it has.
     waiting: BTreeMap<Priority, (Arc<Notify>, u64)>,
     /// The sum of those calls.
@@ -46,7 +48,7 @@ impl Turns {
             queue.waiting.insert(priority, (Arc::clone(wake), 0));
             priority
         } else {
-            by_name.insert(name.to_owned(), TurnQueue::default());
+            by_name.entry(name.to_owned()).or_default().current = Arc::clone(wake);
             (started, 0)
         };
         Turn {
@@ -74,7 +76,13 @@ impl Turn<'_> {
         let Some((_, counted)) = queue.waiting.get_mut(&self.priority) else {
             return Some(queue.calls);
         };
-        queue.calls = queue.calls - std::mem::replace(counted, calls) + calls;
+        let before = std::mem::replace(counted, calls);
+        queue.calls = queue.calls - before + calls;
+        let current = Arc::clone(&queue.current);
+        drop(by_name);
+        if calls > before {
+            current.notify_one();
+        }
         None
     }
 }
@@ -89,6 +97,7 @@ impl Drop for Turn<'_> {
             queue.calls -= calls;
         } else if let Some((_, (wake, calls))) = queue.waiting.pop_first() {
             queue.calls -= calls;
+            queue.current = Arc::clone(&wake);
             drop(by_name);
             wake.notify_one();
         } else {

@@ -128,11 +128,11 @@ impl Waiters {
         u64::try_from(count).unwrap_or(u64::MAX)
     }
 
-    /// Returns true if a waiter waits only for a last reply.
-    pub(crate) fn any_overdue(&self, name: &str) -> bool {
+    /// Returns true if `condition` holds for a waiter.
+    pub(crate) fn any(&self, name: &str, condition: fn(&Waiter) -> bool) -> bool {
         let keys = self.keys();
         let mut waiters = keys.get(name).into_iter().flat_map(|queue| &queue.waiters);
-        waiters.any(|waiter| waiter.is_overdue())
+        waiters.any(|waiter| condition(waiter))
     }
 
     /// Returns the waiters behind the first one, at most `room`. They stay in the queue. Call [`end_batch`](Self::end_batch) when their
@@ -226,13 +226,6 @@ impl Waiters {
                 .map(|remaining| remaining.saturating_sub(now.since(at))),
             ..holder
         })
-    }
-
-    /// Returns true if all waiters wait only for a last reply.
-    pub(crate) fn all_overdue(&self, name: &str) -> bool {
-        let keys = self.keys();
-        let mut waiters = keys.get(name).into_iter().flat_map(|queue| &queue.waiters);
-        waiters.all(|waiter| waiter.is_overdue())
     }
 
     /// Returns true if the backend has just replied that the lock is taken.

@@ -6,11 +6,12 @@ pub(crate) mod results;
 
 use std::collections::HashMap;
 use std::fmt;
-use std::future::{Future, pending, ready};
+use std::future::{Future, Pending, ready};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use tokio::runtime::{self, Handle};
 use tokio::task::unconstrained;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -227,15 +228,15 @@ impl LockManager {
 
     /// Starts to acquire a lock. A re-entrant call joins the surrounding lease. Call it in the caller's first poll.
     pub(crate) fn acquire(&self, keys: impl Into<Keys>, options: &CallOptions) -> PendingAcquire {
-        self.acquire_unless(keys.into(), options, pending())
+        self.acquire_unless(keys.into(), options, None::<Pending<LockError>>)
     }
 
-    /// As [`acquire`](Self::acquire), but gives up when `needless` ends, and returns its output as the error.
+    /// As [`acquire`](Self::acquire), but gives up when `result` ends, and returns its output as the error.
     fn acquire_unless<E: From<LockError> + Send + 'static>(
         &self,
         mut keys: Keys,
         options: &CallOptions,
-        needless: impl Future<Output = E> + Send + 'static,
+        result: Option<impl Future<Output = E> + Send + 'static>,
     ) -> BoxFuture<'static, Result<LeaseOwner, E>> {
         let shared = &self.0.shared;
         let checked = keys
@@ -258,7 +259,7 @@ impl LockManager {
             };
             return Box::pin(ready(joined.map_err(E::from)));
         }
-        resolved.caller = caller;
+        (resolved.caller, resolved.awaits_result) = (caller, result.is_some());
         let manager = Arc::clone(&self.0);
         let (lock, on_conflict) = (resolved.lease.metrics, options.on_conflict);
         // Unconstrained, because tokio's channels may never become ready when another executor polls this inside one
@@ -272,7 +273,7 @@ impl LockManager {
             let metrics = AcquireMetrics::start(lock, on_conflict, acquirer.keeper.background.clock.reader());
             let outcome = tokio::select! {
                 biased;
-                reason = needless => {
+                Some(reason) = OptionFuture::from(result) => {
                     metrics.discard();
                     return Err(reason);
                 }

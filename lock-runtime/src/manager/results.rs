@@ -133,7 +133,11 @@ impl LockManager {
         let mut options = *options;
         loop {
             let mut owner = match self
-                .acquire_unless(key.clone().into(), &options, waiter.record().map(NotAcquired::Record))
+                .acquire_unless(
+                    key.clone().into(),
+                    &options,
+                    Some(waiter.record().map(NotAcquired::Record)),
+                )
                 .await
             {
                 Ok(owner) => owner,

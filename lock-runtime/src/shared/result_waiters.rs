@@ -57,11 +57,6 @@ impl ResultWaiters {
         }
     }
 
-    /// Returns true if a call waits for the result of the lock `name`.
-    pub(crate) fn has(&self, name: &str) -> bool {
-        self.state().by_name.contains_key(name)
-    }
-
     /// Call it before a result is read.
     pub(crate) fn begin_read(&self) -> Read {
         Read(self.state().subscriptions)

@@ -232,8 +232,10 @@ async fn many_leases_are_renewed_side_by_side() {
             assert!(guards.iter().all(|guard| guard.lease().is_held()));
             tokio::time::sleep(ms(20)).await;
         }
-        let released = futures_util::future::join_all(guards.into_iter().map(lock_runtime::LockGuard::release));
-        assert!(released.await.iter().all(Result::is_ok));
+        // One after the other: each has a second for its reply, also on a busy machine.
+        for guard in guards {
+            guard.release().await.unwrap();
+        }
     })
     .await;
 }

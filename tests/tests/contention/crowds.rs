@@ -76,12 +76,10 @@ async fn free_permits_are_filled_together_and_no_more() {
 
 #[tokio::test]
 async fn a_writer_comes_after_all_earlier_readers_and_before_all_later_ones() {
-    each_backend(async |fixture| {
+    // Not in memory, where a writer may get a free lock before anybody who waits.
+    for topology in SERVERS {
+        let fixture = Fixture::remote(topology, ms(5)).await;
         let (writers, locks) = (fixture.manager(), fixture.another_manager());
-        if fixture.name() == "memory" {
-            // There a writer may get a free lock before anybody who waits.
-            return;
-        }
         let first = hold(writers).await;
         let early = readers(locks, 20);
         until_calls_wait(writers, 20).await;
@@ -98,8 +96,7 @@ async fn a_writer_comes_after_all_earlier_readers_and_before_all_later_ones() {
         for reader in within(LATE, "the late readers", try_join_all(late)).await.unwrap() {
             assert!(reader.lease().fence() > fence);
         }
-    })
-    .await;
+    }
 }
 
 #[tokio::test]
@@ -187,4 +184,49 @@ async fn a_call_that_waits_for_another_key_does_not_delay_those_behind_it() {
         drop(within(LATE, "the blocked call", blocked).await.unwrap());
     })
     .await;
+}
+
+#[tokio::test]
+async fn replays_of_a_result_do_not_cost_a_plain_waiter_its_position() {
+    // Each poll of a waiter on PostgreSQL is like a notification.
+    let fixture = Fixture::remote(Topology::Postgres, ms(10)).await;
+    let (locks, others) = (fixture.manager(), fixture.another_manager());
+    let replay = || job(locks).run_once(LONG, async { Ok::<_, ()>(()) });
+    replay().await.unwrap().unwrap();
+    let holder = hold(others).await;
+    let refund = ask(job(locks));
+    until_calls_wait(others, 1).await;
+    let token = || {
+        fixture
+            .database()
+            .unwrap()
+            .sql("SELECT token FROM distributed_lock.waiter")
+    };
+    let (position, polls) = (token(), || fixture.proxies()[0].requests_with("waited_ms"));
+    let replays = async {
+        loop {
+            replay().await.unwrap().unwrap();
+        }
+    };
+    let before = polls();
+    poll_until(replays, eventually("it polls", LATE, async || polls() >= before + 3)).await;
+    assert_eq!(token(), position);
+    drop(holder);
+    drop(within(LATE, "the waiter", refund).await.unwrap());
+}
+
+#[tokio::test]
+async fn all_calls_with_a_busy_key_in_common_notice_an_outage() {
+    let fixture = Fixture::remote(Topology::Redis, ms(1)).await;
+    let (locks, proxy) = (fixture.another_manager(), &fixture.proxies()[0]);
+    let _holder = hold(fixture.manager()).await;
+    let _calls = ["a", "b", "c"].map(|own| ask(locks.lock_all(["job", own]).wait(LONG)));
+    until_calls_wait(locks, 3).await;
+    let requests = || ["lock:a", "lock:b", "lock:c"].map(|own| proxy.requests_with(own));
+    let before = requests();
+    // A server without memory refuses to acquire, as one that is away does, and its proxy still counts the requests.
+    fixture.server().unwrap().cli(&["CONFIG", "SET", "maxmemory", "1"]);
+    fixture.server().unwrap().cli(&["FLUSHALL"]);
+    let all_ask = async || requests().iter().zip(before).all(|(now, before)| *now > before + 2);
+    eventually("each call asks the server", LATE, all_ask).await;
 }

@@ -1,10 +1,11 @@
 //! Every topology, 40 ms away.
 
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use lock_runtime::LockManager;
-use lock_tests::{Fixture, Proxy, Remote, Topology, at_rate, each_topology};
+use lock_tests::{Fixture, Proxy, Remote, Topology, at_rate, each_topology, poll_until, until_waited_for, within};
 
 use crate::support::LATE;
 
@@ -74,4 +75,25 @@ async fn a_call_gets_two_hundred_keys_of_a_cluster() {
     for later in try_join_all(later).await.unwrap() {
         assert!(later.lease().fence() > fence);
     }
+}
+
+/// Otherwise calls with some keys in common would each take a part of them, and none would get all.
+#[tokio::test]
+async fn a_waiter_leaves_the_slots_behind_its_busy_key_alone() {
+    let fixture = Fixture::remote(Topology::Cluster, RTT).await;
+    let (locks, others) = (fixture.manager(), fixture.another_manager());
+    let [first, busy, last] = ["{b}", "{c}", "{a}"]; // in the slots 3300, 7365 and 15495
+    let holder = others.lock(busy).acquire().await.unwrap();
+    let request = locks.lock_all([first, busy, last]).wait_forever().backoff(RTT / 2, RTT);
+    let mut waiter = pin!(request.acquire());
+    poll_until(&mut waiter, async {
+        until_waited_for(others, busy).await;
+        others.lock(last).wait(LATE).run(async {}).await.unwrap();
+        for _ in 0..10 {
+            others.lock(last).run(async {}).await.unwrap();
+        }
+    })
+    .await;
+    drop(holder);
+    drop(within(LATE, "all three locks", waiter).await.unwrap());
 }

@@ -48,7 +48,7 @@ struct LockTableState {
 struct Lock {
     /// In the order in which they got the lock. There are several only if they share it.
     holders: Vec<LockHolder>,
-    /// In the order of their first requests.
+    /// In the order in which their calls began.
     waiting: Vec<QueuePosition>,
 }
 
@@ -381,7 +381,10 @@ impl LockTableState {
             .find(|waiting| waiting.value.token == claim.value.token)
         {
             Some(own) => *own = position,
-            None => lock.waiting.push(position),
+            None => {
+                let earlier = lock.waiting.iter().rposition(|waiting| waiting.since <= position.since);
+                lock.waiting.insert(earlier.map_or(0, |index| index + 1), position);
+            }
         }
         Acquired::Queued(holder)
     }
