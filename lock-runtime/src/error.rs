@@ -21,7 +21,7 @@ pub enum LockError {
     )]
     #[non_exhaustive]
     Conflict {
-        /// The requested lock.
+        /// The requested lock. Of several: the one that was taken.
         key: Key,
         /// How long the call waited.
         waited: Duration,

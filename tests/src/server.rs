@@ -341,7 +341,7 @@ fn launch(folder: &Path, port: u16, config: &Config, for_this_life: &Config) -> 
     command
         .arg(folder.join("redis.conf"))
         .current_dir(folder)
-        // Cargo sets it for the compiler. Redis has the same allocator, and huge pages make it slower.
+        // Cargo sets it for the compiler. Redis has the same allocator.
         .env_remove("MALLOC_CONF")
         .stdin(Stdio::null())
         .stdout(Stdio::null())

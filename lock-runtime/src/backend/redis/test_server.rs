@@ -50,6 +50,8 @@ impl Server {
             .stdout(Stdio::null())
             .stderr(Stdio::null());
         let process = command
+            // Cargo sets it for the compiler. Redis has the same allocator.
+            .env_remove("MALLOC_CONF")
             .spawn()
             .expect("redis-server must be installed (Debian: apt-get install redis-server)");
         let mut server = Self { process, folder };
