@@ -108,14 +108,22 @@ impl Flags {
 /// # Errors
 /// When a step failed, or none has that name.
 pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
-    let mut report = Vec::new();
-    for (name, _, step) in flags.steps(shell)? {
+    let (steps, mut report) = (flags.steps(shell)?, Vec::new());
+    let simulates_later = steps.iter().skip(1).any(|(name, ..)| *name == "simulation");
+    let early_build = simulates_later
+        .then(|| programs::build_simulation_when_idle(shell))
+        .flatten();
+    for (name, _, step) in steps {
         let start = Instant::now();
         let result = step(shell);
         if let Err(error) = &result {
             eprintln!("{name}: {error:#}");
         }
         report.push((name, start.elapsed(), result));
+    }
+    if let Some(mut build) = early_build {
+        // The step has waited for it, and has reported its errors.
+        build.wait().context("cannot wait for the build of the simulation")?;
     }
 
     println!();
