@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use serde_json::json;
 use serde_json::value::RawValue;
-use sha2::{Digest, Sha256};
 use tokio_util::sync::CancellationToken;
 
 use crate::encoding::{EncodingError, Fields, ReadBack, field, object};
@@ -22,7 +21,7 @@ pub struct Fingerprint(Box<str>);
 
 /// Hashes the option `fingerprint`.
 pub fn fingerprint<T: AsRef<[u8]> + ?Sized>(request: &T) -> Fingerprint {
-    let hash = Sha256::digest(request.as_ref());
+    let hash = hmac_sha256::Hash::hash(request.as_ref());
     Fingerprint(hash.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 

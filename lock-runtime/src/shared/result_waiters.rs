@@ -1,6 +1,6 @@
 //! The calls with `once` that wait for a result. When one read finds it, they all return it.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
@@ -15,7 +15,7 @@ pub(crate) struct ResultWaiters {
 struct State {
     /// How many calls have subscribed so far.
     subscriptions: u64,
-    by_name: BTreeMap<String, Subscribers>,
+    by_name: HashMap<String, Subscribers>,
 }
 
 #[derive(Default)]

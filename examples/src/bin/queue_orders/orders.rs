@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lock_examples::Replica;
 use lock_runtime::{LockError, Outcome, distributed_lock};
-use serde::{Deserialize, Serialize};
+use serde_derive::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 const WORK: Duration = Duration::from_millis(400);

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use crate::{Failure, check};
 
 const ORDER: u64 = 42;
-const PACKING: Duration = Duration::from_millis(400);
+const PACKING: Duration = Duration::from_millis(200);
 
 /// How many bodies run at this moment. The locks see to it that this is never more than one.
 static PACKING_NOW: AtomicU32 = AtomicU32::new(0);

@@ -4,7 +4,7 @@
 //! channel. Redis delivers a message at most once, so waiters use timers, too. After a reconnection all waiters are
 //! notified.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::pending;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -44,7 +44,7 @@ pub(super) struct Subscriptions {
 struct Channels {
     by_name: BTreeMap<String, Channel>,
     /// The claims that wait for a message on the granted channel, by their tokens.
-    claims: BTreeMap<Uuid, Arc<Inbox>>,
+    claims: HashMap<Uuid, Arc<Inbox>>,
     /// True while the task runs. It ends when there are no waiters.
     has_task: bool,
 }

@@ -1,6 +1,6 @@
 //! Runs one leased job: decodes the call, runs its function, and stores the result.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub(super) struct WorkerContext {
     pub(super) state: WorkerState,
     pub(super) watches: LockWatches,
     /// The functions for which the warning about unsupported calls was logged.
-    pub(super) reported_functions: Mutex<BTreeSet<String>>,
+    pub(super) reported_functions: Mutex<HashSet<String>>,
 }
 
 impl WorkerContext {
