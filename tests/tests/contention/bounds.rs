@@ -37,7 +37,8 @@ fn longest_row(holds: &[Hold]) -> usize {
 
 #[tokio::test]
 async fn a_single_waiter_is_served_after_a_bounded_number_of_the_others_holds() {
-    let holds = crowd_and_single("0", 10).await;
+    // With an empty body, the crowd has dozens of holds before a request of the single one has reached the server.
+    let holds = crowd_and_single("1", 10).await;
     let borne = borne(&holds);
     let typical = median(borne.clone());
     let most = borne.iter().max().unwrap();
