@@ -186,6 +186,17 @@ impl LockManagerBuilder {
         self
     }
 
+    /// Leaves a busy lock free now and then, for clients of other libraries. Default: true if the [`namespace`](Self::namespace) is
+    /// empty.
+    ///
+    /// A release passes the lock to the next waiter of this library in one step, so a client that polls, such as `Lock` of redis-py,
+    /// never finds it free. With this setting, an exclusive lock that always has waiters stays free for 110 ms after every 1.6 s, which
+    /// costs 7 % of its throughput. Only for one Redis server, sentinels and clusters: other backends have no such queue or clients.
+    pub fn turns_for_pollers(mut self, turns: bool) -> Self {
+        self.settings.turns_for_pollers = Some(turns);
+        self
+    }
+
     /// Writes a hash in place of the key in spans and events. Default: false.
     ///
     /// A key has the same hash until the process ends. Errors still contain the key itself.

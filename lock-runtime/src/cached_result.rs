@@ -4,7 +4,6 @@
 //! {"function":"shop::charge","fingerprint":"9f86d0…","value":{"receipt":7}}
 //! ```
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use serde_json::json;
@@ -14,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::encoding::{EncodingError, Fields, ReadBack, field, object};
 use crate::error::LockError;
 use crate::key::Key;
+use crate::mutex::Mutex;
 
 /// The SHA-256 of the option `fingerprint`, in hexadecimal.
 #[derive(Debug, Clone)]
@@ -152,11 +152,11 @@ impl PendingResult {
 
     pub(crate) fn set(&self, value: Result<&RawValue, &str>) {
         let record = self.spec.record(value);
-        *self.record.lock().unwrap_or_else(PoisonError::into_inner) = Some(record);
+        *self.record.lock() = Some(record);
     }
 
     pub(crate) fn get(&self) -> Option<NewResult> {
-        let record = self.record.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let record = self.record.lock().clone()?;
         Some(NewResult {
             record,
             ttl: self.spec.ttl,

@@ -20,9 +20,9 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use crate::fence::Fence;
+use crate::mutex::Mutex;
 
 /// Refuses stale fences for resources in this process. Share it by reference or in an `Arc`.
 ///
@@ -63,7 +63,7 @@ impl Gate {
     /// [`StaleFence`] if the resource has seen a larger fence. Do not write then: a later holder has
     /// already used the resource.
     pub fn admit(&self, resource: &str, fence: Fence) -> Result<(), StaleFence> {
-        let mut all = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.seen.lock();
         match all.get_mut(resource) {
             Some(seen) if *seen > fence => {
                 let seen = *seen;
@@ -84,10 +84,7 @@ impl Gate {
 
     /// Removes a resource that does not exist any more. If it comes back later, the gate accepts stale fences for it.
     pub fn forget(&self, resource: &str) {
-        self.seen
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(resource);
+        self.seen.lock().remove(resource);
     }
 
     /// How many fences were refused. Each one is a write that would have overwritten newer data.

@@ -54,6 +54,7 @@ mod lease;
 mod macro_support;
 mod manager;
 mod metrics;
+mod mutex;
 mod options;
 #[cfg(feature = "postgres")]
 pub mod postgres;

@@ -185,7 +185,7 @@ pub(crate) fn claim(token: &str) -> Claim {
     Claim {
         keys: Key::from("k").into(),
         value: OwnerToken::for_test(token.bytes().fold(0, |sum, byte| sum * 256 + u128::from(byte)), "owner"),
-        is_queued: false,
+        is_contended: false,
     }
 }
 

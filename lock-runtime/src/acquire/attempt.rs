@@ -7,7 +7,9 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use uuid::Uuid;
 
 use crate::acquire::{Acquirer, several};
-use crate::backend::{AcquireRequest, Acquired, Applied, Claim, Failure, FailureKind, Fences, OwnerToken};
+use crate::backend::{
+    AcquireRequest, Acquired, Applied, Claim, Failure, FailureKind, Fences, OwnerToken, REPLY_TIMEOUT,
+};
 use crate::background::clock::BootInstant;
 use crate::holder::{StoredLock, permits_of};
 use crate::key::{Key, Keys};
@@ -18,15 +20,14 @@ use crate::shared::Shared;
 use crate::shared::outage_log::{FailingOperation, FailureGuard};
 use crate::telemetry::Telemetry;
 
-/// The longest timeout of one request.
-pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Shorter failures are not reported as an outage: servers and proxies close idle connections.
 const SHORTEST_OUTAGE: Duration = Duration::from_millis(500);
+/// A single request that fails after so long is an outage. A dead connection is replaced sooner.
+const LONG_SILENCE: Duration = Duration::from_secs(2);
 
 /// Makes a claim for a new lease. The token comes from the operating system's random numbers: a copy of this process, or of
 /// its virtual machine, must not get the same one.
-pub(crate) fn new_claim(shared: &Shared, keys: Keys, options: &ResolvedOptions, is_queued: bool) -> Claim {
+pub(crate) fn new_claim(shared: &Shared, keys: Keys, options: &ResolvedOptions, is_contended: bool) -> Claim {
     let value = OwnerToken {
         token: Uuid::new_v4(),
         owner: shared.owner.clone(),
@@ -34,7 +35,11 @@ pub(crate) fn new_claim(shared: &Shared, keys: Keys, options: &ResolvedOptions, 
         since: wall_time(),
         mode: options.mode,
     };
-    Claim { keys, value, is_queued }
+    Claim {
+        keys,
+        value,
+        is_contended,
+    }
 }
 
 /// The time for people, in milliseconds since 1970. Nothing is computed from it.
@@ -86,6 +91,12 @@ pub(crate) struct Attempt {
     caller: Caller,
     /// The index of the key that was taken at the last refusal.
     pub(crate) busy_key: Option<usize>,
+    /// The indices of all keys, in the order in which the claim keeps them while it waits. Empty: it keeps none.
+    pub(crate) reserves: Vec<usize>,
+    /// How long the last request with a reply took.
+    pub(crate) latency: Duration,
+    /// The longest timeout of a request. It doubles whenever it was too short.
+    timeout: Duration,
     /// The time of the first failure in a row. `None`: the last request did not fail.
     failing: Option<(BootInstant, FailureGuard)>,
     /// A shutdown waits for this attempt, also when its grace is over: a request may still lock something.
@@ -99,11 +110,14 @@ impl Attempt {
             acquirer: acquirer.clone(),
             caller,
             busy_key: None,
+            reserves: Vec::new(),
+            latency: Duration::ZERO,
+            timeout: REPLY_TIMEOUT,
             failing: None,
         }
     }
 
-    /// Sends one request, or some for several locks. `timeout` returns the timeout of a request that is sent now.
+    /// Sends one request, or some for several locks. No reply counts after `until`.
     ///
     /// Cancel safe: after a drop the backend releases what the request has locked.
     ///
@@ -114,7 +128,7 @@ impl Attempt {
         &mut self,
         claim: &Claim,
         request: AcquireRequest,
-        timeout: impl Fn() -> Duration + Sync,
+        until: BootInstant,
     ) -> Result<Granted, NotGranted> {
         let (shared, clock) = (self.acquirer.shared(), self.acquirer.clock());
         if shared.is_closed_to(self.caller) {
@@ -124,20 +138,26 @@ impl Attempt {
         // shows what happens otherwise).
         let sent = clock.now();
         let reply = if claim.keys.are_several() {
+            let timeout = || self.timeout.min(until.since(clock.now()));
             Box::pin(several::acquire(
                 &self.acquirer,
                 claim,
                 request,
                 self.busy_key,
+                &self.reserves,
                 &timeout,
             ))
             .await
         } else {
-            shared.backend.acquire(claim, request, timeout()).await
+            shared
+                .backend
+                .acquire(claim, request, self.timeout.min(until.since(sent)))
+                .await
         };
+        let now = clock.now();
         match reply {
             Ok(reply) => {
-                self.failing = None;
+                (self.failing, self.latency) = (None, now.since(sent));
                 if let Acquired::Busy(holder) | Acquired::Queued(holder) = &reply {
                     self.busy_key = holder.as_ref().map(|holder| holder.key_index);
                 }
@@ -151,7 +171,7 @@ impl Attempt {
                             free_permits,
                             sent,
                             ttl: request.ttl,
-                            granted_at: clock.now(),
+                            granted_at: now,
                         },
                     ),
                     Acquired::Busy(holder) => {
@@ -165,7 +185,10 @@ impl Attempt {
                 }
             }
             Err(failure) => {
-                self.record_failure(claim.key(), &failure);
+                if now.since(sent) >= self.timeout {
+                    self.timeout = self.timeout.saturating_mul(2);
+                }
+                self.record_failure(claim.key(), sent, &failure);
                 Err(NotGranted::Failed(failure))
             }
         }
@@ -184,14 +207,14 @@ impl Attempt {
     }
 
     /// Counts this acquire as failing, until it gets a reply or is dropped.
-    fn record_failure(&mut self, key: &Key, failure: &Failure) {
+    fn record_failure(&mut self, key: &Key, sent: BootInstant, failure: &Failure) {
         // A conflict is no outage, and a permanent failure is reported to the caller.
         if matches!(failure.kind, FailureKind::Transient | FailureKind::Unconfirmed) {
             let (shared, now) = (self.acquirer.shared(), self.acquirer.clock().now());
             let (since, _) = self
                 .failing
                 .get_or_insert_with(|| (now, FailureGuard::new(shared, FailingOperation::Acquire)));
-            if now.since(*since) >= SHORTEST_OUTAGE {
+            if now.since(*since) >= SHORTEST_OUTAGE || now.since(sent) >= LONG_SILENCE {
                 shared.backend_failed(now, &Telemetry::DISABLED, Some(key), &failure.reason);
             }
         }
@@ -217,7 +240,7 @@ impl Acquirer {
 
     /// Releases a claim that nobody needs any more, in the background.
     pub(crate) fn give_up(&self, claim: Claim, ttl: Duration) {
-        release::give_up(self.shared(), self.background(), claim, ttl);
+        drop(release::give_up(self.shared(), self.background(), claim, ttl));
     }
 }
 

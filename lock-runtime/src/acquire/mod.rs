@@ -2,16 +2,18 @@
 
 pub(crate) mod attempt;
 pub(crate) mod position;
+mod reservation;
 mod several;
 pub(crate) mod task;
 mod turns;
+mod wait_queue;
 pub(crate) mod waiter;
 pub(crate) mod waiters;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::acquire::attempt::{Attempt, NotGranted, REPLY_TIMEOUT, new_claim};
+use crate::acquire::attempt::{Attempt, NotGranted, new_claim};
 use crate::acquire::position::{QueuePosition, REPLY_GRACE};
 use crate::acquire::turns::Turns;
 use crate::acquire::waiter::Waiter;
@@ -81,10 +83,8 @@ impl Acquirer {
         let telemetry = || Telemetry::capture(shared.redact_keys);
         let started = self.clock().now();
         // A call that may wait gets its queue position before its first request, so that later callers queue behind it.
-        let position = options
-            .wait
-            .holder
-            .map(|_| QueuePosition::join(self, Waiter::new(keys.clone(), options, telemetry(), started)));
+        let join = |_| QueuePosition::join(self, Waiter::new(keys.clone(), options, telemetry(), started));
+        let position = options.wait.holder.map(join).transpose()?;
         let position = match position {
             Some(position) if !position.tries_itself() => return position.wait().await,
             position => position,
@@ -96,7 +96,7 @@ impl Acquirer {
         let (waited, key) = (self.clock().now().since(started), keys.first());
         match (not_granted, position) {
             (NotGranted::Busy(holder), Some(position)) if waited < options.wait.holder.unwrap_or_default() => {
-                position.record_holder(holder);
+                position.end_first_try(holder)?;
                 position.wait().await
             }
             (NotGranted::Busy(holder) | NotGranted::Queued(holder), _) => {
@@ -120,8 +120,6 @@ impl Acquirer {
             None => (started.plus(NO_WAIT_TIMEOUT), started.plus(NO_WAIT_TIMEOUT)),
             Some(wait) => (started.plus(wait), started.plus(wait).plus(REPLY_GRACE)),
         };
-        // There is time for a second request after one that hangs.
-        let longest = (replies_until.since(started) / 2).min(REPLY_TIMEOUT);
         let request = AcquireRequest::new(options.lease.ttl);
         let mut attempt = Attempt::new(self, options.caller);
         let mut delays = JitteredBackoff::new(FAILURE_BACKOFF.0, FAILURE_BACKOFF.1);
@@ -129,8 +127,7 @@ impl Acquirer {
         loop {
             // The backend releases the claim of a request that failed, which must not hit the next one.
             let claim = new_claim(self.shared(), keys.clone(), options, false);
-            let timeout = || longest.min(replies_until.since(clock.now()));
-            let not_granted = match attempt.request(&claim, request, timeout).await {
+            let not_granted = match attempt.request(&claim, request, replies_until).await {
                 Ok(granted) => {
                     let waited = || granted.granted_at.since(started);
                     let telemetry = telemetry.granted(keys.first(), &self.shared().owner, granted.fences.first, waited);

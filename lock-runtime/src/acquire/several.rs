@@ -9,7 +9,7 @@ use crate::backend::{AcquireRequest, Acquired, AfterRelease, Claim, Failure, Fen
 use crate::fence::Fence;
 use crate::lease::release::release_each;
 
-/// A release that takes longer was perhaps sent twice.
+/// A release that takes longer was perhaps sent twice, unless the server is known to be slower.
 const SLOW_RELEASE: Duration = Duration::from_millis(200);
 
 /// The locks that a claim has while it asks for the rest. A drop releases them in the background.
@@ -27,11 +27,8 @@ impl Drop for Taken<'_> {
     }
 }
 
-/// Acquires all locks of `claim`, or none. What a backend can give in one step is one request.
-///
-/// The steps have one order, and go in two parallel rounds. The first round ends with the step of `busy_key`, the index of the key that was
-/// taken last time, or else has one step. So claims with keys in common come to wait for the first of those, and do not take the others
-/// from the claim that has it.
+/// Acquires all locks of `claim`, or none. What a backend can give in one step is one request. `busy_key`: the index of the key that was
+/// taken last time. `reserves`: the order of a [reservation](super::reservation), or nothing.
 ///
 /// Cancel safe: after a drop, all locks are released in the background.
 pub(super) async fn acquire(
@@ -39,13 +36,59 @@ pub(super) async fn acquire(
     claim: &Claim,
     request: AcquireRequest,
     busy_key: Option<usize>,
+    reserves: &[usize],
     timeout: &(dyn Fn() -> Duration + Sync),
 ) -> Result<Acquired, Failure> {
     let backend = &acquirer.shared().backend;
+    let mut whole = request;
+    if let Some(queue) = request.queue.filter(|_| !reserves.is_empty()) {
+        let parts = claim.parts();
+        let steps = reserves.iter().filter_map(|index| parts.get(*index)).cloned().collect();
+        // Short, because the process may die. Each request renews them.
+        let ttl = request.ttl.min(queue.position_ttl);
+        let reply = in_steps(
+            acquirer,
+            claim,
+            AcquireRequest { ttl, ..request },
+            (steps, Refusal::KeepsEarlier),
+            busy_key,
+            timeout,
+        )
+        .await?;
+        if !matches!(reply, Acquired::Granted { .. }) {
+            return Ok(reply);
+        }
+        // The claim has all locks. The next request gives them one fence and the whole ttl, and releases them if it fails.
+        whole.queue = Some(QueueRequest {
+            request_number: queue.request_number.max(2),
+            ..queue
+        });
+    }
     let steps = backend.steps(claim);
     if steps.len() < 2 {
-        return backend.acquire(claim, request, timeout()).await;
+        return backend.acquire(claim, whole, timeout()).await;
     }
+    in_steps(acquirer, claim, whole, (steps, Refusal::KeepsNone), busy_key, timeout).await
+}
+
+/// What becomes of the other steps if the claim must wait for one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Refusal {
+    KeepsNone,
+    KeepsEarlier,
+}
+
+/// The steps have one order, and go in two parallel rounds. The first round ends with the step of `busy_key`, or else has one step. So
+/// claims with keys in common come to wait for the first of those, and do not take the others from the claim that has it.
+async fn in_steps(
+    acquirer: &Acquirer,
+    claim: &Claim,
+    request: AcquireRequest,
+    (steps, on_refusal): (Vec<Claim>, Refusal),
+    busy_key: Option<usize>,
+    timeout: &(dyn Fn() -> Duration + Sync),
+) -> Result<Acquired, Failure> {
+    let backend = &acquirer.shared().backend;
     // A release must not grant one of the locks to a claim that waits for all of them.
     let queue = request.queue.map(|queue| QueueRequest {
         grant_ttl: Duration::ZERO,
@@ -73,24 +116,26 @@ pub(super) async fn acquire(
         replies.extend(acquire_each(acquirer, rest, request, timeout()).await);
     }
     if let Some(index) = worst_refusal(&replies) {
+        let is_queued = matches!(replies[index], Ok(Acquired::Queued(_)));
+        let kept = match on_refusal {
+            Refusal::KeepsEarlier if is_queued => 0..index + 1,
+            _ => index..index + usize::from(is_queued),
+        };
         // After other replies, the backend cleans up itself.
-        let is_left = |(other, _): &(usize, &Claim)| match replies.get(*other) {
-            Some(reply) => *other != index && matches!(reply, Ok(Acquired::Granted { .. } | Acquired::Queued(_))),
+        let is_left = |other: &usize| match replies.get(*other) {
+            Some(reply) => !kept.contains(other) && matches!(reply, Ok(Acquired::Granted { .. } | Acquired::Queued(_))),
             None => request.is_repeated(),
         };
-        let left: Vec<_> = steps
-            .iter()
-            .enumerate()
+        let left: Vec<_> = (0..steps.len())
             .filter(is_left)
-            .map(|(_, step)| step.clone())
+            .map(|other| steps[other].clone())
             .collect();
         let refusal = replies.swap_remove(index);
-        let is_queued = matches!(refusal, Ok(Acquired::Queued(_)));
-        taken.steps = left.iter().chain(is_queued.then_some(&steps[index])).cloned().collect();
+        taken.steps = [&left, &steps[kept.clone()]].concat();
         let is_confirmed = release(acquirer, &left, request.ttl).await;
         if is_queued && !is_confirmed {
             // A release may still arrive. It must not end a lease that the same claim gets later.
-            taken.steps = vec![steps[index].clone()];
+            taken.steps = steps[kept].to_vec();
             return Err(Failure::transient(
                 "one of several locks was given back, and the server has not confirmed that",
             ));
@@ -153,11 +198,12 @@ fn for_claim(mut reply: Acquired, step: &Claim, claim: &Claim) -> Acquired {
 /// may still arrive.
 async fn release(acquirer: &Acquirer, steps: &[Claim], ttl: Duration) -> bool {
     let (clock, sent) = (acquirer.clock(), acquirer.clock().now());
+    let longest = acquirer.background().latency.at_least(SLOW_RELEASE);
     // The backend repeats a release that fails.
     let releases: Vec<_> = steps
         .iter()
         .map(|step| release_each(acquirer.shared(), step, AfterRelease::Nothing, ttl))
         .collect();
     let released = join_all(releases).await;
-    released.iter().all(Result::is_ok) && clock.now().since(sent) < SLOW_RELEASE
+    released.iter().all(Result::is_ok) && clock.now().since(sent) < longest
 }

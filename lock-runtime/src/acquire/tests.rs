@@ -88,10 +88,10 @@ async fn a_permanent_failure_of_an_acquire_is_not_retried() {
 async fn a_call_on_a_hanging_backend_ends_after_four_seconds_or_its_wait() {
     let (outcome, took, sent) = call(Scripted::default(), &CallOptions::fail()).await;
     assert!(outcome.unwrap_err().is_unavailable());
-    assert_eq!((took, sent.len()), (Duration::from_secs(4), 4));
+    assert_eq!((took, sent.len()), (Duration::from_secs(4), 1));
     let (outcome, took, _) = call(Scripted::default(), &waiting(ms(200))).await;
     assert!(outcome.unwrap_err().is_unavailable());
-    assert_eq!(took, ms(450), "its wait, and the time for a last reply");
+    assert_eq!(took, ms(900), "its wait, and the time for a last reply");
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,20 +3,20 @@
 //! Calls for several locks have a task for each set of keys. If 1,000 sets have one busy key in common, 1,000 tasks would poll it, and
 //! each request would read 1,000 queue positions on the server. So they take turns, the oldest call first.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 use tokio::sync::Notify;
 
 use crate::background::clock::BootInstant;
+use crate::mutex::Mutex;
 
 /// When a call began, and a number that tells calls of one instant apart.
 type Priority = (BootInstant, u64);
 
 #[derive(Default)]
 pub(super) struct Turns {
-    /// A std mutex, held for a few map operations. Nothing is woken under it.
-    by_name: Mutex<BTreeMap<String, TurnQueue>>,
+    by_name: Mutex<HashMap<String, TurnQueue>>,
 }
 
 /// The tasks behind the one whose turn it is. That one keeps its turn if an older call comes, because it has a position on the server.
@@ -24,11 +24,29 @@ pub(super) struct Turns {
 struct TurnQueue {
     /// Wakes the task whose turn it is.
     current: Arc<Notify>,
-    /// How to wake each other task, and how many calls it has.
-    waiting: BTreeMap<Priority, (Arc<Notify>, u64)>,
-    /// The sum of those calls.
+    waiting: BTreeMap<Priority, WaitingTask>,
+    /// The sum of their calls.
     calls: u64,
     last_number: u64,
+}
+
+struct WaitingTask {
+    wake: Arc<Notify>,
+    calls: u64,
+    /// It may send one request out of turn.
+    may_try: bool,
+}
+
+/// What a task may do now.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Permission {
+    /// Join the backend's queue. It reports the calls that wait behind it, too, for operators.
+    Queue {
+        calls_behind: u64,
+    },
+    /// Send one request without that: the lock has room.
+    TryOnce,
+    Wait,
 }
 
 /// A task's turn to ask for one lock, present or future. A drop passes it on.
@@ -41,11 +59,18 @@ pub(super) struct Turn<'a> {
 impl Turns {
     /// Queues for the lock `name`. `wake` is notified when the turn has come, unless that is at once.
     pub(super) fn join(&self, name: &str, started: BootInstant, wake: &Arc<Notify>) -> Turn<'_> {
-        let mut by_name = self.by_name();
+        let mut by_name = self.by_name.lock();
         let priority = if let Some(queue) = by_name.get_mut(name) {
             queue.last_number += 1;
             let priority = (started, queue.last_number);
-            queue.waiting.insert(priority, (Arc::clone(wake), 0));
+            queue.waiting.insert(
+                priority,
+                WaitingTask {
+                    wake: Arc::clone(wake),
+                    calls: 0,
+                    may_try: false,
+                },
+            );
             priority
         } else {
             by_name.entry(name.to_owned()).or_default().current = Arc::clone(wake);
@@ -57,10 +82,6 @@ impl Turns {
             priority,
         }
     }
-
-    fn by_name(&self) -> MutexGuard<'_, BTreeMap<String, TurnQueue>> {
-        self.by_name.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Turn<'_> {
@@ -68,34 +89,63 @@ impl Turn<'_> {
         &self.name
     }
 
-    /// Returns how many calls wait behind this task, which reports them to the backend for operators. `None`: its turn has not come.
-    /// `calls`: how many it has itself.
-    pub(super) fn check(&self, calls: u64) -> Option<u64> {
-        let mut by_name = self.turns.by_name();
-        let queue = by_name.get_mut(&self.name)?;
-        let Some((_, counted)) = queue.waiting.get_mut(&self.priority) else {
-            return Some(queue.calls);
+    pub(super) fn has_come(&self) -> bool {
+        let by_name = self.turns.by_name.lock();
+        by_name
+            .get(&self.name)
+            .is_some_and(|queue| !queue.waiting.contains_key(&self.priority))
+    }
+
+    /// `calls`: how many this task has.
+    pub(super) fn check(&self, calls: u64) -> Permission {
+        let mut by_name = self.turns.by_name.lock();
+        let Some(queue) = by_name.get_mut(&self.name) else {
+            return Permission::Wait;
         };
-        let before = std::mem::replace(counted, calls);
+        let Some(task) = queue.waiting.get_mut(&self.priority) else {
+            return Permission::Queue {
+                calls_behind: queue.calls,
+            };
+        };
+        let (before, may_try) = (
+            std::mem::replace(&mut task.calls, calls),
+            std::mem::take(&mut task.may_try),
+        );
         queue.calls = queue.calls - before + calls;
         let current = Arc::clone(&queue.current);
         drop(by_name);
         if calls > before {
             current.notify_one();
         }
-        None
+        if may_try { Permission::TryOnce } else { Permission::Wait }
+    }
+
+    /// Lets the next `count` tasks ask together, because the lock has room for them.
+    pub(super) fn let_others_try(&self, count: usize) {
+        let mut by_name = self.turns.by_name.lock();
+        let tasks = by_name
+            .get_mut(&self.name)
+            .into_iter()
+            .flat_map(|queue| queue.waiting.values_mut());
+        let admit = |task: &mut WaitingTask| {
+            task.may_try = true;
+            Arc::clone(&task.wake)
+        };
+        let woken: Vec<_> = tasks.take(count).map(admit).collect();
+        drop(by_name);
+        woken.iter().for_each(|task| task.notify_one());
     }
 }
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        let mut by_name = self.turns.by_name();
+        let mut by_name = self.turns.by_name.lock();
         let Some(queue) = by_name.get_mut(&self.name) else {
             return;
         };
-        if let Some((_, calls)) = queue.waiting.remove(&self.priority) {
-            queue.calls -= calls;
-        } else if let Some((_, (wake, calls))) = queue.waiting.pop_first() {
+        if let Some(task) = queue.waiting.remove(&self.priority) {
+            queue.calls -= task.calls;
+        } else if let Some((_, WaitingTask { wake, calls, .. })) = queue.waiting.pop_first() {
             queue.calls -= calls;
             queue.current = Arc::clone(&wake);
             drop(by_name);

@@ -1,10 +1,10 @@
 //! One caller of this process that waits for a lock, and its result.
 
 use std::borrow::Cow;
-use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::task::{Poll, Waker};
+use std::sync::{Arc, OnceLock};
+
+use tokio::sync::oneshot;
 
 use crate::acquire::waiters::queue_name;
 use crate::background::clock::BootInstant;
@@ -14,6 +14,7 @@ use crate::key::{Key, Keys};
 use crate::lease::keeper::LeaseKeeper;
 use crate::lease::lease_owner::LeaseOwner;
 use crate::lease::state::NewLease;
+use crate::mutex::Mutex;
 use crate::options::ResolvedOptions;
 use crate::telemetry::Telemetry;
 
@@ -28,24 +29,26 @@ pub(crate) struct Waiter {
     started: BootInstant,
     /// The wait is over, and the caller waits only for a last reply.
     overdue: AtomicBool,
-    /// A std mutex, held for a few instructions.
-    state: Mutex<WaiterState>,
+    /// `None` after the result was sent.
+    result: Mutex<Option<oneshot::Sender<Outcome>>>,
 }
 
-enum WaiterState {
-    Waiting(Option<Waker>),
-    Finished(Result<LeaseOwner, LockError>),
-    /// The caller has taken its result, or has given up.
-    Taken,
-}
+pub(crate) type Outcome = Result<LeaseOwner, LockError>;
 
 impl Waiter {
-    pub(crate) fn new(keys: Keys, options: ResolvedOptions, telemetry: Telemetry, started: BootInstant) -> Self {
+    /// A lease is released if the receiver is dropped before it has taken it.
+    pub(crate) fn new(
+        keys: Keys,
+        options: ResolvedOptions,
+        telemetry: Telemetry,
+        started: BootInstant,
+    ) -> (Self, oneshot::Receiver<Outcome>) {
+        let (sender, receiver) = oneshot::channel();
         let queue_name = match queue_name(&keys, options.mode) {
             Cow::Borrowed(_) => None,
             Cow::Owned(name) => Some(name),
         };
-        Self {
+        let waiter = Self {
             keys,
             queue_name,
             options,
@@ -53,8 +56,9 @@ impl Waiter {
             telemetry,
             started,
             overdue: AtomicBool::new(false),
-            state: Mutex::new(WaiterState::Waiting(None)),
-        }
+            result: Mutex::new(Some(sender)),
+        };
+        (waiter, receiver)
     }
 
     /// The first key, for errors.
@@ -69,10 +73,6 @@ impl Waiter {
     /// Returns true if nobody else may hold the lock at the same time, and it is one lock.
     pub(crate) fn is_plain(&self) -> bool {
         self.queue_name.is_none()
-    }
-
-    fn state(&self) -> MutexGuard<'_, WaiterState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn is_overdue(&self) -> bool {
@@ -94,28 +94,6 @@ impl Waiter {
         }
     }
 
-    /// Waits for the result. Cancel safe: the result stays until it is taken.
-    pub(crate) async fn outcome(&self) -> Result<LeaseOwner, LockError> {
-        poll_fn(|context| {
-            let mut state = self.state();
-            let before = match &mut *state {
-                WaiterState::Waiting(Some(waker)) if waker.will_wake(context.waker()) => None,
-                WaiterState::Waiting(waker) => waker.replace(context.waker().clone()),
-                WaiterState::Finished(_) => match std::mem::replace(&mut *state, WaiterState::Taken) {
-                    WaiterState::Finished(outcome) => return Poll::Ready(outcome),
-                    WaiterState::Waiting(_) | WaiterState::Taken => None,
-                },
-                // Polled after it was ready, which `.await` never does.
-                WaiterState::Taken => None,
-            };
-            drop(state);
-            // Dropped without the mutex, because the drop of a waker runs an executor's code.
-            drop(before);
-            Poll::Pending
-        })
-        .await
-    }
-
     /// Makes the lease of a grant, and wakes the caller. If the caller has given up, the lease is released at once.
     pub(crate) fn grant(&self, grant: NewLease, keeper: Arc<LeaseKeeper>) {
         let waited = || grant.granted_at.since(self.started);
@@ -127,31 +105,11 @@ impl Waiter {
         self.finish(owner.ok_or_else(|| self.shut_down_error()));
     }
 
-    /// Stores the result, and wakes the caller.
-    pub(crate) fn finish(&self, outcome: Result<LeaseOwner, LockError>) {
-        let mut state = self.state();
-        let waker = match &mut *state {
-            WaiterState::Waiting(waker) => {
-                let waker = waker.take();
-                *state = WaiterState::Finished(outcome);
-                waker
-            }
-            WaiterState::Finished(_) | WaiterState::Taken => {
-                drop(state);
-                // The caller has given up. The drop releases the lease, or hands it to the next waiter.
-                return drop(outcome);
-            }
-        };
-        drop(state);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-    }
-
-    /// Gives up. Returns true if there was no result yet. A result is dropped, which releases its lease.
-    pub(crate) fn cancel(&self) -> bool {
-        let was = std::mem::replace(&mut *self.state(), WaiterState::Taken);
-        matches!(was, WaiterState::Waiting(_))
+    /// Sends the result to the caller.
+    pub(crate) fn finish(&self, outcome: Outcome) {
+        let sender = self.result.lock().take();
+        // If the caller has given up, the drop releases the lease, or hands it to the next waiter.
+        drop(sender.map(|sender| sender.send(outcome)));
     }
 
     /// Records that the wait is over, and that the caller waits only for a last reply.

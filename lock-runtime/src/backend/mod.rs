@@ -48,6 +48,9 @@ pub(crate) use crate::holder::{HeldLock, StoredLock};
 use crate::key::{Key, Keys};
 use crate::options::LockMode;
 
+/// The timeout of a request whose caller sets none. A dead connection does not take so long: the backend notices it, and fails its
+/// requests.
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_millis(4_500);
 /// The default of [`Backend::renewal_window`].
 pub(crate) const RENEWAL_WINDOW: Duration = Duration::from_millis(40);
 
@@ -59,8 +62,8 @@ pub(crate) struct Claim {
     /// Include the namespace.
     pub(crate) keys: Keys,
     pub(crate) value: OwnerToken,
-    /// The claim waits, or has waited, so there are probably others that wait.
-    pub(crate) is_queued: bool,
+    /// Others probably wait for the lock: the claim has waited itself, or has held it for long.
+    pub(crate) is_contended: bool,
 }
 
 impl Claim {
@@ -82,7 +85,7 @@ impl Claim {
         let part = |key: &Key| Self {
             keys: key.clone().into(),
             value: self.value.clone(),
-            is_queued: self.is_queued,
+            is_contended: self.is_contended,
         };
         self.keys.all().iter().map(part).collect()
     }
@@ -229,6 +232,8 @@ pub(crate) struct QueueRequest {
     pub(crate) grant_ttl: Duration,
     /// How long the claim keeps its queue position without another request.
     pub(crate) position_ttl: Duration,
+    /// How long the last request took.
+    pub(crate) latency: Duration,
 }
 
 /// The reply to a renewal.
@@ -370,8 +375,8 @@ impl<'a> SubscribeTo<'a> {
 
 /// Notifies a waiter. A notification can come without a reason, and it can get lost, so waiters use a timer, too.
 pub(crate) trait Subscription: Send {
-    /// Resolves when the subscription is active. From then on, and for a minute after the last call, no release is
-    /// missed. Cancel safe.
+    /// Resolves when the subscription is active. From then on, the release of the present holder is not missed. Call
+    /// it again after each notification. Cancel safe.
     fn ready(&mut self) -> BoxFuture<'_, ()>;
     /// Resolves at the next notification. Cancel safe.
     fn notified(&mut self) -> BoxFuture<'_, Notification>;
@@ -502,6 +507,11 @@ pub(crate) trait Backend: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    /// Returns true if a release notifies the waiter of its own process in time for both requests to go together.
+    fn acquires_with_release(&self) -> bool {
+        false
+    }
+
     /// Leases that are due within this time are renewed together: this saves requests and timer wake-ups.
     fn renewal_window(&self) -> Duration {
         RENEWAL_WINDOW
@@ -516,7 +526,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
     ) -> BoxFuture<'a, Vec<Result<Renewed, Failure>>>;
 
     /// Releases the lock if `claim` holds it, ends the claim's queue position, and notifies the waiters. Returns within a
-    /// second. After a failure the backend repeats the release in the background, until `ttl` is over. Not cancel safe.
+    /// second, unless the server is known to be slower. After a failure the backend repeats the release in the background, until `ttl` is over. Not cancel safe.
     fn release<'a>(
         &'a self,
         claim: &'a Claim,

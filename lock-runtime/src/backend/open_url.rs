@@ -41,6 +41,8 @@ pub(crate) struct BackendSettings {
     /// The address of PostgreSQL without a pooler.
     pub(crate) notifications_url: Option<String>,
     pub(crate) min_replicas: usize,
+    /// `None`: only in the empty namespace.
+    pub(crate) turns_for_pollers: Option<bool>,
     /// True if the backend opens a connection on each runtime that acquires locks.
     pub(crate) runtime_connections: bool,
     /// True if the manager acquires no locks. Its user may have fewer permissions than a program that locks.
@@ -59,6 +61,7 @@ impl Default for BackendSettings {
             credentials: None,
             notifications_url: None,
             min_replicas: 0,
+            turns_for_pollers: None,
             // A runtime without I/O panics when a connection is opened on it. With `panic = "abort"` that would end the
             // process.
             runtime_connections: cfg!(panic = "unwind"),

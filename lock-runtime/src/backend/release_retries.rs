@@ -3,22 +3,21 @@
 //! A backend has one of these. Each release is for one server; independent servers have one each.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use uuid::Uuid;
 
-use super::{AfterRelease, Applied, BoxFuture, Failure, FailureKind, Released};
+use super::{AfterRelease, Applied, BoxFuture, Failure, FailureKind, REPLY_TIMEOUT, Released};
 use crate::background::backoff::doubling_delays;
 use crate::background::exit;
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
+use crate::mutex::Mutex;
 
-/// How long a caller waits for the result of its release.
+/// How long a caller waits for the result of its release, unless the server is known to be slower.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The timeout for one reply in the background.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before the second try of a caller.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// How long a request without a reply may still arrive, counted from a later reply. TCP gives up on data that is not
@@ -79,22 +78,23 @@ impl ReleaseRetries {
             return Err(runtime_ended());
         };
         let (clock, started) = (runtime.clock, runtime.clock.now());
-        let (mut timeout, mut maybe_released) = (RESULT_TIMEOUT / 2, false);
+        let longest = runtime.latency.at_least(RESULT_TIMEOUT);
+        let (mut elapsed, mut maybe_released) = (Duration::ZERO, false);
         loop {
-            let failure = match send(after.later(clock.now().since(started)), timeout).await {
+            let failure = match send(after.later(elapsed), longest.saturating_sub(elapsed)).await {
                 // An earlier request without a reply has released the lock.
                 Ok(_) if maybe_released => return Ok(Released::Done),
                 Ok(reply) => return Ok(reply),
                 Err(failure) => failure,
             };
             maybe_released |= failure.applied == Applied::Unknown;
-            let elapsed = clock.now().since(started);
-            if elapsed > RESULT_TIMEOUT / 2 || failure.kind != FailureKind::Transient || runtime.is_stopped() {
+            elapsed = clock.now().since(started);
+            if elapsed > longest * 3 / 4 || failure.kind != FailureKind::Transient || runtime.is_stopped() {
                 self.repeat(&runtime, after.later(elapsed), ttl, Duration::ZERO, send);
                 return Err(failure);
             }
             runtime.sleep(RETRY_DELAY).await;
-            timeout = RESULT_TIMEOUT.saturating_sub(clock.now().since(started));
+            elapsed = clock.now().since(started);
         }
     }
 
@@ -117,7 +117,7 @@ impl ReleaseRetries {
             }
             drop(in_progress);
         };
-        self.0.tasks.spawn_on(task, runtime.handle());
+        runtime.spawn(self.0.tasks.track_future(task));
     }
 
     /// Repeats a release until there is a reply, and for `longer` after that; at most until `ttl` is over.
@@ -156,7 +156,7 @@ impl ReleaseRetries {
                 }
             }
         };
-        self.0.tasks.spawn_on(task, runtime.handle());
+        runtime.spawn(self.0.tasks.track_future(task));
     }
 
     /// Tracks the work in the background, for [`finish`](Self::finish).
@@ -179,7 +179,7 @@ impl ReleaseRetries {
     }
 
     fn released_tokens(&self) -> MutexGuard<'_, VecDeque<Uuid>> {
-        self.0.released_tokens.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.released_tokens.lock()
     }
 
     /// Waits until nothing is left to do. When `last_call` is cancelled, each release is sent once more. Cancel safe.
@@ -250,8 +250,8 @@ mod tests {
         );
         let send = move |after, timeout| {
             let at = u64::try_from(began.elapsed().as_millis()).unwrap() / 10 * 10;
-            record.lock().unwrap().push((at, after));
-            let reply = replies.lock().unwrap().pop_front();
+            record.lock().push((at, after));
+            let reply = replies.lock().pop_front();
             Box::pin(async move {
                 match reply {
                     Some((delay, reply)) if ms(delay) < timeout => {
@@ -269,7 +269,7 @@ mod tests {
     }
 
     fn times(sent: &Sent) -> Vec<u64> {
-        sent.lock().unwrap().iter().map(|(at, _)| *at).collect()
+        sent.lock().iter().map(|(at, _)| *at).collect()
     }
 
     fn retries() -> (Arc<BackgroundRuntime>, ReleaseRetries) {
@@ -288,13 +288,13 @@ mod tests {
         for (replies, is_ok, expected) in [
             (vec![done], true, vec![0]),
             (vec![unsent(), done], true, vec![0, 10]),
-            // The caller's half second is over.
+            // The caller's time is nearly over.
             (
-                vec![(400, Err(Applied::No)), (200, Err(Applied::No)), done],
+                vec![(400, Err(Applied::No)), (400, Err(Applied::No)), done],
                 false,
-                vec![0, 410, 610],
+                vec![0, 410, 810],
             ),
-            (vec![], false, vec![0, 510, 1_000, 2_050, 3_150, 4_350, 5_750]),
+            (vec![], false, vec![0, 1_000, 5_550]),
         ] {
             let (_runtime, retries) = retries();
             let (sent, send) = server(replies);
@@ -336,10 +336,7 @@ mod tests {
             .await
             .unwrap();
         let left = [ms(2_000), ms(1_500)].map(AfterRelease::TakenFor);
-        assert_eq!(
-            sent.lock().unwrap().iter().map(|(_, after)| *after).collect::<Vec<_>>(),
-            left
-        );
+        assert_eq!(sent.lock().iter().map(|(_, after)| *after).collect::<Vec<_>>(), left);
     }
 
     #[tokio::test(start_paused = true)]

@@ -12,19 +12,14 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from
 
 /// Repeats `operation` after each transient failure, at most until `deadline`. Only for operations that may run twice.
 ///
-/// Each attempt gets a deadline of its own, after `timeout` at most, so that there is time for another one after one that hangs.
 /// Works on every executor, and is as cancel safe as `operation`.
-pub(crate) async fn retry<T, F>(
-    deadline: &Deadline,
-    timeout: Duration,
-    operation: impl Fn(Deadline) -> F,
-) -> Result<T, Failure>
+pub(crate) async fn retry<T, F>(deadline: &Deadline, operation: impl Fn() -> F) -> Result<T, Failure>
 where
     F: Future<Output = Result<T, Failure>>,
 {
     let mut backoff = JitteredBackoff::new(BACKOFF.0, BACKOFF.1);
     loop {
-        match operation(deadline.within(timeout)).await {
+        match operation().await {
             Err(failure) if failure.kind == FailureKind::Transient => {
                 let delay = backoff.next();
                 if delay >= deadline.left() {
@@ -35,15 +30,4 @@ where
             reply => return reply,
         }
     }
-}
-
-/// As [`retry`], with half of the time for each attempt.
-pub(crate) async fn retry_until_answered<T, F>(
-    deadline: &Deadline,
-    operation: impl Fn(Deadline) -> F,
-) -> Result<T, Failure>
-where
-    F: Future<Output = Result<T, Failure>>,
-{
-    retry(deadline, deadline.left() / 2, operation).await
 }

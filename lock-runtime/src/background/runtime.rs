@@ -16,11 +16,14 @@ use tokio_util::task::TaskTracker;
 
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::exit;
+use crate::background::latency::Latency;
 use crate::background::thread::BackgroundThread;
 use crate::background::timer::{DriverGuard, Timer, TimerKey};
 
 pub(crate) struct BackgroundRuntime {
     pub(crate) clock: Clock,
+    /// That of the manager's backend.
+    pub(crate) latency: Latency,
     handle: Handle,
     /// The tasks that wait for a time.
     wakers: Arc<Timer<Waker>>,
@@ -38,6 +41,7 @@ impl BackgroundRuntime {
         let (handle, thread) = BackgroundThread::start()?;
         Ok(Self {
             clock: Clock::Real,
+            latency: Latency::default(),
             handle,
             wakers: Arc::default(),
             thread: Some(thread),
@@ -48,6 +52,7 @@ impl BackgroundRuntime {
     pub(crate) fn on_caller_runtime(handle: Handle) -> Self {
         Self {
             clock: Clock::Paused,
+            latency: Latency::default(),
             handle,
             wakers: Arc::default(),
             thread: None,
@@ -62,9 +67,7 @@ impl BackgroundRuntime {
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        // Boxed, so that tokio's code for a task is compiled for each type of output, and not for each future.
-        let future: Pin<Box<dyn Future<Output = F::Output> + Send>> = Box::pin(future);
-        self.handle.spawn(future)
+        self.handle.spawn(boxed(future))
     }
 
     /// Waits for `future` until `limit`. Works on every executor: the caller's runtime may have no timers, or a paused
@@ -123,6 +126,11 @@ impl Drop for BackgroundRuntime {
     }
 }
 
+/// For a future that is spawned: tokio's code for a task is then compiled for each type of output, and not for each future.
+pub(crate) fn boxed<F: Future + Send + 'static>(future: F) -> Pin<Box<dyn Future<Output = F::Output> + Send>> {
+    Box::pin(future)
+}
+
 async fn wake_tasks(wakers: Arc<Timer<Waker>>, clock: Clock) {
     let driver = DriverGuard(wakers);
     let wakers = &driver.0;
@@ -160,7 +168,7 @@ impl Alarm<'_> {
         let (key, starts_driver) = wakers.insert(at, |_| waker.clone());
         self.key = Some(key);
         if starts_driver {
-            handle.spawn(wake_tasks(Arc::clone(wakers), *clock));
+            handle.spawn(boxed(wake_tasks(Arc::clone(wakers), *clock)));
         }
     }
 }
@@ -194,6 +202,10 @@ impl Deadline {
             runtime: Arc::clone(&self.runtime),
             at: self.runtime.clock.now().plus(time).min(self.at),
         }
+    }
+
+    pub(crate) fn at(&self) -> BootInstant {
+        self.at
     }
 
     /// Zero also if the runtime was stopped.
@@ -284,7 +296,7 @@ impl<T: Send + 'static> Drop for RunToEnd<T> {
                 drop(future.await);
                 drop((in_progress, background));
             };
-            self.tasks.spawn_on(task, self.background.handle());
+            self.background.spawn(self.tasks.track_future(task));
         }
     }
 }

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use tokio::sync::Notify;
 
 use crate::background::clock::BootInstant;
+use crate::mutex::Mutex;
 
 /// `T` is what the driver needs for an entry that is due: a lease, or the waker of a task.
 pub(crate) struct Timer<T> {
@@ -58,7 +59,7 @@ impl<T> Default for Timer<T> {
 impl<T: Clone> Timer<T> {
     fn state(&self) -> MutexGuard<'_, TimerState<T>> {
         // Poisoning is harmless: nothing panics between two changes that belong together.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Adds an entry with the value that `make` returns for its key. Returns the key, and true if the caller must start

@@ -1,5 +1,6 @@
 //! Releases a lease. The backend repeats a release that fails.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,10 +8,14 @@ use futures_util::future::join_all;
 use tokio::task::unconstrained;
 
 use crate::backend::{AfterRelease, BoxFuture, Claim, Failure, Released};
+use crate::background::latency::STALL_TIMEOUT;
 use crate::background::runtime::{BackgroundRuntime, RunToEnd};
 use crate::error::LostReason;
 use crate::lease::state::LeaseInner;
 use crate::shared::Shared;
+
+/// Waiters gather during a hold of this length.
+const LONG_HOLD: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(crate) enum ReleaseOutcome {
@@ -121,19 +126,28 @@ async fn store_result(
     must_release: bool,
     background: &Arc<BackgroundRuntime>,
 ) -> Result<bool, Failure> {
-    const TIMEOUT: Duration = Duration::from_secs(1);
-    let (backend, claim, ttl) = (&lease.shared.backend, &lease.claim, lease.options.ttl);
+    let (backend, claim, ttl) = (&lease.shared.backend, &*claim_to_release(lease), lease.options.ttl);
     let deadline = crate::background::runtime::Deadline::after(background, ttl);
-    crate::backend::retry::retry(&deadline, TIMEOUT, |attempt| async move {
+    let timeout = || deadline.left().min(crate::backend::REPLY_TIMEOUT);
+    crate::backend::retry::retry(&deadline, || async {
         let release = must_release.then(|| after_release(lease));
-        let stored = backend.store_result(claim, result, release, ttl, attempt.left()).await;
+        let stored = backend.store_result(claim, result, release, ttl, timeout()).await;
         if stored.is_err() && lease.options.renew_every.is_some() {
             // A server that is out of memory refuses the result, and still renews. The next attempt shows whether it did.
-            drop(backend.renew(&[(claim, ttl)], TIMEOUT).await);
+            drop(backend.renew(&[(claim, ttl)], timeout()).await);
         }
         stored
     })
     .await
+}
+
+/// After a long hold, the release is one that finds waiters in its first request. That costs the server a few microseconds more.
+fn claim_to_release(lease: &LeaseInner) -> Cow<'_, Claim> {
+    let mut claim = Cow::Borrowed(&lease.claim);
+    if !claim.is_contended && lease.held_until_release() >= LONG_HOLD {
+        claim.to_mut().is_contended = true;
+    }
+    claim
 }
 
 fn after_release(lease: &LeaseInner) -> AfterRelease {
@@ -143,7 +157,13 @@ fn after_release(lease: &LeaseInner) -> AfterRelease {
 }
 
 async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: Option<LostReason>) -> ReleaseOutcome {
-    let reply = release_each(&lease.shared, &lease.claim, after_release(lease), lease.options.ttl).await;
+    let claim = claim_to_release(lease);
+    let reply = release_each(&lease.shared, &claim, after_release(lease), lease.options.ttl).await;
+    if let (Ok(_), Some(released)) = (&reply, &lease.hand_offs.position_released) {
+        // This release may have granted the lock to that position, and the caller's next call must find it free.
+        let limit = lease.clock.now().plus(background.latency.at_least(STALL_TIMEOUT.1));
+        let _released_or_slow = Box::pin(background.timeout_at(limit, released.cancelled())).await;
+    }
     let found = match reply {
         Ok(Released::Done) => None,
         Ok(Released::Missing) => Some(LostReason::Missing),
@@ -222,15 +242,21 @@ pub(crate) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<Backgr
     drop(start(lease, background, Some(LostReason::Missing)));
 }
 
-/// Releases a claim that has the lock, or a position in the backend's queue, and that nobody needs any more.
-pub(crate) fn give_up(shared: &Arc<Shared>, background: &Arc<BackgroundRuntime>, claim: Claim, ttl: Duration) {
+/// Releases a claim that has the lock, or a position in the backend's queue, and that nobody needs any more. After a drop of
+/// the future, that goes on in the background.
+pub(crate) fn give_up(
+    shared: &Arc<Shared>,
+    background: &Arc<BackgroundRuntime>,
+    claim: Claim,
+    ttl: Duration,
+) -> RunToEnd<()> {
     let (owned, token) = (Arc::clone(shared), shared.releases.token());
     let release = async move {
         // The backend repeats it after a failure.
         drop(release_each(&owned, &claim, AfterRelease::Nothing, ttl).await);
         drop(token);
     };
-    drop(RunToEnd::new(background, &shared.releases, release));
+    RunToEnd::new(background, &shared.releases, release)
 }
 
 #[cfg(test)]

@@ -1,15 +1,15 @@
 //! Renews leases in batches, and declares expired leases lost.
 
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use tokio::sync::watch;
 
-use crate::backend::{Backend, Claim, Failure, FailureKind, Renewed};
-use crate::background::clock::Clock;
-use crate::background::runtime::BackgroundRuntime;
+use crate::backend::{Applied, Backend, Claim, Failure, FailureKind, Renewed};
+use crate::background::clock::{BootInstant, Clock};
+use crate::background::runtime::{BackgroundRuntime, boxed};
 use crate::background::timer::DriverGuard;
 use crate::lease::release;
 use crate::lease::state::LeaseInner;
@@ -36,12 +36,12 @@ pub(crate) fn run(
         let _driver = DriverGuard(Arc::clone(&renewals.timer.inner));
         loop {
             // A task of its own, so that renewals go on after a panic (Redisson#6483).
-            match tokio::spawn(run_loop(renewals.clone())).await {
+            match tokio::spawn(boxed(run_loop(renewals.clone()))).await {
                 Err(error) if error.is_panic() => {
                     // In a task, because the subscriber may have caused the panic.
-                    tokio::spawn(async move {
+                    tokio::spawn(boxed(async move {
                         tracing::error!(%error, "the renewal of leases panicked and goes on; please report this");
-                    });
+                    }));
                 }
                 Ok(()) | Err(_) => return,
             }
@@ -56,6 +56,16 @@ struct Renewals {
     /// Weak, because its tasks have this.
     background: Weak<BackgroundRuntime>,
     backend: Arc<dyn Backend>,
+}
+
+impl Renewals {
+    /// Returns after which time without a reply a renewal is repeated.
+    fn retry_after(&self, lease: &LeaseInner, now: BootInstant) -> Duration {
+        let timeout = lease.request_timeout(now);
+        self.background
+            .upgrade()
+            .map_or(timeout, |background| background.latency.at_least(timeout))
+    }
 }
 
 async fn run_loop(renewals: Renewals) {
@@ -73,29 +83,31 @@ async fn run_loop(renewals: Renewals) {
     while !timer.inner.is_stopped() {
         let now = clock.now();
         // Grouped by timeout, in powers of two, so that a short lease does not shorten the timeout of long ones.
-        let mut batches: BTreeMap<u32, RenewalBatch> = BTreeMap::new();
+        let mut batches: Vec<RenewalBatch> = Vec::new();
         for lease in timer.inner.take_due(now.plus(backend.renewal_window())) {
             if !lease.begin_renewal(now) {
                 timer.update([&lease]);
                 continue;
             }
+            let timeout = renewals.retry_after(&lease, now);
             // During the renewal only an earlier deadline is an event.
-            if lease.next_event() < now.plus(lease.request_timeout(now) * 2) {
+            if lease.next_event() < now.plus(timeout * 2) {
                 timer.update([&lease]);
             }
-            let timeout_class = lease.request_timeout(now).as_millis().max(1).ilog2();
-            let batch = batches
-                .entry(timeout_class)
-                .or_insert_with(|| RenewalBatch::new(&renewals));
+            let timeout_class = timeout.as_millis().max(1).ilog2() as usize;
+            if batches.len() <= timeout_class {
+                batches.resize_with(timeout_class + 1, || RenewalBatch::new(&renewals));
+            }
+            let batch = &mut batches[timeout_class];
             batch.leases.push(lease);
             if batch.leases.len() == LEASES_PER_RENEWAL {
                 let full = std::mem::replace(batch, RenewalBatch::new(&renewals));
-                tokio::spawn(renew_batch(full));
+                tokio::spawn(boxed(renew_batch(full)));
             }
         }
         // One task for each batch: a batch that hangs or panics does not stop the others.
-        for batch in batches.into_values().filter(|batch| !batch.leases.is_empty()) {
-            tokio::spawn(renew_batch(batch));
+        for batch in batches.into_iter().filter(|batch| !batch.leases.is_empty()) {
+            tokio::spawn(boxed(renew_batch(batch)));
         }
         let next = timer.inner.next_wake(now);
         // Every branch only starts the next round, which checks everything again.
@@ -122,13 +134,16 @@ async fn data_loss_changed(data_loss: &mut Option<watch::Receiver<u64>>) {
 }
 
 async fn renew_batch(batch: RenewalBatch) {
-    let Renewals { clock, backend, .. } = &batch.renewals;
-    let leases: Vec<&Arc<LeaseInner>> = batch.leases.iter().filter(|lease| !lease.is_released()).collect();
-    let Some(first) = leases.first() else {
-        return;
-    };
+    let renewals = batch.renewals.clone();
+    let Renewals { clock, backend, .. } = &renewals;
+    let leases: Vec<_> = batch
+        .leases
+        .iter()
+        .filter(|lease| !lease.is_released())
+        .cloned()
+        .collect();
     let parts: Vec<_> = leases.iter().map(|lease| lease.claim.parts()).collect();
-    let with_ttl = |(lease, parts): (&&Arc<LeaseInner>, _)| {
+    let with_ttl = |(lease, parts): (&Arc<LeaseInner>, _)| {
         let ttl = lease.options.ttl;
         <[Claim]>::iter(parts).map(move |part| (part, ttl))
     };
@@ -139,12 +154,48 @@ async fn renew_batch(batch: RenewalBatch) {
         .collect();
     // Read before the request is sent, so that the lease never ends later here than on the server.
     let sent = clock.now();
-    let timeouts = leases.iter().map(|lease| lease.request_timeout(sent));
-    let replies = backend.renew(&claims, timeouts.min().unwrap_or_default()).await;
-    let (now, mut failed) = (clock.now(), None);
+    let retry_after = leases.iter().map(|lease| renewals.retry_after(lease, sent)).min();
+    let (Some(retry_after), Some(last_deadline)) = (retry_after, leases.iter().map(|lease| lease.deadline()).max())
+    else {
+        return;
+    };
+    let request = backend.renew(&claims, last_deadline.since(sent));
+    let request = match select(request, std::pin::pin!(clock.sleep_until(sent.plus(retry_after)))).await {
+        Either::Left((replies, _)) => return apply_replies(&renewals, &leases, sent, replies),
+        Either::Right(((), request)) => request,
+    };
+    apply_replies(
+        &renewals,
+        &leases,
+        sent,
+        claims.iter().map(|_| Err(no_reply_yet())).collect(),
+    );
+    drop(batch);
+    // The reply counts until the deadline: a slow server is not a dead one.
+    let replies = request.await;
+    if replies.iter().any(Result::is_ok) {
+        apply_replies(&renewals, &leases, sent, replies);
+        renewals.timer.update(&leases);
+    }
+    undo_if_released(&renewals, &leases);
+}
+
+fn no_reply_yet() -> Failure {
+    let reason = "the server has not replied to a renewal in time; it hangs, is overloaded, or the network is down";
+    Failure::new(FailureKind::Transient, Applied::Unknown, reason)
+}
+
+/// `replies`: one for each lock of each lease.
+fn apply_replies(
+    renewals: &Renewals,
+    leases: &[Arc<LeaseInner>],
+    sent: BootInstant,
+    replies: Vec<Result<Renewed, Failure>>,
+) {
+    let (now, mut failed) = (renewals.clock.now(), None);
     let mut replies = replies.into_iter();
-    for (lease, parts) in leases.iter().zip(&parts) {
-        let Some(reply) = first_loss(replies.by_ref().take(parts.len())) else {
+    for lease in leases {
+        let Some(reply) = first_loss(replies.by_ref().take(lease.claim.keys.all().len())) else {
             break;
         };
         // A key of another type is the problem of its own lease, not of the backend.
@@ -156,17 +207,27 @@ async fn renew_batch(batch: RenewalBatch) {
         // Checked first: a loss wakes the body, which may release the lease at once.
         let is_gone = matches!(reply, Ok(Renewed::Missing | Renewed::Taken)) && !lease.is_released();
         lease.apply_reply(sent, now, reply);
-        if is_gone && let Some(background) = batch.renewals.background.upgrade() {
+        if is_gone && let Some(background) = renewals.background.upgrade() {
             release::explain_loss(lease, &background);
         }
     }
     // Logged once for all failures of the batch, after all of them are counted.
-    match failed {
-        Some((lease, reason)) => {
+    match (failed, leases.first()) {
+        (Some((lease, reason)), _) => {
             let key = Some(lease.key());
             lease.shared.backend_failed(now, &lease.telemetry, key, &reason);
         }
-        None => first.shared.backend_answered(now, &first.telemetry),
+        (None, Some(first)) => first.shared.backend_answered(now, &first.telemetry),
+        (None, None) => {}
+    }
+}
+
+/// The server may have applied a renewal after the release, and so extended a key that `hold_at_least` keeps.
+fn undo_if_released(renewals: &Renewals, leases: &[Arc<LeaseInner>]) {
+    if let Some(background) = renewals.background.upgrade() {
+        for lease in leases.iter().filter(|lease| lease.is_released()) {
+            release::undo_late_renewal(lease, &background);
+        }
     }
 }
 
@@ -208,14 +269,7 @@ impl Drop for RenewalBatch {
             lease.end_renewal();
         }
         self.renewals.timer.update(&self.leases);
-        let Some(background) = self.renewals.background.upgrade() else {
-            return;
-        };
-        for lease in self.leases.iter().filter(|lease| lease.is_released()) {
-            // The server may have applied the renewal after the release, and so extended a key that `hold_at_least`
-            // keeps.
-            release::undo_late_renewal(lease, &background);
-        }
+        undo_if_released(&self.renewals, &self.leases);
     }
 }
 
@@ -236,12 +290,15 @@ mod tests {
     /// Longer than every test.
     const LONG: Duration = Duration::from_secs(600);
 
+    /// The whole seconds until the deadline of such a lease.
+    const UNTIL_DEADLINE: u64 = 593;
+
     fn long_options() -> CallOptions {
         CallOptions::fail().ttl(LONG)
     }
 
-    /// Renews leases with these options after a possible data loss. Returns the size and the timeout of each request.
-    async fn renewals_after_data_loss(options: &[CallOptions]) -> Vec<(usize, Duration)> {
+    /// Renews leases with these options after a possible data loss. Returns the size of each request, and its timeout in whole seconds.
+    async fn renewals_after_data_loss(options: &[CallOptions]) -> Vec<(usize, u64)> {
         let (backend, manager) = Scripted::default().manager();
         let leases: Vec<_> = options.iter().map(|options| lease(&manager, options)).collect();
         sleep(ms(1)).await;
@@ -249,7 +306,11 @@ mod tests {
         backend.data_loss.send_modify(|count| *count += 1);
         sleep(ms(1)).await;
         assert!(leases.iter().all(|lease| lease.remaining() > AT_ONCE));
-        let mut renewed = backend.renewed.lock().unwrap().clone();
+        let renewed = backend.renewed.lock().unwrap();
+        let mut renewed: Vec<_> = renewed
+            .iter()
+            .map(|(count, timeout)| (*count, timeout.as_secs()))
+            .collect();
         renewed.sort_unstable();
         renewed
     }
@@ -272,7 +333,7 @@ mod tests {
     async fn a_possible_data_loss_renews_no_lease_that_is_never_renewed() {
         assert_eq!(
             renewals_after_data_loss(&[long_options().never_renew(), long_options()]).await,
-            [(1, SECOND)]
+            [(1, UNTIL_DEADLINE)]
         );
     }
 
@@ -284,7 +345,7 @@ mod tests {
             long_options(),
             CallOptions::fail().ttl(ms(330)),
         ];
-        assert_eq!(renewals_after_data_loss(&options).await, [(2, ms(100)), (2, SECOND)]);
+        assert_eq!(renewals_after_data_loss(&options).await, [(2, 0), (2, UNTIL_DEADLINE)]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -367,7 +428,7 @@ mod tests {
             batch.leases = leases;
             renew_batch(batch).await;
         }
-        assert_eq!(*backend.renewed.lock().unwrap(), [(1, SECOND)]);
+        assert!(matches!(backend.renewed.lock().unwrap()[..], [(1, _)]));
     }
 
     #[tokio::test(start_paused = true)]
@@ -464,7 +525,16 @@ mod tests {
             sleep(SECOND).await;
             assert!(other.remaining() > SECOND * 28, "{:?}", other.remaining());
         }
-        assert!(hanging.remaining() < SECOND * 10, "there was a reply");
+        assert!(hanging.remaining() > SECOND * 28, "it was not renewed again");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_reply_counts_until_the_deadline() {
+        let (backend, manager) = Scripted::default().manager();
+        *backend.renewal_takes.lock().unwrap() = SECOND * 5;
+        let held = lease(&manager, &CallOptions::fail().ttl(SECOND * 12));
+        sleep(SECOND * 100).await;
+        assert_eq!(held.loss(), None);
     }
 
     #[tokio::test(start_paused = true)]
@@ -482,6 +552,10 @@ mod tests {
         *backend.renewal_takes.lock().unwrap() = LONG;
         held.wait_lost().await;
         assert_eq!((held.loss(), began.elapsed()), (Some(LostReason::MaxHold), SECOND * 4));
-        assert_eq!(backend.renewed.lock().unwrap().len(), 3, "one hangs");
+        assert_eq!(
+            backend.renewed.lock().unwrap().len(),
+            4,
+            "one hangs, and so does its retry"
+        );
     }
 }

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::future::{Future, Pending, ready};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
@@ -30,6 +30,7 @@ use crate::lease::lease_owner::LeaseOwner;
 use crate::lease::reentrancy::{self, SurroundingLease};
 use crate::manager::holders::Holders;
 use crate::metrics::{AcquireMetrics, HoldEnd};
+use crate::mutex::Mutex;
 use crate::options::{CallOptions, Caller, DEFAULT_TTL};
 use crate::shared::{Shared, default_owner};
 use crate::shield::scope;
@@ -349,7 +350,7 @@ impl ManagerInner {
             ClockSource::Simulated => true,
         };
         if is_on_caller_runtime && let Ok(handle) = Handle::try_current() {
-            let mut acquirers = self.on_caller_runtimes.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut acquirers = self.on_caller_runtimes.lock();
             let new = |handle| {
                 let background = BackgroundRuntime::on_caller_runtime(handle);
                 Acquirer::new(Arc::clone(&self.shared), Arc::new(background))
@@ -371,7 +372,7 @@ impl ManagerInner {
 
     /// Returns every acquirer that was started.
     fn acquirers(&self) -> Vec<Acquirer> {
-        let paused = self.on_caller_runtimes.lock().unwrap_or_else(PoisonError::into_inner);
+        let paused = self.on_caller_runtimes.lock();
         self.background
             .get()
             .into_iter()

@@ -5,11 +5,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
+use futures_util::future::OptionFuture;
 use serde_json::value::RawValue;
+use tokio::task::unconstrained;
 
 use crate::backend::retry::retry;
-use crate::backend::{Backend, Capability, Failure};
+use crate::backend::{Backend, Capability, Failure, REPLY_TIMEOUT};
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 use crate::cached_result::{PendingResult, ResultSpec};
 use crate::encoding::{EncodingError, ReadBack};
@@ -19,9 +20,9 @@ use crate::lease::lease_owner::LeaseOwner;
 use crate::lease::run::{run_while_held, wait_released};
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
 use crate::metrics::LockMetrics;
-use crate::options::{CallOptions, MAX_DURATION};
+use crate::options::{CallOptions, Caller, MAX_DURATION};
 
-/// The timeout of a look before the call asks for the lock. Without it, the call still finds the result, under the lock.
+/// The time that a call waits for its first read of the result before it asks for the lock, too.
 const FIRST_LOOK_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How to store and read the output `R` of a body. The expansion makes it at the return type, so that a type that does not fit is
@@ -125,21 +126,38 @@ impl LockManager {
         let (shared, mut named) = (&self.0.shared, key.clone());
         shared.add_namespace(&mut named)?;
         let waiter = shared.result_waiters.subscribe(named.name());
-        if let Ok(Some(record)) = self.recall(key, FIRST_LOOK_TIMEOUT).await? {
-            return Ok(Found::Record(record));
+        if shared.is_closed_to(Caller::InBody) {
+            return Err(LockError::ShutDown { key: Some(key.clone()) });
         }
+        let (backend, name) = (Arc::clone(&shared.backend), named.name().to_owned());
+        let mut first_look = Box::pin(unconstrained(async move {
+            backend.recall(&name, REPLY_TIMEOUT).await.ok().flatten()
+        }));
+        let patience = Deadline::after(background, background.latency.at_least(FIRST_LOOK_TIMEOUT));
+        let mut slow_look = match patience.limit(&mut first_look).await {
+            Ok(Some(record)) => return Ok(Found::Record(record)),
+            Ok(None) => None,
+            Err(_) => Some(first_look),
+        };
         let deadline = Deadline::after(background, wait.backend.unwrap_or(INSPECT_TIMEOUT));
-        let timeout = || deadline.left().clamp(FIRST_LOOK_TIMEOUT, INSPECT_TIMEOUT);
+        let timeout = || {
+            deadline
+                .left()
+                .min(INSPECT_TIMEOUT)
+                .max(background.latency.at_least(FIRST_LOOK_TIMEOUT))
+        };
         let mut options = *options;
         loop {
-            let mut owner = match self
-                .acquire_unless(
-                    key.clone().into(),
-                    &options,
-                    Some(waiter.record().map(NotAcquired::Record)),
-                )
-                .await
-            {
+            let (slow_look, announced) = (OptionFuture::from(slow_look.take()), waiter.record());
+            let found = async move {
+                // Both branches are cancel safe.
+                tokio::select! {
+                    biased;
+                    Some(Some(record)) = slow_look => NotAcquired::Record(record),
+                    record = announced => NotAcquired::Record(record),
+                }
+            };
+            let mut owner = match self.acquire_unless(key.clone().into(), &options, Some(found)).await {
                 Ok(owner) => owner,
                 Err(NotAcquired::Record(record)) => return Ok(Found::Record(record)),
                 Err(NotAcquired::Error(error)) if error.is_conflict() => {
@@ -155,10 +173,7 @@ impl LockManager {
                 Deadline::after(background, timeout()),
                 shared.result_waiters.begin_read(),
             );
-            let record = retry(&look, look.left(), |attempt| {
-                shared.backend.recall(named.name(), attempt.left())
-            })
-            .await;
+            let record = retry(&look, || shared.backend.recall(named.name(), look.left())).await;
             let lost = owner.inner().loss();
             if matches!(record, Ok(None)) && lost.is_none() {
                 return Ok(Found::Lock(owner));

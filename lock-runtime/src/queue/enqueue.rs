@@ -21,7 +21,7 @@ use crate::options::CallOptions;
 use crate::queue_settings::QueueSettings;
 
 /// The time limits for deleting a call whose caller got no ticket.
-const WITHDRAWAL_RETRY: RetryLimits = RetryLimits::new(Duration::from_secs(1), Duration::from_secs(600));
+const WITHDRAWAL_RETRY: RetryLimits = RetryLimits::new(Duration::from_secs(600));
 
 /// Returns `key` with its namespace if a direct call must go behind its jobs.
 pub(super) async fn key_with_unfinished_jobs(

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -17,6 +17,7 @@ use super::store_client::{JobStoreClient, RetryLimits};
 use crate::backend::Failure;
 use crate::backend::job_store::{JobResult, LeasedJob, SettleReply, retry_delay};
 use crate::error::LockError;
+use crate::mutex::Mutex;
 
 const LEASES_PER_REQUEST: usize = 100;
 
@@ -94,11 +95,8 @@ impl JobLeases {
     /// A lease that is not ours any more is forgotten. Its body continues under the lock, and its result still counts.
     async fn extend(&self, leases: Vec<(Uuid, Uuid)>) -> Result<(), Failure> {
         let (sent, lease) = (leases.clone(), self.lease);
-        // The timeouts are short, so that there is time for more tries before the leases expire.
-        let limits = RetryLimits::new(
-            (lease / 6).min(Duration::from_secs(1)),
-            (lease / 3).min(Duration::from_secs(4)),
-        );
+        // The leases were extended a third of their time ago.
+        let limits = RetryLimits::new(lease * 2 / 3);
         let extended = self
             .client
             .request(
@@ -127,7 +125,7 @@ impl JobLeases {
     }
 
     fn held(&self) -> MutexGuard<'_, BTreeMap<Uuid, Uuid>> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.held.lock()
     }
 
     /// Stores the result of a job, and tries as long as it takes: without a result, the call would run again. The lease is

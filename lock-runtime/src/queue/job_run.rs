@@ -10,7 +10,7 @@ use std::fmt::{Debug, Display};
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use super::Ticket;
 use super::arguments::{Stored, Unreadable};
@@ -19,6 +19,7 @@ use super::job_lease::JobLease;
 use super::worker_state::WorkerState;
 use crate::error::{LockError, LostReason};
 use crate::manager::LockManager;
+use crate::mutex::Mutex;
 
 thread_local! {
     /// The run whose function is polled for the first time now.
@@ -159,7 +160,7 @@ impl JobRun {
     }
 
     fn lock_report(&self) -> MutexGuard<'_, Option<RunReport>> {
-        self.0.report.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.report.lock()
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::task::unconstrained;
 use tokio_util::task::TaskTracker;
 
 use crate::backend::job_store::JobStore;
-use crate::backend::{Applied, Backend, BoxFuture, Capability, Failure, FailureKind};
+use crate::backend::{Applied, Backend, BoxFuture, Capability, Failure, FailureKind, REPLY_TIMEOUT};
 use crate::background::backoff::doubling_delays;
 use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
@@ -18,29 +18,18 @@ use crate::manager::LockManager;
 use crate::shared::Shared;
 use crate::telemetry::Telemetry;
 
-/// The time limits of a request that is repeated.
+/// For how long a request is repeated. `None`: without a limit.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RetryLimits {
-    /// The timeout of each try.
-    reply_timeout: Duration,
-    /// The timeout of all tries together; `None`: no limit.
-    total_timeout: Option<Duration>,
-}
+pub(super) struct RetryLimits(Option<Duration>);
 
 impl RetryLimits {
     /// For a request whose caller waits: an unavailable backend must be an error within 5 s.
-    pub(super) const FOR_CALLER: Self = Self::new(Duration::from_secs(1), Duration::from_secs(4));
+    pub(super) const FOR_CALLER: Self = Self::new(Duration::from_secs(4));
     /// For a request that must arrive, however late.
-    pub(super) const FOREVER: Self = Self {
-        reply_timeout: Duration::from_secs(1),
-        total_timeout: None,
-    };
+    pub(super) const FOREVER: Self = Self(None);
 
-    pub(super) const fn new(reply_timeout: Duration, total_timeout: Duration) -> Self {
-        Self {
-            reply_timeout,
-            total_timeout: Some(total_timeout),
-        }
+    pub(super) const fn new(timeout: Duration) -> Self {
+        Self(Some(timeout))
     }
 }
 
@@ -144,7 +133,7 @@ impl JobStoreClient {
             read(retrying.await);
             drop(unfinished);
         };
-        tracker.spawn_on(retrying, self.background.handle());
+        self.background.spawn(tracker.track_future(retrying));
     }
 
     fn retry_request<T, R, Q, F>(
@@ -160,17 +149,15 @@ impl JobStoreClient {
     {
         let (store, clock) = (Arc::clone(&self.store), self.background.clock);
         async move {
-            let deadline = limits
-                .total_timeout
-                .map_or(BootInstant::NEVER, |total_timeout| clock.now().plus(total_timeout));
+            let deadline = limits.0.map_or(BootInstant::NEVER, |timeout| clock.now().plus(timeout));
             let mut delays = doubling_delays();
             loop {
-                let timeout = limits.reply_timeout.min(deadline.since(clock.now()));
+                let timeout = REPLY_TIMEOUT.min(deadline.since(clock.now()));
                 let failure = match request(&*store, timeout).await {
                     Ok(reply) => return Ok(read(reply)),
                     Err(failure) => failure,
                 };
-                let next = clock.now().plus(delays.next().unwrap_or(limits.reply_timeout));
+                let next = clock.now().plus(delays.next().unwrap_or(REPLY_TIMEOUT));
                 if failure.kind != FailureKind::Transient || next >= deadline {
                     return Err(failure);
                 }

@@ -5,7 +5,7 @@ pub(crate) mod outage_log;
 mod result_waiters;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -15,6 +15,7 @@ use crate::backend::{Backend, Capability};
 use crate::background::clock::BootInstant;
 use crate::error::LockError;
 use crate::key::Key;
+use crate::mutex::Mutex;
 use crate::options::{CallOptions, Caller, LockMode, ResolvedOptions};
 use crate::shared::outage_log::{LogThrottle, Outage};
 use crate::telemetry;
@@ -121,7 +122,7 @@ impl Shared {
 
     /// Logs that two callers of one lock allow different numbers of holders. Not for each call.
     pub(crate) fn permits_differ(&self, now: BootInstant, key: &Key, permits: u32, others: u32) {
-        let mut throttle = self.differing_permits.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut throttle = self.differing_permits.lock();
         let is_due = throttle.is_due(now);
         drop(throttle);
         if is_due {
@@ -131,7 +132,7 @@ impl Shared {
 
     /// Returns true at most once a minute for each function: clients hang up all the time.
     pub(crate) fn must_report_cancelled(&self, now: BootInstant, function: &'static str) -> bool {
-        let mut next_reports = self.cancelled_bodies.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next_reports = self.cancelled_bodies.lock();
         let next = next_reports.entry(function).or_insert(now);
         let is_due = now >= *next;
         if is_due {

@@ -1,7 +1,7 @@
 //! Logs an outage of the backend in a few events, however many operations fail.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tracing::field::display;
@@ -9,6 +9,7 @@ use tracing::warn;
 
 use crate::background::clock::BootInstant;
 use crate::key::Key;
+use crate::mutex::Mutex;
 use crate::shared::Shared;
 use crate::telemetry::{Telemetry, millis, shown};
 
@@ -48,10 +49,6 @@ pub(crate) enum FailingOperation {
 }
 
 impl Outage {
-    fn state(&self) -> MutexGuard<'_, OutageState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn count(&self, operation: FailingOperation) -> &AtomicUsize {
         &self.failing[operation as usize]
     }
@@ -71,7 +68,7 @@ impl Shared {
         let outage = &self.outage;
         outage.has_failures.store(true, Ordering::Relaxed);
         let (since, was_logged) = {
-            let mut state = outage.state();
+            let mut state = outage.state.lock();
             let since = *state.since.get_or_insert(now);
             if !state.throttle.is_due(now) {
                 return;
@@ -114,7 +111,7 @@ impl Shared {
             return;
         }
         let since = {
-            let mut state = outage.state();
+            let mut state = outage.state.lock();
             outage.has_failures.store(false, Ordering::Relaxed);
             state.throttle.limit_delay(now);
             let since = state.since.take();

@@ -1,9 +1,10 @@
 //! The calls with `once` that wait for a result. When one read finds it, they all return it.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
+
+use crate::mutex::Mutex;
 
 #[derive(Default)]
 pub(crate) struct ResultWaiters {
@@ -44,7 +45,7 @@ pub(crate) struct ResultWaiter<'a> {
 
 impl ResultWaiters {
     pub(crate) fn subscribe<'a>(&'a self, name: &'a str) -> ResultWaiter<'a> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.subscriptions += 1;
         let number = state.subscriptions;
         let subscribers = state.by_name.entry(name.to_owned()).or_default();
@@ -59,13 +60,14 @@ impl ResultWaiters {
 
     /// Call it before a result is read.
     pub(crate) fn begin_read(&self) -> Read {
-        Read(self.state().subscriptions)
+        Read(self.state.lock().subscriptions)
     }
 
     /// Passes the record that a read has found to the calls that wait for it.
     pub(crate) fn publish(&self, name: &str, read: Read, record: &str) {
         let Some(found) = self
-            .state()
+            .state
+            .lock()
             .by_name
             .get(name)
             .map(|subscribers| subscribers.found.clone())
@@ -79,10 +81,6 @@ impl ResultWaiters {
             }
             is_newer
         });
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -104,7 +102,7 @@ impl ResultWaiter<'_> {
 
 impl Drop for ResultWaiter<'_> {
     fn drop(&mut self) {
-        let mut state = self.waiters.state();
+        let mut state = self.waiters.state.lock();
         if let Some(subscribers) = state.by_name.get_mut(self.name) {
             subscribers.count -= 1;
             if subscribers.count == 0 {

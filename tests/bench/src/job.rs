@@ -47,8 +47,6 @@ impl Aborted {
 pub(crate) enum Kind {
     /// SET NX PX and EVALSHA over one connection; polls each 10 ms. With several servers: asks all, waits for all.
     Raw,
-    /// The commands that our library sends, over one connection of the redis crate.
-    Commands,
     /// The attribute.
     Ours,
     /// The attribute, without handing a lock over inside the process.

@@ -186,7 +186,7 @@ async fn the_key_has_its_ttl_from_the_first_moment() {
 }
 
 #[tokio::test]
-async fn an_acquisition_and_a_release_are_two_commands_each() {
+async fn an_acquisition_is_one_pipeline_and_a_release_one_command() {
     let fixture = Fixture::redis().await;
     let commands = Commands::watch(fixture.server().unwrap());
     let locks = fixture.manager();
@@ -195,14 +195,14 @@ async fn an_acquisition_and_a_release_are_two_commands_each() {
     let count = if fixture.server().unwrap().needs_scripts() {
         1
     } else {
-        2
+        3
     };
     for _ in 0..5 {
         commands.forget();
         let guard = locks.lock("job").ttl(Duration::from_secs(60)).acquire().await.unwrap();
         assert_eq!(commands.seen().len(), count);
         guard.release().await.unwrap();
-        assert_eq!(commands.seen().len(), count);
+        assert_eq!(commands.seen().len(), 1);
     }
 }
 

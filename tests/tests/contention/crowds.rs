@@ -230,3 +230,63 @@ async fn all_calls_with_a_busy_key_in_common_notice_an_outage() {
     let all_ask = async || requests().iter().zip(before).all(|(now, before)| *now > before + 2);
     eventually("each call asks the server", LATE, all_ask).await;
 }
+
+#[tokio::test]
+async fn readers_of_several_keys_have_one_position_and_are_admitted_together() {
+    for topology in SERVERS {
+        let fixture = far_away(topology).await;
+        let (locks, holder) = (fixture.another_manager(), hold(fixture.manager()).await);
+        let report = |account| {
+            ask(locks
+                .lock_all([format!("account:{account}"), "job".to_owned()])
+                .shared()
+                .wait(LONG))
+        };
+        let reports: Vec<_> = (0..CROWD).map(report).collect();
+        until_calls_wait(locks, CROWD).await;
+        assert_eq!(locks.inspect("job").await.unwrap().unwrap().waiting().len(), 1);
+        drop(holder);
+        within(TOGETHER, topology.name(), try_join_all(reports)).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn calls_of_one_turn_share_their_commands_and_each_key_has_growing_fences() {
+    let fixture = Fixture::remote(Topology::Redis, ms(10)).await;
+    let (locks, server) = (fixture.manager(), fixture.server().unwrap());
+    let call = async |key: usize| {
+        let guard = locks.lock(format!("order:{key}")).acquire().await.unwrap();
+        let fence = guard.lease().fence();
+        guard.release().await.unwrap();
+        fence
+    };
+    let first = join_all((0..200).map(call)).await;
+    server.cli(&["CONFIG", "RESETSTAT"]);
+    let second = join_all((0..200).map(call)).await;
+    assert!(first.iter().zip(&second).all(|(first, second)| first < second));
+    assert_eq!(server.cli(&["KEYS", "lock:order:*"]), "");
+    let statistics = server.cli(&["INFO", "commandstats"]);
+    let calls = statistics
+        .split("cmdstat_xadd:calls=")
+        .nth(1)
+        .and_then(|rest| rest.split(',').next());
+    assert!(
+        server.needs_scripts() || calls.unwrap().parse::<u32>().unwrap() < 100,
+        "{statistics}"
+    );
+}
+
+#[tokio::test]
+async fn a_conflict_takes_one_round_trip() {
+    let fixture = Fixture::remote(Topology::Redis, ms(10)).await;
+    let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
+    // Loads the script of an old server.
+    job(locks).run(async {}).await.unwrap();
+    fixture
+        .server()
+        .unwrap()
+        .cli(&["SET", "lock:theirs", "x", "PX", "600000"]);
+    let error = locks.lock("theirs").wait(Duration::ZERO).acquire().await.unwrap_err();
+    assert!((LONG / 2..=LONG).contains(&error.holder().unwrap().remaining()));
+    assert_eq!(proxy.requests_with("lock:theirs"), 1);
+}

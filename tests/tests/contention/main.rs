@@ -27,6 +27,7 @@ mod neighbour;
 mod options;
 mod order;
 mod shutdown;
+mod starvation;
 mod support;
 mod talking;
 mod turns;

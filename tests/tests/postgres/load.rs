@@ -16,7 +16,7 @@ async fn many_calls_share_five_connections_and_their_statements() {
     locks.queue().purge(LONG).await.unwrap();
     let connections = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'distributed-lock'";
     eventually("five connections", SOON, async || database.sql(connections) == "5").await;
-    assert!(proxy.requests_with("CALL") < 200);
+    assert!(proxy.requests_with(r#"[{"#) < 200);
     locks.shutdown(SOON).await;
     eventually("no connections", SOON, async || database.sql(connections) == "0").await;
 }
@@ -34,10 +34,10 @@ async fn waiters_and_refused_calls_write_nothing() {
     until_waiting(&locks, "a", 100).await;
     // Only a transaction that writes, or locks a row, gets an id.
     let next_id = || server.sql("SELECT pg_snapshot_xmax(pg_current_snapshot())");
-    let (before, requests) = (next_id(), proxy.requests_with("CALL"));
+    let (before, requests) = (next_id(), proxy.requests_with(r#"[{"#));
     assert!(is_taken(&locks, "a").await);
     eventually("the waiters ask again", SOON, async || {
-        proxy.requests_with("CALL") > requests + 8
+        proxy.requests_with(r#"[{"#) > requests + 8
     })
     .await;
     assert_eq!(next_id(), before);
@@ -48,4 +48,62 @@ async fn a_call_with_too_many_keys_is_refused_before_it_is_sent() {
     let locks = lock_runtime::LockManager::connect_lazy("postgres://127.0.0.1:1").unwrap();
     let keys = (0..1_001).map(|id| id.to_string());
     assert_says(&locks.lock_all(keys).acquire().await.unwrap_err(), "at most 1000 keys");
+}
+
+#[tokio::test]
+async fn an_old_snapshot_does_not_slow_a_lock_down_and_is_reported() {
+    const USES: u32 = 50_000;
+    let (traces, server) = (lock_tests::traces::Traces::of_process(), PostgresServer::start());
+    let locks = connect(&server.url()).await;
+    let _snapshot = session(
+        &server.url(),
+        "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM pg_class",
+    )
+    .await;
+    for _ in 0..2 {
+        // What so many uses leave, and the ids of some of their transactions.
+        server.sql(&format!(
+            "INSERT INTO distributed_lock.holder SELECT 'lock:a', gen_random_uuid(), '', 'exclusive', \
+             distributed_lock.epoch_us(now()), 1, false, now() FROM generate_series(1, {USES}); DELETE FROM distributed_lock.holder"
+        ));
+        server.sql("DO $$ BEGIN FOR i IN 1 .. 2100 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$");
+        hold(&locks, "a").await.release().await.unwrap();
+    }
+    assert_eq!(
+        traces
+            .events(|event| event.is_warning() && event.fields.say("old snapshot"))
+            .len(),
+        1
+    );
+
+    let guard = hold(&locks, "a").await;
+    let request = r#"{"do": "acquire", "names": ["lock:a"], "token": "00000000-0000-4000-8000-000000000000", "value": "",
+        "mode": "exclusive", "max_holders": 1, "ttl_ms": 1000, "calls": 1, "waited_ms": 0}"#;
+    let release =
+        r#"{"do": "release", "names": ["lock:a"], "token": "00000000-0000-4000-8000-000000000000", "keep_ms": 0}"#;
+    let visited = server.sql(&format!(
+        "SELECT sum(pg_stat_get_xact_tuples_returned(indexrelid)) FROM pg_index \
+         WHERE indrelid = 'distributed_lock.holder'::regclass AND (SELECT distributed_lock.apply('[{request}, {release}]')) IS NOT NULL"
+    ));
+    assert!((1..USES / 100).contains(&visited.parse().unwrap()), "{visited}");
+    assert!(is_taken(&locks, "a").await);
+    guard.release().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_backlog_is_counted_without_reading_it() {
+    let database = TestDatabase::new();
+    let locks = connect(&database.url()).await;
+    database.sql(
+        "INSERT INTO distributed_lock.job (id, namespace, key, position, is_new, payload, state_at, stored_at, due_at, delay_ms, attempts) \
+         SELECT gen_random_uuid(), 'lock:', 'a', n, n > 30000, '', now() + (n <= 7)::int * interval '1 day', now(), now(), 0, 1 \
+         FROM generate_series(1, 30002) n; UPDATE distributed_lock.namespace SET jobs = 30000",
+    );
+    let counts = locks.queue().counts().await.unwrap();
+    assert_eq!((counts.due, counts.delayed), (29_995, 7));
+    let visited = database.sql(
+        r#"SELECT sum(pg_stat_get_xact_tuples_returned(indexrelid)) FROM pg_index WHERE indrelid = 'distributed_lock.job'::regclass
+           AND (SELECT distributed_lock.apply('[{"do": "count", "namespace": "lock:"}]')) IS NOT NULL"#,
+    );
+    assert!((1..15_000).contains(&visited.parse().unwrap()), "{visited}");
 }

@@ -30,6 +30,7 @@ const LAYERS: [&[&str]; 15] = [
         "cached_result",
         "holder",
         "metrics",
+        "mutex",
         "key",
         "fence",
         "gate",

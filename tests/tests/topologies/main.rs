@@ -36,6 +36,7 @@ mod secrets;
 mod sentinel;
 mod sentinel_failover;
 mod sentinel_stale;
+mod slow;
 mod stored_calls;
 mod support;
 mod tls;

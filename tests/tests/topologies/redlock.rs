@@ -94,12 +94,13 @@ async fn with_a_minority_hung_locks_come_and_go_quickly() {
 }
 
 #[tokio::test]
-async fn servers_that_hang_cost_a_short_lease_a_tenth_of_its_ttl() {
+async fn a_server_that_hangs_costs_a_short_lease_a_tenth_of_its_ttl() {
     let group = RedlockGroup::behind_proxies(3);
     let manager = manager(&group.url(), "one").await;
     works(&manager, "warm-up").await;
-    group.proxy(1).freeze();
+    // Its vote would decide.
     group.proxy(2).freeze();
+    group.members[1].cli(&["CONFIG", "SET", "maxmemory", "1"]);
     let request = manager.lock("job").ttl(Duration::from_millis(500)).wait(ANSWER);
     assert!(request.acquire().await.unwrap_err().is_unavailable());
     // An attempt and its taking back for each. With a second for each there would be time for five.

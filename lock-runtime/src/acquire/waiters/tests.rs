@@ -1,5 +1,6 @@
 //! Tests who asks for the waiters, who gets the lock, and which leases are handed off, on the test's own clock.
 
+use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
@@ -160,7 +161,7 @@ async fn a_cancelled_caller_leaves_the_queue_and_the_next_one_gets_the_lease() {
     assert!(log.lock().unwrap().iter().map(|(number, _)| *number).eq([0, 2]));
     sleep(ms(1)).await;
     let waiters = locks.0.acquirer(&Key::from("k")).unwrap().waiters;
-    assert!(waiters.keys().is_empty());
+    assert!(waiters.is_empty());
     assert!(locks.inspect("k").await.unwrap().is_none());
 }
 

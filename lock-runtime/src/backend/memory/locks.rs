@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use uuid::Uuid;
@@ -15,6 +15,7 @@ use crate::background::clock::{BootInstant, Clock};
 use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
 use crate::key::Key;
+use crate::mutex::Mutex;
 use crate::options::LockMode;
 
 /// Uses a std mutex, which is held for a few map operations and never across an await.
@@ -57,14 +58,19 @@ struct LockHolder {
     expires: BootInstant,
 }
 
-/// A process that waits for a lock. Those who want it alone get it in no order, but no later call that shares it passes them.
+/// A process that waits for a lock. No later call that shares the lock passes it, and only [`MAX_PASSES`] others.
 struct QueuePosition {
     value: OwnerToken,
     calls: u64,
     /// Since when its first call waits.
     since: BootInstant,
     valid_until: BootInstant,
+    /// How many later calls have got the lock.
+    passes: u32,
 }
+
+/// Not 0, so that a call finds a free lock although a waiter that has given up has not removed its position yet.
+const MAX_PASSES: u32 = 3;
 
 const LOCKS_PER_PAGE: usize = 500;
 /// How many forced releases are remembered. A holder asks for its own at its next renewal.
@@ -122,19 +128,19 @@ impl LockTable {
 
     fn state(&self) -> MutexGuard<'_, LockTableState> {
         // No operation panics between two changes, so the state is valid even if the mutex is poisoned.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     #[cfg(feature = "queue")]
     pub(super) fn jobs(&self, namespace: &str) -> Arc<NamespaceJobs> {
-        let mut jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut jobs = self.jobs.lock();
         Arc::clone(jobs.entry(namespace.to_owned()).or_default())
     }
 
     /// Returns true if there are stored calls or dead letters.
     #[cfg(feature = "queue")]
     pub(super) fn has_jobs(&self) -> bool {
-        let jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
+        let jobs = self.jobs.lock();
         jobs.values().any(|jobs| jobs.has_jobs())
     }
 
@@ -167,7 +173,7 @@ impl LockTable {
                         value: claim.value.clone(),
                         expires: now.plus(request.ttl),
                     };
-                    state.add_holder(key.name(), holder);
+                    state.add_holder(key.name(), holder, since);
                 }
                 Acquired::Granted {
                     fences: state.fences.next(now, request.fences()),
@@ -199,7 +205,7 @@ impl LockTable {
     /// Releases the lock if `claim` holds it, ends the claim's queue position, and notifies the waiters.
     pub(super) fn release(&self, claim: &Claim, after: AfterRelease, now: BootInstant) -> Released {
         let mut state = self.state();
-        let was_waiting = claim.is_queued && state.leave_queue(claim.name(), claim);
+        let was_waiting = claim.is_contended && state.leave_queue(claim.name(), claim);
         let token = claim.value.token;
         let (released, is_unused) = match state.held_lock(claim.name(), now) {
             None => (Released::Missing, true),
@@ -330,10 +336,13 @@ impl LockTableState {
         (!lock.holders.is_empty()).then_some(lock)
     }
 
-    /// Replaces the holder with this token, or adds one.
-    fn add_holder(&mut self, name: &str, holder: LockHolder) {
+    /// Replaces the holder with this token, or adds one. `since`: when its call began.
+    fn add_holder(&mut self, name: &str, holder: LockHolder, since: BootInstant) {
         match self.locks.get_mut(name) {
             Some(lock) => {
+                for passed in lock.waiting.iter_mut().filter(|waiting| waiting.since <= since) {
+                    passed.passes = passed.passes.saturating_add(1);
+                }
                 lock.holders.retain(|other| other.value.token != holder.value.token);
                 lock.holders.push(holder);
             }
@@ -374,13 +383,16 @@ impl LockTableState {
             calls: queue.calls,
             since: now.minus(request.waited),
             valid_until: now.plus(queue.position_ttl),
+            passes: 0,
         };
         match lock
             .waiting
             .iter_mut()
             .find(|waiting| waiting.value.token == claim.value.token)
         {
-            Some(own) => *own = position,
+            Some(own) => {
+                (own.value, own.calls, own.valid_until) = (position.value, position.calls, position.valid_until)
+            }
             None => {
                 let earlier = lock.waiting.iter().rposition(|waiting| waiting.since <= position.since);
                 lock.waiting.insert(earlier.map_or(0, |index| index + 1), position);
@@ -446,17 +458,17 @@ impl Lock {
         {
             return false;
         }
-        if value.mode == LockMode::Exclusive {
-            return true;
-        }
         // Those who wait before this claim get the lock first.
-        let mut holders = self.holders.len();
-        for waiting in self
+        let ahead = self
             .waiting
             .iter()
-            .take_while(|waiting| waiting.value.token != value.token)
-            .filter(|waiting| waiting.since <= since)
-        {
+            .take_while(|waiting| waiting.value.token != value.token);
+        let mut ahead = ahead.filter(|waiting| waiting.since <= since);
+        if value.mode == LockMode::Exclusive {
+            return ahead.all(|waiting| waiting.passes < MAX_PASSES);
+        }
+        let mut holders = self.holders.len();
+        for waiting in ahead {
             if !waiting.value.mode.is_compatible(value.mode) || !waiting.value.mode.allows(holders) {
                 return false;
             }
@@ -530,6 +542,7 @@ mod tests {
             calls,
             grant_ttl: TTL,
             position_ttl: TTL,
+            latency: Duration::ZERO,
         };
         AcquireRequest {
             queue: Some(queue),
@@ -545,7 +558,7 @@ mod tests {
         Claim {
             keys: Key::from(name).into(),
             value: OwnerToken::for_test(token, "owner"),
-            is_queued: true,
+            is_contended: true,
         }
     }
 

@@ -6,7 +6,7 @@ mod locks;
 
 use std::collections::HashMap;
 use std::ops::Bound;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, LazyLock, MutexGuard, Weak};
 use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream};
@@ -17,6 +17,7 @@ use super::{
     SubscribeTo, Subscription,
 };
 use crate::background::clock::Clock;
+use crate::mutex::Mutex;
 
 /// A table of locks. All operations complete at once.
 pub(crate) struct MemoryBackend {
@@ -47,7 +48,7 @@ struct NamedStore {
 
 fn named() -> MutexGuard<'static, NamedStores> {
     // No operation panics between two changes of the map.
-    NAMED.lock().unwrap_or_else(PoisonError::into_inner)
+    NAMED.lock()
 }
 
 impl MemoryBackend {

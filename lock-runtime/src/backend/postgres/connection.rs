@@ -1,39 +1,53 @@
-//! One connection to the primary. It keeps no state on the server, so it works behind a pooler in transaction mode.
+//! One connection to the primary. Behind a pooler it keeps no state on the server, so it works in transaction mode.
 
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSqlOwned, Type};
-use tokio_postgres::{AsyncMessage, Client, NoTls};
+use tokio_postgres::{AsyncMessage, Client, NoTls, Statement};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::endpoint::Endpoint;
 use super::error::{classify, no_reply, unreadable_reply, wrong_part};
 use super::topics::Topics;
-use crate::backend::{Applied, Failure, FailureKind};
+use crate::backend::{Applied, Failure, FailureKind, REPLY_TIMEOUT};
 
 /// The timeout for the stream, the login and the first reply. `connect` must answer within 5 s.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_millis(3_500);
 const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(3);
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time in which the server begins the next statement after one was cancelled.
+const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Returns why the server cannot store locks, or NULL.
+const RUN: &str = "CALL distributed_lock.run($1)";
+/// Finds a statement of this library that the server has been working on for a while. A role sees its own statements.
+const IS_SERVER_SLOW: &str = "SELECT EXISTS (SELECT FROM pg_stat_activity
+    WHERE state = 'active' AND starts_with(query, 'CALL distributed_lock.') AND query_start < now() - interval '50 ms')";
+
+/// Returns why the server cannot store locks, or NULL; whether it has the schema; and the id of the server process.
 const CHECK_SERVER: &str = "SELECT CASE
     WHEN pg_is_in_recovery() THEN 'this PostgreSQL server is a standby; the URL must lead to the primary'
     WHEN current_setting('server_version_num')::int < 140000 THEN 'this PostgreSQL server is too old; use version 14 or later'
     WHEN getdatabaseencoding() NOT IN ('UTF8', 'SQL_ASCII') THEN 'this database cannot store every key; use one with the encoding UTF8'
-    END";
+    END, EXISTS (SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version'),
+    pg_backend_pid()";
 
 /// A drop closes the connection.
 pub(super) struct Connection {
     pub(super) client: Client,
+    /// The schema was there at the login, in any version.
+    pub(super) had_schema: bool,
+    /// There is a pooler between this client and the server.
+    pub(super) is_pooled: bool,
+    /// [`RUN`], unless there is a pooler.
+    prepared: OnceLock<Statement>,
     endpoint: Endpoint,
     topics: Arc<Topics>,
     /// The server has warned that a commit did not wait for its synchronous standby.
@@ -44,8 +58,8 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Connects to all endpoints, and returns the first one that is a primary.
-    pub(super) async fn open(endpoints: &[Endpoint], topics: &Arc<Topics>) -> Result<Self, Failure> {
-        let open = |endpoint| timeout(OPEN_TIMEOUT, Self::open_one(endpoint, topics));
+    pub(super) async fn open(endpoints: &[Endpoint], topics: &Arc<Topics>, longest: Duration) -> Result<Self, Failure> {
+        let open = |endpoint| timeout(longest, Self::open_one(endpoint, topics));
         let mut attempts: FuturesUnordered<_> = endpoints.iter().map(open).collect();
         let mut reported = no_reply(Applied::No);
         while let Some(attempt) = attempts.next().await {
@@ -93,17 +107,37 @@ impl Connection {
                 }
             }
         });
-        let connection = Self {
+        let driver = AbortOnDropHandle::new(driver);
+        let row = client.query_typed_one(CHECK_SERVER, &[]).await.map_err(classify)?;
+        if let Some(reason) = row.try_get::<_, Option<String>>(0).map_err(classify)? {
+            return Err(Failure::transient(reason));
+        }
+        // A pooler invents the process id of the login.
+        let process: i32 = row.try_get(2).map_err(classify)?;
+        Ok(Self {
+            had_schema: row.try_get(1).map_err(classify)?,
+            is_pooled: cancel_request(&client).await?.get(8..12) != Some(&process.to_be_bytes()),
+            prepared: OnceLock::new(),
             client,
             endpoint: endpoint.clone(),
             topics: Arc::clone(topics),
             is_unconfirmed,
-            driver: AbortOnDropHandle::new(driver),
-        };
-        match connection.select::<Option<String>>(CHECK_SERVER).await? {
-            Some(reason) => Err(Failure::transient(reason)),
-            None => Ok(connection),
+            driver,
+        })
+    }
+
+    /// Saves the server a part of the work for each later [`run`](Self::run).
+    pub(super) async fn prepare(&self) -> Result<(), Failure> {
+        if !self.is_pooled {
+            let statement = self.client.prepare_typed(RUN, &[Type::TEXT]).await.map_err(classify)?;
+            self.prepared.get_or_init(|| statement);
         }
+        Ok(())
+    }
+
+    /// Returns true if the server is busy with a request of this library, so that a missing reply does not prove a dead connection.
+    pub(super) async fn is_server_slow(&self) -> Result<bool, Failure> {
+        self.select(IS_SERVER_SLOW).await
     }
 
     /// Runs a query that returns one value.
@@ -113,13 +147,15 @@ impl Connection {
     }
 
     /// Runs requests in one transaction, and returns their replies.
+    /// Statements are sent in the order of their first polls.
     pub(super) async fn run(&self, requests: &[&str]) -> Result<Vec<Value>, Failure> {
         let batch = format!("[{}]", requests.join(","));
-        let row = self
-            .client
-            .query_typed_one("CALL distributed_lock.run($1)", &[(&batch, Type::TEXT)])
-            .await;
-        if self.is_unconfirmed.swap(false, Ordering::Acquire) {
+        let row = match self.prepared.get() {
+            Some(statement) => self.client.query_one(statement, &[&batch]).await,
+            None => self.client.query_typed_one(RUN, &[(&batch, Type::TEXT)]).await,
+        };
+        // It stays set: the warning may be that of a later statement.
+        if self.is_unconfirmed.load(Ordering::Acquire) {
             let reason =
                 "the synchronous standby of PostgreSQL has not confirmed the commit; check `pg_stat_replication`";
             return Err(Failure::new(FailureKind::Transient, Applied::Unknown, reason));
@@ -138,34 +174,34 @@ impl Connection {
         }
     }
 
-    /// Returns true if there is a pooler between this client and the server. A pooler invents the process id of the login.
-    pub(super) async fn is_pooled(&self) -> Result<bool, Failure> {
-        let process: i32 = self.select("SELECT pg_backend_pid()").await?;
-        Ok(self.cancel_request().await?.get(8..12) != Some(&process.to_be_bytes()))
-    }
-
-    /// The message `CancelRequest`: length, code, process id and key, 4 bytes each.
-    async fn cancel_request(&self) -> Result<Vec<u8>, Failure> {
-        let mut message = Vec::new();
-        let stream = tokio::io::join(tokio::io::empty(), &mut message);
-        self.client
-            .cancel_token()
-            .cancel_query_raw(stream, NoTls)
-            .await
-            .map_err(classify)?;
-        Ok(message)
-    }
-
-    /// Cancels the running statement, and closes the connection. A server process that waits for a standby does not notice a
+    /// Cancels so many running statements, and closes the connection. A server process that waits for a standby does not notice a
     /// closed connection, so without this, our retries would use up `max_connections`.
-    pub(super) fn abandon(self) {
-        tokio::spawn(timeout(CANCEL_TIMEOUT, async move {
-            // After an error the server is out of reach, and nothing more can be done.
-            let mut stream = self.endpoint.open_stream().await.ok()?;
-            stream.write_all(&self.cancel_request().await.ok()?).await.ok()?;
-            stream.flush().await.ok()?;
-            // The server closes the stream when it has the request. Until then, a pooler needs both connections.
-            stream.read_u8().await.ok()
+    pub(super) fn abandon(self, statements: usize) {
+        tokio::spawn(timeout(REPLY_TIMEOUT, async move {
+            for _ in 0..statements {
+                // After an error the server is out of reach, and nothing more can be done.
+                let mut stream = self.endpoint.open_stream().await.ok()?;
+                stream.write_all(&cancel_request(&self.client).await.ok()?).await.ok()?;
+                stream.flush().await.ok()?;
+                // The server closes the stream when it has the request. Until then, a pooler needs both connections.
+                drop(stream.read_u8().await);
+                sleep(CANCEL_INTERVAL).await;
+            }
+            // Named, so that all of it lives until here.
+            drop(self);
+            Some(())
         }));
     }
+}
+
+/// The message `CancelRequest`: length, code, process id and key, 4 bytes each.
+async fn cancel_request(client: &Client) -> Result<Vec<u8>, Failure> {
+    let mut message = Vec::new();
+    let stream = tokio::io::join(tokio::io::empty(), &mut message);
+    client
+        .cancel_token()
+        .cancel_query_raw(stream, NoTls)
+        .await
+        .map_err(classify)?;
+    Ok(message)
 }

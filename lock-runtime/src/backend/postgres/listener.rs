@@ -44,7 +44,7 @@ async fn connect(connector: &Connector, direct: Option<&[Endpoint]>) -> Option<C
     // Without `notifications_url`, the other connections fail, too, and report it.
     let mut must_warn = direct.is_some();
     loop {
-        let attempt = timeout(OPEN_TIMEOUT, listen(connector, direct)).await;
+        let attempt = timeout(OPEN_TIMEOUT * 3, listen(connector, direct)).await;
         match attempt.unwrap_or_else(|_| Err(no_reply(Applied::No))) {
             Ok(connection) => return connection,
             Err(failure) if std::mem::take(&mut must_warn) => {
@@ -60,9 +60,14 @@ async fn connect(connector: &Connector, direct: Option<&[Endpoint]>) -> Option<C
 }
 
 async fn listen(connector: &Connector, direct: Option<&[Endpoint]>) -> Result<Option<Connection>, Failure> {
-    let connection = Connection::open(direct.unwrap_or(&connector.endpoints), &connector.topics).await?;
+    let connection = Connection::open(
+        direct.unwrap_or(&connector.endpoints),
+        &connector.topics,
+        OPEN_TIMEOUT * 2,
+    )
+    .await?;
     // A pooler accepts LISTEN, and then lends the listening connection to other clients.
-    if direct.is_none() && connection.is_pooled().await? {
+    if direct.is_none() && connection.is_pooled {
         return Ok(None);
     }
     connection

@@ -10,10 +10,11 @@ pub(crate) mod schema;
 mod session;
 mod topics;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use futures_util::future::try_join;
 use futures_util::stream::{self, BoxStream};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -27,20 +28,20 @@ use super::open_url::{BackendSettings, invalid};
 use super::release_retries::{LateRequest, ReleaseRetries, SendRelease, runtime_ended};
 use super::{
     AcquireRequest, Acquired, AfterRelease, Applied, Backend, BoxFuture, Capability, Claim, Failure, Fences, HeldLock,
-    Released, Renewed, StoredLock, SubscribeTo, Subscription,
+    REPLY_TIMEOUT, Released, Renewed, StoredLock, SubscribeTo, Subscription,
 };
 use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
 use crate::error::LockError;
 use crate::holder::WaitingProcess;
 use crate::options::LockMode;
 
-/// The timeout of a request whose caller sets none.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Each statement that renews leases flushes the disk, so there should be few.
 const RENEWAL_WINDOW: Duration = Duration::from_millis(500);
 /// The delay before a renewal is repeated because a row was locked. Mostly the release of that lease has locked it.
 const LOCKED_ROW_DELAY: Duration = Duration::from_millis(10);
+/// The other leases of a batch wait for that at most so long.
+const LOCKED_ROW_TIMEOUT: Duration = Duration::from_millis(250);
 /// The delay before `connect` asks the function for credentials again.
 const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// An acquire takes an advisory lock for each key, and a whole server has room for some thousands.
@@ -73,9 +74,22 @@ struct Database {
     created: Instant,
     /// The minute since `created` in which the next sweep is due.
     next_sweep_minute: AtomicU64,
+    /// The same for the next warning of an old snapshot.
+    next_warning_minute: AtomicU64,
 }
 
 impl Database {
+    /// Warns once a minute at most. `process`: the id of the server process that has the snapshot.
+    fn warn_of_old_snapshot(&self, process: u64) {
+        let minute = self.created.elapsed().as_secs() / 60;
+        if self.next_warning_minute.fetch_max(minute + 1, Ordering::Relaxed) <= minute {
+            tracing::warn!(
+                pid = process,
+                "a PostgreSQL session keeps an old snapshot, so VACUUM cannot remove the rows of released locks; end its transaction (see `pg_stat_activity`)"
+            );
+        }
+    }
+
     /// Deletes expired rows, once a minute. Call it for each request that may store something, so an idle manager sends nothing.
     fn sweep_if_due(self: &Arc<Self>) {
         let minute = self.created.elapsed().as_secs() / 60;
@@ -121,6 +135,7 @@ impl PostgresBackend {
             topics: Arc::default(),
             background: background.clone(),
             data_loss_epoch: watch::Sender::new(0),
+            has_timed_out: AtomicBool::new(false),
         });
         let direct = settings
             .notifications_url
@@ -139,6 +154,7 @@ impl PostgresBackend {
             releases: ReleaseRetries::new(background),
             created: Instant::now(),
             next_sweep_minute: AtomicU64::new(0),
+            next_warning_minute: AtomicU64::new(0),
         };
         Ok(Self {
             database: Arc::new(database),
@@ -154,17 +170,19 @@ impl PostgresBackend {
     /// Opens the two connections that every lease needs. A server may have none left when the first renewal is due.
     async fn connect(&self, timeout: Duration) -> Result<(), Failure> {
         let deadline = self.deadline(timeout)?;
-        for session in [&self.database.locks, &self.database.renewals] {
-            let ping = || session.request(json!({"do": "inspect"}), deadline.left(), |_| Some(()));
-            while let Err(failure) = ping().await {
+        let connect = async |session: &Session| {
+            while let Err(failure) = session.connect(deadline.left()).await {
                 let may_get_new_password = !failure.kind.is_final() && error::wrong_part(&failure).is_some();
                 if !may_get_new_password || deadline.left() < timeout / 4 {
                     return Err(failure);
                 }
                 deadline.sleep(LOGIN_RETRY_DELAY).await;
             }
-        }
-        Ok(())
+            Ok(())
+        };
+        try_join(connect(&self.database.locks), connect(&self.database.renewals))
+            .await
+            .map(drop)
     }
 
     fn release_sender(&self, claim: &Claim) -> impl SendRelease + use<> {
@@ -194,7 +212,10 @@ impl PostgresBackend {
         timeout: Duration,
     ) -> Result<Vec<Option<Renewed>>, Failure> {
         let deadline = self.deadline(timeout)?;
-        let mut replies = vec![None; claims.len()];
+        let (mut replies, retries) = (
+            vec![None; claims.len()],
+            deadline.within(LOCKED_ROW_TIMEOUT.min(timeout / 8)),
+        );
         loop {
             let open = claims.iter().zip(&replies).filter(|(_, reply)| reply.is_none());
             let leases: Value = open
@@ -207,7 +228,7 @@ impl PostgresBackend {
             for (reply, renewed) in replies.iter_mut().filter(|reply| reply.is_none()).zip(renewed) {
                 *reply = renewed;
             }
-            if !replies.contains(&None) || deadline.left() <= timeout * 3 / 4 {
+            if !replies.contains(&None) || retries.left().is_zero() {
                 return Ok(replies);
             }
             deadline.sleep(LOCKED_ROW_DELAY).await;
@@ -252,6 +273,9 @@ impl AcquireGuard<'_> {
             .send(acquire_request(self.claim, self.request), timeout)?;
         let reply = self.pending.insert(pending).wait().await;
         self.pending = None;
+        if let Some(process) = reply.as_ref().ok().and_then(|reply| reply["old_snapshot"].as_u64()) {
+            self.backend.database.warn_of_old_snapshot(process);
+        }
         let acquired = reply
             .and_then(|reply| read_acquired(&reply, self.claim, self.request).ok_or_else(error::unreadable_reply))
             .inspect_err(|failure| self.give_up(failure.applied))?;
@@ -352,6 +376,10 @@ impl Backend for PostgresBackend {
 
     fn steps(&self, claim: &Claim) -> Vec<Claim> {
         vec![claim.clone()]
+    }
+
+    fn acquires_with_release(&self) -> bool {
+        true
     }
 
     fn renewal_window(&self) -> Duration {

@@ -17,19 +17,13 @@ pub const SCHEMA: &str = concat!(
 );
 
 /// The version that `sql/tables.sql` stores.
-const VERSION: i32 = 3;
+const VERSION: i32 = 4;
 
 /// The beginning of the failure if somebody else has to run [`SCHEMA`].
 pub(super) const NOT_INSTALLED: &str = "the schema `distributed_lock` is missing or too old";
 
-/// Returns true if this program can use the schema as it is.
-pub(super) async fn is_installed(connection: &Connection) -> Result<bool, Failure> {
-    if connection
-        .select("SELECT to_regclass('distributed_lock.version') IS NULL")
-        .await?
-    {
-        return Ok(false);
-    }
+/// Returns true if this program can use the schema as it is. Fails if there is none.
+pub(super) async fn is_current(connection: &Connection) -> Result<bool, Failure> {
     let query = "SELECT ARRAY(SELECT unnest(ARRAY[oldest_client, version]) FROM distributed_lock.version)";
     match connection.select::<Vec<i32>>(query).await?[..] {
         [oldest_client, version] if oldest_client > VERSION => Err(Failure::permanent(format!(
@@ -47,7 +41,8 @@ pub(super) async fn install(connection: &Connection) -> Result<(), Failure> {
         return Ok(());
     };
     // Another program may have installed it meanwhile.
-    if is_installed(connection).await? {
+    let exists = connection.select("SELECT to_regclass('distributed_lock.version') IS NOT NULL");
+    if exists.await? && is_current(connection).await? {
         return Ok(());
     }
     let refusal = error.as_db_error().map(|refusal| refusal.message().to_owned());

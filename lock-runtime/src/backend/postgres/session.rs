@@ -1,15 +1,18 @@
 //! Sends requests over one connection, in their order, and replaces the connection when it fails.
 //!
 //! The requests that come while a statement runs go into the next one together. So they share one flush of the disk, and a few
-//! connections do the work of a pool.
+//! connections do the work of a pool. If the server is far away, the next statement does not wait for the reply to the last one.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::{OptionFuture, join3};
+use futures_util::stream::{FuturesOrdered, StreamExt};
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::connection::{Connection, OPEN_TIMEOUT};
 use super::endpoint::Endpoint;
@@ -18,7 +21,8 @@ use super::json::encode;
 use super::schema;
 use super::topics::Topics;
 use crate::backend::release_retries::runtime_ended;
-use crate::backend::{Applied, Failure};
+use crate::backend::{Applied, BoxFuture, Failure};
+use crate::background::latency::{Latency, STALL_GRACE, STALL_TIMEOUT};
 use crate::background::runtime::{Deadline, RuntimeRef};
 
 /// Each name in a request takes an advisory lock, and a server has room for 64 for each of its connections (`max_locks_per_transaction`).
@@ -27,6 +31,12 @@ const MAX_BATCH_NAMES: usize = 64;
 const MAX_BATCH_BYTES: usize = 64 * 1024;
 /// The renewal of a short lease has a shorter timeout, but that says nothing about the connection.
 const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_millis(250);
+/// If a statement takes longer than this, the next ones do not wait for replies.
+const FAR_AWAY: Duration = Duration::from_millis(8);
+/// They are sent when they are full, or so often in the time of one. More would wait for each other if the disk is what takes the time.
+const STATEMENTS_PER_ROUND_TRIP: u32 = 4;
+/// The most statements without a reply.
+const MAX_PIPELINED: usize = 16;
 
 /// Opens the connections of one backend.
 pub(super) struct Connector {
@@ -37,31 +47,79 @@ pub(super) struct Connector {
     pub(super) background: RuntimeRef,
     /// Counts the connections that replace another one: there may have been a failover.
     pub(super) data_loss_epoch: watch::Sender<u64>,
+    /// The last attempt to connect timed out, so the next one has twice the time.
+    pub(super) has_timed_out: AtomicBool,
 }
 
 impl Connector {
     async fn connect(&self) -> Result<Connection, Failure> {
-        let connection = Connection::open(&self.endpoints, &self.topics).await?;
-        match timeout(OPEN_TIMEOUT, self.prepare(&connection)).await {
+        let latency = self
+            .background
+            .get()
+            .map(|background| background.latency.get())
+            .unwrap_or_default();
+        let is_patient = self.has_timed_out.swap(false, Ordering::Relaxed);
+        // TCP, TLS, a password and the check take up to eight round trips.
+        let (longest, started) = (
+            (OPEN_TIMEOUT * (1 + u32::from(is_patient))).max(latency * 9),
+            Instant::now(),
+        );
+        let connection = Connection::open(&self.endpoints, &self.topics, longest)
+            .await
+            .inspect_err(|_| {
+                self.has_timed_out
+                    .store(!is_patient && started.elapsed() >= longest, Ordering::Relaxed);
+            })?;
+        match timeout(longest, self.prepare(&connection)).await {
             Ok(prepared) => prepared.map(|()| connection),
             Err(_) => {
-                connection.abandon();
+                connection.abandon(1);
                 Err(no_reply(Applied::No))
             }
         }
     }
 
     async fn prepare(&self, connection: &Connection) -> Result<(), Failure> {
-        if !schema::is_installed(connection).await? {
-            if self.namespace.is_none() {
-                return Err(Failure::permanent(
-                    "no program of this version has used locks in this database; check the database in the URL, and that this program is not newer than the services",
-                ));
-            }
-            schema::install(connection).await?;
-        }
         let register = encode(serde_json::json!({"do": "register", "namespace": self.namespace}));
-        connection.run(&[&register]).await.map(drop)
+        let register = [&*register];
+        // In one round trip.
+        let begin = || {
+            join3(
+                schema::is_current(connection),
+                connection.run(&register),
+                connection.prepare(),
+            )
+        };
+        if connection.had_schema {
+            let (is_current, registered, prepared) = begin().await;
+            if is_current? {
+                return registered.and(prepared);
+            }
+        }
+        if self.namespace.is_none() {
+            return Err(Failure::permanent(
+                "no program of this version has used locks in this database; check the database in the URL, and that this program is not newer than the services",
+            ));
+        }
+        schema::install(connection).await?;
+        let (_, registered, prepared) = begin().await;
+        registered.and(prepared)
+    }
+
+    /// Returns a new connection when it shows that a stalled one is dead: the server replies, and does not work on a request.
+    async fn replacement(&self) -> Connection {
+        loop {
+            if let Ok(connection) = self.connect().await {
+                while let Ok(Ok(is_slow)) = timeout(OPEN_TIMEOUT, connection.is_server_slow()).await {
+                    if !is_slow {
+                        sleep(STALL_GRACE).await;
+                        return connection;
+                    }
+                    sleep(STALL_TIMEOUT.1).await;
+                }
+            }
+            sleep(MIN_STATEMENT_TIMEOUT).await;
+        }
     }
 }
 
@@ -72,7 +130,10 @@ pub(super) struct Session {
 }
 
 struct Request {
+    /// Empty: it only waits for the connection.
     text: String,
+    /// The lock that it releases. Its waiters in this process ask for it in the same statement.
+    releases: Option<String>,
     /// The array of its locks' names, if it has one.
     names: Value,
     timeout: Duration,
@@ -107,7 +168,15 @@ impl Session {
         let ((sender, reply), is_taken) = (oneshot::channel(), Arc::default());
         let request = Request {
             names: request["names"].clone(),
-            text: encode(request),
+            releases: request["names"][0]
+                .as_str()
+                .filter(|_| request["do"] == "release")
+                .map(str::to_owned),
+            text: if request.is_null() {
+                String::new()
+            } else {
+                encode(request)
+            },
             timeout,
             is_taken: Arc::clone(&is_taken),
             reply: sender,
@@ -118,6 +187,11 @@ impl Session {
             is_taken,
             reply,
         })
+    }
+
+    /// Opens the connection.
+    pub(super) async fn connect(&self, timeout: Duration) -> Result<(), Failure> {
+        self.request(Value::Null, timeout, |_| Some(())).await
     }
 
     /// Queues a request at once. The future converts its reply with `read`.
@@ -148,77 +222,216 @@ impl PendingReply {
     }
 }
 
-async fn serve(connector: Arc<Connector>, mut requests: mpsc::UnboundedReceiver<Request>) {
-    let (mut current, mut was_connected) = (None::<Connection>, false);
-    while let Some(first) = requests.recv().await {
-        let queued = std::iter::once(first).chain(std::iter::from_fn(|| requests.try_recv().ok()));
-        let mut is_replaced = false;
-        let connection = match current.take().filter(|connection| !connection.client.is_closed()) {
-            Some(connection) => connection,
-            None => match connector.connect().await {
-                Ok(connection) => {
-                    is_replaced = std::mem::replace(&mut was_connected, true);
-                    connection
-                }
-                Err(failure) => {
-                    fail(
-                        queued.collect(),
-                        Failure {
-                            applied: Applied::No,
-                            ..failure
-                        },
-                    );
-                    continue;
-                }
-            },
+async fn serve(connector: Arc<Connector>, requests: mpsc::UnboundedReceiver<Request>) {
+    let mut queue = RequestQueue { requests, next: None };
+    let (mut replacement, mut was_connected) = (None, false);
+    while queue.wait().await {
+        let connection = match replacement.take() {
+            Some(connection) => Ok(connection),
+            None => connector.connect().await,
         };
-        current = run_batch(connection, next_batch(queued)).await;
-        // Only after a success. Otherwise each renewal that fails would cause the next one at once.
-        if is_replaced && current.is_some() {
-            connector.data_loss_epoch.send_modify(|count| *count += 1);
-        }
-    }
-}
-
-fn next_batch(queued: impl Iterator<Item = Request>) -> Vec<Request> {
-    let (mut batch, mut names, mut bytes) = (Vec::<Request>::new(), 0, 0);
-    for request in queued.filter(|request| !request.is_taken.swap(true, Ordering::AcqRel)) {
-        names += match request.names.as_array() {
-            // The requests of a crowd need the same advisory locks.
-            Some(_) if batch.last().is_some_and(|last| last.names == request.names) => 0,
-            Some(names) => names.len(),
-            None => 1,
-        };
-        bytes += request.text.len();
-        batch.push(request);
-        if names >= MAX_BATCH_NAMES || bytes > MAX_BATCH_BYTES {
-            break;
-        }
-    }
-    batch
-}
-
-/// Returns the connection if it is still good. After a failure, a new one finds a new primary, and checks the schema.
-async fn run_batch(connection: Connection, batch: Vec<Request>) -> Option<Connection> {
-    let Some(longest) = batch.iter().map(|request| request.timeout).max() else {
-        return Some(connection);
-    };
-    let texts: Vec<_> = batch.iter().map(|request| &*request.text).collect();
-    match timeout(longest.max(MIN_STATEMENT_TIMEOUT), connection.run(&texts)).await {
-        Ok(Ok(replies)) => {
-            for (request, reply) in batch.into_iter().zip(replies) {
-                // An error means that the caller has given up.
-                drop(request.reply.send(Ok(reply)));
+        match connection {
+            Ok(connection) => {
+                let is_replaced = std::mem::replace(&mut was_connected, true);
+                replacement = Statements::new(&connector, is_replaced)
+                    .run(connection, &mut queue)
+                    .await;
             }
-            return Some(connection);
-        }
-        Ok(Err(failure)) => fail(batch, failure),
-        Err(_) => {
-            connection.abandon();
-            fail(batch, no_reply(Applied::Unknown));
+            Err(failure) => fail(
+                std::iter::from_fn(|| queue.pop()).collect(),
+                Failure {
+                    applied: Applied::No,
+                    ..failure
+                },
+            ),
         }
     }
-    None
+}
+
+/// The requests that are not sent yet.
+struct RequestQueue {
+    requests: mpsc::UnboundedReceiver<Request>,
+    next: Option<Request>,
+}
+
+impl RequestQueue {
+    /// Waits for a request. Returns false if the session has ended. Cancel safe.
+    async fn wait(&mut self) -> bool {
+        if self.next.is_none() {
+            self.next = self.requests.recv().await;
+        }
+        self.next.is_some()
+    }
+
+    fn pop(&mut self) -> Option<Request> {
+        self.next.take().or_else(|| self.requests.try_recv().ok())
+    }
+
+    async fn next_batch(&mut self, topics: &Topics) -> Vec<Request> {
+        let (mut batch, mut names, mut bytes, mut has_woken) = (Vec::<Request>::new(), 0, 0, false);
+        while names < MAX_BATCH_NAMES && bytes <= MAX_BATCH_BYTES {
+            let Some(request) = self.pop() else {
+                if !std::mem::take(&mut has_woken) {
+                    break;
+                }
+                // The waiters run on this thread.
+                tokio::task::yield_now().await;
+                continue;
+            };
+            if request.is_taken.swap(true, Ordering::AcqRel) {
+                continue;
+            }
+            if request.text.is_empty() {
+                drop(request.reply.send(Ok(Value::Null)));
+                continue;
+            }
+            has_woken |= request
+                .releases
+                .as_deref()
+                .is_some_and(|name| topics.release_is_sent(name));
+            names += match request.names.as_array() {
+                // The requests of a crowd need the same advisory locks.
+                Some(_) if batch.last().is_some_and(|last| last.names == request.names) => 0,
+                Some(names) => names.len(),
+                None => 1,
+            };
+            bytes += request.text.len();
+            batch.push(request);
+        }
+        batch
+    }
+}
+
+/// The statements of one connection that have no reply yet.
+struct Statements<'a> {
+    connector: &'a Connector,
+    /// The requests of each, and when it was sent.
+    running: VecDeque<(Vec<Request>, Instant)>,
+    last_reply: Instant,
+    latency: Latency,
+    /// The time between two statements. `None`: each waits for the reply to the last one.
+    interval: Option<Duration>,
+    /// The connection replaces another one, and has had no success yet.
+    is_replaced: bool,
+}
+
+impl<'a> Statements<'a> {
+    fn new(connector: &'a Connector, is_replaced: bool) -> Self {
+        Self {
+            connector,
+            running: VecDeque::new(),
+            last_reply: Instant::now(),
+            latency: Latency::default(),
+            interval: None,
+            is_replaced,
+        }
+    }
+
+    /// Uses the connection until it fails. A new one then finds a new primary, and checks the schema. Returns that if it is open already.
+    async fn run(mut self, connection: Connection, queue: &mut RequestQueue) -> Option<Connection> {
+        let replacement = self.until_failure(&connection, queue).await;
+        if !self.running.is_empty() {
+            connection.abandon(self.running.len());
+        }
+        fail(
+            self.running.into_iter().flat_map(|(batch, _)| batch).collect(),
+            no_reply(Applied::Unknown),
+        );
+        replacement
+    }
+
+    async fn until_failure(&mut self, connection: &Connection, queue: &mut RequestQueue) -> Option<Connection> {
+        let mut replies = FuturesOrdered::new();
+        let mut replacement: Option<BoxFuture<'_, Connection>> = None;
+        loop {
+            let send_at = self.next_send(queue).filter(|_| replacement.is_none());
+            let may_send = async {
+                if let Some(at) = send_at.filter(|at| *at > Instant::now()) {
+                    sleep_until(at).await;
+                }
+                queue.wait().await
+            };
+            let (stalled_at, deadline) = self.timeouts().unzip();
+            let stalled_at = stalled_at.filter(|_| replacement.is_none());
+            // All branches are cancel safe.
+            tokio::select! {
+                biased;
+                Some(reply) = replies.next() => {
+                    replacement = None;
+                    self.finish_first(reply)?;
+                }
+                Some(other) = OptionFuture::from(replacement.as_mut()) => return Some(other),
+                Some(()) = OptionFuture::from(deadline.map(sleep_until)) => return None,
+                Some(()) = OptionFuture::from(stalled_at.map(sleep_until)) => replacement = Some(Box::pin(self.connector.replacement())),
+                has_request = may_send, if send_at.is_some() => {
+                    if !has_request || connection.client.is_closed() {
+                        return None;
+                    }
+                    let mut batch = queue.next_batch(&self.connector.topics).await;
+                    let texts: Vec<_> = batch.iter_mut().map(|request| std::mem::take(&mut request.text)).collect();
+                    if !batch.is_empty() {
+                        replies.push_back(async move { connection.run(&texts.iter().map(String::as_str).collect::<Vec<_>>()).await });
+                        self.running.push_back((batch, Instant::now()));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns when the next statement may be sent. `None`: after a reply.
+    fn next_send(&self, queue: &RequestQueue) -> Option<Instant> {
+        let Some((_, last_sent)) = self.running.back() else {
+            return Some(self.last_reply);
+        };
+        let interval = self.interval.filter(|_| self.running.len() < MAX_PIPELINED)?;
+        Some(if queue.requests.len() >= MAX_BATCH_NAMES {
+            *last_sent
+        } else {
+            *last_sent + interval
+        })
+    }
+
+    /// Returns when the connection is stalled, and when nobody waits for a reply any more. `None`: no statement runs.
+    fn timeouts(&self) -> Option<(Instant, Instant)> {
+        let longest = |batch: &[Request]| {
+            batch
+                .iter()
+                .map(|request| request.timeout)
+                .fold(MIN_STATEMENT_TIMEOUT, Duration::max)
+        };
+        let (first, sent) = self.running.front()?;
+        let stalled_at = self.last_reply.max(*sent) + self.latency.stall_timeout(longest(first));
+        Some((
+            stalled_at,
+            self.running.iter().map(|(batch, sent)| *sent + longest(batch)).max()?,
+        ))
+    }
+
+    /// `None`: the statement has failed.
+    fn finish_first(&mut self, reply: Result<Vec<Value>, Failure>) -> Option<()> {
+        let (batch, sent) = self.running.pop_front()?;
+        let replies = match reply {
+            Ok(replies) => replies,
+            Err(failure) => {
+                fail(batch, failure);
+                return None;
+            }
+        };
+        self.last_reply = Instant::now();
+        let latency = self.last_reply - sent;
+        self.latency.record(latency);
+        self.connector.background.get()?.latency.record(latency);
+        self.interval = (latency > FAR_AWAY).then(|| latency / STATEMENTS_PER_ROUND_TRIP);
+        for (request, reply) in batch.into_iter().zip(replies) {
+            // An error means that the caller has given up.
+            drop(request.reply.send(Ok(reply)));
+        }
+        // Only after a success. Otherwise each renewal that fails would cause the next one at once.
+        if std::mem::take(&mut self.is_replaced) {
+            self.connector.data_loss_epoch.send_modify(|count| *count += 1);
+        }
+        Some(())
+    }
 }
 
 /// The first request gets the source of the failure, which cannot be cloned.

@@ -2,16 +2,17 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use serde_json::Value;
 
 use super::json;
 use crate::backend::topic::{Topic, TopicSubscription};
-use crate::backend::{BoxFuture, Notification, SubscribeTo, Subscription};
+use crate::backend::{AnyOf, BoxFuture, Notification, SubscribeTo, Subscription};
 use crate::background::clock::BootInstant;
 use crate::background::runtime::RuntimeRef;
+use crate::mutex::Mutex;
 
 /// Waiters ask so often to keep their positions (`waiter_ttl` in `locks.sql`), and workers to find the calls that a user's
 /// transaction has stored.
@@ -28,34 +29,58 @@ pub(super) struct Topics {
 }
 
 impl Topics {
-    fn by_name(&self) -> MutexGuard<'_, HashMap<String, Weak<Topic>>> {
-        self.by_name.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn subscribe(self: &Arc<Self>, to: SubscribeTo<'_>, background: &RuntimeRef) -> Box<dyn Subscription> {
         let name = match to {
+            SubscribeTo::Grant(claim) if claim.is_plain() => {
+                let granted = self.subscribe_topic(format!("waiter {}", claim.value.token), false, background);
+                let released_here = Box::new(self.topic(format!("local {}", claim.name())).subscribe());
+                return Box::new(AnyOf(vec![granted, released_here]));
+            }
             SubscribeTo::Grant(claim) => format!("waiter {}", claim.value.token),
             SubscribeTo::Release(name) => format!("lock {name}"),
             SubscribeTo::Jobs(channel) => channel.to_owned(),
         };
-        let mut by_name = self.by_name();
+        self.subscribe_topic(name, matches!(to, SubscribeTo::Release(_)), background)
+    }
+
+    fn topic(&self, name: String) -> Arc<Topic> {
+        let mut by_name = self.by_name.lock();
         // Before the map grows, so the cost for each subscription is constant.
         if by_name.len() == by_name.capacity() {
             by_name.retain(|_, topic| topic.strong_count() > 0);
         }
         let topic = by_name.get(&name).and_then(Weak::upgrade).unwrap_or_default();
         by_name.insert(name, Arc::downgrade(&topic));
+        topic
+    }
+
+    fn subscribe_topic(
+        self: &Arc<Self>,
+        name: String,
+        is_watch: bool,
+        background: &RuntimeRef,
+    ) -> Box<dyn Subscription> {
         Box::new(PollingSubscription {
-            messages: topic.subscribe(),
-            watch: matches!(to, SubscribeTo::Release(_)).then(|| Arc::clone(self)),
+            messages: self.topic(name).subscribe(),
+            watch: is_watch.then(|| Arc::clone(self)),
             background: background.clone(),
             next_poll: None,
         })
     }
 
+    /// Wakes the waiter of this process for the lock `name`, whose release is about to be sent. Returns false if there is none.
+    pub(super) fn release_is_sent(&self, name: &str) -> bool {
+        let topic = self
+            .by_name
+            .lock()
+            .get(&format!("local {name}"))
+            .and_then(Weak::upgrade);
+        topic.inspect(|topic| topic.notify()).is_some()
+    }
+
     /// A message is a topic, and a note of an operator or `null`.
     pub(super) fn deliver(&self, message: &Value) {
-        let topic = json::text(&message[0]).and_then(|name| self.by_name().get(&name)?.upgrade());
+        let topic = json::text(&message[0]).and_then(|name| self.by_name.lock().get(&name)?.upgrade());
         if let Some(topic) = topic {
             if let Some(change) = json::text(&message[1]) {
                 tracing::info!(%change, "an operator changed stored calls");
@@ -71,7 +96,7 @@ impl Topics {
     /// Notifies all subscribers, because they may have missed a message.
     pub(super) fn set_listening(&self, is_listening: bool) {
         self.is_listening.store(is_listening, Ordering::Release);
-        let topics: Vec<_> = self.by_name().values().filter_map(Weak::upgrade).collect();
+        let topics: Vec<_> = self.by_name.lock().values().filter_map(Weak::upgrade).collect();
         topics.iter().for_each(|topic| topic.notify());
     }
 }

@@ -2,23 +2,27 @@
 
 use std::time::Duration;
 
-use redis::{Cmd, Pipeline, Value, cmd};
+use redis::{ToRedisArgs, Value, cmd};
 
 use super::super::release_retries::LateRequest;
-use super::super::{AcquireRequest, Acquired, AfterRelease, Applied, Claim, Failure, Fences, QueueRequest};
+use super::super::{
+    AcquireRequest, Acquired, AfterRelease, Applied, Claim, Failure, Fences, QueueRequest, REPLY_TIMEOUT,
+};
+use super::batch::{Operation, command};
 use super::connection::{CommandError, Connection};
 use super::quorum_member::Wake;
 use super::release::{is_forbidden, release_script};
 use super::replication::ReplicaConfirmation;
-use super::scripts::{ACQUIRE, ACQUIRE_OR_WAIT, ACQUIRE_TOGETHER, NEXT_FENCE, RAISE_STREAM, TokenArg};
+use super::scripts::{ACQUIRE, ACQUIRE_OR_WAIT, ACQUIRE_TOGETHER, NEXT_FENCE, RAISE_STREAM, ScriptCall, TokenArg};
 use super::{RedisBackend, millis, reply};
 use crate::background::runtime::Deadline;
 use crate::fence::Fence;
 use crate::holder::is_shared;
 use crate::key::Key;
+use crate::options::LockMode;
 
-/// The timeout for the release of a claim that was given up.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The bounds of the time for which a release keeps the lock for a waiter that must acquire it itself. It grows with the latency.
+const RESERVATION: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(3));
 
 /// The last request of an acquire. Its drop gives up the claim, unless there was a clear reply.
 struct UnfinishedAcquire<'a> {
@@ -87,28 +91,35 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> Result<Acquired, Failure> {
-        // A claim for several locks asks for one of them.
-        let is_step = request.queue.is_some_and(|queue| queue.grant_ttl.is_zero()) && self.has_queue();
+        // One step of a claim for several locks needs the same place in each queue.
+        let is_step = request.queue.is_some_and(|queue| queue.grant_ttl.is_zero());
         if is_step || !claim.is_plain() {
+            // A script that has no fallback: while its slot moves, it fails.
             *in_flight = InFlight::Somewhere;
             return Box::pin(self.acquire_together(claim, request, deadline)).await;
         }
         let connection = self.connection(claim.name(), deadline).await?;
         let mut may_hold_lock = false;
-        if let Some(connection) = &connection {
-            *in_flight = InFlight::On(connection.clone());
-            if request.queue.is_none() && connection.has_plain_commands() {
-                let acquired = self.acquire_by_commands(connection, claim, request.ttl, deadline, &mut may_hold_lock);
-                if let Some(acquired) = acquired.await? {
-                    return Ok(acquired);
-                }
+        // The scripts are boxed, because their futures are large and rare.
+        let decided = match (request.queue, connection) {
+            (None, Some(connection)) if connection.has_plain_commands() => {
+                *in_flight = InFlight::On(connection.clone());
+                self.acquire_by_commands(&connection, claim, request.ttl, deadline, &mut may_hold_lock)
+                    .await?
             }
+            (None, _) => None,
+            (Some(queue), connection) => {
+                // In a cluster, the script may go to several servers.
+                let connection = connection.filter(|_| !self.0.topology.is_cluster());
+                *in_flight = connection.map_or(InFlight::Somewhere, InFlight::On);
+                Box::pin(self.acquire_or_wait(claim, request, queue, deadline)).await?
+            }
+        };
+        if let Some(acquired) = decided {
+            return Ok(acquired);
         }
-        if connection.is_none() || self.0.topology.is_cluster() || request.queue.is_none() {
-            // The script may go to several servers, or over another connection.
-            *in_flight = InFlight::Somewhere;
-        }
-        // Boxed, because it is large and rare.
+        // The fallback needs the fewest permissions, and works on every server and while a slot moves.
+        *in_flight = InFlight::Somewhere;
         match Box::pin(self.acquire_by_script(claim, request, deadline)).await {
             Err(failure) if may_hold_lock => Err(failure.in_later_step()),
             acquired => acquired,
@@ -137,31 +148,30 @@ impl RedisBackend {
         deadline: &Deadline,
         may_hold_lock: &mut bool,
     ) -> Result<Option<Acquired>, Failure> {
-        let (name, value, names) = (claim.name(), TokenArg(&claim.value), self.names());
-        // The entries that a stream keeps cost memory, but save time. So only one stream keeps some.
-        let kept_entries = u8::from(!names.by_slot);
-        // Their capacities are for common lengths.
-        let (mut set, mut add) = (Cmd::with_capacity(7, 256), Cmd::with_capacity(10, 256));
-        set.arg(("SET", name, value, "NX", "GET", "PX", millis(ttl)));
-        // After SET, so that the fence of a later holder is larger. Only the script starts a stream: its first id must be above
-        // those of a stream that was deleted just now.
-        let entry = ("NOMKSTREAM", "MAXLEN", "~", kept_entries, "*", "f", "");
-        add.arg(("XADD", names.fences(name))).arg(entry);
-        let mut commands = Pipeline::with_capacity(2);
-        commands.add_command(set).add_command(add);
-        let mut replies = connection.run_commands(&commands, deadline).await?.into_iter();
+        let name = claim.name();
+        let acquire = Operation::Acquire {
+            set: command(("SET", name, TokenArg(&claim.value), "NX", "GET", "PX", millis(ttl))),
+            stream: self.fence_stream(name),
+        };
+        let mut replies = connection.run(acquire, deadline).await?;
         match (replies.next(), replies.next()) {
             (Some(Ok(Value::Nil)), Some(Ok(id))) if id != Value::Nil => {
                 let fence = reply::stream_fence(&id)?;
                 Ok(fence.map(|fence| Acquired::granted(Fences::one(fence))))
             }
-            (Some(Ok(Value::BulkString(holder))), _) if holder != claim.value.text().as_bytes() => {
+            (Some(Ok(Value::BulkString(holder))), _)
+                if reply::without_mark(&holder) != claim.value.text().as_bytes() =>
+            {
                 if is_shared(&holder) {
                     // The value names the first holder, which may be gone.
-                    let oldest = self.read_lock(name, None, deadline).await?;
+                    let oldest = Box::pin(self.read_lock(name, None, deadline)).await?;
                     return Ok(Some(Acquired::Busy(oldest.map(|held| held.lock))));
                 }
-                let pttl = match connection.run_command(cmd("PTTL").arg(name), deadline).await {
+                let pttl = match replies.next() {
+                    Some(pttl) => pttl,
+                    None => Box::pin(async { connection.run_command(cmd("PTTL").arg(name), deadline).await }).await,
+                };
+                let pttl = match pttl {
                     // The key has moved to another node since, where the script finds it.
                     Err(CommandError::Moved(_) | CommandError::Ask(_)) => return Ok(None),
                     pttl => pttl?,
@@ -183,16 +193,7 @@ impl RedisBackend {
         deadline: &Deadline,
     ) -> Result<Acquired, Failure> {
         let (name, names, topology, count) = (claim.name(), self.names(), &self.0.topology, request.fences());
-        if let Some(queue) = request.queue.filter(|_| self.has_queue())
-            && let Some(acquired) = self.acquire_or_wait(claim, request, queue, deadline).await?
-        {
-            return Ok(acquired);
-        }
-        let value = claim.value.text();
-        let confirmation = (self.0.min_replicas > 0).then(|| ReplicaConfirmation {
-            replicas: self.0.min_replicas,
-            undo: release_script(names, name, value.as_bytes(), AfterRelease::Nothing, Wake::Waiters),
-        });
+        let (value, confirmation) = (claim.value.text(), self.confirmation(claim));
         let options = (&value, millis(request.ttl), count);
         let (confirmation, fences) = (confirmation.as_ref(), || names.fences(name));
         let script = ACQUIRE.keys(2).arg(name).arg(fences()).arg(options);
@@ -222,17 +223,22 @@ impl RedisBackend {
         queue: QueueRequest,
         deadline: &Deadline,
     ) -> Result<Option<Acquired>, Failure> {
+        // A release cannot grant a lease that replicas must confirm first.
+        let confirmation = self.confirmation(claim);
+        let (keep, granted_fences) = match confirmation {
+            None => (queue.grant_ttl, queue.fences),
+            Some(_) => (reservation(queue), 0),
+        };
         let script = self
             .with_holders(ACQUIRE_OR_WAIT.keys(4), claim.name())
-            .arg((TokenArg(&claim.value), millis(request.ttl), queue.fences))
-            .arg((millis(queue.grant_ttl), millis(queue.position_ttl)))
-            .arg((
-                self.0.subscriptions.granted_channel(),
-                queue.request_number,
-                queue.calls,
-                waited_ms(request),
-            ));
-        let reply = match self.0.topology.run_unsplit(claim.name(), &script, None, deadline).await {
+            .arg(claim_args(claim, request));
+        let script = self.with_waiter(script, queue, keep).arg(granted_fences);
+        let reply = match self
+            .0
+            .topology
+            .run_unsplit(claim.name(), &script, confirmation.as_ref(), deadline)
+            .await
+        {
             Ok(Some(reply)) => reply,
             Ok(None) => return Ok(None),
             Err(failure) if is_forbidden(&failure) => return Ok(None),
@@ -255,25 +261,12 @@ impl RedisBackend {
         let keys = claim.keys.all();
         let with_keys = |script, key: &Key| self.with_holders(script, key.name());
         let script = keys.iter().fold(ACQUIRE_TOGETHER.keys(4 * keys.len()), with_keys);
-        let queue = request.queue.filter(|_| self.has_queue());
-        let (position_ttl, request_number, calls) = queue.map_or((0, 1, 0), |queue| {
-            (millis(queue.position_ttl), queue.request_number, queue.calls)
-        });
-        // The ttl of a later grant is 0, because a release cannot grant such a claim.
-        let script = script
-            .arg((TokenArg(&claim.value), millis(request.ttl), request.fences()))
-            .arg((0, position_ttl))
-            .arg((
-                self.0.subscriptions.granted_channel(),
-                request_number,
-                calls,
-                waited_ms(request),
-            ))
-            .args(keys.iter().map(|key| self.names().free_channel(key.name())));
-        let confirmation = (self.0.min_replicas > 0).then(|| ReplicaConfirmation {
-            replicas: self.0.min_replicas,
-            undo: self.release_holder(claim.name(), &claim.value.text(), AfterRelease::Nothing),
-        });
+        let mut script = script.arg(claim_args(claim, request));
+        if let Some(queue) = request.queue {
+            let channels = keys.iter().map(|key| self.names().free_channel(key.name()));
+            script = self.with_waiter(script, queue, reservation(queue)).args(channels);
+        }
+        let confirmation = self.confirmation(claim);
         let reply = self
             .0
             .topology
@@ -284,10 +277,37 @@ impl RedisBackend {
             ));
         };
         match reply::acquired(&reply, request.fences())? {
-            Some(Acquired::Busy(holder)) if queue.is_some() => Ok(Acquired::Queued(holder)),
+            Some(Acquired::Busy(holder)) if request.queue.is_some() => Ok(Acquired::Queued(holder)),
             Some(acquired) => Ok(acquired),
             None => Err(reply::unexpected(&reply)),
         }
+    }
+
+    /// Adds the fields of a queue position. `keep`: for how long a release keeps the lock for the claim.
+    fn with_waiter(&self, script: ScriptCall, queue: QueueRequest, keep: Duration) -> ScriptCall {
+        let channel = self.0.subscriptions.granted_channel();
+        script.arg((
+            millis(keep),
+            millis(queue.position_ttl),
+            channel,
+            queue.request_number,
+            queue.calls,
+        ))
+    }
+
+    /// `None`: no replica must confirm a lease. Otherwise the claim is for one lock.
+    fn confirmation(&self, claim: &Claim) -> Option<ReplicaConfirmation> {
+        (self.0.min_replicas > 0).then(|| {
+            let (name, value, after) = (claim.name(), claim.value.text(), AfterRelease::Nothing);
+            let undo = match claim.value.mode {
+                LockMode::Exclusive => release_script(self.names(), name, value.as_bytes(), after, Wake::Waiters),
+                LockMode::Shared | LockMode::Permits(_) => self.release_holder(name, &value, after),
+            };
+            ReplicaConfirmation {
+                replicas: self.0.min_replicas,
+                undo,
+            }
+        })
     }
 
     /// Makes the later fences in the slot of `name` larger than `fence`.
@@ -325,7 +345,13 @@ impl RedisBackend {
     }
 }
 
-/// Rounded down, so that a claim never seems older than a waiter that came before it.
-fn waited_ms(request: AcquireRequest) -> u64 {
-    u64::try_from(request.waited.as_millis()).unwrap_or(u64::MAX)
+/// The first arguments of the scripts that know the queue.
+fn claim_args(claim: &Claim, request: AcquireRequest) -> impl ToRedisArgs {
+    // Rounded down, so that a claim never seems older than a waiter that came before it.
+    let waited_ms = u64::try_from(request.waited.as_millis()).unwrap_or(u64::MAX);
+    (TokenArg(&claim.value), millis(request.ttl), request.fences(), waited_ms)
+}
+
+fn reservation(queue: QueueRequest) -> Duration {
+    (RESERVATION.0 + queue.latency * 2).min(RESERVATION.1)
 }

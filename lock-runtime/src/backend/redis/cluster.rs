@@ -5,13 +5,14 @@
 //! like a single server, and each operation has a deadline.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use redis::{Value, cmd};
 use tokio::sync::watch;
 
-use super::super::{Applied, BoxFuture, Failure, FailureKind};
+use super::super::{Applied, BoxFuture, Failure, FailureKind, REPLY_TIMEOUT};
 use super::connection::{CommandError, Connection};
 use super::endpoint::{Endpoint, NamedBy, ServerLocator};
 use super::error::add_address;
@@ -22,15 +23,17 @@ use super::scripts::ScriptCall;
 use super::server_check::{CheckSettings, HealthChecked};
 use crate::backend::open_url::BackendSettings;
 use crate::background::runtime::{Deadline, RuntimeRef};
+use crate::mutex::Mutex;
 
-/// The timeout for CLUSTER SLOTS on one node.
-const READ_TIMEOUT: Duration = Duration::from_millis(500);
+/// If a node has not replied to CLUSTER SLOTS after this time, the next one is asked, too.
+const NEXT_NODE_DELAY: Duration = Duration::from_millis(500);
 /// The bounds of the random delay before an operation is repeated that was not applied, in milliseconds.
 const RETRY_DELAY_MS: (u64, u64) = (5, 40);
 
 pub(super) struct Cluster(Arc<ClusterShared>);
 
 struct ClusterShared {
+    this: Weak<Self>,
     seeds: Vec<Endpoint>,
     settings: CheckSettings,
     data_loss_epoch: Arc<watch::Sender<u64>>,
@@ -59,7 +62,8 @@ impl Cluster {
         data_loss_epoch: Arc<watch::Sender<u64>>,
         background: &RuntimeRef,
     ) -> Self {
-        Self(Arc::new(ClusterShared {
+        Self(Arc::new_cyclic(|this| ClusterShared {
+            this: Weak::clone(this),
             seeds,
             settings: CheckSettings::new(settings),
             data_loss_epoch,
@@ -139,11 +143,7 @@ impl Cluster {
     /// Updates the slot map in a task of its own.
     fn refresh_in_background(&self, version: u64, deadline: &Deadline) {
         let (shared, runtime) = (Arc::clone(&self.0), Arc::clone(deadline.runtime()));
-        let refresh = async move {
-            shared
-                .refresh(version, &Deadline::after(&runtime, READ_TIMEOUT * 4))
-                .await
-        };
+        let refresh = async move { shared.refresh(version, &Deadline::after(&runtime, REPLY_TIMEOUT)).await };
         deadline.runtime().spawn(refresh);
     }
 
@@ -162,7 +162,7 @@ impl Cluster {
                 Err(_) => return Err(last),
             }
         }
-        let map = self.0.map();
+        let map = self.0.map.lock();
         let mut addresses: Vec<_> = map.masters.iter().flatten().collect();
         addresses.sort_unstable();
         addresses.dedup();
@@ -189,14 +189,54 @@ impl ServerLocator for AnyNode {
     }
 }
 
+struct NodeLocator {
+    endpoint: Endpoint,
+    cluster: Weak<ClusterShared>,
+}
+
+impl ServerLocator for NodeLocator {
+    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, Failure>> {
+        self.endpoint.endpoint()
+    }
+
+    fn superseded(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            let address = self.endpoint.address();
+            let is_master = |cluster: &ClusterShared| {
+                cluster
+                    .map
+                    .lock()
+                    .masters
+                    .iter()
+                    .flatten()
+                    .any(|master| **master == *address)
+            };
+            // A seed need not be a master.
+            let Some(cluster) = self.cluster.upgrade().filter(|cluster| is_master(cluster)) else {
+                return std::future::pending().await;
+            };
+            while let Some(background) = cluster.background.get() {
+                let version = cluster.map.lock().version;
+                cluster
+                    .refresh(version, &Deadline::after(&background, REPLY_TIMEOUT))
+                    .await;
+                if !is_master(&cluster) {
+                    return;
+                }
+                tokio::time::sleep(NEXT_NODE_DELAY).await;
+            }
+        })
+    }
+}
+
 impl ClusterShared {
     /// The node that has `slot`, and the version of the map.
     async fn node_for_slot(&self, slot: u16, deadline: &Deadline) -> Result<(ReplicatedServer, u64), Failure> {
-        if let Some(found) = self.map().node_for_slot(slot) {
+        if let Some(found) = self.map.lock().node_for_slot(slot) {
             return Ok(found);
         }
         self.read_slots(deadline).await?;
-        self.map().node_for_slot(slot).ok_or_else(|| {
+        self.map.lock().node_for_slot(slot).ok_or_else(|| {
             Failure::transient(format!(
                 "no node of the Redis Cluster has the slot {slot}; the cluster is down or being set up"
             ))
@@ -204,7 +244,7 @@ impl ClusterShared {
     }
 
     fn node(&self, address: &str) -> Result<ReplicatedServer, Failure> {
-        let mut map = self.map();
+        let mut map = self.map.lock();
         self.get_or_add_node(&mut map, address).map(|(_, node)| node)
     }
 
@@ -220,8 +260,12 @@ impl ClusterShared {
             .ok_or_else(no_node)?;
         let seed = self.seeds.first().ok_or_else(no_node)?;
         let endpoint = seed.with_address(host, port, NamedBy::Cluster);
+        let locator = NodeLocator {
+            endpoint: endpoint.clone(),
+            cluster: Weak::clone(&self.this),
+        };
         let node = ReplicatedServer::new(
-            HealthChecked::new(Arc::new(endpoint.clone()), &self.settings, None),
+            HealthChecked::new(Arc::new(locator), &self.settings, None),
             &self.data_loss_epoch,
             &self.background,
             // Each runtime would need a connection to each node.
@@ -233,7 +277,7 @@ impl ClusterShared {
 
     /// Records that a node redirected us to `address` for this slot.
     fn record_moved(&self, slot: u16, address: &str) {
-        let mut map = self.map();
+        let mut map = self.map.lock();
         if self.get_or_add_node(&mut map, address).is_err() {
             // The address cannot be parsed. The next operation reads the whole map again.
             map.masters.clear();
@@ -247,7 +291,7 @@ impl ClusterShared {
     /// Updates the slot map, unless its version has changed since. A failure is only logged: the next operation reports
     /// it.
     async fn refresh(&self, version: u64, deadline: &Deadline) {
-        if self.map().version == version
+        if self.map.lock().version == version
             && let Ok(Err(failure)) = deadline.limit(self.read_slots(deadline)).await
         {
             tracing::debug!(
@@ -259,45 +303,53 @@ impl ClusterShared {
 
     /// Reads the slot map from the first node that replies.
     async fn read_slots(&self, deadline: &Deadline) -> Result<(), Failure> {
-        let before = self.map().version;
+        let before = self.map.lock().version;
         let _refreshing = self.refresh_lock.lock().await;
-        if self.map().version != before {
+        if self.map.lock().version != before {
             return Ok(());
         }
         let mut endpoints = self.endpoints();
         // In random order: the node that replied last time may be cut off from the others.
         fastrand::shuffle(&mut endpoints);
-        let mut last = no_node();
-        for endpoint in endpoints {
-            let address = endpoint.address();
-            let node = self.node(&address)?;
-            let deadline = deadline.within(READ_TIMEOUT);
-            let reply = match node.connection(&deadline).await {
-                Ok(connection) => connection.run_command(cmd("CLUSTER").arg("SLOTS"), &deadline).await,
-                Err(error) => Err(error),
-            };
-            match reply
-                .map_err(Failure::from)
-                .and_then(|reply| parse_masters(&reply, &address))
-            {
-                Ok(masters) => {
+        let (mut endpoints, mut reads, mut last) = (endpoints.iter(), FuturesUnordered::new(), no_node());
+        loop {
+            reads.extend(
+                endpoints
+                    .next()
+                    .map(|endpoint| self.read_masters(endpoint.address(), deadline)),
+            );
+            match deadline.within(NEXT_NODE_DELAY).limit(reads.next()).await {
+                Ok(Some(Ok(masters))) => {
                     self.update(masters);
                     return Ok(());
                 }
-                Err(failure) if failure.kind == FailureKind::Permanent => return Err(failure),
-                Err(failure) => {
-                    last = Failure {
-                        reason: add_address(failure.reason, &address),
-                        ..failure
-                    }
-                }
+                Ok(Some(Err(failure))) if failure.kind == FailureKind::Permanent => return Err(failure),
+                Ok(Some(Err(failure))) => last = failure,
+                Err(_) if !deadline.left().is_zero() => {}
+                Ok(None) | Err(_) => return Err(last),
             }
         }
-        Err(last)
+    }
+
+    async fn read_masters(&self, address: String, deadline: &Deadline) -> Result<Vec<Option<Arc<str>>>, Failure> {
+        let read = async {
+            let connection = self.node(&address)?.connection(deadline).await?;
+            parse_masters(
+                &connection.run_command(cmd("CLUSTER").arg("SLOTS"), deadline).await?,
+                &address,
+            )
+        };
+        read.await.map_err(|failure| match failure.kind {
+            FailureKind::Permanent => failure,
+            _ => Failure {
+                reason: add_address(failure.reason, &address),
+                ..failure
+            },
+        })
     }
 
     fn update(&self, masters: Vec<Option<Arc<str>>>) {
-        let mut map = self.map();
+        let mut map = self.map.lock();
         let changed = !map.masters.is_empty() && map.masters != masters;
         for address in masters.iter().flatten() {
             if self.get_or_add_node(&mut map, address).is_err() {
@@ -319,16 +371,12 @@ impl ClusterShared {
 
     /// The endpoints of the seeds and of all known nodes.
     fn endpoints(&self) -> Vec<Endpoint> {
-        let map = self.map();
+        let map = self.map.lock();
         let known = map.nodes.values().map(|(endpoint, _)| endpoint.clone());
         let mut endpoints: Vec<Endpoint> = self.seeds.iter().cloned().chain(known).collect();
         endpoints.sort_by_key(Endpoint::address);
         endpoints.dedup_by_key(|endpoint| endpoint.address());
         endpoints
-    }
-
-    fn map(&self) -> MutexGuard<'_, SlotMap> {
-        self.map.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,55 +2,90 @@
 
 use std::future::Future;
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use redis::aio::MultiplexedConnection;
-use redis::{Cmd, Pipeline, RedisError, Value};
+use redis::{Cmd, RedisError, Value};
+use tokio_util::sync::CancellationToken;
 
 use super::super::{Applied, Failure};
+use super::batch::{Batcher, Operation};
 use super::connections::ConnectionsShared;
+use super::endpoint::Opened;
 use super::error::{classify, code, no_reply};
 use super::scripts::ScriptCall;
 use super::server_version::PlainCommands;
 use crate::background::clock::BootInstant;
+use crate::background::latency::{Latency, STALL_TIMEOUT};
 use crate::background::runtime::Deadline;
 
-/// A connection without a reply for this long is dead. After a shorter timeout the lease may only be short; then
-/// [`MAX_TIMEOUTS`] timeouts in a row count.
-const DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_millis(250);
-const MAX_TIMEOUTS: u32 = 3;
+/// With fewer requests in flight, each one is written at once: few gain nothing by waiting for others.
+const MAX_UNBATCHED: usize = 4;
 
 /// Cheap to clone. Requests arrive at the server in the order in which they were sent.
 #[derive(Clone)]
 pub(in crate::backend) struct Connection {
-    multiplexed: MultiplexedConnection,
     pub(super) state: Arc<ConnectionState>,
 }
 
 pub(super) struct ConnectionState {
-    /// Identifies the connection, so that a late error of an old one does not close its successor.
-    pub(super) id: u64,
+    multiplexed: MultiplexedConnection,
+    batcher: Batcher,
+    /// Gone when the task has ended that reads and writes the socket.
+    driver: Weak<()>,
     /// The epoch in which it was opened. In a later one it leads to an old master.
     pub(super) failover_epoch: u64,
     pub(super) opened_at: BootInstant,
     /// Replaces this connection when it is dead.
-    pub(super) connections: Weak<ConnectionsShared>,
+    connections: Weak<ConnectionsShared>,
     /// The commands that the server has in place of scripts.
-    pub(super) plain_commands: Option<PlainCommands>,
-    /// How many requests in a row timed out.
-    pub(super) timeouts: AtomicU32,
-    /// Counted for [`BatchingStream`](super::write_batching::BatchingStream).
-    pub(super) in_flight: Arc<AtomicUsize>,
+    plain_commands: Option<PlainCommands>,
+    in_flight: AtomicUsize,
+    /// How many replies have come so far.
+    replies: AtomicU64,
+    latency: Latency,
+    /// No reply has come for a while. The connection gets no new requests until one comes.
+    is_stalled: AtomicBool,
+    /// Cancelled when its requests should not wait any longer, because another connection works.
+    pub(super) dead: CancellationToken,
 }
 
 impl Connection {
-    pub(super) fn new(multiplexed: MultiplexedConnection, state: ConnectionState) -> Self {
-        Self {
-            multiplexed,
-            state: Arc::new(state),
-        }
+    pub(super) fn new(
+        opened: Opened,
+        plain_commands: Option<PlainCommands>,
+        connections: &Arc<ConnectionsShared>,
+        failover_epoch: u64,
+    ) -> Self {
+        let state = ConnectionState {
+            multiplexed: opened.connection,
+            batcher: opened.batcher,
+            driver: opened.driver,
+            failover_epoch,
+            opened_at: connections.now(),
+            connections: Arc::downgrade(connections),
+            plain_commands,
+            in_flight: AtomicUsize::new(0),
+            replies: AtomicU64::new(0),
+            latency: Latency::default(),
+            is_stalled: AtomicBool::new(false),
+            dead: CancellationToken::new(),
+        };
+        Self { state: Arc::new(state) }
+    }
+
+    pub(super) fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.state, &other.state)
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.state.is_stalled.load(Ordering::Acquire)
+    }
+
+    pub(super) fn has_requests(&self) -> bool {
+        self.state.in_flight.load(Ordering::Relaxed) > 0
     }
 
     /// Returns true if the server can acquire and release without scripts.
@@ -58,15 +93,24 @@ impl Connection {
         self.state.plain_commands.is_some()
     }
 
-    /// The command that deletes a key with this value. `None`: the server has none.
-    pub(super) fn delete_if_equal(&self, key: &str, value: &str) -> Option<Cmd> {
-        self.state.plain_commands?.delete_if_equal(key, value)
+    /// The operation that deletes a key with this value.
+    pub(super) fn delete_if_equal(&self, key: &str, value: String) -> Operation {
+        match self
+            .state
+            .plain_commands
+            .and_then(|plain| plain.delete_if_equal(key, &value))
+        {
+            Some(command) => Operation::Commands(vec![command]),
+            None => Operation::Delete {
+                key: key.to_owned(),
+                value,
+            },
+        }
     }
 
     /// Returns false if the runtime of the connection has ended, or the server has closed it.
     pub(super) fn is_open(&self) -> bool {
-        // The stream has the other reference.
-        Arc::strong_count(&self.state.in_flight) > 1
+        self.state.driver.strong_count() > 0
     }
 
     /// Runs a script. If the server does not know it (after a restart, a failover or SCRIPT FLUSH), a second round trip
@@ -80,22 +124,41 @@ impl Connection {
 
     /// Sends one command.
     pub(super) async fn run_command(&self, command: &Cmd, deadline: &Deadline) -> Result<Value, CommandError> {
-        let mut connection = self.multiplexed.clone();
-        let reply = pin!(connection.send_packed_command(command));
+        let reply = pin!(async {
+            if self.is_busy() {
+                let mut replies = self
+                    .state
+                    .batcher
+                    .send(Operation::Commands(vec![command.clone()]))
+                    .await?;
+                return Ok(replies.pop().unwrap_or_default());
+            }
+            self.state.multiplexed.clone().send_packed_command(command).await
+        });
         let reply = self.exchange(reply, deadline).await?;
         self.check(reply)
     }
 
-    /// Sends several commands together. Returns one reply for each, in order.
-    pub(super) async fn run_commands(
+    /// Sends the commands of an operation together, and returns its replies.
+    pub(super) async fn run(
         &self,
-        commands: &Pipeline,
+        operation: Operation,
         deadline: &Deadline,
-    ) -> Result<Vec<Result<Value, CommandError>>, CommandError> {
-        let mut connection = self.multiplexed.clone();
-        let replies = pin!(connection.send_packed_commands(commands, 0, commands.len()));
+    ) -> Result<impl Iterator<Item = Result<Value, CommandError>> + use<'_>, CommandError> {
+        let batcher = &self.state.batcher;
+        // The larger future is boxed, because under load it would only be copied.
+        let replies = pin!(async {
+            if self.is_busy() {
+                return batcher.send(operation).await;
+            }
+            Box::pin(batcher.send_alone(self.state.multiplexed.clone(), operation)).await
+        });
         let replies = self.exchange(replies, deadline).await?;
-        Ok(replies.into_iter().map(|reply| self.check(reply)).collect())
+        Ok(replies.into_iter().map(|reply| self.check(reply)))
+    }
+
+    fn is_busy(&self) -> bool {
+        self.state.in_flight.load(Ordering::Relaxed) > MAX_UNBATCHED || self.state.batcher.has_unsent()
     }
 
     fn check(&self, reply: Value) -> Result<Value, CommandError> {
@@ -108,23 +171,56 @@ impl Connection {
     /// `reply` is a pointer, because a future that is passed by value makes the caller's future several times as large.
     async fn exchange<T>(
         &self,
-        reply: Pin<&mut impl Future<Output = Result<T, RedisError>>>,
+        mut reply: Pin<&mut impl Future<Output = Result<T, RedisError>>>,
         deadline: &Deadline,
     ) -> Result<T, CommandError> {
-        let in_flight = InFlight::new(&self.state.in_flight);
-        let timeout = deadline.left();
-        let reply = deadline.limit(reply).await;
-        drop(in_flight);
-        if let Ok(reply) = reply {
-            self.state.timeouts.store(0, Ordering::Relaxed);
-            return reply.map_err(|error| self.command_error(error));
+        let (state, runtime) = (&*self.state, deadline.runtime());
+        let _in_flight = InFlight::new(&state.in_flight);
+        let (sent, replies) = (runtime.clock.now(), state.replies.load(Ordering::Relaxed));
+        let stalled_at = sent.plus(state.latency.stall_timeout(deadline.at().since(sent)));
+        let reply = match runtime.timeout_at(stalled_at.min(deadline.at()), reply.as_mut()).await {
+            Ok(reply) => reply,
+            Err(_) => match select(reply, Box::pin(self.until_hopeless(sent, replies, deadline))).await {
+                Either::Left((reply, _)) => reply,
+                Either::Right(_) => return Err(no_reply("waiting for a reply from", Applied::Unknown).into()),
+            },
+        };
+        let reply = reply.map_err(|error| self.command_error(error))?;
+        let latency = runtime.clock.now().since(sent);
+        state.latency.record(latency);
+        runtime.latency.record(latency);
+        state.replies.fetch_add(1, Ordering::Relaxed);
+        if self.is_stalled()
+            && !state.dead.is_cancelled()
+            && let Some(connections) = state.connections.upgrade()
+        {
+            state.is_stalled.store(false, Ordering::Release);
+            connections.recovered.notify_waiters();
         }
-        // The library keeps such a connection for ever. Every later command on it would time out, too.
-        let timeouts = self.state.timeouts.fetch_add(1, Ordering::Relaxed) + 1;
-        if timeout >= DEAD_CONNECTION_TIMEOUT || timeouts >= MAX_TIMEOUTS {
-            self.discard(true);
+        Ok(reply)
+    }
+
+    /// Resolves at the deadline, or when this connection has turned out to be dead. The library would keep such a connection for ever.
+    /// `replies`: their number when the request was sent.
+    async fn until_hopeless(&self, sent: BootInstant, mut replies: u64, deadline: &Deadline) {
+        let state = &*self.state;
+        // A shorter timeout says nothing about the connection.
+        if deadline.runtime().clock.now().since(sent) < STALL_TIMEOUT.0 {
+            return;
         }
-        Err(no_reply("waiting for a reply from", Applied::Unknown).into())
+        loop {
+            let before = std::mem::replace(&mut replies, state.replies.load(Ordering::Relaxed));
+            if replies == before
+                && !state.is_stalled.swap(true, Ordering::AcqRel)
+                && let Some(connections) = state.connections.upgrade()
+            {
+                deadline.runtime().spawn(connections.replace_unless_slow(self.clone()));
+            }
+            let next_check = deadline.within(state.latency.stall_timeout(deadline.left()));
+            if next_check.limit(state.dead.cancelled()).await.is_ok() || deadline.left().is_zero() {
+                return;
+            }
+        }
     }
 
     fn command_error(&self, error: RedisError) -> CommandError {

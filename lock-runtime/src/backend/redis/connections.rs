@@ -4,36 +4,41 @@
 //! itself. A connection that runs on the caller's runtime costs none. No caller waits for such a connection to open: until
 //! it is there, and whenever it breaks, requests use the one on the background runtime.
 //!
+//! A connection without replies is dead, or its server is slow. A new connection tells which: if that one gets a reply first, the requests
+//! on the old one fail, and their callers repeat them. Otherwise the old one stays.
+//!
 //! The `ConnectionManager` of the `redis` crate is not used: it does not reconnect after timeouts, and while a server
 //! is down its commands wait up to 9.4 s for a new connection, whatever response timeout is set (measured with redis
 //! 1.8.1).
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use redis::aio::MultiplexedConnection;
+use futures_util::future::join;
+use redis::cmd;
 use tokio::runtime::{self, Handle};
-use tokio::sync::{OwnedMutexGuard, watch};
-use tokio::time::timeout;
+use tokio::sync::{Notify, OwnedMutexGuard, watch};
+use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::instrument::WithSubscriber;
 
 use super::super::release_retries::runtime_ended;
-use super::super::{Applied, Failure};
-use super::connection::{Connection, ConnectionState};
-use super::endpoint::{Endpoint, ServerLocator};
+use super::super::{Applied, BoxFuture, Failure, REPLY_TIMEOUT};
+use super::batch::Operation;
+use super::connection::Connection;
+use super::endpoint::{Endpoint, Opened, ServerLocator};
 use super::error::no_reply;
 use super::server_version::PlainCommands;
 use super::url;
 use crate::background::clock::BootInstant;
+use crate::background::latency::{STALL_GRACE, STALL_TIMEOUT};
 use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
+use crate::mutex::Mutex;
 
 /// The timeout for the first requests on a new connection.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for opening a connection on a caller's runtime.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// A connection that is younger is not replaced when its server is unavailable: a new one would lead to the same
 /// server.
 const MIN_CONNECTION_AGE: Duration = Duration::from_millis(250);
@@ -54,6 +59,8 @@ pub(super) struct ConnectionsShared {
     background: RuntimeRef,
     /// The connection on the background runtime. A std mutex, held for a clone.
     current: Mutex<Option<Connection>>,
+    /// Notified when a stalled connection gets a reply.
+    pub(super) recovered: Notify,
     /// True after the first connection.
     was_connected: AtomicBool,
     /// Locked while connecting, so that many callers open one connection. A tokio mutex, because it is held across
@@ -93,6 +100,7 @@ impl Connections {
             data_loss_epoch,
             background,
             current: Mutex::new(None),
+            recovered: Notify::new(),
             was_connected: AtomicBool::new(false),
             connecting: Arc::default(),
             last_error: Mutex::default(),
@@ -101,18 +109,22 @@ impl Connections {
     }
 
     /// Returns the connection of the current runtime, or else the one on the background runtime, which is opened if there
-    /// is none.
+    /// is none. Waits for that only briefly, because the caller may find another server.
     ///
-    /// Cancel safe: a connection that is being opened is kept for the next caller. The renewal of a lease with a short
-    /// ttl has less time than a slow handshake takes.
+    /// Cancel safe: a connection that is being opened is kept for the next caller.
     pub(in crate::backend) async fn get(&self, deadline: &Deadline) -> Result<Connection, Failure> {
-        if let Some(connection) = self
+        match self
             .of_caller(deadline.runtime())
             .or_else(|| self.0.current_connection())
         {
-            return Ok(connection);
+            Some(connection) => Ok(connection),
+            None => Box::pin(self.open(&deadline.within(STALL_TIMEOUT.1))).await,
         }
-        match deadline.limit(Box::pin(ConnectionsShared::connect(&self.0))).await {
+    }
+
+    /// Returns the connection on the background runtime, and waits for it until the deadline. Cancel safe.
+    pub(super) async fn open(&self, deadline: &Deadline) -> Result<Connection, Failure> {
+        match deadline.limit(ConnectionsShared::connect(&self.0)).await {
             Ok(connected) => connected,
             Err(_) => Err(self.0.connect_timeout()),
         }
@@ -124,9 +136,9 @@ impl Connections {
         if caller.id() == background.handle().id() {
             return None;
         }
-        let mut guard = self.0.callers();
+        let mut guard = self.0.callers.lock();
         let callers = guard.as_mut()?;
-        let now = background.clock.now();
+        let now = || background.clock.now();
         let Some(runtime) = callers.get_mut(&caller.id()) else {
             if callers.len() >= SWEEP_THRESHOLD {
                 // There is no message when a runtime ends. One that still runs is recorded again.
@@ -136,7 +148,7 @@ impl Connections {
                 connection: None,
                 was_connected: false,
                 first_requests: 3,
-                open_after: now,
+                open_after: now(),
             };
             callers.insert(caller.id(), runtime);
             return None;
@@ -144,9 +156,9 @@ impl Connections {
         if let Some(connection) = &runtime.connection
             && connection.state.failover_epoch == self.0.epoch()
         {
-            return Some(connection.clone());
+            return (!connection.is_stalled()).then(|| connection.clone());
         }
-        if runtime.first_requests > 0 || now < runtime.open_after {
+        if runtime.first_requests > 0 || now() < runtime.open_after {
             runtime.first_requests = runtime.first_requests.saturating_sub(1);
             return None;
         }
@@ -160,24 +172,16 @@ impl Connections {
 
     /// Closes the connections on the callers' runtimes. No new ones are opened.
     pub(super) fn close(&self) {
-        let callers = self.0.callers().take();
+        let callers = self.0.callers.lock().take();
         drop(callers);
     }
 }
 
 impl ConnectionsShared {
-    fn callers(&self) -> MutexGuard<'_, Option<HashMap<runtime::Id, CallerRuntime>>> {
-        self.callers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn current(&self) -> MutexGuard<'_, Option<Connection>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// The connection on the background runtime, unless there was a failover since it was opened.
+    /// The connection on the background runtime, unless it is stalled, or there was a failover since it was opened.
     fn current_connection(&self) -> Option<Connection> {
-        let connection = self.current().clone()?;
-        (connection.state.failover_epoch == self.epoch()).then_some(connection)
+        let connection = self.current.lock().clone()?;
+        (connection.state.failover_epoch == self.epoch() && !connection.is_stalled()).then_some(connection)
     }
 
     fn epoch(&self) -> u64 {
@@ -200,33 +204,93 @@ impl ConnectionsShared {
     async fn connect_and_keep(self: Arc<Self>, _connecting: OwnedMutexGuard<()>) -> Result<Connection, Failure> {
         // Read before the endpoint, so that a failover in between is noticed.
         let failover_epoch = self.epoch();
-        let result = async {
+        let open = async {
             let endpoint = self.locator.endpoint().await.map_err(url::explain_missing_server)?;
-            let in_flight = Arc::default();
             let opened = async {
-                let mut connection = endpoint.open(&in_flight).await?;
-                self.check_server(&endpoint, &mut connection).await?;
-                Ok(connection)
+                self.check_server(&endpoint, endpoint.open().await?, failover_epoch)
+                    .await
             };
-            let opened = opened
+            opened
                 .await
-                .map_err(|failure| url::explain_connect_failure(failure, &endpoint))?;
-            Ok(self.connection(opened, in_flight, failover_epoch).await)
-        }
-        .await;
+                .map_err(|failure| url::explain_connect_failure(failure, &endpoint))
+        };
+        // Both branches are cancel safe.
+        let result = tokio::select! {
+            biased;
+            connection = self.after_recovery(|| self.current_connection()) => return Ok(connection),
+            result = open => result,
+        };
         let last_error = result.as_ref().err().map(|failure: &Failure| failure.reason.clone());
-        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = last_error;
+        *self.last_error.lock() = last_error;
         let connection = result?;
-        *self.current() = Some(connection.clone());
+        *self.current.lock() = Some(connection.clone());
         if self.was_connected.swap(true, Ordering::Relaxed) {
             self.data_loss_epoch.send_modify(|count| *count += 1);
         }
         Ok(connection)
     }
 
+    /// Waits until `check` returns something. It is called again whenever a stalled connection gets a reply. Cancel safe.
+    async fn after_recovery<T>(&self, check: impl Fn() -> Option<T>) -> T {
+        loop {
+            let recovered = self.recovered.notified();
+            match check() {
+                Some(found) => return found,
+                None => recovered.await,
+            }
+        }
+    }
+
+    /// Ends the requests of a stalled connection, and replaces it, unless it gets a reply first.
+    /// Boxed, because its request on another connection may call it again.
+    pub(super) fn replace_unless_slow(self: Arc<Self>, stalled: Connection) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let failed_over = async {
+                match self.failover_epoch.clone() {
+                    Some(mut epoch) => drop(epoch.wait_for(|epoch| *epoch != stalled.state.failover_epoch).await),
+                    None => self.locator.superseded().await,
+                }
+            };
+            // All branches are cancel safe.
+            tokio::select! {
+                biased;
+                () = self.after_recovery(|| (!stalled.is_stalled()).then_some(())) => return,
+                () = failed_over => {}
+                () = self.until_another_replies(&stalled) => {}
+            }
+            stalled.state.dead.cancel();
+            self.discard(&stalled, true);
+        })
+    }
+
+    /// Also ends when no request waits on the stalled connection any more.
+    async fn until_another_replies(self: &Arc<Self>, stalled: &Connection) {
+        let stalled_at = self.now();
+        while stalled.has_requests() {
+            let replies = async {
+                let connection = Self::connect(self).await.ok()?;
+                if connection.state.opened_at < stalled_at {
+                    let deadline = Deadline::after(&self.background.get()?, REPLY_TIMEOUT);
+                    // Every user may send HELLO, and the error of an old server is a reply, too.
+                    drop(
+                        connection
+                            .run(Operation::Commands(vec![cmd("HELLO")]), &deadline)
+                            .await
+                            .ok()?,
+                    );
+                }
+                Some(())
+            };
+            if replies.await.is_some() {
+                return sleep(STALL_GRACE).await;
+            }
+            sleep(MIN_CONNECTION_AGE).await;
+        }
+    }
+
     fn connect_timeout(&self) -> Failure {
         let failure = no_reply("connecting to", Applied::NotSent);
-        let last_error = self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let last_error = self.last_error.lock().clone();
         Failure {
             reason: last_error.unwrap_or(failure.reason),
             ..failure
@@ -235,12 +299,12 @@ impl ConnectionsShared {
 
     async fn open_on_caller_runtime(self: Arc<Self>, caller: Handle) {
         let failover_epoch = self.epoch();
-        let (connection, open_after) = match timeout(OPEN_TIMEOUT, self.open_on(&caller, failover_epoch)).await {
+        let (connection, open_after) = match timeout(REPLY_TIMEOUT, self.open_on(&caller, failover_epoch)).await {
             Ok(Ok(connection)) => (Some(connection), self.now()),
             Ok(Err(OpenError::NoIo)) => (None, BootInstant::NEVER),
             Ok(Err(OpenError::Failed)) | Err(_) => (None, self.now().plus(RETRY_DELAY)),
         };
-        let mut callers = self.callers();
+        let mut callers = self.callers.lock();
         let Some(runtime) = callers.as_mut().and_then(|callers| callers.get_mut(&caller.id())) else {
             return;
         };
@@ -256,13 +320,12 @@ impl ConnectionsShared {
         let endpoint = self.locator.endpoint().await.map_err(|_| OpenError::Failed)?;
         // Not on the caller's runtime, because the user's function may need another one.
         let login = endpoint.login().await.map_err(|_| OpenError::Failed)?;
-        let in_flight = Arc::<AtomicUsize>::default();
-        let (opening, counted) = (endpoint.clone(), Arc::clone(&in_flight));
+        let opening = endpoint.clone();
         // Has no timeout of its own. The handle ends the task when this future is dropped.
         let connecting =
-            AbortOnDropHandle::new(caller.spawn(async move { opening.open_multiplexed(&login, None, &counted).await }));
-        let mut connection = match connecting.await {
-            Ok(Ok(connection)) => connection,
+            AbortOnDropHandle::new(caller.spawn(async move { opening.open_multiplexed(&login, None).await }));
+        let opened = match connecting.await {
+            Ok(Ok(opened)) => opened,
             Ok(Err(failure)) => {
                 tracing::debug!(
                     reason = failure.reason,
@@ -274,15 +337,31 @@ impl ConnectionsShared {
             Err(error) if error.is_panic() => return Err(OpenError::NoIo),
             Err(_) => return Err(OpenError::Failed),
         };
-        let checked = self.check_server(&endpoint, &mut connection).await;
-        checked.map_err(|_| OpenError::Failed)?;
-        Ok(self.connection(connection, in_flight, failover_epoch).await)
+        let checked = self.check_server(&endpoint, opened, failover_epoch).await;
+        checked.map_err(|_| OpenError::Failed)
     }
 
-    /// Checks the server of a new connection.
-    async fn check_server(&self, endpoint: &Endpoint, connection: &mut MultiplexedConnection) -> Result<(), Failure> {
-        match timeout(CHECK_TIMEOUT, self.locator.check_server(endpoint, connection)).await {
-            Ok(Ok(())) => Ok(()),
+    /// Checks the server of a new connection, and asks which commands it has, in one round trip.
+    async fn check_server(
+        self: &Arc<Self>,
+        endpoint: &Endpoint,
+        opened: Opened,
+        failover_epoch: u64,
+    ) -> Result<Connection, Failure> {
+        let (mut one, mut other) = (opened.connection.clone(), opened.connection.clone());
+        let (checked, plain_commands) = join(
+            timeout(CHECK_TIMEOUT, self.locator.check_server(endpoint, &mut one)),
+            timeout(CHECK_TIMEOUT, PlainCommands::of(&mut other)),
+        )
+        .await;
+        match checked {
+            // Without a reply, scripts do what the plain commands do.
+            Ok(Ok(())) => Ok(Connection::new(
+                opened,
+                plain_commands.unwrap_or_default(),
+                self,
+                failover_epoch,
+            )),
             // No operation was sent on this connection yet.
             Ok(Err(failure)) => Err(Failure {
                 applied: Applied::No,
@@ -292,27 +371,7 @@ impl ConnectionsShared {
         }
     }
 
-    async fn connection(
-        self: &Arc<Self>,
-        mut multiplexed: MultiplexedConnection,
-        in_flight: Arc<AtomicUsize>,
-        failover_epoch: u64,
-    ) -> Connection {
-        let plain_commands = timeout(CHECK_TIMEOUT, PlainCommands::of(&mut multiplexed)).await;
-        let state = ConnectionState {
-            id: fastrand::u64(..),
-            failover_epoch,
-            opened_at: self.now(),
-            connections: Arc::downgrade(self),
-            // Without a reply, scripts do the same.
-            plain_commands: plain_commands.unwrap_or_default(),
-            timeouts: AtomicU32::new(0),
-            in_flight,
-        };
-        Connection::new(multiplexed, state)
-    }
-
-    fn now(&self) -> BootInstant {
+    pub(super) fn now(&self) -> BootInstant {
         self.background
             .get()
             .map_or(BootInstant::NEVER, |background| background.clock.now())
@@ -321,18 +380,18 @@ impl ConnectionsShared {
     /// Replaces a connection that is broken or does not reply. `same_server`: a new one would most probably lead to the same
     /// server, and not help yet.
     pub(super) fn discard(&self, connection: &Connection, same_server: bool) {
-        let (now, id) = (self.now(), connection.state.id);
-        let mut current = self.current();
-        if current.as_ref().is_some_and(|current| current.state.id == id) {
+        let now = self.now();
+        let mut current = self.current.lock();
+        if current.as_ref().is_some_and(|current| current.is(connection)) {
             if !same_server || now.since(connection.state.opened_at) >= MIN_CONNECTION_AGE {
                 *current = None;
             }
             return;
         }
         drop(current);
-        let mut guard = self.callers();
+        let mut guard = self.callers.lock();
         let mut callers = guard.iter_mut().flat_map(HashMap::values_mut);
-        let runtime = callers.find(|runtime| runtime.connection.as_ref().is_some_and(|other| other.state.id == id));
+        let runtime = callers.find(|runtime| runtime.connection.as_ref().is_some_and(|other| other.is(connection)));
         let previous = runtime.and_then(|runtime| {
             runtime.open_after = if same_server { now.plus(RETRY_DELAY) } else { now };
             runtime.connection.take()

@@ -3,23 +3,24 @@
 use std::error::Error;
 use std::future::Future;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{fmt, io};
 
+use futures_util::future::join;
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisError};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::super::{Applied, BoxFuture, Failure, FailureKind};
+use super::batch::Batcher;
 use super::error::{classify, is_login_refused, no_reply};
-use super::write_batching::BatchingStream;
 use crate::backend::credentials_callback::Credentials;
 use crate::backend::socket::{self, TcpError};
 use crate::backend::tls::{self, TlsClient};
 use crate::backend::transport::{Network, Stream};
+use crate::background::runtime::boxed;
 
 /// The timeout for opening a connection, with its handshake. An operation with a shorter timeout gives up earlier; the
 /// next one uses the connection.
@@ -27,6 +28,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The first delay before the credentials are fetched again after the server refused them; doubled each time. A new
 /// password may be valid on the server a moment before `credentials` returns it.
 const CREDENTIALS_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// A new connection for commands. It is closed when all of this is dropped.
+pub(in crate::backend) struct Opened {
+    pub(super) connection: MultiplexedConnection,
+    pub(super) batcher: Batcher,
+    /// Gone when the task has ended that reads and writes the socket.
+    pub(super) driver: Weak<()>,
+}
 
 /// Opens connections to one address.
 #[derive(Clone)]
@@ -146,11 +155,8 @@ impl Endpoint {
             .then(|| (user, self.login.password().is_some()))
     }
 
-    /// Opens a connection for commands. `in_flight` counts its requests.
-    pub(in crate::backend) async fn open(
-        &self,
-        in_flight: &Arc<AtomicUsize>,
-    ) -> Result<MultiplexedConnection, Failure> {
+    /// Opens a connection for commands.
+    pub(in crate::backend) async fn open(&self) -> Result<Opened, Failure> {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut delay = CREDENTIALS_RETRY_DELAY;
         loop {
@@ -158,7 +164,7 @@ impl Endpoint {
                 .login_with_timeout(deadline.saturating_duration_since(Instant::now()))
                 .await
             {
-                Ok(login) => self.open_multiplexed(&login, Some(deadline), in_flight).await,
+                Ok(login) => self.open_multiplexed(&login, Some(deadline)).await,
                 Err(failure) => Err(failure),
             };
             match opened {
@@ -211,17 +217,29 @@ impl Endpoint {
         &self,
         login: &RedisConnectionInfo,
         deadline: Option<Instant>,
-        in_flight: &Arc<AtomicUsize>,
-    ) -> Result<MultiplexedConnection, Failure> {
-        let stream = BatchingStream::new(self.open_stream(deadline).await?, Arc::clone(in_flight));
+    ) -> Result<Opened, Failure> {
+        let stream = self.open_stream(deadline).await?;
         let connecting = async {
             let connected = MultiplexedConnection::new_with_config(login, stream, connection_config()).await;
             connected.map_err(|error| self.login_failure(error))
         };
         let (connection, driver) = with_deadline(deadline, connecting, || self.connect_timeout()).await?;
-        // The task ends when the last clone of the connection is dropped.
-        tokio::spawn(driver);
-        Ok(connection)
+        let ((batcher, batches), is_running) = (Batcher::new(connection.clone()), Arc::new(()));
+        let opened = Opened {
+            connection,
+            batcher,
+            driver: Arc::downgrade(&is_running),
+        };
+        // It ends when the last clone of the connection is dropped.
+        let driver = async move {
+            driver.await;
+            drop(is_running);
+        };
+        // One task, so that a batch is written without a change of threads.
+        tokio::spawn(boxed(async move {
+            join(batches, driver).await;
+        }));
+        Ok(opened)
     }
 
     async fn open_stream(&self, deadline: Option<Instant>) -> Result<Box<dyn Stream>, Failure> {
@@ -378,6 +396,11 @@ pub(in crate::backend) trait ServerLocator: Send + Sync + 'static {
         _connection: &'a mut MultiplexedConnection,
     ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Resolves when another server has taken the place of the current one. Polled only while that one does not reply.
+    fn superseded(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
     }
 
     /// Counts failovers. A connection from an earlier epoch leads to an old master. `None`: the server cannot change.

@@ -62,9 +62,9 @@ impl<'a> KeyNames<'a> {
         self.beside_lock("result:{", lock)
     }
 
-    /// Exists while somebody who is not in the queue wants to know when `lock` is released.
-    pub(super) fn watched(self, lock: &str) -> String {
-        self.beside_lock("watched:{", lock)
+    /// The time at which `lock` is next left free for clients that poll.
+    pub(super) fn next_gap(self, lock: &str) -> String {
+        self.beside_lock("gap:{", lock)
     }
 
     /// Names who released `lock` by force, for its holder.
@@ -133,7 +133,7 @@ mod tests {
                     names.fences(&lock),
                     names.waiters(&lock),
                     names.holders(&lock),
-                    names.watched(&lock),
+                    names.next_gap(&lock),
                     names.released_by_force(&lock),
                 ] {
                     assert_eq!(slot(&helper), slot(&lock), "{lock}");

@@ -5,15 +5,16 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, TryStreamExt};
-use redis::{Pipeline, Value, cmd};
+use redis::{Value, cmd};
 
 use super::super::{Failure, FailureKind};
+use super::batch::Operation;
 use super::release::is_forbidden;
 use super::replication::ReplicatedServer;
 use super::script_routing::Topology;
 use super::scripts::{INSPECT, ScriptCall};
 use super::{RedisBackend, reply};
-use crate::backend::retry::retry_until_answered;
+use crate::backend::retry::retry;
 use crate::background::runtime::Deadline;
 use crate::holder::HeldLock;
 use crate::key::RESERVED_PREFIX;
@@ -104,8 +105,8 @@ impl RedisBackend {
         deadline: &Deadline,
     ) -> Result<Option<HeldLock>, Failure> {
         let (topology, with_queue) = (&self.0.topology, &self.inspect_script(name).arg(max_bytes));
-        let reply = retry_until_answered(deadline, |deadline| async move {
-            match topology.run_unsplit(name, with_queue, None, &deadline).await {
+        let reply = retry(deadline, || async {
+            match topology.run_unsplit(name, with_queue, None, deadline).await {
                 Ok(Some(reply)) => return Ok(reply),
                 // The slot is moving, and the queue is on another node than the lock.
                 Ok(None) => {}
@@ -113,7 +114,7 @@ impl RedisBackend {
                 Err(failure) => return Err(failure),
             }
             let alone = INSPECT.keys(1).arg(name).arg(max_bytes);
-            topology.run(name, &alone, None, &deadline).await
+            topology.run(name, &alone, None, deadline).await
         });
         reply::held_lock(name, &reply.await?)
     }
@@ -123,15 +124,13 @@ impl RedisBackend {
         let (Some(first), Ok(deadline)) = (names.first(), self.deadline(PAGE_TIMEOUT)) else {
             return Vec::new();
         };
-        let mut requests = Pipeline::with_capacity(names.len());
-        for name in names {
-            requests.add_command(self.inspect_script(name).arg(MAX_VALUE_BYTES).by_hash().clone());
-        }
+        let request = |name: &String| self.inspect_script(name).arg(MAX_VALUE_BYTES).into_command();
+        let requests = Operation::Commands(names.iter().map(request).collect());
         let Ok(connection) = self.0.topology.connection(first, &deadline).await else {
             return Vec::new();
         };
-        match connection.run_commands(&requests, &deadline).await {
-            Ok(replies) => replies.into_iter().map(|reply| reply.map_err(Failure::from)).collect(),
+        match connection.run(requests, &deadline).await {
+            Ok(replies) => replies.map(|reply| reply.map_err(Failure::from)).collect(),
             Err(_) => Vec::new(),
         }
     }
@@ -159,7 +158,7 @@ impl Scan {
         let mut scan = cmd("SCAN");
         scan.arg((&self.cursor, "MATCH", &self.pattern, "COUNT", KEYS_PER_SCAN));
         let scan = &scan;
-        let reply = retry_until_answered(&deadline, |deadline| async move {
+        let reply = retry(&deadline, || async {
             Ok(server.connection(&deadline).await?.run_command(scan, &deadline).await?)
         });
         let reply = reply.await?;

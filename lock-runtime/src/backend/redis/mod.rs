@@ -3,15 +3,17 @@
 //! A lock is a string key with a ttl. Its value is the claim's token, and every change compares it, so a client may send a
 //! request twice.
 //!
-//! Where nobody waits, an acquire and a release are two plain commands each, in one write. They cost a server half of what a
-//! script costs. A script does everything else: it decides if a reply is unexpected, on older servers, and while somebody waits.
+//! Where nobody waits, an acquire is a SET and a release is a conditional delete. Under load they go in [batches](batch). A script does
+//! everything else: it decides if a reply is unexpected, on older servers, and while somebody waits. A waiter marks the value of the lock,
+//! so that the conditional delete fails.
 //!
 //! **Waiters** of all processes stand in a queue on the server, in the order of their requests. A release grants the lock to the
 //! first one and sends it a message. If a lock is free without a release (it expired, or another client deleted it), the next
 //! request of a waiter does the same. A waiter that misses its message learns of the grant by its next request. A waiter without
-//! requests loses its queue position, so a crash leaves nothing behind. `scripts/waiters.lua` describes what is stored.
+//! requests loses its queue position, so a crash leaves nothing behind. `scripts/lib/wait_queues.lua` describes what is stored.
 
 mod acquire;
+mod batch;
 mod cluster;
 mod connection;
 mod connections;
@@ -43,7 +45,6 @@ mod test_server;
 #[cfg(test)]
 mod tests;
 mod url;
-mod write_batching;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,17 +67,17 @@ use self::replication::ReplicatedServer;
 pub(super) use self::reply::Vote;
 pub(super) use self::restart_guard::RestartGuard;
 use self::script_routing::Topology;
-use self::scripts::INSPECT;
+use self::scripts::{INSPECT, WATCH};
 use self::sentinel::SentinelLocator;
 use self::server_check::{CheckSettings, HealthChecked};
 pub(super) use self::subscriptions::ChannelSubscription;
 use self::subscriptions::Subscriptions;
 pub(super) use self::url::endpoint;
 use super::release_retries::{ReleaseRetries, runtime_ended};
-use super::retry::retry_until_answered;
+use super::retry::retry;
 use super::{
-    AcquireRequest, Acquired, AfterRelease, AnyOf, Backend, BoxFuture, Claim, Failure, Notification, Released, Renewed,
-    SubscribeTo, Subscription,
+    AcquireRequest, Acquired, AfterRelease, AnyOf, Backend, BoxFuture, Claim, Failure, Notification, REPLY_TIMEOUT,
+    Released, Renewed, SubscribeTo, Subscription,
 };
 use crate::backend::open_url::BackendSettings;
 use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
@@ -86,16 +87,10 @@ use crate::holder::{HeldLock, is_shared, token_of};
 use crate::key::Key;
 use crate::options::LockMode;
 
-/// The ttl of the `watched` key. While it exists, each release publishes a message. Those who watch renew it every minute.
-const WATCH_TTL: Duration = Duration::from_secs(70);
 /// How long it is stored who released a lock by force, after the end of that lock's ttl.
 const FORCED_RELEASE_GRACE: Duration = Duration::from_secs(60);
 /// Stands for the token if a lock with several holders was released by force.
 const ALL_HOLDERS: &str = "*";
-/// The timeout for storing and reading who released a lock by force.
-const FORCED_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for a helper key that may be missing.
-const HELPER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Cheap to clone.
 #[derive(Clone)]
@@ -110,6 +105,10 @@ struct RedisShared {
     data_loss_epoch: Arc<watch::Sender<u64>>,
     /// How many replicas must confirm a new lease.
     min_replicas: usize,
+    /// A lock that goes from one waiter to the next is left free now and then.
+    turns_for_pollers: bool,
+    /// The stream of fences, unless each slot has one.
+    fence_stream: Arc<str>,
     background: RuntimeRef,
     releases: ReleaseRetries,
 }
@@ -198,6 +197,8 @@ impl RedisBackend {
             subscriptions: Arc::new(Subscriptions::new(publisher, background.clone(), granted_channel)),
             data_loss_epoch,
             min_replicas: settings.min_replicas,
+            turns_for_pollers: settings.turns_for_pollers.unwrap_or(namespace.is_empty()),
+            fence_stream: KeyNames::new(&namespace).fences("").into(),
             releases: ReleaseRetries::new(background.clone()),
             background,
             namespace,
@@ -214,6 +215,8 @@ impl RedisBackend {
             subscriptions: Arc::clone(&shared.subscriptions),
             data_loss_epoch: Arc::clone(&shared.data_loss_epoch),
             min_replicas: shared.min_replicas,
+            turns_for_pollers: shared.turns_for_pollers,
+            fence_stream: KeyNames::new(namespace).fences("").into(),
             background: shared.background.clone(),
             releases: shared.releases.clone(),
         }))
@@ -231,10 +234,11 @@ impl RedisBackend {
         Ok(Deadline::after(&background, timeout))
     }
 
-    /// Returns true if the server keeps a queue of waiters. Not with `min_replicas`: a release cannot grant a lease that
-    /// replicas must confirm first.
-    fn has_queue(&self) -> bool {
-        self.0.min_replicas == 0
+    fn fence_stream(&self, name: &str) -> Arc<str> {
+        match self.names() {
+            names if names.by_slot => names.fences(name).into(),
+            _ => Arc::clone(&self.0.fence_stream),
+        }
     }
 
     /// Subscribes to the channel on which each release of `name` is published.
@@ -242,17 +246,14 @@ impl RedisBackend {
         Subscriptions::subscribe(&self.0.subscriptions, self.names().free_channel(name))
     }
 
-    /// Tells the releases of `name` that somebody outside the queue wants to know of them.
-    async fn watch(&self, name: &str) {
-        let mut command = cmd("SET");
-        command.arg((self.names().watched(name), 1, "PX", millis(WATCH_TTL)));
-        if let Err(failure) = self.run_beside_lock(name, &command, HELPER_TIMEOUT).await {
-            tracing::debug!(reason = failure.reason, "releases of a lock may be noticed late");
-        }
+    /// Lets the present holder of `name` publish its release. Returns false if the lock is free.
+    async fn watch(&self, name: &str) -> Result<bool, Failure> {
+        let (script, deadline) = (WATCH.keys(1).arg(name), self.deadline(REPLY_TIMEOUT)?);
+        Ok(self.0.topology.run(name, &script, None, &deadline).await? != Value::Int(0))
     }
 
     /// Stores who releases the lock by force. `holder`: the stored lock.
-    async fn record_forced_release(&self, name: &str, holder: &Value, by: &str) {
+    async fn record_forced_release(&self, name: &str, holder: &Value, by: &str, deadline: &Deadline) {
         let Ok(Some(lock)) = reply::stored(holder) else {
             return;
         };
@@ -267,7 +268,7 @@ impl RedisBackend {
         command
             .arg((self.names().released_by_force(name), format!("{token} {by}")))
             .arg(("PX", millis(ttl)));
-        if let Err(failure) = self.run_beside_lock(name, &command, FORCED_RELEASE_TIMEOUT).await {
+        if let Err(failure) = self.run_beside_lock(name, &command, deadline.left()).await {
             tracing::warn!(
                 reason = failure.reason,
                 by,
@@ -278,10 +279,8 @@ impl RedisBackend {
 
     /// Runs a command on a helper key of the lock `name`, perhaps twice. Locks work without these keys.
     pub(super) async fn run_beside_lock(&self, name: &str, command: &Cmd, timeout: Duration) -> Result<Value, Failure> {
-        retry_until_answered(&self.deadline(timeout)?, |deadline| async move {
-            self.0.topology.run_command(name, command, &deadline).await
-        })
-        .await
+        let deadline = self.deadline(timeout)?;
+        retry(&deadline, || self.0.topology.run_command(name, command, &deadline)).await
     }
 }
 
@@ -386,22 +385,24 @@ impl Backend for RedisBackend {
         Box::pin(async move {
             // Reads the value, then releases only that lease: a request may be sent twice, and must not release the next
             // one.
-            let holder = self.read_value(name, &self.deadline(timeout / 2)?).await?;
+            let deadline = self.deadline(timeout)?;
+            let holder = self.read_value(name, &deadline).await?;
             let Some(value) = reply::raw_value(&holder)? else {
                 return Ok(false);
             };
             if let Some(only) = only {
                 // Of several holders, operators know the oldest. The value may name another one.
-                let shown = self.read_lock(name, None, &self.deadline(timeout / 2)?).await?;
+                let shown = self.read_lock(name, None, &deadline).await?;
                 if shown.is_none_or(|held| token_of(&held.lock.value) != only) {
                     return Ok(false);
                 }
             }
-            self.record_forced_release(name, &holder, by).await;
+            self.record_forced_release(name, &holder, by, &deadline.within(deadline.left() / 2))
+                .await;
             let after = AfterRelease::Nothing;
-            let release = |deadline| async move { self.release_by_script(name, value, after, &deadline).await };
+            let release = || self.release_by_script(name, value, after, &deadline);
             // Each result means that the lease is over.
-            let released = retry_until_answered(&self.deadline(timeout / 2)?, release).await;
+            let released = retry(&deadline, release).await;
             released.map(|_| true)
         })
     }
@@ -410,7 +411,7 @@ impl Backend for RedisBackend {
         Box::pin(async move {
             let name = self.names().released_by_force(claim.name());
             let record = self
-                .run_beside_lock(claim.name(), cmd("GET").arg(name), FORCED_RELEASE_TIMEOUT)
+                .run_beside_lock(claim.name(), cmd("GET").arg(name), REPLY_TIMEOUT)
                 .await;
             let record = reply::text(&record.ok()?)?;
             let (token, by) = record.split_once(' ')?;
@@ -450,14 +451,20 @@ impl Backend for RedisBackend {
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
         match to {
-            SubscribeTo::Grant(claim) if self.has_queue() => {
-                Box::new(Subscriptions::subscribe_claim(&self.0.subscriptions, claim))
+            SubscribeTo::Grant(claim) => {
+                let granted = Box::new(Subscriptions::subscribe_claim(&self.0.subscriptions, claim));
+                if self.0.min_replicas == 0 {
+                    return granted;
+                }
+                // Its releases are all published, so it needs no permission for the queue to learn of them.
+                let released = AnyOf::each_lock(claim, |part| Box::new(self.subscribe_release(part.name())));
+                Box::new(AnyOf(vec![granted, released]))
             }
-            SubscribeTo::Grant(claim) => AnyOf::each_lock(claim, |part| Box::new(self.subscribe_release(part.name()))),
             SubscribeTo::Release(name) => Box::new(WatchedRelease {
                 backend: self.clone(),
                 channel: self.subscribe_release(name),
                 name: name.to_owned(),
+                was_free: false,
             }),
             #[cfg(feature = "queue")]
             SubscribeTo::Jobs(channel) => Box::new(Subscriptions::subscribe(&self.0.subscriptions, channel.to_owned())),
@@ -505,11 +512,7 @@ impl RedisBackend {
     /// Reads the value of a lock without any change, because it is compared on the server.
     async fn read_value(&self, name: &str, deadline: &Deadline) -> Result<Value, Failure> {
         let call = INSPECT.keys(1).arg(name);
-        let (topology, call) = (&self.0.topology, &call);
-        retry_until_answered(deadline, |deadline| async move {
-            topology.run(name, call, None, &deadline).await
-        })
-        .await
+        retry(deadline, || self.0.topology.run(name, &call, None, deadline)).await
     }
 }
 
@@ -518,17 +521,25 @@ struct WatchedRelease {
     backend: RedisBackend,
     channel: ChannelSubscription,
     name: String,
+    /// The lock could not be marked, so its next holder does not publish its release.
+    was_free: bool,
 }
 
 impl Subscription for WatchedRelease {
     fn ready(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             self.channel.ready().await;
-            self.backend.watch(&self.name).await;
+            match self.backend.watch(&self.name).await {
+                Ok(is_held) => self.was_free = !is_held,
+                Err(failure) => tracing::debug!(reason = failure.reason, "releases of a lock may be noticed late"),
+            }
         })
     }
 
     fn notified(&mut self) -> BoxFuture<'_, Notification> {
+        if std::mem::take(&mut self.was_free) {
+            return Box::pin(std::future::ready(Notification::Changed));
+        }
         self.channel.notified()
     }
 }

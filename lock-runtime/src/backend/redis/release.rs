@@ -1,15 +1,15 @@
-//! Releases a lock: by plain commands where nobody waits, else by a script.
+//! Releases a lock: by a conditional delete where nobody waits, else by a script.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use redis::{Cmd, Pipeline, Value};
+use redis::Value;
 
 use super::super::release_retries::SendRelease;
 use super::super::{AfterRelease, Applied, Claim, Failure, FailureKind, Released};
-use super::connection::Connection;
 use super::key_names::KeyNames;
 use super::quorum_member::Wake;
-use super::scripts::{GRANT_NEXT, LuaScript, RELEASE, RELEASE_HOLDER, ScriptCall};
+use super::scripts::{RELEASE, RELEASE_HOLDER, RELEASE_WITHOUT_QUEUE, ScriptCall};
 use super::{RedisBackend, millis, reply};
 use crate::background::runtime::Deadline;
 use crate::options::LockMode;
@@ -17,65 +17,47 @@ use crate::options::LockMode;
 impl RedisBackend {
     /// Sends releases of `claim`, over whatever connection there is.
     pub(super) fn sender(self, claim: Claim) -> impl SendRelease {
+        let shared = Arc::new((self, claim));
         move |after, timeout| {
-            let (backend, claim) = (self.clone(), claim.clone());
-            Box::pin(async move { backend.send_release(&claim, after, timeout).await })
+            let shared = Arc::clone(&shared);
+            Box::pin(async move { shared.0.send_release(&shared.1, after, timeout).await })
         }
     }
 
     async fn send_release(&self, claim: &Claim, after: AfterRelease, timeout: Duration) -> Result<Released, Failure> {
-        let (name, value, deadline) = (claim.name(), claim.value.text(), self.deadline(timeout)?);
+        let (name, deadline) = (claim.name(), self.deadline(timeout)?);
+        // The scripts are boxed, because their futures are large and rare.
         if claim.value.mode != LockMode::Exclusive {
-            let script = self.release_holder(name, &value, after);
-            return match self.0.topology.run_unsplit(name, &script, None, &deadline).await? {
-                Some(reply) => reply::released(&reply),
-                None => Box::pin(self.release_in_steps(claim, after, &deadline)).await,
-            };
+            return Box::pin(self.release_shared(claim, after, &deadline)).await;
         }
-        // A claim that waited has others behind it, to whom a script gives the lock in the same step.
+        // If somebody waits, the lock has a mark, and the delete fails.
         if after == AfterRelease::Nothing
-            && !claim.is_queued
+            && !claim.is_contended
             && let Some(connection) = self.connection(name, &deadline).await?
-            && connection.has_plain_commands()
-            && self.release_by_commands(&connection, name, &value, &deadline).await?
+            && let delete = connection.delete_if_equal(name, claim.value.text())
+            && let Some(Ok(Value::Int(1))) = connection.run(delete, &deadline).await?.next()
         {
             return Ok(Released::Done);
         }
-        // Boxed, because it is large and rare.
-        Box::pin(self.release_by_script(name, value.as_bytes(), after, &deadline)).await
+        Box::pin(self.release_by_script(name, claim.value.text().as_bytes(), after, &deadline)).await
     }
 
-    /// Releases by plain commands. Returns false if a script must decide.
-    async fn release_by_commands(
+    async fn release_shared(
         &self,
-        connection: &Connection,
-        name: &str,
-        value: &str,
+        claim: &Claim,
+        after: AfterRelease,
         deadline: &Deadline,
-    ) -> Result<bool, Failure> {
-        let names = self.names();
-        let by_script = || {
-            let script = release_script(names, name, value.as_bytes(), AfterRelease::Nothing, Wake::Nobody);
-            script.by_hash().clone()
-        };
-        let mut commands = Pipeline::with_capacity(2);
-        commands.add_command(connection.delete_if_equal(name, value).unwrap_or_else(by_script));
-        let mut exists = Cmd::with_capacity(3, 256);
-        exists.arg(("EXISTS", names.waiters(name), names.watched(name)));
-        commands.add_command(exists);
-        let mut replies = connection.run_commands(&commands, deadline).await?.into_iter();
-        if !matches!(replies.next(), Some(Ok(Value::Int(1)))) {
-            return Ok(false);
+    ) -> Result<Released, Failure> {
+        let script = self.release_holder(claim.name(), &claim.value.text(), after);
+        match self
+            .0
+            .topology
+            .run_unsplit(claim.name(), &script, None, deadline)
+            .await?
+        {
+            Some(reply) => reply::released(&reply),
+            None => Box::pin(self.release_in_steps(claim, after, deadline)).await,
         }
-        if !matches!(replies.next(), Some(Ok(Value::Int(0)))) {
-            let script = self.with_queue(&GRANT_NEXT, name).arg(("", names.free_channel(name)));
-            match Box::pin(self.0.topology.run_unsplit(name, &script, None, deadline)).await {
-                // The release is repeated, by the script, which does this, too.
-                Err(failure) if !is_forbidden(&failure) => return Err(failure.in_later_step()),
-                Ok(_) | Err(_) => {}
-            }
-        }
-        Ok(true)
     }
 
     /// Releases the lock if its value is `value`. Ends the queue position of that claim, too.
@@ -87,23 +69,24 @@ impl RedisBackend {
         deadline: &Deadline,
     ) -> Result<Released, Failure> {
         let topology = &self.0.topology;
-        if self.has_queue() {
-            let script = self.release_with_queue(name, value, after);
-            match topology.run_unsplit(name, &script, None, deadline).await {
-                Ok(Some(reply)) => return reply::released(&reply),
-                Ok(None) => {}
-                Err(failure) if is_forbidden(&failure) => {}
-                Err(failure) => return Err(failure),
-            }
+        let script = self.release_with_queue(name, value, after);
+        match topology.run_unsplit(name, &script, None, deadline).await {
+            Ok(Some(reply)) => return reply::released(&reply),
+            Ok(None) => {}
+            Err(failure) if is_forbidden(&failure) => {}
+            Err(failure) => return Err(failure),
         }
         let script = release_script(self.names(), name, value, after, Wake::Waiters);
         reply::released(&topology.run(name, &script, None, deadline).await?)
     }
 
     pub(super) fn release_with_queue(&self, name: &str, value: &[u8], after: AfterRelease) -> ScriptCall {
-        let channel = self.names().free_channel(name);
-        self.with_queue(&RELEASE, name)
-            .arg((value, remaining_ms(after), channel))
+        let names = self.names();
+        let next_gap = self.0.turns_for_pollers.then(|| names.next_gap(name));
+        RELEASE
+            .keys(3 + usize::from(next_gap.is_some()))
+            .arg((name, names.fences(name), names.waiters(name), next_gap))
+            .arg((value, remaining_ms(after), names.free_channel(name)))
     }
 
     /// Releases a lock that others may hold, too.
@@ -118,12 +101,6 @@ impl RedisBackend {
         let names = self.names();
         script.arg((name, names.fences(name), names.waiters(name), names.holders(name)))
     }
-
-    /// A call of a script that uses the queue, with its keys.
-    pub(super) fn with_queue(&self, script: &'static LuaScript, name: &str) -> ScriptCall {
-        let names = self.names();
-        script.keys(3).arg((name, names.fences(name), names.waiters(name)))
-    }
 }
 
 /// Releases a lock without its queue.
@@ -134,7 +111,7 @@ pub(super) fn release_script(
     after: AfterRelease,
     wake: Wake,
 ) -> ScriptCall {
-    let script = RELEASE.keys(1).arg((name, value, remaining_ms(after)));
+    let script = RELEASE_WITHOUT_QUEUE.keys(1).arg((name, value, remaining_ms(after)));
     match wake {
         Wake::Waiters => script.arg(names.free_channel(name)),
         Wake::Nobody => script.arg(""),

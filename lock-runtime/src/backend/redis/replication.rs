@@ -1,18 +1,20 @@
 //! One server with its replicas. An acquire can wait until replicas confirm the lease (`min_replicas`).
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use redis::{Cmd, Pipeline, Value, cmd};
+use redis::{Cmd, Value, cmd};
 use tokio::sync::{Semaphore, watch};
 
 use super::super::{Acquired, Applied, Failure, FailureKind};
+use super::batch::Operation;
 use super::connection::{CommandError, Connection};
 use super::connections::Connections;
 use super::endpoint::ServerLocator;
 use super::reply;
 use super::scripts::ScriptCall;
 use crate::background::runtime::{Deadline, RuntimeRef};
+use crate::mutex::Mutex;
 
 /// The longest timeout of WAIT.
 const MAX_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -41,7 +43,7 @@ struct ReplicaWaits {
 
 impl ReplicaWaits {
     fn connection(&self) -> Connections {
-        let idle = self.idle().pop();
+        let idle = self.idle.lock().pop();
         idle.unwrap_or_else(|| {
             Connections::new(
                 Arc::clone(&self.locator),
@@ -50,10 +52,6 @@ impl ReplicaWaits {
                 false,
             )
         })
-    }
-
-    fn idle(&self) -> MutexGuard<'_, Vec<Connections>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -116,7 +114,7 @@ impl ReplicatedServer {
         };
         // After a failure, a request may still be in flight on the connection. Then it is dropped.
         if result.is_ok() {
-            self.replica_waits.idle().push(connections);
+            self.replica_waits.idle.lock().push(connections);
         }
         result
     }
@@ -131,11 +129,9 @@ async fn run(
     if !with_asking {
         return connection.run_script(call, deadline).await;
     }
-    let mut commands = Pipeline::with_capacity(2);
     // With the source, because a NOSCRIPT error would use up the ASKING.
-    commands.add_command(cmd("ASKING")).add_command(call.with_source());
-    let replies = connection.run_commands(&commands, deadline).await?;
-    let reply = replies.into_iter().nth(1);
+    let commands = Operation::Commands(vec![cmd("ASKING"), call.with_source()]);
+    let reply = connection.run(commands, deadline).await?.nth(1);
     reply.unwrap_or_else(|| Err(reply::unexpected(&Value::Nil).into()))
 }
 

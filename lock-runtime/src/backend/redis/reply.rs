@@ -9,6 +9,14 @@ use super::super::{Acquired, Applied, Failure, FailureKind, Fences, Notification
 use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
 
+/// What a waiter appends to the value of a lock (`scripts/lib/mark.lua`).
+const MARK: &[u8] = b"\t-waited";
+
+/// Returns the value that a holder has stored.
+pub(super) fn without_mark(value: &[u8]) -> &[u8] {
+    value.strip_suffix(MARK).unwrap_or(value)
+}
+
 /// One server's reply to a claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::backend) enum Vote {
@@ -103,7 +111,7 @@ pub(super) fn fence(reply: &Value) -> Result<Fence, Failure> {
     fence.map(Fence::from).ok_or_else(|| unexpected(reply))
 }
 
-/// Parses the id of a new stream entry as a fence, as `scripts/fences.lua` does. `None`: the id is too large for that.
+/// Parses the id of a new stream entry as a fence, as `scripts/lib/fences.lua` does. `None`: the id is too large for that.
 pub(super) fn stream_fence(reply: &Value) -> Result<Option<Fence>, Failure> {
     let id = match reply {
         Value::BulkString(id) => str::from_utf8(id).ok().and_then(|id| id.split_once('-')),
@@ -234,18 +242,18 @@ pub(super) fn stored(reply: &Value) -> Result<Option<StoredLock>, Failure> {
 /// `value`: may be no UTF-8 if another client has set it.
 fn stored_lock(value: &[u8], pttl: i64) -> StoredLock {
     StoredLock {
-        value: String::from_utf8_lossy(value).into_owned(),
+        value: String::from_utf8_lossy(without_mark(value)).into_owned(),
         remaining: remaining(pttl),
         key_index: 0,
     }
 }
 
-/// The stored value without any change, because it is compared on the server.
+/// The value as its holder has stored it, because it is compared on the server.
 pub(super) fn raw_value(reply: &Value) -> Result<Option<&[u8]>, Failure> {
     match reply {
         Value::Nil => Ok(None),
         Value::Array(parts) => match parts.first() {
-            Some(Value::BulkString(value)) => Ok(Some(value)),
+            Some(Value::BulkString(value)) => Ok(Some(without_mark(value))),
             _ => Err(unexpected(reply)),
         },
         _ => Err(unexpected(reply)),

@@ -9,8 +9,8 @@
 //! Each namespace has its own marker and its own longest ttl, so that a manager with short leases does not wait for the
 //! long leases of another one. Never use one lock through two namespaces: neither of them knows the ttl of the other.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -27,10 +27,12 @@ use super::millis;
 use super::scripts::RAISE_FENCE;
 use super::server_check::ServerInfo;
 
+use crate::mutex::Mutex;
+
 /// How far a fence counter may be ahead of its server's time, in microseconds (see `acquire_vote.lua`).
 const FENCE_LEAD: u64 = 10_000;
 /// The timeout for the query to another server.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest delay before a suspended server is checked again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -89,7 +91,7 @@ impl RestartGuard {
 
     /// How many servers reply but may not vote yet.
     pub(in crate::backend) fn suspended_count(&self) -> usize {
-        self.suspended().iter().flatten().count()
+        self.suspended.lock().iter().flatten().count()
     }
 
     /// How long a server without a valid marker must have been up before it may vote. `None`: it may vote at once.
@@ -112,21 +114,13 @@ impl RestartGuard {
         Some(longest + longest / 100 + Duration::from_millis(2))
     }
 
-    fn suspended(&self) -> MutexGuard<'_, Vec<Option<(Instant, String)>>> {
-        self.suspended.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn suspend(&self, index: usize, time: Duration, reason: String) {
-        self.suspended()[index] = Some((Instant::now() + time, reason));
-    }
-
-    fn run_ids(&self) -> MutexGuard<'_, Vec<Option<String>>> {
-        self.run_ids.lock().unwrap_or_else(PoisonError::into_inner)
+        self.suspended.lock()[index] = Some((Instant::now() + time, reason));
     }
 
     /// Records the run id of a server. Returns the address of another one with the same run id, if there is one.
     fn record_run_id(&self, index: usize, run_id: &str) -> Option<String> {
-        let mut run_ids = self.run_ids();
+        let mut run_ids = self.run_ids.lock();
         let duplicate = run_ids
             .iter()
             .enumerate()
@@ -144,7 +138,7 @@ impl RestartGuard {
     async fn query_others(&self, index: usize) -> Vec<ServerMemory> {
         let others = self.endpoints.iter().enumerate().filter(|(other, _)| *other != index);
         let queries = others.map(|(_, endpoint)| async move {
-            match timeout(REPLY_TIMEOUT, query_memory(endpoint, self.names())).await {
+            match timeout(QUERY_TIMEOUT, query_memory(endpoint, self.names())).await {
                 Ok(Ok(memory)) => Some(memory),
                 Ok(Err(_)) | Err(_) => None,
             }
@@ -165,7 +159,7 @@ struct ServerMemory {
 }
 
 async fn query_memory(endpoint: &Endpoint, names: KeyNames<'_>) -> Result<ServerMemory, Failure> {
-    let mut connection = endpoint.open(&Arc::default()).await?;
+    let mut connection = endpoint.open().await?.connection;
     let server = server_run(&mut connection).await?;
     read_memory(&mut connection, names, &server.run_id)
         .await
@@ -223,7 +217,7 @@ struct GuardedServer {
 
 impl GuardedServer {
     async fn verify(&self, address: &str, connection: &mut MultiplexedConnection) -> Result<(), Failure> {
-        self.guard.suspended()[self.index] = None;
+        self.guard.suspended.lock()[self.index] = None;
         let server = server_run(connection).await?;
         if let Some(duplicate) = self.guard.record_run_id(self.index, &server.run_id) {
             return Err(Failure::permanent(format!(
@@ -277,7 +271,7 @@ async fn store(connection: &mut MultiplexedConnection, command: &Cmd) -> Result<
 
 impl ServerLocator for GuardedServer {
     fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, Failure>> {
-        let suspended = self.guard.suspended()[self.index].clone();
+        let suspended = self.guard.suspended.lock()[self.index].clone();
         let endpoint = match suspended {
             Some((until, reason)) if Instant::now() < until => Err(Failure::transient(reason)),
             _ => Ok(self.guard.endpoints[self.index].clone()),

@@ -33,7 +33,7 @@ impl RedisBackend {
                 .keys(4)
                 .arg((name, names.fences(name), names.waiters(name), names.result(name)))
                 .arg((TokenArg(&claim.value), remaining_ms(after), names.free_channel(name)))
-                .arg((&result.record, millis(result.ttl)));
+                .arg((&result.record, millis(result.ttl), u8::from(claim.is_contended)));
             match topology.run_unsplit(name, &script, None, deadline).await {
                 Ok(Some(reply)) => return Ok(reply == Value::Int(1)),
                 // The slot is moving, or the user has no permission for the wait queue. Each step below has one key.

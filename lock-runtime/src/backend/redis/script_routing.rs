@@ -207,7 +207,7 @@ mod tests {
         Claim {
             keys: Key::from(name).into(),
             value,
-            is_queued: false,
+            is_contended: false,
         }
     }
 

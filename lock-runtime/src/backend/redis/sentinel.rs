@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use ::url::Url;
@@ -16,16 +16,20 @@ use redis::{Value, cmd};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::super::{Applied, BoxFuture, Failure, FailureKind};
+use super::super::{Applied, BoxFuture, Failure, FailureKind, REPLY_TIMEOUT};
 use super::endpoint::{Endpoint, NamedBy, ServerLocator};
 use super::error::{classify, is_login_refused, no_reply};
 use super::reply::text;
 use super::url::{self, Sentinel};
 use crate::backend::open_url::BackendSettings;
+use crate::background::runtime::boxed;
 use crate::error::LockError;
+use crate::mutex::Mutex;
 
-/// How long all sentinels together have to name the master.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the other sentinels have to name the master after the first one.
+const LATE_VOTE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the first sentinel has. `connect` must have time left to report that none replied.
+const FIRST_VOTE_TIMEOUT: Duration = Duration::from_millis(3_500);
 /// The delay before the next subscription to a sentinel after one broke.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -74,7 +78,7 @@ impl SentinelLocator {
 impl Sentinels {
     /// Returns the master that most sentinels name, so that a stale sentinel or one that hangs does not decide alone.
     async fn master(&self) -> Result<(String, u16), Failure> {
-        let deadline = Instant::now() + REPLY_TIMEOUT;
+        let mut deadline = Instant::now() + FIRST_VOTE_TIMEOUT;
         let mut replies: FuturesUnordered<_> = self
             .sentinels
             .iter()
@@ -86,6 +90,7 @@ impl Sentinels {
             match reply {
                 Err(failure) => last = Some(failure),
                 Ok(reply) => {
+                    deadline = deadline.min(Instant::now() + LATE_VOTE_TIMEOUT);
                     let count = votes.entry(reply).or_default();
                     *count += 1;
                     if *count > self.sentinels.len() / 2 {
@@ -132,7 +137,7 @@ impl Sentinels {
     fn watch_failovers(self: &Arc<Self>) {
         if !self.is_watching.swap(true, Ordering::Relaxed) {
             for sentinel in &self.sentinels {
-                tokio::spawn(watch_sentinel(sentinel.clone(), Arc::downgrade(self)));
+                tokio::spawn(boxed(watch_sentinel(sentinel.clone(), Arc::downgrade(self))));
             }
         }
     }
@@ -140,7 +145,7 @@ impl Sentinels {
     /// Records a failover if the sentinels name another master now.
     async fn check_master(&self) {
         match self.master().await {
-            Ok(master) if self.current().as_ref() != Some(&master) => self.record_failover(),
+            Ok(master) if self.current.lock().as_ref() != Some(&master) => self.record_failover(),
             Ok(_) => {}
             Err(failure) => tracing::debug!(reason = failure.reason, "the sentinels did not name the master"),
         }
@@ -150,10 +155,6 @@ impl Sentinels {
         // In this order: the renewals after a data loss must go to the new master.
         self.failover_epoch.send_modify(|count| *count += 1);
         self.data_loss_epoch.send_modify(|count| *count += 1);
-    }
-
-    fn current(&self) -> MutexGuard<'_, Option<(String, u16)>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -171,7 +172,7 @@ impl ServerLocator for SentinelLocator {
             self.0.watch_failovers();
             let (host, port) = self.0.master().await?;
             let endpoint = self.0.master.with_address(&host, port, NamedBy::Sentinels);
-            let before = self.0.current().replace((host.clone(), port));
+            let before = self.0.current.lock().replace((host.clone(), port));
             if before.is_some_and(|before| before != (host, port)) {
                 // Other connections still lead to the old master.
                 self.0.record_failover();
@@ -222,7 +223,7 @@ async fn query_master(sentinel: &Sentinel, service: &str) -> Result<Option<(Stri
 }
 
 async fn query_endpoint(sentinel: &Endpoint, service: &str) -> Result<Option<(String, u16)>, Failure> {
-    let mut connection = sentinel.open(&Arc::default()).await?;
+    let mut connection = sentinel.open().await?.connection;
     let request = cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(service).to_owned();
     let reply = connection.send_packed_command(&request).await.map_err(classify)?;
     match reply.extract_error().map_err(classify)? {

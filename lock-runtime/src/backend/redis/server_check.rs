@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Pipeline, RedisError, Value, cmd};
 use tokio::sync::{OnceCell, watch};
@@ -27,7 +27,7 @@ use crate::background::runtime::Deadline;
 use crate::error::LockError;
 
 /// The timeout for INFO and TIME. The check passes without their replies.
-const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
+const OPTIONAL_REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// A larger difference is logged. Leases do not depend on the server's clock, but the fences after a failover do.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(1);
 /// The oldest version in which a script may write after it has read the time.
@@ -45,7 +45,7 @@ pub(super) async fn check(topology: &Topology, deadline: &Deadline) -> Result<()
     };
     let results = nodes.iter().map(|node| async move {
         node.connections
-            .get(deadline)
+            .open(deadline)
             .await
             .map(drop)
             .map_err(url::into_connect_error)
@@ -105,33 +105,45 @@ impl HealthChecked {
         })
     }
 
-    async fn check(&self, endpoint: &Endpoint, connection: &mut MultiplexedConnection) -> Result<(), Failure> {
-        let names = KeyNames::new(&self.settings.namespace);
+    /// Sends all its requests together: the server may be far away.
+    async fn check(&self, endpoint: &Endpoint, connection: &MultiplexedConnection) -> Result<(), Failure> {
+        let (names, server) = (KeyNames::new(&self.settings.namespace), endpoint.address());
         // No node of a cluster has both the first and the last slot, unless it is the only one. So this finds a cluster
         // node behind a `redis://` URL.
-        for slot in [0, SLOTS - 1] {
-            // Not PING, because a user with the least permissions may not send it.
-            let request = RENEW.keys(1).arg(names.in_slot(slot)).arg("").arg(1).with_source();
-            match send(connection, &request).await {
+        let slots = [0, SLOTS - 1].map(|slot| names.in_slot(slot));
+        // Not PING, because a user with the least permissions may not send it.
+        let touch = |keys: &[String]| {
+            let request = RENEW.keys(keys.len()).arg(keys).args(keys.iter().map(|_| "")).arg(1);
+            send(connection, request.with_source())
+        };
+        let is_single = self.is_sharded.is_some();
+        let probes =
+            (is_single && !self.settings.is_operator).then(|| check_scripts_reach_all_keys(&server, names, connection));
+        let (first, last, both, probed, info, clock) = tokio::join!(
+            biased;
+            touch(&slots[..1]),
+            touch(&slots[1..]),
+            OptionFuture::from(is_single.then(|| touch(&slots))),
+            OptionFuture::from(probes),
+            server_info(connection),
+            clock_difference(connection),
+        );
+        for reply in [first, last] {
+            match reply {
                 Ok(_) => {}
                 // Another node has the slot, or none has it. This node replied, and that is enough.
-                Err(CommandError::Moved(_) | CommandError::Ask(_) | CommandError::Unavailable(_))
-                    if self.is_sharded.is_none() => {}
+                Err(CommandError::Moved(_) | CommandError::Ask(_) | CommandError::Unavailable(_)) if !is_single => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        if let Some(is_sharded) = &self.is_sharded {
-            let [first, last] = [0, SLOTS - 1].map(|slot| names.in_slot(slot));
-            let request = RENEW.keys(2).arg(first).arg(last).arg("").arg("").arg(1).with_source();
-            match send(connection, &request).await {
-                Ok(_) if self.settings.is_operator => {}
-                Ok(_) => check_scripts_reach_all_keys(&endpoint.address(), names, connection).await?,
+        if let Some((reply, is_sharded)) = both.zip(self.is_sharded.as_ref()) {
+            match reply {
+                Ok(_) => probed.unwrap_or(Ok(()))?,
                 Err(CommandError::SeveralSlots(_)) => is_sharded.store(true, Ordering::Relaxed),
                 Err(error) => return Err(error.into()),
             }
         }
-        let server = endpoint.address();
-        match server_info(connection).await {
+        match info {
             Ok(info) => check_server_info(&server, &info)?,
             Err(failure) => {
                 tracing::info!(
@@ -141,7 +153,7 @@ impl HealthChecked {
                 );
             }
         }
-        match clock_difference(connection).await {
+        match clock {
             Ok(difference) if difference > MAX_CLOCK_DIFFERENCE => {
                 tracing::warn!(
                     server,
@@ -184,6 +196,10 @@ impl ServerLocator for HealthChecked {
         })
     }
 
+    fn superseded(&self) -> BoxFuture<'_, ()> {
+        self.locator.superseded()
+    }
+
     fn failover_epoch(&self) -> Option<watch::Receiver<u64>> {
         self.locator.failover_epoch()
     }
@@ -194,7 +210,7 @@ impl ServerLocator for HealthChecked {
 async fn check_scripts_reach_all_keys(
     server: &str,
     names: KeyNames<'_>,
-    connection: &mut MultiplexedConnection,
+    connection: &MultiplexedConnection,
 ) -> Result<(), Failure> {
     let id = Uuid::new_v4();
     let probes: Vec<String> = (0..PROBES).map(|number| names.probe(id, number)).collect();
@@ -206,7 +222,10 @@ async fn check_scripts_reach_all_keys(
     for probe in &probes {
         commands.cmd("DEL").arg(probe);
     }
-    let replies = connection.send_packed_commands(&commands, 0, commands.len()).await;
+    let replies = connection
+        .clone()
+        .send_packed_commands(&commands, 0, commands.len())
+        .await;
     let replies = replies.map_err(|error| parse_error(error).0)?;
     // A key that the script has left is proof. One that it did not find is none: it may have been evicted, or refused.
     match replies.get(PROBES..) {
@@ -236,8 +255,8 @@ fn closes_connections(server: &str, failure: Failure) -> Failure {
     }
 }
 
-async fn send(connection: &mut MultiplexedConnection, command: &Cmd) -> Result<Value, CommandError> {
-    match connection.send_packed_command(command).await {
+async fn send(connection: &MultiplexedConnection, command: Cmd) -> Result<Value, CommandError> {
+    match connection.clone().send_packed_command(&command).await {
         Ok(Value::ServerError(error)) => Err(parse_error(error.into()).0),
         Ok(reply) => Ok(reply),
         Err(error) => Err(parse_error(error).0),
@@ -245,8 +264,8 @@ async fn send(connection: &mut MultiplexedConnection, command: &Cmd) -> Result<V
 }
 
 /// Like [`send`], with a timeout.
-async fn send_with_timeout(connection: &mut MultiplexedConnection, command: &Cmd) -> Result<Value, Failure> {
-    match timeout(REPLY_TIMEOUT, send(connection, command)).await {
+async fn send_with_timeout(connection: &MultiplexedConnection, command: Cmd) -> Result<Value, Failure> {
+    match timeout(OPTIONAL_REPLY_TIMEOUT, send(connection, command)).await {
         Ok(result) => Ok(result?),
         Err(_) => Err(no_reply("waiting for a reply from", Applied::No)),
     }
@@ -264,8 +283,8 @@ impl ServerInfo {
     }
 }
 
-async fn server_info(connection: &mut MultiplexedConnection) -> Result<ServerInfo, Failure> {
-    let reply = send_with_timeout(connection, &cmd("INFO")).await?;
+async fn server_info(connection: &MultiplexedConnection) -> Result<ServerInfo, Failure> {
+    let reply = send_with_timeout(connection, cmd("INFO")).await?;
     text(&reply)
         .map(ServerInfo)
         .ok_or_else(|| super::reply::unexpected(&reply))
@@ -308,9 +327,9 @@ fn check_server_info(server: &str, info: &ServerInfo) -> Result<(), Failure> {
 }
 
 /// The smallest possible difference between the server's clock and ours.
-async fn clock_difference(connection: &mut MultiplexedConnection) -> Result<Duration, Failure> {
+async fn clock_difference(connection: &MultiplexedConnection) -> Result<Duration, Failure> {
     let before = SystemTime::now();
-    let reply = send_with_timeout(connection, &cmd("TIME")).await?;
+    let reply = send_with_timeout(connection, cmd("TIME")).await?;
     let after = SystemTime::now();
     let server_time = parse_time(&reply).ok_or_else(|| super::reply::unexpected(&reply))?;
     // The server read its clock between `before` and `after`.

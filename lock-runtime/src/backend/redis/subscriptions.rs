@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::pending;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -16,13 +16,12 @@ use tokio::time::{Instant, interval_at, sleep, timeout};
 use uuid::Uuid;
 
 use super::super::topic::{Topic, TopicSubscription};
-use super::super::{BoxFuture, Claim, Failure, Notification, Subscription};
+use super::super::{BoxFuture, Claim, Failure, Notification, REPLY_TIMEOUT, Subscription};
 use super::endpoint::ServerLocator;
 use super::reply::grant_message;
 use crate::background::runtime::RuntimeRef;
+use crate::mutex::Mutex;
 
-/// The timeout for connecting and for subscribing. The library has none here.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before the next connection after one broke; doubled each time, until one lasts.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
@@ -67,12 +66,8 @@ struct Inbox {
 }
 
 impl Inbox {
-    fn notification(&self) -> MutexGuard<'_, Option<Notification>> {
-        self.notification.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn put(&self, new: Notification) {
-        let mut notification = self.notification();
+        let mut notification = self.notification.lock();
         // A grant says more than that something has changed.
         if new != Notification::Changed || notification.is_none() {
             *notification = Some(new);
@@ -84,7 +79,7 @@ impl Inbox {
     /// Cancel safe.
     async fn take(&self) -> Notification {
         loop {
-            let notification = self.notification().take();
+            let notification = self.notification.lock().take();
             match notification {
                 Some(notification) => return notification,
                 None => self.arrived.notified().await,
@@ -111,7 +106,7 @@ impl Subscriptions {
     /// Subscribes to the messages for a claim that waits in the server's queue.
     pub(super) fn subscribe_claim(this: &Arc<Self>, claim: &Claim) -> ClaimSubscription {
         let (token, inbox) = (claim.value.token, Arc::<Inbox>::default());
-        this.channels().claims.insert(token, Arc::clone(&inbox));
+        this.channels.lock().claims.insert(token, Arc::clone(&inbox));
         ClaimSubscription {
             channel: Self::subscribe(this, this.granted_channel.clone()),
             token,
@@ -120,7 +115,7 @@ impl Subscriptions {
     }
 
     pub(super) fn subscribe(this: &Arc<Self>, name: String) -> ChannelSubscription {
-        let mut channels = this.channels();
+        let mut channels = this.channels.lock();
         let channel = channels.by_name.entry(name.clone()).or_default();
         channel.subscribers += 1;
         let (topic, is_confirmed) = (channel.topic.subscribe(), channel.is_confirmed);
@@ -145,13 +140,9 @@ impl Subscriptions {
         }
     }
 
-    fn channels(&self) -> MutexGuard<'_, Channels> {
-        self.channels.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn receive(&self, name: &str, message: &[u8]) {
         if name == self.granted_channel {
-            let claimed = |token| self.channels().claims.get(&token).cloned();
+            let claimed = |token| self.channels.lock().claims.get(&token).cloned();
             match grant_message(message).and_then(|(token, new)| Some((claimed(token)?, new))) {
                 Some((inbox, new)) => inbox.put(new),
                 // The call has released this grant, or will do so soon.
@@ -180,7 +171,7 @@ impl Subscriptions {
 
     /// Notifies the subscribers of these channels, without the mutex, because wakers run an executor's code.
     fn notify(&self, which: impl Fn(&str, &mut Channel) -> bool) {
-        let mut channels = self.channels();
+        let mut channels = self.channels.lock();
         let notified = channels
             .by_name
             .iter_mut()
@@ -191,7 +182,7 @@ impl Subscriptions {
     }
 
     fn names(&self) -> BTreeSet<String> {
-        self.channels().by_name.keys().cloned().collect()
+        self.channels.lock().by_name.keys().cloned().collect()
     }
 }
 
@@ -212,7 +203,7 @@ struct TaskGuard {
 impl Drop for TaskGuard {
     fn drop(&mut self) {
         if !self.finished {
-            self.subscriptions.channels().has_task = false;
+            self.subscriptions.channels.lock().has_task = false;
             self.subscriptions.disconnected();
         }
     }
@@ -233,7 +224,7 @@ async fn run(mut task_guard: TaskGuard) {
         }
         subscriptions.disconnected();
         {
-            let mut channels = subscriptions.channels();
+            let mut channels = subscriptions.channels.lock();
             if channels.is_empty() {
                 // With the mutex still locked: a waiter that comes now starts another task.
                 channels.by_name.clear();
@@ -290,7 +281,7 @@ async fn receive(subscriptions: &Subscriptions, connection: PubSub, mut failover
             () = subscriptions.changed.notified() => has_changes = true,
             // Another server publishes the messages now.
             () = failed_over => return,
-            _ = idle_checks.tick() => if subscriptions.channels().is_empty() { return },
+            _ = idle_checks.tick() => if subscriptions.channels.lock().is_empty() { return },
         }
     }
 }
@@ -351,7 +342,7 @@ impl Subscription for ChannelSubscription {
                     let channel = channels.by_name.get(&self.name);
                     channel.is_some_and(|channel| channel.is_confirmed)
                 };
-                if is_confirmed(&self.subscriptions.channels()) {
+                if is_confirmed(&self.subscriptions.channels.lock()) {
                     return;
                 }
                 self.topic.changed().await;
@@ -366,7 +357,7 @@ impl Subscription for ChannelSubscription {
 
 impl Drop for ChannelSubscription {
     fn drop(&mut self) {
-        let mut channels = self.subscriptions.channels();
+        let mut channels = self.subscriptions.channels.lock();
         let Some(channel) = channels.by_name.get_mut(&self.name) else {
             return;
         };
@@ -403,6 +394,6 @@ impl Subscription for ClaimSubscription {
 
 impl Drop for ClaimSubscription {
     fn drop(&mut self) {
-        self.channel.subscriptions.channels().claims.remove(&self.token);
+        self.channel.subscriptions.channels.lock().claims.remove(&self.token);
     }
 }

@@ -15,12 +15,11 @@ use super::quorum::{GrantedVotes, VoteCount, VoteResult};
 use super::servers::QuorumServers;
 use crate::fence::Fence;
 
-/// The bounds of one server's timeout for its vote. Between them it is a tenth of the ttl, so that a server that hangs
-/// costs little of the lease.
+/// The bounds of the time that the other servers have for their votes when a majority has replied. Between them it is a tenth of the
+/// ttl, so that a server that hangs costs little of the lease.
 const VOTE_TIMEOUT: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
-/// The timeout for one server's vote.
-pub(super) fn vote_timeout(ttl: Duration) -> Duration {
+fn vote_timeout(ttl: Duration) -> Duration {
     (ttl / 10).clamp(VOTE_TIMEOUT.0, VOTE_TIMEOUT.1)
 }
 
@@ -84,7 +83,7 @@ impl QuorumServers {
         let request = Arc::new(QuorumRequest::vote(claim, ttl, proposal));
         let vote_of = |(server, member): (usize, &RedisBackend)| {
             let (pending_claim, request) = (Arc::clone(&pending_claim), Arc::clone(&request));
-            request_vote(pending_claim, server, member.clone(), request, vote_timeout)
+            request_vote(pending_claim, server, member.clone(), request, timeout)
         };
         let mut votes = FanOut::new(
             self.members.iter().enumerate().map(vote_of),
@@ -92,11 +91,23 @@ impl QuorumServers {
             self.releases.tasks(),
         );
         let mut count = VoteCount::new(self.members.len(), self.quorum(), proposal);
-        // Needs no timeout, because each vote has one.
+        // Each vote has a timeout, so only the wait for the last ones needs a limit.
+        let (mut replies, mut limit) = (0, None);
         let result = loop {
-            match votes.next().await {
-                Some(vote) => self.count_vote(&mut count, vote),
-                None => break count.final_result(),
+            let vote = match limit {
+                None => Ok(votes.next().await),
+                Some(limit) => background.timeout_at(limit, votes.next()).await,
+            };
+            match vote {
+                Ok(Some(vote)) => self.count_vote(&mut count, vote),
+                Ok(None) => break count.final_result(),
+                Err(_) => self.count_vote(&mut count, Err(late_vote())),
+            }
+            replies += 1;
+            if replies == self.quorum() {
+                limit = Some(clock.now().plus(background.latency.at_least(vote_timeout)));
+            } else if replies == self.members.len() {
+                break count.result().unwrap_or_else(|| count.final_result());
             }
             if let Some(result) = count.result() {
                 break result;
@@ -165,6 +176,14 @@ impl QuorumServers {
 
 fn above(fence: Fence) -> Fence {
     Fence::from(fence.get() + 1)
+}
+
+fn late_vote() -> Failure {
+    Failure::new(
+        FailureKind::Transient,
+        Applied::Unknown,
+        "a server gave no reply in time; it hangs, is overloaded, or the network is down",
+    )
 }
 
 /// The failure of a server on which the claim does not hold the lock.

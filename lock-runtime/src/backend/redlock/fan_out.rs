@@ -9,7 +9,7 @@ use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
 use super::super::BoxFuture;
-use crate::background::runtime::BackgroundRuntime;
+use crate::background::runtime::{BackgroundRuntime, boxed};
 
 pub(super) struct FanOut<T: Send + 'static> {
     in_flight: FuturesUnordered<BoxFuture<'static, T>>,
@@ -51,7 +51,7 @@ impl<T: Send + 'static> Drop for FanOut<T> {
         // On the caller's runtime, because a change of threads costs more than the rest of a request. If that runtime ends, a
         // release goes on in the background, and the release of a claim deals with its votes.
         match Handle::try_current() {
-            Ok(runtime) => drop(runtime.spawn(rest)),
+            Ok(runtime) => drop(runtime.spawn(boxed(rest))),
             Err(_) => drop(self.background.spawn(rest)),
         }
     }

@@ -100,7 +100,7 @@ impl QuorumServers {
             restart_guard: Arc::clone(&self.restart_guard),
             data_loss_epoch: Arc::clone(&self.data_loss_epoch),
             background: self.background.clone(),
-            claims: std::sync::Mutex::default(),
+            claims: Default::default(),
             releases: self.releases.clone(),
             proposals: FenceProposals::new(Clock::Real),
         }
@@ -150,7 +150,10 @@ impl QuorumServers {
     pub(super) async fn add_waiting(&self, held: &mut [HeldLock]) {
         let names: Vec<&str> = held.iter().map(|held| &*held.name).collect();
         let members = self.members.iter();
-        let counts = join_all(members.map(|member| member.count_subscribers(&names, WAITING_TIMEOUT))).await;
+        let timeout = self.background().map_or(WAITING_TIMEOUT, |background| {
+            background.latency.at_least(WAITING_TIMEOUT)
+        });
+        let counts = join_all(members.map(|member| member.count_subscribers(&names, timeout))).await;
         for (index, held) in held.iter_mut().enumerate() {
             let most = counts.iter().filter_map(|counts| counts.get(index)).max();
             let unknown = WaitingProcess {

@@ -51,7 +51,7 @@ mod renew;
 mod servers;
 mod wakeup;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ::url::Url;
@@ -124,7 +124,7 @@ impl RedlockBackend {
             restart_guard,
             members,
             data_loss_epoch,
-            claims: Mutex::default(),
+            claims: Default::default(),
             releases: ReleaseRetries::new(background.clone()),
             proposals: FenceProposals::new(clock),
             background,

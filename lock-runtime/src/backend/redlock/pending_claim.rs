@@ -1,8 +1,8 @@
 //! What each server may know of one claim.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use super::super::redis::Connection;
+
+use crate::mutex::Mutex;
 
 pub(super) struct PendingClaim {
     /// A std mutex, held for a move.
@@ -39,13 +39,9 @@ impl PendingClaim {
         }
     }
 
-    fn votes(&self) -> MutexGuard<'_, Votes> {
-        self.votes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that a request will be sent on this connection. Returns false if it must not be sent any more.
     pub(super) fn begin_vote(&self, server: usize, connection: &Connection) -> bool {
-        let mut votes = self.votes();
+        let mut votes = self.votes.lock();
         if !votes.is_released {
             votes.requests[server] = VoteRequest::InFlight(connection.clone());
         }
@@ -54,17 +50,17 @@ impl PendingClaim {
 
     /// Forbids all requests from now on. Returns true if this server has never got one.
     pub(super) fn release(&self, server: usize) -> bool {
-        let mut votes = self.votes();
+        let mut votes = self.votes.lock();
         votes.is_released = true;
         matches!(votes.requests[server], VoteRequest::NotSent)
     }
 
     pub(super) fn vote(&self, server: usize) -> VoteRequest {
-        self.votes().requests[server].clone()
+        self.votes.lock().requests[server].clone()
     }
 
     pub(super) fn set_vote(&self, server: usize, request: VoteRequest) {
         // Dropped without the mutex: the drop of a connection wakes its task.
-        let _former = std::mem::replace(&mut self.votes().requests[server], request);
+        let _former = std::mem::replace(&mut self.votes.lock().requests[server], request);
     }
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::super::redis::{QuorumRequest, RedisBackend};
-use super::super::{Backend, Claim, Failure, Renewed};
-use super::acquire::{request_vote, vote_timeout};
+use super::super::{Backend, Claim, Failure, REPLY_TIMEOUT, Renewed};
+use super::acquire::request_vote;
 use super::fan_out::FanOut;
 use super::no_majority;
 use super::quorum::RenewalCount;
@@ -60,7 +60,13 @@ impl QuorumServers {
             if let (Some(pending_claim), Ok(background)) = (pending_claim, self.background()) {
                 let (member, request) = (self.members[server].clone(), Arc::clone(&request));
                 // The next renewal shows the result.
-                background.spawn(request_vote(pending_claim, server, member, request, vote_timeout(ttl)));
+                background.spawn(request_vote(
+                    pending_claim,
+                    server,
+                    member,
+                    request,
+                    ttl.min(REPLY_TIMEOUT),
+                ));
             }
         }
     }

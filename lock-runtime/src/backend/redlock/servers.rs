@@ -1,7 +1,7 @@
 //! The independent servers of one manager, and the claims on them.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -13,6 +13,7 @@ use super::fence_proposer::FenceProposals;
 use super::pending_claim::PendingClaim;
 use super::quorum::VoteCount;
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
+use crate::mutex::Mutex;
 
 pub(super) struct QuorumServers {
     pub(super) members: Vec<RedisBackend>,
@@ -44,7 +45,7 @@ impl QuorumServers {
     }
 
     pub(super) fn claims(&self) -> MutexGuard<'_, HashMap<Uuid, Arc<PendingClaim>>> {
-        self.claims.lock().unwrap_or_else(PoisonError::into_inner)
+        self.claims.lock()
     }
 
     /// Adds a vote to the count. A claim that this manager has released is no rival, though a server that is late still stores it.

@@ -2,11 +2,12 @@
 //! [`LeaseInner::mark_lost`], and at its deadline in `state_at`.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::backend::{Claim, Failure, FailureKind, Renewed};
@@ -16,6 +17,7 @@ use crate::error::LostReason;
 use crate::fence::Fence;
 use crate::key::Key;
 use crate::metrics::HoldMetrics;
+use crate::mutex::Mutex;
 use crate::options::{LeaseOptions, StoppedBy};
 use crate::shared::Shared;
 use crate::shared::outage_log::{FailingOperation, FailureGuard};
@@ -169,7 +171,7 @@ impl LeaseInner {
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock()
     }
 
     /// Returns the state now. A lease is lost from its deadline on. This only records the loss; the renewal task, which
@@ -354,12 +356,14 @@ pub(crate) struct NewLease {
 }
 
 /// Limits how often a lease may be handed to waiters of this process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) struct HandOffBudget {
     /// The number of further leases from the same grant. Each takes the next of its fences.
     pub(crate) left: u64,
     /// No hand-off from this moment on, because other processes wait, too.
     pub(crate) until: BootInstant,
+    /// `Some` if the last waiter got this lease. Cancelled when the backend has no queue position any more that nobody needs.
+    pub(crate) position_released: Option<CancellationToken>,
 }
 
 impl HandOffBudget {
@@ -367,6 +371,7 @@ impl HandOffBudget {
     pub(crate) const NONE: Self = Self {
         left: 0,
         until: BootInstant::from_nanos(0),
+        position_released: None,
     };
 }
 
@@ -420,7 +425,7 @@ impl LeaseInner {
     /// Logs a late renewal. Many late renewals lead to one event.
     fn warn_late(&self, now: BootInstant, late: Duration) {
         let is_due = {
-            let mut throttle = self.shared.late_renewals.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut throttle = self.shared.late_renewals.lock();
             throttle.is_due(now)
         };
         if is_due {
@@ -436,7 +441,7 @@ impl LeaseInner {
         }
     }
 
-    /// Returns the timeout for a renewal that is sent `now`. After a timeout there is still time for a second renewal
+    /// Returns after which time without a reply a renewal that is sent `now` is repeated. There is still time for the second one
     /// before the deadline.
     pub(crate) fn request_timeout(&self, now: BootInstant) -> Duration {
         const LONGEST: Duration = Duration::from_secs(1);
@@ -457,7 +462,8 @@ impl LeaseInner {
         match reply {
             Ok(Renewed::Extended) if is_held => {
                 margin = progress.deadline.since(now);
-                progress.deadline = deadline(sent, self.options.ttl);
+                // The reply to a later renewal may have come first.
+                progress.deadline = progress.deadline.max(deadline(sent, self.options.ttl));
                 progress.schedule_renewal(next_renewal(sent, &self.options));
                 renewed = true;
             }

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -21,6 +21,7 @@ use crate::backend::job_store::{
 };
 use crate::error::{LockError, LostReason};
 use crate::manager::LockManager;
+use crate::mutex::Mutex;
 
 /// The bounds of the random delay before a lock is watched again, after another caller was faster than this one.
 const RETRY_DELAY_MS: (u64, u64) = (20, 100);
@@ -48,7 +49,7 @@ impl WorkerContext {
 
     /// Logs a warning for the first unsupported call of each function, and not for each of a thousand calls.
     fn report_unsupported(&self, function: &str, reason: &str) {
-        let mut reported = self.reported_functions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reported = self.reported_functions.lock();
         let is_new = reported.insert(function.to_owned());
         drop(reported);
         if is_new {

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tokio::task::AbortHandle;
@@ -11,11 +11,12 @@ use uuid::Uuid;
 
 use super::super::store_client::{JobStoreClient, RetryLimits};
 use crate::backend::job_store::{CallState, FindReply};
-use crate::backend::{Failure, FailureKind, SubscribeTo};
+use crate::backend::{Failure, FailureKind, REPLY_TIMEOUT, SubscribeTo};
 use crate::background::backoff::doubling_delays;
+use crate::background::runtime::boxed;
+use crate::mutex::Mutex;
 
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_millis(500);
-const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// After this time, a watch checks that its job still waits.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -60,7 +61,7 @@ impl LockWatches {
             id,
         };
         // Without the mutex: a runtime that has ended drops the task at once, and `WatchedLock::drop` needs the mutex.
-        let watching = tokio::spawn(async move {
+        let watching = tokio::spawn(boxed(async move {
             sleep(delay).await;
             let mut delays = doubling_delays();
             while let Err(failure) = make_due_when_free(&watched, &name).await {
@@ -74,7 +75,7 @@ impl LockWatches {
                 watched.watches.client.record_failure(&failure);
                 sleep(delays.next().unwrap_or(REPLY_TIMEOUT)).await;
             }
-        });
+        }));
         match self.0.tasks().get_mut(&id) {
             Some(task) => *task = Some(watching.abort_handle()),
             // The watch has ended already, or all watches were ended.
@@ -105,7 +106,7 @@ impl Drop for EndAllWatches {
 
 impl LockWatchesShared {
     fn tasks(&self) -> MutexGuard<'_, HashMap<Uuid, Option<AbortHandle>>> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tasks.lock()
     }
 }
 
@@ -127,7 +128,11 @@ async fn make_due_when_free(watched: &WatchedLock, name: &str) -> Result<(), Fai
     let mut subscription = client.backend().subscribe(SubscribeTo::Release(name));
     loop {
         // Subscribe first, then read the holder: otherwise a release between the two is missed.
-        let _subscribed = timeout(SUBSCRIBE_TIMEOUT, subscription.ready()).await;
+        let _subscribed = timeout(
+            client.background().latency.at_least(SUBSCRIBE_TIMEOUT),
+            subscription.ready(),
+        )
+        .await;
         let Some(holder) = client.backend().inspect(name, REPLY_TIMEOUT).await? else {
             break;
         };

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
@@ -22,6 +22,8 @@ use crate::backend::job_store::{
 };
 use crate::backend::{Failure, SubscribeTo};
 use crate::background::backoff::doubling_delays;
+use crate::background::runtime::boxed;
+use crate::mutex::Mutex;
 use crate::shared::outage_log::{FailingOperation, FailureGuard};
 
 /// The server does nothing else for the queue while it leases, and Redis leases no more in one request.
@@ -85,7 +87,7 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
         }
         let reply = poller.poll(room.min(JOBS_PER_POLL), &shared.owner).await;
         for (lease, job) in reply.leased {
-            running.spawn(run_job(Arc::clone(&context), lease, job));
+            running.spawn(boxed(run_job(Arc::clone(&context), lease, job)));
         }
         for upcoming in reply.upcoming {
             watches.watch(upcoming.id, &upcoming.group, Duration::ZERO);

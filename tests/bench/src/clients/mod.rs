@@ -1,6 +1,5 @@
 //! The libraries that are compared, behind one trait.
 
-mod commands;
 mod distributed_lock;
 mod grant;
 mod ours;
@@ -11,7 +10,6 @@ use std::future::Future;
 
 use anyhow::Result;
 
-pub(crate) use commands::Commands;
 pub(crate) use distributed_lock::DistributedLock;
 pub(crate) use grant::Grant;
 pub(crate) use ours::{ByHand, Ours, PERMITS, Together, manager};

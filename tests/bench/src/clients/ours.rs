@@ -44,7 +44,11 @@ fn url(servers: &[String]) -> String {
 /// With and without hand-over: the one place that knows how it is switched off.
 pub(crate) async fn manager(servers: &[String], hand_over: bool) -> Result<LockManager> {
     // Without a namespace, so that keys are on the server as every other library has them.
-    let builder = LockManager::builder().url(url(servers)).namespace("");
+    // No other client polls, so the lock need not be left free.
+    let builder = LockManager::builder()
+        .url(url(servers))
+        .namespace("")
+        .turns_for_pollers(false);
     Ok(builder.hand_over(hand_over).connect().await?)
 }
 

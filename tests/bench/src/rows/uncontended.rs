@@ -9,9 +9,8 @@ use crate::report::{Check, Row};
 
 const RAW: &str = "raw redis";
 const OURS: &str = "ours, annotated";
-const CLIENTS: [(&str, Kind); 6] = [
+const CLIENTS: [(&str, Kind); 5] = [
     (RAW, Kind::Raw),
-    ("raw redis, our commands", Kind::Commands),
     (OURS, Kind::Ours),
     ("ours, acquire and release", Kind::OursByHand),
     ("rslock", Kind::Rslock),

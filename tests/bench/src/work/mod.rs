@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use serde::Serialize;
 
-use crate::clients::{self, ByHand, Client, Commands, DistributedLock, Grant, Ours, Raw, RawMajority, Together};
+use crate::clients::{self, ByHand, Client, DistributedLock, Grant, Ours, Raw, RawMajority, Together};
 use crate::clock;
 use crate::job::{Aborted, Job, Kind, Outcome, Task};
 
@@ -56,7 +56,6 @@ async fn dispatch(job: Job) -> Result<Outcome> {
     match job.client {
         Kind::Raw if servers.len() > 1 => run(RawMajority::open(servers, job.rtt).await?, &job).await,
         Kind::Raw => run(Raw::open(&first, job.rtt).await?, &job).await,
-        Kind::Commands => run(Commands::open(&first, job.rtt).await?, &job).await,
         Kind::Ours => run(Ours::open(servers, true).await?, &job).await,
         Kind::OursWithoutHandOver => run(Ours::open(servers, false).await?, &job).await,
         Kind::OursByHand => run(ByHand::open(servers).await?, &job).await,

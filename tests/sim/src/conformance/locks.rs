@@ -188,7 +188,9 @@ pub(super) fn votes() -> Vec<Case> {
 }
 
 pub(super) fn others() -> Vec<Case> {
-    let release = |claim: &str, remaining: &str, channel: &str| eval("release", &[LOCK], &[claim, remaining, channel]);
+    let release = |claim: &str, remaining: &str, channel: &str| {
+        eval("release_without_queue", &[LOCK], &[claim, remaining, channel])
+    };
     let inspect = || eval("inspect", &[LOCK], &[]);
     vec![
         Case::new(
@@ -286,7 +288,7 @@ pub(super) fn others() -> Vec<Case> {
 pub(super) fn results() -> Vec<Case> {
     let remember = |claim: &str, result: &str, ttl: &str| {
         let keys = ["lock:a", "fences", "waiters", "result"];
-        eval("release_with_result", &keys, &[claim, "0", "", result, ttl])
+        eval("release_with_result", &keys, &[claim, "0", "", result, ttl, "0"])
     };
     vec![
         Case::new(

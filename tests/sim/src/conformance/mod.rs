@@ -212,14 +212,12 @@ pub fn library_script(name: &str) -> String {
     let read = |file: &str| std::fs::read_to_string(folder.join(file)).expect(file);
     // The statics are private. Their declarations say which files make up each script.
     let (module, start) = (read("mod.rs"), format!("static {}:", name.to_uppercase()));
-    let declaration = module.split_once(&start).and_then(|(_, rest)| rest.split(';').next());
-    declaration
+    let between = |start: &str, end| module.split_once(start).and_then(|(_, rest)| rest.split(end).next());
+    let libraries = between("(with_wait_queues, $entry:literal)", "$entry").expect("the rule of the macro");
+    let declaration = between(&start, ";")
         .expect(&start)
-        .split('"')
-        .skip(1)
-        .step_by(2)
-        .map(read)
-        .collect()
+        .replace("with_wait_queues", libraries);
+    declaration.split('"').skip(1).step_by(2).map(read).collect()
 }
 
 /// A call of a script of the library.

@@ -15,7 +15,18 @@ fn acquire_with(claim: &str, fences: &str, valid_for: &str) -> Step {
     eval(
         "acquire_or_wait",
         &KEYS,
-        &[claim, "8000", fences, "4000", valid_for, "a:granted:1", "1", "2", "0"],
+        &[
+            claim,
+            "8000",
+            fences,
+            "0",
+            "4000",
+            valid_for,
+            "a:granted:1",
+            "1",
+            "2",
+            fences,
+        ],
     )
 }
 
@@ -23,10 +34,13 @@ fn release(claim: &str) -> Step {
     eval("release", &KEYS, &[claim, "0", "free"])
 }
 
-/// The second step of a release by plain commands.
+/// The release of a claim that has lost the lock, or whose earlier release has deleted it.
 fn grant_next() -> Step {
-    eval("grant_next", &KEYS, &["", "free"])
+    release("gone")
 }
+
+/// A value of this library.
+const OURS: &str = "0-0-0-0-1 m\tf\t5";
 
 fn hold() -> Step {
     ask("SET lock:a me PX 5000")
@@ -159,7 +173,50 @@ pub(super) fn queue() -> Vec<Case> {
 }
 
 pub(super) fn releases() -> Vec<Case> {
+    let with_gaps = |claim| eval("release", &[&KEYS[..], &["gap"]].concat(), &[claim, "0", "free"]);
     vec![
+        Case::new(
+            "a waiter marks a value of this library once, and keeps its expiry; only the conditional delete fails then",
+            [
+                words(&["SET", "lock:a", OURS, "PX", "5000"]),
+                acquire("a"),
+                acquire("b"),
+                ask("GET lock:a"),
+                ask("PTTL lock:a"),
+                ask("SET other x"),
+                eval("delete_if_equal", &["lock:a", "other"], &[OURS, "x"]),
+                eval("renew", &["lock:a"], &[OURS, "7000"]),
+                eval("acquire", &KEYS[..2], &[OURS, "6000", "1"]),
+                ask("GET lock:a"),
+                release(OURS),
+                acquire("b"),
+                ask("GET lock:a"),
+            ],
+        ),
+        Case::new(
+            "when a gap is due, the lock stays free until it ends",
+            [
+                subscribe(),
+                hold(),
+                acquire("a"),
+                acquire("b"),
+                with_gaps("me"),
+                Message(1),
+                Message(1),
+                ask("PTTL gap"),
+                ask("SET gap 1"),
+                with_gaps("a"),
+                Message(1),
+                Message(1),
+                acquire("c"),
+                ask("EXISTS lock:a"),
+                ask("SET timer x PX 111"),
+                UntilGone("timer"),
+                acquire("b"),
+                with_gaps("b"),
+                ask("GET lock:a"),
+            ],
+        ),
         Case::new(
             "a release gives the lock to the first waiter, with the ttl of a grant, and notifies it and the next one",
             [
@@ -201,7 +258,7 @@ pub(super) fn releases() -> Vec<Case> {
             [
                 on(1, "SUBSCRIBE free"),
                 ask("SET lock:a me PX 5000"),
-                eval("release", &["lock:a"], &["me", "0", ""]),
+                eval("release_without_queue", &["lock:a"], &["me", "0", ""]),
                 ask("PUBLISH free last"),
                 Message(1),
             ],
@@ -375,14 +432,14 @@ pub(super) fn errors() -> Vec<Case> {
                 eval(
                     "acquire_or_wait",
                     &KEYS,
-                    &["me", "0", "1", "4000", "9000", "a:granted:1", "1", "2", "0"],
+                    &["me", "0", "1", "0", "4000", "9000", "a:granted:1", "1", "2", "1"],
                 ),
                 ask("EXISTS lock:a"),
                 hold(),
                 eval(
                     "acquire_or_wait",
                     &KEYS,
-                    &["me", "x", "1", "4000", "9000", "a:granted:1", "1", "2", "0"],
+                    &["me", "x", "1", "0", "4000", "9000", "a:granted:1", "1", "2", "1"],
                 ),
                 ask("PTTL lock:a"),
             ],

@@ -8,8 +8,8 @@ use crate::server::layout::{belongs_to_waiters, identity, is_lock, is_reserved, 
 
 /// The time for which a shutdown goes on to release claims whose requests got no reply.
 const LAST_CALL: Duration = Duration::from_millis(1_500);
-/// For how many ms a lock without a holder may be kept for a waiter that was notified.
-const RESERVED_MS: i64 = 200;
+/// For how many ms a lock without a holder may be kept for a waiter that was notified, if its replies are slow.
+const RESERVED_MS: i64 = 3_000;
 
 impl Observer {
     /// Judges a new hold: its servers gave it the fence, which is the largest so far, and nobody believes to hold the lock who

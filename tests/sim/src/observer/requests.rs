@@ -66,12 +66,11 @@ impl Observer {
     /// A grant makes a claim a holder, or stores a holder again and gives it new fences.
     fn note_grants(&mut self, server: usize, name: &str, done: &Done) {
         let mut unfenced = self.unfenced.remove(&(server, done.session)).unwrap_or_default();
-        // Plain commands take locks first. The next request of the connection draws the fence, if it is for no other claim.
-        if done.name != "set" {
+        // A pipeline takes its locks first. The next request of the connection that draws a fence for no claim is its end.
+        let fences = fences_in(&done.reply, &done.writes).filter(|_| done.claims().next().is_none());
+        if fences.is_some() || done.name == "xadd" {
             for holder in unfenced.drain(..) {
-                if done.claims().next().is_none()
-                    && let Some(fences) = fences_in(&done.reply, &done.writes)
-                {
+                if let Some(fences) = fences.clone() {
                     self.voted(server, &holder.lock, &holder.claim, fences, done.at);
                 }
             }

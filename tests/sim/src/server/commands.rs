@@ -239,13 +239,14 @@ fn is_trimmed(options: &[Vec<u8>]) -> bool {
 fn set(data: &mut View<'_>, key: &[u8], value: &[u8], options: &[Vec<u8>]) -> Result<Reply, String> {
     const SYNTAX: &str = "ERR syntax error";
     data.need_memory()?;
-    let (mut ttl, mut must_exist, mut returns_old) = (None, None, false);
+    let (mut ttl, mut must_exist, mut returns_old, mut keeps_ttl) = (None, None, false, false);
     let mut options = options.iter();
     while let Some(option) = options.next() {
         match option.to_ascii_lowercase().as_slice() {
             b"nx" if must_exist != Some(true) => must_exist = Some(false),
             b"xx" if must_exist != Some(false) => must_exist = Some(true),
             b"get" => returns_old = true,
+            b"keepttl" => keeps_ttl = true,
             b"px" => ttl = Some(options.next().ok_or(SYNTAX)?.as_slice()),
             _ => return Err(SYNTAX.to_owned()),
         }
@@ -260,6 +261,10 @@ fn set(data: &mut View<'_>, key: &[u8], value: &[u8], options: &[Vec<u8>]) -> Re
     if must_exist.is_some_and(|must_exist| must_exist != data.exists(key)) {
         return Ok(old);
     }
-    data.set(key, value, ttl)?;
+    if keeps_ttl && data.exists(key) {
+        data.replace(key, value);
+    } else {
+        data.set(key, value, ttl)?;
+    }
     Ok(if returns_old { old } else { Reply::OK })
 }

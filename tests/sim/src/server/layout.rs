@@ -92,9 +92,9 @@ pub(crate) fn is_wait_queue(name: &[u8]) -> bool {
     name.starts_with(b"lock:distributed-lock:waiters:")
 }
 
-/// Whether the key is a wait queue, or the mark of a process that watches a lock.
+/// Whether the key is a wait queue, or the time of its next gap.
 pub(crate) fn belongs_to_waiters(name: &[u8]) -> bool {
-    is_wait_queue(name) || name.starts_with(b"lock:distributed-lock:watched:")
+    is_wait_queue(name) || name.starts_with(b"lock:distributed-lock:gap:")
 }
 
 /// The lock whose holders are in the set with this name. `None`: it is no such set.

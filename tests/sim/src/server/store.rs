@@ -157,6 +157,14 @@ impl View<'_> {
         Ok(())
     }
 
+    /// SET with KEEPTTL, of a key that exists.
+    pub(super) fn replace(&mut self, key: &[u8], value: &[u8]) {
+        self.log.stored(key, value);
+        if let Some(entry) = self.store.0.get_mut(&(self.database, key.to_vec())) {
+            entry.value = Value::Text(value.to_vec());
+        }
+    }
+
     /// DELIFEQ. Returns whether the key had the value, and is deleted.
     pub(super) fn del_if_equal(&mut self, key: &[u8], value: &[u8]) -> Result<bool, String> {
         self.need_no_memory();

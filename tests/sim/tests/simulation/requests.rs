@@ -155,15 +155,16 @@ async fn a_set_that_returns_a_value_is_no_grant() {
 }
 
 #[tokio::test]
-async fn only_the_next_command_of_the_same_session_makes_the_fence() {
+async fn only_a_later_entry_of_the_same_session_makes_the_fence() {
     let (guard, fence) = lease().await;
     let mut world = World::new();
     world.prepare_fence(fence);
     world.take(MINE);
-    world.send(&["EXISTS", QUEUE]);
+    // The rest of its pipeline.
+    world.send(&["PTTL", LOCK]);
     world.make_fence();
     world.hold(0, &guard);
-    world.assert_wrong(&[NOT_GRANTED, NOT_STORED]);
+    world.assert_wrong(&[]);
 
     let mut world = World::new();
     world.prepare_fence(fence);
@@ -312,35 +313,24 @@ async fn a_released_claim_is_no_hold_any_more() {
     let (guard, fence) = lease().await;
     let mut world = World::with(Version::REDIS_7_0);
     world.acquire(MINE, fence);
-    assert_eq!(world.send_script("release", 1, &[LOCK, MINE, "0", ""]), Reply::Int(1));
+    assert_eq!(
+        world.send_script("release_without_queue", 1, &[LOCK, MINE, "0", ""]),
+        Reply::Int(1)
+    );
     world.hold(0, &guard);
     world.assert_wrong(&[NOT_GRANTED, NOT_STORED]);
 }
 
 #[tokio::test]
-async fn the_second_step_of_a_release_grants_the_lock_to_a_waiter() {
+async fn a_release_grants_the_lock_to_a_waiter() {
     let (guard, fence) = lease().await;
     let mut world = World::new();
     world.take(THEIRS);
-    let wait = [
-        LOCK,
-        FENCES,
-        QUEUE,
-        MINE,
-        "5000",
-        "1",
-        "5000",
-        "5000",
-        "a:granted:1",
-        "1",
-        "1",
-        "0",
-    ];
+    let position = ["5000", "5000", "a:granted:1", "1", "1", "1"];
+    let wait = [&[LOCK, FENCES, QUEUE, MINE, "5000", "1", "0"], &position[..]].concat();
     world.send_script("acquire_or_wait", 3, &wait);
-    world.send(&["DELIFEQ", LOCK, THEIRS]);
-    assert_eq!(world.send(&["EXISTS", QUEUE]), Reply::Int(1));
     world.prepare_fence(fence);
-    world.send_script("grant_next", 3, &[LOCK, FENCES, QUEUE, "", "free"]);
+    world.send_script("release", 3, &[LOCK, FENCES, QUEUE, THEIRS, "0", "free"]);
     world.hold(0, &guard);
     world.assert_wrong(&[]);
 }
@@ -368,20 +358,20 @@ fn a_lock_that_was_taken_after_the_last_release_of_a_shutdown_may_be_left() {
 
 #[test]
 fn what_belongs_to_waiters_must_have_a_time_to_live() {
-    let watched = "lock:distributed-lock:watched:{0}:k0";
+    let gap = "lock:distributed-lock:gap:{0}:k0";
     let mut world = World::new();
-    world.send(&["SET", watched, "1", "PX", "5000"]);
+    world.send(&["SET", gap, "1", "PX", "5000"]);
     world.make_fence();
     world
         .observer
         .no_lock_for_ever(&[&world.server], Duration::from_secs(5), world.now);
     world.assert_wrong(&[]);
-    world.send(&["SET", watched, "1"]);
+    world.send(&["SET", gap, "1"]);
     world.send(&["RPUSH", QUEUE, "x"]);
     world
         .observer
         .no_lock_for_ever(&[&world.server], Duration::from_secs(5), world.now);
-    world.assert_wrong(&["waiters", "watched"]);
+    world.assert_wrong(&["gap", "waiters"]);
 }
 
 #[test]
@@ -410,7 +400,7 @@ async fn a_claim_is_given_up_by_a_release_that_deletes_nothing() {
     let (guard, fence) = lease().await;
     // The release overtakes the acquire.
     let mut world = World::new();
-    world.send_script("release", 1, &[LOCK, MINE, "0", ""]);
+    world.send_script("release_without_queue", 1, &[LOCK, MINE, "0", ""]);
     world.acquire(MINE, fence);
     world.hold(0, &guard);
     world.assert_wrong(&[NOT_GRANTED, NOT_STORED]);
@@ -418,7 +408,7 @@ async fn a_claim_is_given_up_by_a_release_that_deletes_nothing() {
     // The lock stays taken for a while.
     let mut world = World::new();
     world.acquire(MINE, fence);
-    world.send_script("release", 1, &[LOCK, MINE, "1000", ""]);
+    world.send_script("release_without_queue", 1, &[LOCK, MINE, "1000", ""]);
     world.hold(0, &guard);
     world.assert_wrong(&[NOT_GRANTED, NOT_STORED]);
 }

@@ -49,40 +49,45 @@ fn assert_found(reaches_bug: fn(&Plan) -> bool, from: &'static str, to: &'static
 
 #[test]
 fn a_release_without_the_token_check_fails_a_seed() {
-    for plans in [one_server, redlock] {
-        assert_found(plans, "if held == ARGV[1] and", "if held and", ENDED);
-    }
+    assert_found(one_server, "if is_held_by(held, value) and", "if held and", ENDED);
+    assert_found(
+        redlock,
+        "if not is_held_by(held, value) then",
+        "if not held then",
+        ENDED,
+    );
+    assert_found(one_server, "keys[i]) == values[i] then", "keys[i]) then", ENDED);
 }
 
 #[test]
 fn a_release_that_keeps_the_lock_without_the_token_check_fails_a_seed() {
     assert_found(
         redlock,
-        "if held == ARGV[1] then",
-        "if held then",
+        "if not is_held_by(held, value) then",
+        "if not held or stay_ms == '0' and held ~= value then",
         "the hold of another claim",
     );
 }
 
 #[test]
 fn a_release_to_the_next_waiter_without_the_token_check_fails_a_seed() {
-    assert_found(one_server, "\nif not is_mine(held) then", "\nif not held then", ENDED);
+    assert_found(one_server, "if is_own(held) then", "if held then", ENDED);
 }
 
 #[test]
 fn a_release_of_one_of_several_holders_without_the_token_check_fails_a_seed() {
     assert_found(
         sharing,
-        "own = own_value()",
-        "own = redis.call('ZRANGE', holders, 0, 0)[1]",
+        "own_end = tonumber(redis.call('ZSCORE', lock.holders, value))",
+        "value, own_end = redis.call('ZRANGE', lock.holders, 0, 0)[1] or value, now",
         ENDED,
     );
-    assert_found(sharing, "  if not is_mine(held) then", "  if false then", ENDED);
+    assert_found(sharing, "if not is_own(held) then", "if false then", ENDED);
 }
 
 #[test]
 fn a_renewal_without_the_token_check_fails_a_seed() {
-    assert_found(redlock, "if held == ARGV[i] then", "if held then", CHANGED);
+    assert_found(redlock, "if is_held_by(held, ARGV[i]) then", "if held then", CHANGED);
 }
 
 #[test]
@@ -97,13 +102,12 @@ fn a_renewal_of_one_of_several_holders_without_the_token_check_fails_a_seed() {
 
 #[test]
 fn an_acquire_that_ignores_the_holder_fails_a_seed() {
-    for plans in [one_server, redlock] {
-        assert_found(plans, "ARGV[1], 'NX', 'PX'", "ARGV[1], 'PX'", ENDED);
-    }
-    assert_found(one_server, "if not held or is_mine(held) then", "if true then", ENDED);
+    assert_found(one_server, "value, 'NX', 'PX'", "value, 'PX'", ENDED);
+    assert_found(redlock, "ARGV[1], 'NX', 'PX'", "ARGV[1], 'PX'", ENDED);
+    assert_found(one_server, "if not (held or gap_ms) or", "if true or", ENDED);
     assert_found(
         sharing_from::<12>,
-        "not held or is_compatible(mode, mode_of(held))",
+        "not lock.held or queues.is_compatible(mode, mode_of(lock.held))",
         "true",
         "two holders at once",
     );
@@ -111,5 +115,10 @@ fn an_acquire_that_ignores_the_holder_fails_a_seed() {
 
 #[test]
 fn an_acquire_that_ignores_the_number_of_permits_fails_a_seed() {
-    assert_found(sharing_from::<30>, "can and count < most", "can", "too many holders");
+    assert_found(
+        sharing_from::<30>,
+        "count < (permits or mode and math.huge or 1)",
+        "true",
+        "too many holders",
+    );
 }

@@ -9,7 +9,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use uuid::Uuid;
@@ -24,6 +24,7 @@ use super::locks::LockTable;
 use super::ready;
 use crate::background::clock::{BootInstant, Clock};
 use crate::key::RESERVED_PREFIX;
+use crate::mutex::Mutex;
 
 /// The job store of one namespace.
 pub(super) struct MemoryJobStore {
@@ -53,12 +54,7 @@ impl Default for NamespaceJobs {
 
 impl NamespaceJobs {
     pub(super) fn has_jobs(&self) -> bool {
-        !self
-            .table
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .jobs
-            .is_empty()
+        !self.table.lock().jobs.is_empty()
     }
 }
 
@@ -95,7 +91,7 @@ impl MemoryJobStore {
 
     fn table(&self) -> MutexGuard<'_, JobTable> {
         // The table is consistent even if the mutex is poisoned: no operation panics in the middle of a change.
-        self.jobs.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.jobs.table.lock()
     }
 }
 

@@ -250,18 +250,36 @@ BEGIN
   RETURN CASE result WHEN 'exhausted' THEN result ELSE 'settled' END;
 END $$;
 
--- It reads all jobs, so the planner may choose how.
-CREATE OR REPLACE FUNCTION distributed_lock.count_jobs(queue text, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql
-SET enable_seqscan = on SET enable_bitmapscan = on SET plan_cache_mode = force_custom_plan AS $$
+-- Counts the jobs in a state whose `state_at` is in a range, at most `max_count`. NULL: all.
+CREATE OR REPLACE FUNCTION distributed_lock.count_state(queue text, wanted text, max_count bigint = NULL,
+  after timestamptz = '-infinity', until timestamptz = 'infinity') RETURNS bigint LANGUAGE plpgsql STABLE AS $$
 BEGIN
-  RETURN (SELECT jsonb_build_object('now_us', epoch_us(clock),
-    'due', count(*) FILTER (WHERE state = 'waiting' AND state_at <= clock),
-    'delayed', count(*) FILTER (WHERE state = 'waiting' AND state_at > clock),
-    'running', count(*) FILTER (WHERE state = 'running'),
-    'unsupported', count(*) FILTER (WHERE state = 'unsupported'),
-    'dead', count(*) FILTER (WHERE state = 'dead'),
-    'oldest_due_ms', to_ms(clock - min(state_at) FILTER (WHERE state = 'waiting' AND state_at <= clock)))
-    FROM job WHERE namespace = queue);
+  RETURN (SELECT count(*) FROM (
+    SELECT FROM job WHERE namespace = queue AND state = wanted AND state_at > after AND state_at <= until ORDER BY state_at LIMIT max_count) found);
+END $$;
+
+-- A backlog is not read: it is what the other jobs leave of the namespace's count. STABLE, so that all queries have one snapshot.
+CREATE OR REPLACE FUNCTION distributed_lock.count_jobs(queue text, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql STABLE AS $$
+DECLARE
+  backlog CONSTANT bigint := 10000;
+  due bigint := count_state(queue, 'waiting', backlog, until => clock);
+  delayed bigint := count_state(queue, 'waiting', CASE WHEN due < backlog THEN backlog END, after => clock);
+  running bigint := count_state(queue, 'running');
+  unsupported bigint := count_state(queue, 'unsupported');
+  waiting bigint;
+BEGIN
+  IF due = backlog OR delayed = backlog THEN
+    waiting := (SELECT jobs FROM namespace WHERE name = queue) + (SELECT count(*) FROM job WHERE namespace = queue AND is_new)
+      - running - unsupported;
+    IF due = backlog THEN
+      due := greatest(due, waiting - delayed);
+    ELSE
+      delayed := greatest(delayed, waiting - due);
+    END IF;
+  END IF;
+  RETURN jsonb_build_object('now_us', epoch_us(clock), 'due', due, 'delayed', delayed, 'running', running, 'unsupported', unsupported,
+    'dead', count_state(queue, 'dead'), 'oldest_due_ms', to_ms(clock - (
+      SELECT state_at FROM job WHERE namespace = queue AND state = 'waiting' AND state_at <= clock ORDER BY state_at LIMIT 1)));
 END $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.list_jobs(request jsonb, queue text, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$

@@ -1,3 +1,39 @@
+-- See the table `horizon`. The newest row comes first, so the search ends there.
+CREATE OR REPLACE FUNCTION distributed_lock.horizon_of(lock_name text) RETURNS bigint LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  RETURN coalesce((SELECT number FROM horizon WHERE name = lock_name ORDER BY number DESC LIMIT 1), 0);
+END $$;
+
+-- The condition for the holders or waiters of a lock, from the number `low` on. The planner inlines these functions.
+CREATE OR REPLACE FUNCTION distributed_lock.is_of(name text, number bigint, lock_name text, low bigint) RETURNS boolean LANGUAGE sql IMMUTABLE
+AS $$ SELECT name || '' = lock_name AND number >= low $$;
+
+CREATE OR REPLACE FUNCTION distributed_lock.holders(lock_name text) RETURNS SETOF distributed_lock.holder LANGUAGE sql STABLE
+AS $$ SELECT * FROM distributed_lock.holder WHERE distributed_lock.is_of(name, fence, lock_name,
+  coalesce((SELECT h.number FROM distributed_lock.horizon h WHERE h.name = lock_name ORDER BY h.number DESC LIMIT 1), 0)) $$;
+
+CREATE OR REPLACE FUNCTION distributed_lock.waiters(lock_name text) RETURNS SETOF distributed_lock.waiter LANGUAGE sql STABLE
+AS $$ SELECT * FROM distributed_lock.waiter WHERE distributed_lock.is_of(name, number, lock_name,
+  coalesce((SELECT h.number FROM distributed_lock.horizon h WHERE h.name = lock_name ORDER BY h.number DESC LIMIT 1), 0)) $$;
+
+-- Moves the horizon of a lock to its oldest row. Returns the process with the oldest snapshot, if the lock had a horizon before and that
+-- snapshot is old.
+CREATE OR REPLACE FUNCTION distributed_lock.move_horizon(lock_name text, clock timestamptz) RETURNS integer LANGUAGE plpgsql AS $$
+DECLARE
+  low bigint := horizon_of(lock_name);
+  oldest bigint := least(epoch_us(clock), (SELECT min(fence) FROM holders(lock_name)), (SELECT min(number) FROM waiters(lock_name)));
+BEGIN
+  IF oldest <= low THEN
+    RETURN NULL;
+  END IF;
+  DELETE FROM horizon WHERE name = lock_name AND number = low;
+  INSERT INTO horizon VALUES (lock_name, oldest);
+  -- The start of a transaction is hidden from other roles.
+  RETURN (SELECT (array_agg(pid ORDER BY greatest(age(backend_xmin), age(backend_xid)) DESC))[1] FROM pg_stat_activity
+    WHERE low > 0 AND greatest(age(backend_xmin), age(backend_xid)) > 2000 AND (xact_start < clock - interval '1 s') IS NOT FALSE
+      AND (datname = current_database() OR backend_xid IS NOT NULL OR datname IS NULL));
+END $$;
+
 -- Ties the caller's transaction to a lease: nobody can delete the holder's rows, and so take its locks, until the transaction
 -- has ended. FOR KEY SHARE lets renewals pass. `locks` is {names}, or {names, result, result_ms} to store a result, too.
 CREATE OR REPLACE FUNCTION distributed_lock.tie(locks text, lease_fence bigint) RETURNS boolean LANGUAGE plpgsql
@@ -10,7 +46,7 @@ DECLARE
 BEGIN
   FOR lock_name IN SELECT jsonb_array_elements_text(request->'names') LOOP
     SELECT ttl_ms INTO lease_ms FROM distributed_lock.holder
-    WHERE name = lock_name AND fence = lease_fence AND NOT is_released FOR KEY SHARE;
+    WHERE name || '' = lock_name AND fence = lease_fence AND NOT is_released FOR KEY SHARE;
     EXIT WHEN NOT FOUND;
   END LOOP;
   IF lease_ms IS NULL THEN
@@ -41,12 +77,13 @@ AS $$ SELECT interval '1500 ms' $$;
 CREATE OR REPLACE FUNCTION distributed_lock.delete_expired(lock_name text, clock timestamptz) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   expired record;
+  low bigint := horizon_of(lock_name);
 BEGIN
-  FOR expired IN SELECT token, until FROM holder WHERE name = lock_name AND until <= clock FOR UPDATE SKIP LOCKED LOOP
+  FOR expired IN SELECT token, until FROM holder WHERE is_of(name, fence, lock_name, low) AND until <= clock FOR UPDATE SKIP LOCKED LOOP
     DELETE FROM holder WHERE name = lock_name AND token = expired.token;
-    UPDATE waiter SET until = expired.until + waiter_ttl() WHERE name = lock_name AND until IS NULL;
+    UPDATE waiter SET until = expired.until + waiter_ttl() WHERE is_of(name, number, lock_name, low) AND until IS NULL;
   END LOOP;
-  DELETE FROM waiter WHERE name = lock_name AND until <= clock;
+  DELETE FROM waiter WHERE is_of(name, number, lock_name, low) AND until <= clock;
 END $$;
 
 -- Notifies the first waiter, and those who can hold the lock together with it.
@@ -56,7 +93,7 @@ DECLARE
   first_mode text;
   notified bigint := 0;
 BEGIN
-  FOR waiting IN SELECT token, mode, max_holders FROM waiter WHERE name = lock_name ORDER BY since, token LOOP
+  FOR waiting IN SELECT token, mode, max_holders FROM waiters(lock_name) ORDER BY since, token LOOP
     EXIT WHEN waiting.mode <> first_mode OR notified >= waiting.max_holders;
     PERFORM notify('waiter ' || waiting.token);
     first_mode := waiting.mode;
@@ -75,30 +112,30 @@ DECLARE
 BEGIN
   -- All holders have the same mode, so a shared claim need not read thousands of them.
   IF request->>'mode' = 'shared' THEN
-    IF (SELECT mode FROM holder WHERE name = lock_name LIMIT 1) = 'shared' AND NOT EXISTS (SELECT FROM waiter WHERE name = lock_name) THEN
+    IF (SELECT mode FROM holders(lock_name) LIMIT 1) = 'shared' AND NOT EXISTS (SELECT FROM waiters(lock_name)) THEN
       RETURN NULL;
     END IF;
   END IF;
   PERFORM delete_expired(lock_name, clock);
   SELECT count(*), bool_or(token = own) AS is_own, bool_or(mode <> request->>'mode') AS excludes,
     bool_or(mode = 'exclusive') AS is_exclusive, min(until) AS first_end, max(until) AS last_end
-  INTO held FROM holder WHERE name = lock_name;
+  INTO held FROM holders(lock_name);
   -- The claim can pass the waiters before it only if the lock has room for them, too.
   SELECT count(*), bool_or(mode <> request->>'mode' OR held.count + place > max_holders) AS excludes, min(until) AS first_end,
     min(value) FILTER (WHERE place = 1) AS value
   INTO ahead FROM (
-    SELECT *, row_number() OVER (ORDER BY since, token) AS place FROM waiter WHERE name = lock_name AND (since, token) < (arrival, own)
+    SELECT *, row_number() OVER (ORDER BY since, token) AS place FROM waiters(lock_name) WHERE (since, token) < (arrival, own)
   ) earlier;
   IF held.is_own OR ((held.excludes OR ahead.excludes) IS NOT TRUE AND held.count + ahead.count < room) THEN
     RETURN NULL;
   END IF;
   -- Only waiters are in the way, so they must show that they are alive.
   IF held.excludes IS NOT TRUE AND held.count < room THEN
-    UPDATE waiter SET until = clock + waiter_ttl() WHERE name = lock_name AND until IS NULL;
+    UPDATE waiter SET until = clock + waiter_ttl() WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL;
   END IF;
   RETURN jsonb_build_object(
     'name', lock_name,
-    'value', coalesce((SELECT value FROM holder WHERE name = lock_name ORDER BY fence LIMIT 1), ahead.value),
+    'value', coalesce((SELECT value FROM holders(lock_name) ORDER BY fence LIMIT 1), ahead.value),
     'remaining_ms', remaining_ms(CASE WHEN held.excludes THEN held.last_end ELSE coalesce(held.first_end, ahead.first_end) END, clock),
     'is_full', held.first_end > clock AND (held.is_exclusive OR (NOT held.excludes AND held.count >= room)));
 END $$;
@@ -111,9 +148,9 @@ AS $$ SELECT CASE WHEN until > clock THEN distributed_lock.to_ms(until - clock) 
 CREATE OR REPLACE FUNCTION distributed_lock.wait(request jsonb, lock_name text, arrival timestamptz, deadline timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  INSERT INTO waiter
+  INSERT INTO waiter (name, token, value, mode, max_holders, calls, since, until, number)
   SELECT lock_name, (request->>'token')::uuid, request->>'value', request->>'mode', (request->'max_holders')::bigint,
-    (request->'calls')::bigint, arrival, deadline
+    (request->'calls')::bigint, arrival, deadline, greatest(epoch_us(clock_timestamp()), horizon_of(lock_name))
   WHERE NOT EXISTS (
     SELECT FROM waiter WHERE name = lock_name AND token = (request->>'token')::uuid
       AND calls = (request->'calls')::bigint AND until IS NOT DISTINCT FROM deadline)
@@ -121,6 +158,7 @@ BEGIN
 END $$;
 
 -- Gives all locks to the claim, or none. Returns {fence}, with `free_permits` for a claim with permits, or the result of `conflict`.
+-- A grant has `old_snapshot` if the server process with that id slows the lock down.
 CREATE OR REPLACE FUNCTION distributed_lock.acquire(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   names jsonb := request->'names';
@@ -131,10 +169,26 @@ DECLARE
   refusal jsonb;
   other text;
   new_fence bigint;
+  low bigint;
+  highest_horizon bigint;
+  started timestamptz;
+  is_used boolean;
+  slow text[];
+  reply jsonb;
 BEGIN
   FOR i IN 0 .. jsonb_array_length(names) - 1 LOOP
     lock_name := names->>i;
-    IF EXISTS (SELECT FROM holder WHERE name = lock_name) OR EXISTS (SELECT FROM waiter WHERE name = lock_name) THEN
+    started := clock_timestamp();
+    -- One statement without a call, because every acquire needs it.
+    SELECT h.number, EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, h.number))
+      OR EXISTS (SELECT FROM waiter w WHERE is_of(name, w.number, lock_name, h.number))
+    INTO low, is_used FROM (SELECT coalesce((SELECT number FROM horizon WHERE name = lock_name ORDER BY number DESC LIMIT 1), 0) AS number OFFSET 0) h;
+    highest_horizon := greatest(highest_horizon, low);
+    -- It takes a tenth of that without deleted rows.
+    IF clock_timestamp() > started + interval '300 us' THEN
+      slow := slow || lock_name;
+    END IF;
+    IF is_used THEN
       used := used || lock_name;
     END IF;
   END LOOP;
@@ -161,24 +215,29 @@ BEGIN
   END IF;
   -- The sequence goes back in a failover to a late replica, and the clock when it is set. The larger of the two does not.
   new_fence := nextval('fence');
-  IF new_fence < epoch_us(clock) THEN
-    new_fence := setval('fence', epoch_us(clock_timestamp()));
+  IF new_fence < greatest(epoch_us(clock), highest_horizon) THEN
+    new_fence := setval('fence', greatest(epoch_us(clock_timestamp()), highest_horizon));
   END IF;
   FOR i IN 0 .. jsonb_array_length(names) - 1 LOOP
     INSERT INTO holder VALUES (names->>i, own, request->>'value', request->>'mode', new_fence, (request->'ttl_ms')::bigint, false,
       clock + from_ms((request->'ttl_ms')::bigint));
   END LOOP;
+  reply := jsonb_build_object('fence', new_fence);
   IF request->>'mode' = 'permits' THEN
-    RETURN jsonb_build_object('fence', new_fence, 'free_permits', greatest(0, (request->'max_holders')::bigint
-      - (SELECT max((SELECT count(*) FROM holder WHERE name = each_name)) FROM jsonb_array_elements_text(names) each_name)));
+    reply := reply || jsonb_build_object('free_permits', greatest(0, (request->'max_holders')::bigint
+      - (SELECT max((SELECT count(*) FROM holders(each_name))) FROM jsonb_array_elements_text(names) each_name)));
   END IF;
-  RETURN jsonb_build_object('fence', new_fence);
+  -- Only with a grant, because waiting writes nothing.
+  IF slow IS NOT NULL THEN
+    reply := reply || jsonb_build_object('old_snapshot', (SELECT max(move_horizon(each_name, clock)) FROM unnest(slow) each_name));
+  END IF;
+  RETURN reply;
 END $$;
 
 -- The reply for a claim that does not hold this lock.
 CREATE OR REPLACE FUNCTION distributed_lock.loss(lock_name text, clock timestamptz) RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
-  RETURN CASE WHEN EXISTS (SELECT FROM holder WHERE name = lock_name AND until > clock) THEN 'taken' ELSE 'missing' END;
+  RETURN CASE WHEN EXISTS (SELECT FROM holders(lock_name) WHERE until > clock) THEN 'taken' ELSE 'missing' END;
 END $$;
 
 -- A lease is [name, token, ttl in ms]. It skips a row that is locked, so that one lease cannot delay the others.
@@ -212,8 +271,8 @@ END $$;
 CREATE OR REPLACE FUNCTION distributed_lock.announce_release(lock_name text, lock_namespace text, clock timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  IF EXISTS (SELECT FROM waiter WHERE name = lock_name) THEN
-    UPDATE waiter SET until = clock + waiter_ttl() WHERE name = lock_name AND until IS NULL;
+  IF EXISTS (SELECT FROM waiters(lock_name)) THEN
+    UPDATE waiter SET until = clock + waiter_ttl() WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL;
     PERFORM notify_waiters(lock_name);
   END IF;
   IF EXISTS (SELECT FROM job WHERE job_group = group_name(lock_namespace, lock_name)) THEN
@@ -237,7 +296,10 @@ BEGIN
     PERFORM delete_expired(lock_name, clock) WHERE FOUND;
   END IF;
   IF FOUND THEN
-    PERFORM announce_release(lock_name, request->>'namespace', clock);
+    -- Mostly there is nobody to notify.
+    IF EXISTS (SELECT FROM waiters(lock_name) UNION ALL SELECT FROM job WHERE job_group = group_name(request->>'namespace', lock_name)) THEN
+      PERFORM announce_release(lock_name, request->>'namespace', clock);
+    END IF;
     RETURN '"done"';
   END IF;
   PERFORM delete_expired(lock_name, clock);
@@ -254,12 +316,12 @@ DECLARE
   oldest text;
 BEGIN
   PERFORM delete_expired(lock_name, clock);
-  oldest := (SELECT token FROM holder WHERE name = lock_name ORDER BY fence LIMIT 1);
+  oldest := (SELECT token FROM holders(lock_name) ORDER BY fence LIMIT 1);
   IF oldest IS NULL OR oldest <> request->>'only' THEN
     RETURN 'false';
   END IF;
-  PERFORM set_memo('released by', token::text, request->>'by', from_ms(ttl_ms) + '1 minute') FROM holder WHERE name = lock_name;
-  UPDATE holder SET until = clock, is_released = true WHERE name = lock_name;
+  PERFORM set_memo('released by', token::text, request->>'by', from_ms(ttl_ms) + '1 minute') FROM holders(lock_name);
+  UPDATE holder SET until = clock, is_released = true WHERE is_of(name, fence, lock_name, horizon_of(lock_name));
   PERFORM delete_expired(lock_name, clock);
   PERFORM announce_release(lock_name, request->>'namespace', clock);
   RETURN 'true';
@@ -282,9 +344,9 @@ BEGIN
   RETURN (
     SELECT jsonb_build_object('name', lock_name, 'holders', count(*), 'value', (array_agg(value ORDER BY fence))[1],
       'remaining_ms', remaining_ms(max(until), clock),
-      'waiting', ARRAY(SELECT jsonb_build_array(w.value, calls) FROM waiter w
-        WHERE w.name = lock_name AND (w.until IS NULL OR w.until > clock) ORDER BY since, w.token))
-    FROM holder WHERE name = lock_name AND CASE WHEN until > clock THEN true ELSE is_tied(name, token) END HAVING count(*) > 0);
+      'waiting', ARRAY(SELECT jsonb_build_array(w.value, calls) FROM waiters(lock_name) w
+        WHERE (w.until IS NULL OR w.until > clock) ORDER BY since, w.token))
+    FROM holders(lock_name) WHERE CASE WHEN until > clock THEN true ELSE is_tied(name, token) END HAVING count(*) > 0);
 END $$;
 
 -- Returns the next locks whose names begin with a prefix, and the name after which the next page begins.
@@ -326,7 +388,7 @@ BEGIN
     PERFORM store_result(lock_name, request);
   END IF;
   -- All waiting processes read the result now, and not one after the other under the lock.
-  PERFORM notify('waiter ' || token) FROM waiter WHERE name = lock_name;
+  PERFORM notify('waiter ' || token) FROM waiters(lock_name);
   IF request->>'keep_ms' IS NOT NULL THEN
     PERFORM release(request, clock);
   END IF;

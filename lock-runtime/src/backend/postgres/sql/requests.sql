@@ -131,13 +131,16 @@ BEGIN
       RETURN 'true';
     END IF;
   END LOOP;
+  -- A lock that still needs its horizon gets a new one after one slow request.
+  DELETE FROM horizon WHERE ctid = ANY (ARRAY(
+    SELECT ctid FROM horizon WHERE name >= '' AND number < epoch_us(clock - interval '1 hour') LIMIT 200 FOR UPDATE SKIP LOCKED));
   FOR lock_name IN
     SELECT name FROM (SELECT name, until FROM holder UNION ALL SELECT name, until FROM waiter) claims
     WHERE until < clock - interval '1 minute' LIMIT 200
   LOOP
     IF pg_try_advisory_xact_lock(1819239275, hashtext(lock_name)) THEN
       PERFORM delete_expired(lock_name, clock);
-      swept := swept + (NOT EXISTS (SELECT FROM holder WHERE name = lock_name))::integer;
+      swept := swept + (NOT EXISTS (SELECT FROM holders(lock_name)))::integer;
     END IF;
   END LOOP;
   RETURN to_jsonb(swept > 0);

@@ -1,4 +1,4 @@
--- The schema of lock-runtime, version 3. Run all of it in one transaction. You can run it again, also while locks are held.
+-- The schema of lock-runtime, version 4. Run all of it in one transaction. You can run it again, also while locks are held.
 DO $$
 BEGIN
   -- Replicas that start at the same time run this one after the other.
@@ -8,7 +8,7 @@ BEGIN
   END IF;
   -- One row. A program works with this schema if its own version is between `oldest_client` and `version`.
   CREATE TABLE IF NOT EXISTS distributed_lock.version (version integer PRIMARY KEY, oldest_client integer NOT NULL);
-  IF EXISTS (SELECT FROM distributed_lock.version WHERE version > 3) THEN
+  IF EXISTS (SELECT FROM distributed_lock.version WHERE version > 4) THEN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
 
@@ -99,7 +99,17 @@ BEGIN
     ALTER TABLE distributed_lock.job ADD is_started boolean NOT NULL DEFAULT false, ADD stalls bigint NOT NULL DEFAULT 0;
   END IF;
 
+  -- While a session keeps an old snapshot, deleted rows stay, and each search for the holders or waiters of a lock would visit all of
+  -- them. So these rows have numbers that grow, and searches begin at the lock's `horizon`: no row below it is left.
+  IF to_regclass('distributed_lock.horizon') IS NULL THEN
+    CREATE TABLE distributed_lock.horizon (name text COLLATE "C", number bigint, PRIMARY KEY (name, number)) WITH (vacuum_truncate = false);
+    ALTER TABLE distributed_lock.waiter ADD number bigint NOT NULL DEFAULT 0;
+    -- On an expression, so that the planner cannot confuse them with the primary keys.
+    CREATE INDEX ON distributed_lock.holder ((name || ''), fence);
+    CREATE INDEX ON distributed_lock.waiter ((name || ''), number);
+  END IF;
+
   DELETE FROM distributed_lock.version;
-  INSERT INTO distributed_lock.version VALUES (3, 2);
+  INSERT INTO distributed_lock.version VALUES (4, 2);
 END $$;
 

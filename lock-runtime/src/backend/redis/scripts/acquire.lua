@@ -1,33 +1,34 @@
--- Runs after fences.lua.
--- KEYS: lock, stream of fences (missing while they are on different nodes of a cluster).
--- ARGV: value, ttl in ms, number of fences.
+-- Acquires an exclusive lock, and does not wait for it. `stream` is missing while it is on another node of a cluster.
 -- Returns the claim's first fence (-1 without a stream), or {0, pttl, value} of another holder.
 -- An error undoes all writes. It is caught and returned, because servers before 7.0 drop its code otherwise.
-local set = redis.pcall('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
+local lock, stream = KEYS[1], KEYS[2]
+local value, ttl_ms, fences = ARGV[1], ARGV[2], ARGV[3]
+
+local set, held = redis.pcall('SET', lock, value, 'NX', 'PX', ttl_ms), nil
 if not set or set.err then
-  local held = redis.pcall('GET', KEYS[1])
+  held = redis.pcall('GET', lock)
   if type(held) == 'table' then
     return held
   end
-  if held and held ~= ARGV[1] then
-    return {0, redis.call('PTTL', KEYS[1]), held}
+  if held and not is_held_by(held, value) then
+    return {0, redis.call('PTTL', lock), held}
   end
   if set then
     return set
   end
 end
 local fence, refused = -1, nil
-if KEYS[2] then
-  fence, refused = fences(ARGV[3])
+if stream then
+  fence, refused = draw_fences(stream, fences)
 end
 if refused then
   if set then
-    redis.call('DEL', KEYS[1])
+    redis.call('DEL', lock)
   end
   return refused
 end
 if not set then
   -- The claim holds the lock already: its ttl starts anew. A write, because WAIT goes by the last one.
-  redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
+  redis.call('SET', lock, held or value, 'PX', ttl_ms)
 end
 return fence

@@ -1,41 +1,53 @@
--- Runs after fences.lua, modes.lua and waiters.lua. KEYS: those of waiters.lua, and the set of holders.
--- ARGV: value, ttl in ms, number of fences, ttl of a later grant in ms, ttl of the queue position in ms, channel,
--- request number, number of calls that wait in this process, for how many ms the claim has waited.
--- Returns the same as acquire.lua. If the lock is taken, the claim joins the queue or keeps its position. If it is
--- free, the first waiter with a valid position gets it.
-local me, ttl = ARGV[1], ARGV[2]
-local held = redis.pcall('GET', lock)
+-- Acquires an exclusive lock. If it is taken, the claim joins the queue or keeps its position. If it is free, the first waiter with a
+-- valid position gets it. Returns the same as acquire.lua.
+local lock = {name = KEYS[1], stream = KEYS[2], queue = KEYS[3], holders = KEYS[4]}
+local value, ttl_ms, fences, waited_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
+local waiter = {keep_ms = ARGV[5], valid_ms = ARGV[6], channel = ARGV[7], request_number = ARGV[8], calls = ARGV[9], fences = ARGV[10]}
+
+local now = server_ms()
+local queues = wait_queues(value, now)
+local held, gap_ms = redis.pcall('GET', lock.name), nil
 if type(held) == 'table' then
   return held
 end
-local is_free = not held
-local may_be_queued = true
+local is_free, may_be_queued = not held, true
 -- Not LPOP: after one write, a server without memory allows all others of the script.
-if is_free and type(redis.pcall('LINDEX', queue, 0)) == 'string' then
-  held = grant()
-  may_be_queued = not is_mine(held)
+if is_free and type(redis.pcall('LINDEX', lock.queue, '0')) == 'string' then
+  held, gap_ms = queues.grant_next(lock)
+  may_be_queued = not queues.is_own(held)
 end
-if not held or is_mine(held) then
+if not (held or gap_ms) or queues.is_own(held) then
   if not is_free then
     -- The claim holds the lock, perhaps with the value of an earlier request. PEXPIRE works if the server has no memory, and
     -- after it the server allows SET.
-    redis.call('PEXPIRE', lock, ttl)
+    redis.call('PEXPIRE', lock.name, ttl_ms)
   end
-  local done = redis.pcall('SET', lock, me, 'PX', ttl)
+  local done = redis.pcall('SET', lock.name, value, 'PX', ttl_ms)
   if type(done) == 'table' and done.err then
     return done
   end
-  local fence, refused = fences(ARGV[3])
+  local fence, refused = draw_fences(lock.stream, fences)
   if refused then
     if is_free then
-      redis.call('DEL', lock)
+      redis.call('DEL', lock.name)
     end
     return refused
   end
   if may_be_queued then
-    leave_queue()
+    queues.leave(lock)
   end
   return fence
 end
-join_queue(now - ARGV[9])
-return {0, redis.call('PTTL', lock), (oldest(held, KEYS[4], now))}
+waiter.since = now - waited_ms
+-- Processes that want the lock alone take turns. But a later call that shares it must not pass this one.
+queues.join(lock, waiter, function(text)
+  local position = queues.parse(text)
+  return position.since > waiter.since and mode_of(position.value)
+end)
+if gap_ms then
+  return {0, gap_ms, ''}
+end
+if not is_free then
+  queues.mark(lock, held)
+end
+return {0, redis.call('PTTL', lock.name), oldest_holder(held, lock.holders, now)}

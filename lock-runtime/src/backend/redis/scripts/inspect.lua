@@ -1,12 +1,14 @@
--- Runs after modes.lua. KEYS: lock; optional: queue (see waiters.lua), set of holders. ARGV, optional: the length after which the value is cut off, because a long
--- one would block the server.
--- Returns {value of the oldest holder, pttl, number of holders}, and then the number of calls and the value of each waiting process.
--- Or nothing if the lock is free.
+-- Reads a lock. `queue`, `holders` and `max_bytes` are optional. The value is cut off after `max_bytes`, because a long one would block
+-- the server. Returns {value of the oldest holder, pttl, number of holders}, and then the number of calls and the value of each waiting
+-- process. Or nothing if the lock is free.
+local lock, queue, holders = KEYS[1], KEYS[2], KEYS[3]
+local max_bytes = ARGV[1]
+
 local held
-if ARGV[1] then
-  held = redis.pcall('GETRANGE', KEYS[1], 0, ARGV[1] - 1)
+if max_bytes then
+  held = redis.pcall('GETRANGE', lock, 0, max_bytes - 1)
 else
-  held = redis.pcall('GET', KEYS[1])
+  held = redis.pcall('GET', lock)
 end
 if type(held) == 'table' then
   return held
@@ -14,22 +16,24 @@ end
 if not held or held == '' then
   return false
 end
-local positions = KEYS[2] and redis.pcall('LRANGE', KEYS[2], 0, 999) or {}
-local now = 0
+local positions = queue and redis.pcall('LRANGE', queue, 0, 999) or {}
+local now, count = 0, 1
 if #positions > 0 or mode_of(held) then
   -- Without the permission for it, all positions and all holders count as valid.
   local time = redis.pcall('TIME')
   now = time.err and 0 or time[1] * 1000 + time[2] / 1000
 end
-local value, count = oldest(held, KEYS[3], now)
-local reply = {value, redis.call('PTTL', KEYS[1]), count}
-if #positions > 0 then
-  for i = 1, #positions do
-    local valid_until, calls, claim = string.match(positions[i], '^(%d+) %d+ %d+ %d+ (%d+) .-:granted:%S+ %d+ (.*)$')
-    if valid_until and tonumber(valid_until) >= now then
-      reply[#reply + 1] = calls
-      reply[#reply + 1] = claim
-    end
+if holders and mode_of(held) then
+  local all = tonumber(redis.pcall('ZCARD', holders)) or 0
+  count = math.max(all - #redis.pcall('ZRANGEBYSCORE', holders, '-inf', now), 1)
+end
+local reply = {oldest_holder(held, holders, now), redis.call('PTTL', lock), count}
+for i = 1, #positions do
+  local valid_until, calls, claim = string.match(positions[i], '^(%d+) %d+ %d+ %d+ (%d+) .-:granted:%S+ %d+ (.*)$')
+  -- A gap has no calls.
+  if valid_until and tonumber(valid_until) >= now and calls ~= '0' then
+    reply[#reply + 1] = calls
+    reply[#reply + 1] = claim
   end
 end
 return reply

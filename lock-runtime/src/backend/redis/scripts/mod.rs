@@ -7,7 +7,7 @@ use redis::{Cmd, RedisWrite, Script, ToRedisArgs, cmd};
 
 use crate::backend;
 
-/// A script that consists of one file, or of several joined files.
+/// A script: the libraries that it needs, and the file of its entry point.
 macro_rules! script {
     ($($file:literal),+) => {
         LuaScript::new(
@@ -15,54 +15,32 @@ macro_rules! script {
             concat!($(include_str!($file)),+),
         )
     };
+    (with_wait_queues, $entry:literal) => {
+        script!("lib/fences.lua", "lib/mark.lua", "lib/holders.lua", "lib/wait_queues.lua", $entry)
+    };
 }
 
-pub(super) static ACQUIRE: LuaScript = script!("fences.lua", "acquire.lua");
-pub(super) static ACQUIRE_OR_WAIT: LuaScript = script!("fences.lua", "modes.lua", "waiters.lua", "acquire_or_wait.lua");
-pub(super) static NEXT_FENCE: LuaScript = script!("fences.lua", "next_fence.lua");
-// `release.lua` comes first. If there are no waiters, it returns before the rest runs.
-pub(super) static RELEASE: LuaScript = script!(
-    "release.lua",
-    "fences.lua",
-    "modes.lua",
-    "waiters.lua",
-    "release_to_next.lua"
-);
-pub(super) static GRANT_NEXT: LuaScript = script!("fences.lua", "modes.lua", "waiters.lua", "grant_next.lua");
-pub(super) static RENEW: LuaScript = script!("renew.lua");
-pub(super) static INSPECT: LuaScript = script!("modes.lua", "inspect.lua");
+pub(super) static ACQUIRE: LuaScript = script!("lib/fences.lua", "lib/mark.lua", "acquire.lua");
+pub(super) static ACQUIRE_OR_WAIT: LuaScript = script!(with_wait_queues, "acquire_or_wait.lua");
+pub(super) static NEXT_FENCE: LuaScript = script!("lib/fences.lua", "next_fence.lua");
+pub(super) static DELETE_IF_EQUAL: LuaScript = script!("delete_if_equal.lua");
+pub(super) static RELEASE: LuaScript = script!(with_wait_queues, "release.lua");
+pub(super) static RELEASE_WITHOUT_QUEUE: LuaScript = script!("lib/mark.lua", "release_without_queue.lua");
+#[cfg(feature = "queue")]
+pub(super) static RELEASE_WITH_RESULT: LuaScript = script!(with_wait_queues, "release_with_result.lua");
+pub(super) static WATCH: LuaScript = script!(with_wait_queues, "watch.lua");
+pub(super) static RENEW: LuaScript = script!("lib/mark.lua", "renew.lua");
+pub(super) static INSPECT: LuaScript = script!("lib/holders.lua", "inspect.lua");
 // For claims that share a lock, or want several.
-pub(super) static ACQUIRE_TOGETHER: LuaScript = script!(
-    "fences.lua",
-    "modes.lua",
-    "waiters.lua",
-    "holders.lua",
-    "acquire_together.lua"
-);
-pub(super) static RELEASE_HOLDER: LuaScript = script!(
-    "fences.lua",
-    "modes.lua",
-    "waiters.lua",
-    "holders.lua",
-    "release_holder.lua"
-);
+pub(super) static ACQUIRE_TOGETHER: LuaScript = script!(with_wait_queues, "acquire_together.lua");
+pub(super) static RELEASE_HOLDER: LuaScript = script!(with_wait_queues, "release_holder.lua");
 pub(super) static RAISE_STREAM: LuaScript = script!("raise_stream.lua");
-pub(super) static RENEW_HOLDERS: LuaScript = script!("modes.lua", "renew_holders.lua");
+pub(super) static RENEW_HOLDERS: LuaScript = script!("lib/holders.lua", "renew_holders.lua");
 pub(super) static DELETE_ALL: LuaScript = script!("delete_all.lua");
 // For a slot that moves.
 pub(super) static COMMAND: LuaScript = script!("command.lua");
 pub(super) static SET_HOLDER_END: LuaScript = script!("set_holder_end.lua");
-pub(super) static EXTEND_SHARED: LuaScript = script!("modes.lua", "extend_shared.lua");
-#[cfg(feature = "queue")]
-pub(super) static RELEASE_WITH_RESULT: LuaScript = script!(
-    "store_result.lua",
-    "release.lua",
-    "fences.lua",
-    "modes.lua",
-    "waiters.lua",
-    "announce_result.lua",
-    "release_to_next.lua"
-);
+pub(super) static EXTEND_SHARED: LuaScript = script!("lib/holders.lua", "extend_shared.lua");
 // For independent servers.
 pub(super) static ACQUIRE_VOTE: LuaScript = script!("acquire_vote.lua");
 pub(super) static RAISE_FENCE: LuaScript = script!("raise_fence.lua");
@@ -89,8 +67,9 @@ impl LuaScript {
 
     /// Starts a call with `count` keys. The keys follow as the first arguments.
     pub(super) fn keys(&'static self, count: usize) -> ScriptCall {
-        let mut by_hash = cmd("EVALSHA");
-        by_hash.arg(self.script.get_hash()).arg(count);
+        // Room for common lengths.
+        let mut by_hash = Cmd::with_capacity(2 * count + 8, 128 * count + 256);
+        by_hash.arg(("EVALSHA", self.script.get_hash(), count));
         ScriptCall { script: self, by_hash }
     }
 }
@@ -110,6 +89,10 @@ impl ScriptCall {
 
     pub(super) fn by_hash(&self) -> &Cmd {
         &self.by_hash
+    }
+
+    pub(super) fn into_command(self) -> Cmd {
+        self.by_hash
     }
 
     /// The same call with the script's source. The server stores the script. Not SCRIPT LOAD, which a cluster client

@@ -1,3 +1,5 @@
--- Runs after fences.lua. KEYS: anything, stream of fences. ARGV: number of fences. Returns the first one.
-local fence, refused = fences(ARGV[1])
+-- Returns the first of `count` new fences. The first key only routes the script.
+local stream, count = KEYS[2], ARGV[1]
+
+local fence, refused = draw_fences(stream, count)
 return fence or refused

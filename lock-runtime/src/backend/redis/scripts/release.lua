@@ -1,31 +1,18 @@
--- KEYS: lock; optional: stream of fences, queue (see waiters.lua).
--- ARGV: value, ms that the lock stays taken or 0, channel for waiters outside the queue (empty: notify nobody).
--- Returns 1 released, 0 gone, 2 another value. Also ends the claim's queue position. The first waiter gets the lock.
--- The user may lack the permission for the queue or the channel. Then waiters use their timers.
-local held = redis.pcall('GET', KEYS[1])
-local first = nil
-if held == ARGV[1] and ARGV[2] == '0' then
-  -- For an empty queue, LPOP is as fast as LLEN (measured).
-  first = KEYS[3] and redis.pcall('LPOP', KEYS[3])
-  if type(first) ~= 'string' then
-    redis.call('DEL', KEYS[1])
-    if ARGV[3] ~= '' then
-      redis.pcall('PUBLISH', ARGV[3], '')
-    end
-    return 1
-  end
-elseif not KEYS[3] then
-  if held == ARGV[1] then
-    redis.call('PEXPIRE', KEYS[1], ARGV[2])
-    if ARGV[3] ~= '' then
-      redis.pcall('PUBLISH', ARGV[3], '')
-    end
-    return 1
-  end
-  if type(held) == 'table' then
-    return held
-  end
-  return held and 2 or 0
-end
--- If there may be waiters, release_to_next.lua goes on from here.
+-- Releases an exclusive lock, or ends the claim's queue position. The first waiter gets the lock. `next_gap` is missing unless clients
+-- that poll get turns. `stay_ms`: for how long the lock stays taken. `channel`: that of those who watch outside the queue.
+-- Returns 1 released, 0 gone, 2 another value.
+local name, stream, queue, next_gap = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
+local value, stay_ms, channel = ARGV[1], ARGV[2], ARGV[3]
 
+local held = redis.pcall('GET', name)
+-- The user may lack the permission for the queue or the channel. Then waiters use their timers.
+if is_held_by(held, value) and stay_ms == '0' and type(redis.pcall('LINDEX', queue, '0')) ~= 'string' then
+  redis.call('DEL', name)
+  redis.pcall('PUBLISH', channel, '')
+  return 1
+end
+local lock, queues = {name = name, stream = stream, queue = queue}, wait_queues(value, server_ms())
+if next_gap and stay_ms == '0' and is_held_by(held, value) then
+  queues.open_gap_if_due(lock, next_gap)
+end
+return queues.release(lock, held, tonumber(stay_ms), channel)

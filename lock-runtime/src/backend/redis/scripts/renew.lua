@@ -6,7 +6,7 @@ local count = #KEYS
 local replies = {}
 for i = 1, count do
   local held = redis.pcall('GET', KEYS[i])
-  if held == ARGV[i] then
+  if is_held_by(held, ARGV[i]) then
     replies[i] = redis.call('PEXPIRE', KEYS[i], ARGV[count + i] or ARGV[count + 1])
   elseif held == false then
     replies[i] = 0

@@ -1,8 +1,7 @@
--- Renews locks that have several holders. Runs after modes.lua.
+-- Renews locks that have several holders.
 -- KEYS: for each claim: lock, set of holders. ARGV: the values of the claims, then their ttls in ms.
 -- Returns a digit for each, as renew.lua does.
-local time = redis.call('TIME')
-local now = time[1] * 1000 + math.floor(time[2] / 1000)
+local now = server_ms()
 local replies = {}
 for i = 1, #ARGV / 2 do
   local lock, holders, value, ttl = KEYS[2 * i - 1], KEYS[2 * i], ARGV[i], ARGV[#ARGV / 2 + i]

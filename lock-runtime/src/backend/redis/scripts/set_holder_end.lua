@@ -1,5 +1,5 @@
 -- Sets the end of one holder without touching its lock, which may be on another node (moving_slot.rs).
--- KEYS: set of holders (see modes.lua). ARGV: value, ms from now on; 0 removes the holder.
+-- KEYS: set of holders (see lib/holders.lua). ARGV: value, ms from now on; 0 removes the holder.
 -- Returns {1 if the claim was a holder or else 0, ms until the last holder ends or 0}.
 local holders, value, ms = KEYS[1], ARGV[1], tonumber(ARGV[2])
 local time = redis.call('TIME')

@@ -28,6 +28,7 @@ const REQUEST: QueueRequest = QueueRequest {
     request_number: 1,
     grant_ttl: LONG,
     position_ttl: LONG,
+    latency: Duration::ZERO,
     fences: 1,
     calls: 1,
 };
@@ -111,7 +112,7 @@ fn claim_of(name: &str) -> Claim {
     Claim {
         keys: Key::from(name).into(),
         value: OwnerToken::for_test(Uuid::new_v4().as_u128(), "tests"),
-        is_queued: true,
+        is_contended: true,
     }
 }
 

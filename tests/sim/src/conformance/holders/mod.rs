@@ -93,15 +93,29 @@ fn request(keys: &[&str], claim: &str, ttl: &str, valid_for: &str, number: &str)
 /// `numbers`: the ttl, how long a queue position is valid, the number of the request, and for how many ms the claim has waited.
 fn request_after(keys: &[&str], claim: &str, numbers: [&str; 4]) -> Step {
     let [ttl, valid_for, number, waited] = numbers;
-    let arguments = [claim, ttl, "1", "0", valid_for, "a:granted:1", number, "2", waited];
-    // A release of one of the locks is published here.
-    let free = vec!["free"; keys.len() / 4];
-    eval("acquire_together", keys, &[&arguments[..], &free].concat())
+    let mut arguments = vec![claim, ttl, "1", waited];
+    if valid_for != "0" {
+        arguments.extend(["200", valid_for, "a:granted:1", number, "2"]);
+        // A release of one of the locks is published here.
+        arguments.extend(vec!["free"; keys.len() / 4]);
+    }
+    eval("acquire_together", keys, &arguments)
 }
 
 /// A request of a claim that wants the lock alone. A later grant has a ttl of 4 s.
 fn acquire_alone(token: &str) -> Step {
-    let arguments = [&alone(token), "8000", "1", "4000", "9000", "a:granted:1", "1", "2", "0"];
+    let arguments = [
+        &alone(token),
+        "8000",
+        "1",
+        "0",
+        "4000",
+        "9000",
+        "a:granted:1",
+        "1",
+        "2",
+        "1",
+    ];
     eval("acquire_or_wait", &KEYS, &arguments)
 }
 
@@ -187,22 +201,22 @@ pub(super) fn sharing() -> Vec<Case> {
             ],
         ),
         Case::new(
-            "another request of a holder changes only its own time and value",
+            "another request of a holder changes only its own time",
             [
                 acquire_for(&permits("a", 2), "3000"),
                 acquire(&permits("b", 2)),
                 acquire_for(&permits("a", 2), "9000"),
                 holders(),
                 ask("PTTL lock:a"),
-                request(&KEYS, "a m\tf\t7\t2", "8000", "9000", "2"),
+                acquire_again(&permits("a", 2)),
                 holders(),
                 try_acquire(&permits("c", 2)),
-                release("a m\tf\t8\t2"),
+                release(&permits("a", 2)),
                 holders(),
             ],
         ),
         Case::new(
-            "an inspection returns the holder with the earliest request, and the number of holders",
+            "an inspection returns the first holder, after it that with the earliest request, and the number of holders",
             [
                 acquire(&shared_since("a", 50)),
                 inspect(),
@@ -212,7 +226,7 @@ pub(super) fn sharing() -> Vec<Case> {
                 inspect(),
                 eval("inspect", &["lock:a", "waiters"], &["100"]),
                 eval("inspect", &["lock:a", "waiters", "holders"], &["9"]),
-                release(&shared_since("b", 7)),
+                release(&shared_since("a", 50)),
                 inspect(),
             ],
         ),

@@ -1,0 +1,163 @@
+//! Gives a grant to the first waiter, and acquires the lock for all others that fit.
+
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+
+use super::{AcquireTask, Acquisition};
+use crate::acquire::attempt::{Attempt, Granted, NotGranted, new_claim};
+use crate::acquire::wait_queue::WaitQueue;
+use crate::acquire::waiter::Waiter;
+use crate::acquire::waiters::{FENCES_PER_GRANT, hand_off_budget};
+use crate::backend::{AcquireRequest, Claim};
+use crate::background::clock::BootInstant;
+use crate::holder::StoredLock;
+use crate::lease::state::deadline;
+use crate::options::{Caller, LockMode};
+
+/// The delay before a grant that came by a message is renewed. A shorter body needs no renewal.
+const FIRST_RENEWAL_DELAY: Duration = Duration::from_millis(50);
+/// The most waiters that are admitted together with the first one. Their requests must all get a reply within one timeout.
+const MAX_BATCH: u32 = 1_000;
+
+/// How a grant has come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Grant {
+    ByReply,
+    /// A release has made it, with a short ttl.
+    ByMessage,
+    /// By a reply, while requests for other waiters are on their way.
+    InBatch,
+}
+
+impl Acquisition<'_> {
+    /// Breaks unless the first waiter needs another request.
+    pub(super) async fn admit(&mut self, granted: Granted) -> ControlFlow<()> {
+        let task = self.task;
+        let room = match self.claim.claim.value.mode {
+            LockMode::Exclusive => return self.grant_to_first(granted, Grant::ByReply),
+            LockMode::Permits(_) => granted.free_permits.min(MAX_BATCH),
+            LockMode::Shared => MAX_BATCH,
+        } as usize;
+        if let Some(turn) = self.turn.as_ref().filter(|turn| turn.has_come()) {
+            turn.let_others_try(room);
+        }
+        let Some(first) = self
+            .receiver()
+            .or_else(|| self.is_shared().then(|| Arc::clone(&self.waiter)))
+        else {
+            return Break(());
+        };
+        let batch = task.with_queue(|queue| queue.begin_batch(&first, room));
+        if batch.is_empty() {
+            return self.grant_to_first(granted, Grant::ByReply);
+        }
+        let replies: FuturesUnordered<_> = batch.iter().map(|waiter| task.request_for(waiter)).collect();
+        let mut replies = pin!(replies.peekable());
+        // The first waiter gets its lease when these requests have arrived. If its release came before them, it would pass the lock
+        // to a later writer.
+        let remaining = deadline(granted.sent, granted.ttl).since(granted.granted_at);
+        let limit = granted.granted_at.plus(remaining / 4);
+        let _arrived_or_slow = task
+            .acquirer
+            .background()
+            .timeout_at(limit, replies.as_mut().peek())
+            .await;
+        let flow = self.grant_to_first(
+            Granted {
+                granted_at: task.now(),
+                ..granted
+            },
+            Grant::InBatch,
+        );
+        while let Some((waiter, claim, reply)) = replies.next().await {
+            // After a refusal or a failure the waiter stays in the queue, and the next request finds the reason.
+            if let Ok(granted) = reply
+                && !task.grant_to(waiter, &claim, granted, Grant::InBatch)
+            {
+                task.acquirer.give_up(claim, granted.ttl);
+            }
+        }
+        task.with_queue(WaitQueue::end_batch);
+        flow
+    }
+
+    fn is_shared(&self) -> bool {
+        self.claim.claim.value.mode == LockMode::Shared
+    }
+
+    /// The waiter that may have the claim's lease. A later reader must not use the place of one that has left: a writer may have come
+    /// between them.
+    fn receiver(&self) -> Option<Arc<Waiter>> {
+        self.task.with_queue(|queue| {
+            if self.is_shared() {
+                return queue
+                    .waiters()
+                    .find(|waiter| Arc::ptr_eq(waiter, &self.waiter))
+                    .cloned();
+            }
+            queue.first()
+        })
+    }
+
+    /// Gives the claim's lease to its [receiver](Self::receiver), if there is one. Continues if that needs another ttl.
+    pub(super) fn grant_to_first(&mut self, granted: Granted, how: Grant) -> ControlFlow<()> {
+        while let Some(waiter) = self.receiver() {
+            let options = &waiter.options.lease;
+            // A longer lease is not used either: a renewal would shorten it, and its holder would notice that too late.
+            if self.claim.ttl != options.ttl || (how == Grant::ByMessage && options.renew_every.is_none()) {
+                self.claim.ttl = options.ttl;
+                return Continue(());
+            }
+            if self.task.grant_to(&waiter, &self.claim.claim, granted, how) {
+                (self.claim.is_stored, self.claim.is_held_here) = (false, true);
+                break;
+            }
+        }
+        Break(())
+    }
+}
+
+impl AcquireTask {
+    /// Sends one request for a waiter, with a claim that does not join the backend's queue.
+    async fn request_for<'a>(&self, waiter: &'a Arc<Waiter>) -> (&'a Arc<Waiter>, Claim, Result<Granted, NotGranted>) {
+        let claim = new_claim(self.acquirer.shared(), waiter.keys.clone(), &waiter.options, false);
+        let request = AcquireRequest {
+            waited: self.now().since(waiter.started()),
+            ..AcquireRequest::new(waiter.options.lease.ttl)
+        };
+        let mut attempt = Attempt::new(&self.acquirer, Caller::InBody);
+        let reply = attempt.request(&claim, request, BootInstant::NEVER).await;
+        (waiter, claim, reply)
+    }
+
+    /// Gives the claim's lease to a waiter. Returns false if that one has given up, or has another lease by now.
+    fn grant_to(&self, waiter: &Arc<Waiter>, claim: &Claim, granted: Granted, how: Grant) -> bool {
+        let now = granted.granted_at;
+        let mut lease = granted.lease(claim.clone(), &waiter.options.lease);
+        let remaining = lease.deadline.since(now);
+        if how == Grant::ByMessage {
+            // The lease has a short ttl. Its first renewal gives it the whole one.
+            let soon = now.plus((remaining / 4).min(FIRST_RENEWAL_DELAY));
+            lease.next_renewal = lease.next_renewal.min(soon);
+        }
+        let holder = StoredLock {
+            value: claim.value.text(),
+            remaining: Some(remaining),
+            key_index: 0,
+        };
+        let Some(others) = self.with_queue(|queue| queue.take(waiter, &holder, now, FENCES_PER_GRANT as usize)) else {
+            return false;
+        };
+        if how != Grant::InBatch {
+            // The lock is full, which is the last reply that overdue waiters need.
+            let _whether_any_is_left = self.refuse(&NotGranted::Busy(Some(holder)));
+        }
+        lease.hand_offs = hand_off_budget(now, granted.fences.count, others);
+        waiter.grant(lease, Arc::clone(&self.acquirer.keeper));
+        true
+    }
+}

@@ -1,0 +1,330 @@
+//! Sends the requests of one scheduler turn as one pipeline.
+//!
+//! Under load this saves a write for each request, and on the server a fence for each acquire and a script for each release. The next
+//! pipeline does not wait for the replies to the last one.
+
+use std::future::{Future, poll_fn};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::Poll;
+
+use futures_util::FutureExt;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use redis::aio::MultiplexedConnection;
+use redis::{Arg, Cmd, Pipeline, RedisError, Value};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::unconstrained;
+
+use super::scripts::DELETE_IF_EQUAL;
+use crate::backend::BoxFuture;
+
+/// The most operations in one pipeline. The server works on it while the client makes the next one.
+const MAX_OPERATIONS: usize = 32;
+/// After so many acquires without a conflict, a batch does not ask for the ttl of other holders. That saves the server a fifth of its
+/// time, and costs the next conflict a second round trip.
+const GRANTS_BEFORE_OPTIMISM: usize = 1_000;
+
+pub(super) enum Operation {
+    /// `set`: `SET key value NX GET PX ttl`. The replies are that of `set`, the id of a new entry in `stream`, and perhaps that of PTTL.
+    Acquire { set: Cmd, stream: Arc<str> },
+    /// Deletes the key if it has this value, on a server without such a command. The reply is 1 if it did.
+    Delete { key: String, value: String },
+    /// There is a reply for each.
+    Commands(Vec<Cmd>),
+}
+
+type Replies = Result<Vec<Value>, RedisError>;
+
+/// Sends the operations of one connection.
+pub(super) struct Batcher {
+    requests: mpsc::UnboundedSender<(Operation, oneshot::Sender<Replies>)>,
+    shared: Arc<BatcherShared>,
+}
+
+#[derive(Default)]
+struct BatcherShared {
+    /// The operations that wait for their batch.
+    unsent: AtomicUsize,
+    grants_in_a_row: AtomicUsize,
+    /// The server has run [`DELETE_IF_EQUAL`], so its hash is enough.
+    knows_delete_script: AtomicBool,
+}
+
+impl Batcher {
+    /// Returns the task that makes the batches, too. It ends when the batcher is dropped.
+    pub(super) fn new(connection: MultiplexedConnection) -> (Self, impl Future<Output = ()>) {
+        let ((requests, receiver), shared) = (mpsc::unbounded_channel(), Arc::<BatcherShared>::default());
+        let task = run(connection, receiver, Arc::clone(&shared));
+        (Self { requests, shared }, task)
+    }
+
+    /// Returns true if a request that is sent without a batch would pass an earlier one.
+    pub(super) fn has_unsent(&self) -> bool {
+        self.shared.unsent.load(Ordering::Acquire) > 0
+    }
+
+    /// Sends the operation with the next batch.
+    pub(super) fn send(&self, operation: Operation) -> impl Future<Output = Replies> + use<> {
+        let (sender, replies) = oneshot::channel();
+        self.shared.unsent.fetch_add(1, Ordering::AcqRel);
+        // After an error the sender of the replies is dropped.
+        drop(self.requests.send((operation, sender)));
+        replies.map(|replies| replies.unwrap_or_else(|_| Err(runtime_ended())))
+    }
+
+    /// Sends the operation now, in a pipeline of its own.
+    pub(super) async fn send_alone(&self, mut connection: MultiplexedConnection, operation: Operation) -> Replies {
+        let mut batch = Batch::new([operation], true, &self.shared);
+        let replies = batch.send(&mut connection, &self.shared).await?;
+        Ok(batch.split(replies).next().unwrap_or_default())
+    }
+}
+
+fn runtime_ended() -> RedisError {
+    io::Error::from(io::ErrorKind::BrokenPipe).into()
+}
+
+async fn run(
+    connection: MultiplexedConnection,
+    mut requests: mpsc::UnboundedReceiver<(Operation, oneshot::Sender<Replies>)>,
+    shared: Arc<BatcherShared>,
+) {
+    let (mut in_flight, mut next) = (FuturesUnordered::new(), None);
+    loop {
+        while next.is_none() {
+            // Both branches are cancel safe.
+            tokio::select! {
+                biased;
+                Some(()) = in_flight.next() => {}
+                request = requests.recv() => match request {
+                    None => return,
+                    request => next = request,
+                },
+            }
+        }
+        yield_once().await;
+        let (mut operations, mut senders) = (Vec::<Operation>::new(), Vec::new());
+        while let Some((operation, sender)) = next.take().or_else(|| requests.try_recv().ok()) {
+            // Two holders of one key must not get the same fence.
+            let key = operation.acquired_key();
+            let is_repeated = key.is_some() && operations.iter().any(|other| other.acquired_key() == key);
+            if is_repeated || operations.len() == MAX_OPERATIONS {
+                next = Some((operation, sender));
+                break;
+            }
+            operations.push(operation);
+            senders.push(sender);
+        }
+        let count = operations.len();
+        let asks_ttl = count == 1 || shared.grants_in_a_row.load(Ordering::Relaxed) < GRANTS_BEFORE_OPTIMISM;
+        let batch = Batch::new(operations, asks_ttl, &shared);
+        // Its first poll gives the pipeline its place among the requests of the connection.
+        let mut delivery: BoxFuture<'_, ()> =
+            Box::pin(unconstrained(deliver(batch, senders, connection.clone(), &shared)));
+        if delivery.as_mut().now_or_never().is_none() {
+            in_flight.push(delivery);
+        }
+        shared.unsent.fetch_sub(count, Ordering::AcqRel);
+    }
+}
+
+/// Lets the tasks run that are ready. Not `yield_now` of tokio, which also waits for a poll of the sockets.
+async fn yield_once() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+async fn deliver(
+    mut batch: Batch,
+    senders: Vec<oneshot::Sender<Replies>>,
+    mut connection: MultiplexedConnection,
+    shared: &BatcherShared,
+) {
+    // An error of `send` means that the caller has given up.
+    match batch.send(&mut connection, shared).await {
+        Ok(replies) => {
+            for (sender, replies) in senders.into_iter().zip(batch.split(replies)) {
+                drop(sender.send(Ok(replies)));
+            }
+        }
+        Err(error) => {
+            for sender in senders {
+                drop(sender.send(Err(error.clone())));
+            }
+        }
+    }
+}
+
+impl Operation {
+    fn acquired_key(&self) -> Option<&[u8]> {
+        match self {
+            Self::Acquire { set, .. } => key_of(set),
+            Self::Delete { .. } | Self::Commands(_) => None,
+        }
+    }
+}
+
+fn key_of(set: &Cmd) -> Option<&[u8]> {
+    match set.args_iter().nth(1)? {
+        Arg::Simple(key) => Some(key),
+        _ => None,
+    }
+}
+
+/// The pipeline of some operations: the script for all deletes, then the others in their order, then an XADD for each stream.
+struct Batch {
+    commands: Pipeline,
+    /// Where the replies to each operation are.
+    places: Vec<Place>,
+    has_deletes: bool,
+    asks_ttl: bool,
+    /// The index of the first XADD.
+    first_fence: usize,
+}
+
+#[derive(Clone, Copy)]
+enum Place {
+    Acquire { set: usize, stream: usize },
+    Delete { bit: usize },
+    Commands { first: usize, count: usize },
+}
+
+impl Batch {
+    fn new<O>(operations: O, asks_ttl: bool, shared: &BatcherShared) -> Self
+    where
+        O: AsRef<[Operation]> + IntoIterator<Item = Operation>,
+    {
+        let count = operations.as_ref().len();
+        let (mut commands, mut places) = (Pipeline::with_capacity(count + 2), Vec::with_capacity(count));
+        let deletes = operations.as_ref().iter().filter_map(|operation| match operation {
+            Operation::Delete { key, value } => Some((key, value)),
+            Operation::Acquire { .. } | Operation::Commands(_) => None,
+        });
+        let has_deletes = deletes.clone().next().is_some();
+        if has_deletes {
+            let script = DELETE_IF_EQUAL.keys(deletes.clone().count());
+            let script = script
+                .args(deletes.clone().map(|(key, _)| key))
+                .args(deletes.map(|(_, value)| value));
+            let is_known = shared.knows_delete_script.load(Ordering::Relaxed);
+            commands.add_command(if is_known {
+                script.into_command()
+            } else {
+                script.with_source()
+            });
+        }
+        let (mut streams, mut bit) = (Vec::<Arc<str>>::new(), 0);
+        for operation in operations {
+            let first = commands.len();
+            match operation {
+                Operation::Acquire { set, stream } => {
+                    let pttl = asks_ttl.then(|| command(("PTTL", key_of(&set))));
+                    commands.add_command(set);
+                    if let Some(pttl) = pttl {
+                        commands.add_command(pttl);
+                    }
+                    let known = streams.iter().position(|other| *other == stream);
+                    places.push(Place::Acquire {
+                        set: first,
+                        stream: known.unwrap_or(streams.len()),
+                    });
+                    streams.extend(known.is_none().then_some(stream));
+                }
+                Operation::Delete { .. } => {
+                    places.push(Place::Delete { bit });
+                    bit += 1;
+                }
+                Operation::Commands(each) => {
+                    places.push(Place::Commands {
+                        first,
+                        count: each.len(),
+                    });
+                    for command in each {
+                        commands.add_command(command);
+                    }
+                }
+            }
+        }
+        let first_fence = commands.len();
+        // After the last SET, so that each fence is larger than that of the holder before. Only a script starts a stream: its first id
+        // must be above those of a stream that was deleted just now. `lib/fences.lua` says which streams keep entries.
+        for stream in streams {
+            let kept = if stream.ends_with('}') { "0" } else { "1" };
+            commands.add_command(command((
+                "XADD",
+                &*stream,
+                "NOMKSTREAM",
+                "MAXLEN",
+                "~",
+                kept,
+                "*",
+                "f",
+                "",
+            )));
+        }
+        Self {
+            commands,
+            places,
+            has_deletes,
+            asks_ttl,
+            first_fence,
+        }
+    }
+
+    async fn send(&mut self, connection: &mut MultiplexedConnection, shared: &BatcherShared) -> Replies {
+        let replies = connection
+            .send_packed_commands(&self.commands, 0, self.commands.len())
+            .await?;
+        if self.has_deletes {
+            let has_run = matches!(replies.first(), Some(Value::Int(_)));
+            shared.knows_delete_script.store(has_run, Ordering::Relaxed);
+        }
+        let mut grants = shared.grants_in_a_row.load(Ordering::Relaxed);
+        for place in &self.places {
+            if let Place::Acquire { set, .. } = place {
+                grants = if replies.get(*set) == Some(&Value::Nil) {
+                    grants.saturating_add(1)
+                } else {
+                    0
+                };
+            }
+        }
+        shared.grants_in_a_row.store(grants, Ordering::Relaxed);
+        Ok(replies)
+    }
+
+    /// Returns the replies to each operation. The library returns one for each command.
+    fn split(&self, mut replies: Vec<Value>) -> impl Iterator<Item = Vec<Value>> {
+        self.places.iter().map(move |place| match *place {
+            Place::Acquire { set, stream } => {
+                let mut own = Vec::with_capacity(3);
+                own.extend(replies.get_mut(set).map(std::mem::take));
+                own.extend(replies.get(self.first_fence + stream).cloned());
+                own.extend(replies.get(set + 1).filter(|_| self.asks_ttl).cloned());
+                own
+            }
+            Place::Delete { bit } => match replies.first() {
+                Some(Value::Int(bits)) => vec![Value::Int(bits >> bit & 1)],
+                error => error.cloned().into_iter().collect(),
+            },
+            Place::Commands { first, count } => {
+                replies.iter_mut().skip(first).take(count).map(std::mem::take).collect()
+            }
+        })
+    }
+}
+
+/// A command with room for common lengths.
+pub(super) fn command(words: impl redis::ToRedisArgs) -> Cmd {
+    let mut command = Cmd::with_capacity(10, 256);
+    command.arg(words);
+    command
+}

@@ -1,0 +1,43 @@
+-- Makes fences from the ids of a stream. The server makes an id from its clock, and above the last id if the clock went back. So fences
+-- grow also after a restart without data, a failover or FLUSHALL.
+-- A fence is an id as one number: the milliseconds since 1970, then three digits for the id's second part.
+
+-- Returns the first of `count` new fences, at most 1000. Or returns nil and the error.
+local function draw_fences(stream, count)
+  -- The entries that a stream keeps cost memory, but save time. So the streams of slots, whose names end with a hash tag, keep none.
+  local kept = string.sub(stream, -1) == '}' and '0' or '1'
+  local id = redis.pcall('XADD', stream, 'NOMKSTREAM', 'MAXLEN', '~', kept, '*', 'f', '')
+  local ms, number, is_new
+  -- There is no stream, or the server is older than 6.2, or it refuses.
+  if type(id) ~= 'string' then
+    -- The user may lack the permission for TIME. Then the stream starts with an id that the server makes.
+    local time = redis.pcall('EXISTS', stream) == 0 and redis.pcall('TIME')
+    is_new = time and not time.err
+    if is_new then
+      -- The microseconds make this larger than the ids of a stream that was deleted in the same millisecond.
+      ms, number = time[1] * 1000 + math.floor(time[2] / 1000), time[2] % 1000
+    else
+      id = redis.pcall('XADD', stream, 'MAXLEN', '0', '*', 'f', '')
+      if type(id) == 'table' then
+        return nil, id
+      end
+    end
+  end
+  if not is_new then
+    ms, number = string.match(id, '^(%d+)-(%d+)$')
+    if count == '1' and #number <= 3 then
+      return ms .. string.sub('00' .. number, -3)
+    end
+  end
+  local last = number + count - 1
+  if last > 999 then
+    ms, number, last = ms + math.floor(number / 1000) + 1, 0, count - 1
+  end
+  ms = string.format('%.0f', ms)
+  id = redis.pcall('XADD', stream, 'MAXLEN', '~', kept, ms .. '-' .. last, 'f', '')
+  if type(id) == 'table' then
+    return nil, id
+  end
+  return ms .. string.format('%03d', number)
+end
+

@@ -1,0 +1,322 @@
+-- The queues of waiters. Needs the other three libraries.
+--
+-- A queue is a list with one position for each waiter, in their order. It expires with its last position. A position has these fields:
+--   the time until which it is valid (ms since 1970)
+--   for how many ms a release keeps the lock for the waiter
+--   how many fences a release grants to it. 0: it wants to share the lock, or wants several, or needs replicas. Then a release only
+--     reserves the lock, and the waiter sends another acquire.
+--   the time since which it waits
+--   how many calls wait in its process
+--   its channel, the number of its last request, its value
+-- A message consists of the first fence of a grant (0: the waiter should send another acquire), the request number and the value.
+--
+-- A list, because a release is a fifth slower with a sorted set and a hash (measured). The search for a position takes 0.2 us for each
+-- waiting process. The user may lack the permission for a queue, or another client may use its name. Then it counts as empty.
+
+-- Returns the functions for the claim with this value, at the time `now`. Their `lock` is a table of keys: {name, stream, queue, holders}.
+-- They are made here, because that takes as long as a command, and a script needs none of them if nobody waits.
+local function wait_queues(value, now)
+  local queues = {}
+  -- A call skips at most so many invalid positions, because it blocks the server.
+  local MAX_SKIPPED = 1000
+  -- The end of the value of a lock that has no holder, and is kept for a waiter that was notified.
+  local RESERVED = '\t-next'
+  -- Others wait so long for a notified waiter, beyond its reservation.
+  local NOTIFIED_MS = 1300
+  -- Each request of a waiter has a new value, with the time of the request. The token, its first word, is the same.
+  local token = string.match(value, '^%S*')
+
+  local function is_own(other)
+    return type(other) == 'string' and string.match(other, '^%S*') == token
+  end
+  queues.is_own = is_own
+
+  function queues.is_reserved(held)
+    return string.sub(held, -#RESERVED) == RESERVED
+  end
+
+  -- Returns true if claims with these modes can hold a lock together.
+  local function is_compatible(one, other)
+    return one and other and (one == 'shared') == (other == 'shared')
+  end
+  queues.is_compatible = is_compatible
+
+  -- A namespace, and so the channel, may have a space.
+  local function parse(text)
+    local valid_until, keep_ms, fences, since, channel, ending, claim =
+      string.match(text, '^(%d+) (%d+) (%d+) (%d+) %d+ (.-:granted:%S+) (%d+ (.*))$')
+    valid_until = tonumber(valid_until) or 0
+    return {
+      is_valid = valid_until >= now, valid_until = valid_until, keep_ms = keep_ms, fences = fences, since = tonumber(since) or 0,
+      channel = channel, ending = ending, value = claim,
+    }
+  end
+  queues.parse = parse
+
+  -- A gap keeps the lock free, and all waiters behind it.
+  local function is_gap(position)
+    return position.keep_ms == '0'
+  end
+
+  local function notify(position, fence)
+    redis.pcall('PUBLISH', position.channel, (fence or '0') .. ' ' .. position.ending)
+  end
+
+  -- Returns the index of this claim's position in `texts`.
+  local function find_own(texts)
+    for i = 1, #texts do
+      -- Most positions are not parsed, which takes longer.
+      if string.find(texts[i], token, 1, true) and is_own(parse(texts[i]).value) then
+        return i
+      end
+    end
+  end
+
+  -- Returns the text of this claim's position.
+  function queues.own_position(lock)
+    local texts = redis.pcall('LRANGE', lock.queue, '0', '-1')
+    return texts[find_own(texts) or 0]
+  end
+
+  -- Returns true if the claim had a position.
+  function queues.leave(lock)
+    local text = queues.own_position(lock)
+    if text then
+      redis.pcall('LREM', lock.queue, '1', text)
+    end
+    return text ~= nil
+  end
+
+  -- Lets the queue live at least so long. Twice the time, so that not every request must set it.
+  local function keep_queue(lock, ms)
+    if redis.call('PTTL', lock.queue) < ms then
+      redis.call('PEXPIRE', lock.queue, 2 * ms)
+    end
+  end
+
+  -- Marks the lock if an exclusive claim of this library holds it. `held`: its value.
+  function queues.mark(lock, held)
+    if not string.match(held, '^%x+%-%x+%-%x+%-%x+%-%x+ [^\t]*\t[^\t]*\t%d+$') then
+      return
+    end
+    if redis.pcall('SET', lock.name, held .. MARK, 'KEEPTTL').err then
+      -- Redis 5 has no KEEPTTL. One more, because PTTL rounds down.
+      local left = redis.call('PTTL', lock.name)
+      if left >= 0 then
+        redis.pcall('SET', lock.name, held .. MARK, 'PX', left + 1)
+      end
+    end
+  end
+
+  -- Stores the position of this claim, or replaces it. `waiter` has its fields, and `valid_ms`. A new position goes before the first
+  -- one for which `is_behind` returns true.
+  function queues.join(lock, waiter, is_behind)
+    local texts = redis.pcall('LRANGE', lock.queue, '0', '-1')
+    local own, since = find_own(texts), waiter.since
+    if own then
+      since = math.min(since, parse(texts[own]).since)
+    end
+    local fields = {now + waiter.valid_ms, waiter.keep_ms, waiter.fences, since, waiter.calls, waiter.channel, waiter.request_number, value}
+    local text, behind, joined = table.concat(fields, ' '), nil, nil
+    for i = 1, own and 0 or #texts do
+      behind = behind or is_behind(texts[i]) and texts[i]
+    end
+    if own then
+      joined = redis.pcall('LSET', lock.queue, own - 1, text)
+    elseif behind then
+      joined = redis.pcall('LINSERT', lock.queue, 'BEFORE', behind, text)
+    end
+    -- The user may lack the permission for LINSERT.
+    if not own and type(joined) ~= 'number' then
+      joined = redis.pcall('RPUSH', lock.queue, text)
+    end
+    if not (type(joined) == 'table' and joined.err) then
+      keep_queue(lock, tonumber(waiter.valid_ms))
+    end
+  end
+
+  -- Tells the first waiter to send another acquire, because the time at which it can get the lock has changed.
+  function queues.notify_first(lock)
+    local texts = redis.pcall('LRANGE', lock.queue, '0', '1')
+    for i = 1, #texts do
+      local position = parse(texts[i])
+      if not is_gap(position) then
+        return position.is_valid and notify(position)
+      end
+    end
+  end
+
+  function queues.notify_all(lock)
+    local texts = redis.pcall('LRANGE', lock.queue, '0', MAX_SKIPPED - 1)
+    for i = 1, #texts do
+      local position = parse(texts[i])
+      if position.is_valid and not is_gap(position) then
+        notify(position)
+      end
+    end
+  end
+
+  -- Notifies the waiters at the front of the queue that can take the lock now. It is free, or it has `count` holders with this mode.
+  function queues.notify_sharing(lock, count, last)
+    local texts = redis.pcall('LRANGE', lock.queue, '0', MAX_SKIPPED - 1)
+    for i = 1, #texts do
+      local position = parse(texts[i])
+      if position.is_valid and not is_gap(position) then
+        local mode = mode_of(position.value)
+        if position.fences ~= '0' or (last and not is_compatible(last, mode)) or count >= (tonumber(mode) or math.huge) then
+          return
+        end
+        notify(position)
+        if not mode then
+          return
+        end
+        last, count = mode, count + 1
+      end
+    end
+  end
+
+  -- Grants the lock to the first waiter with a valid position, or reserves it, and notifies it and the next one. Returns its value. If it
+  -- is this claim, only removes its position. During a gap, returns nil and the ms that are left of it.
+  -- LPOP or PEXPIRE comes first: after it, a server without memory allows the other writes.
+  function queues.grant_next(lock)
+    for _ = 1, MAX_SKIPPED do
+      local text = redis.pcall('LINDEX', lock.queue, '0')
+      if type(text) ~= 'string' then
+        return nil
+      end
+      local position = parse(text)
+      local stays = position.is_valid and position.fences == '0' and not is_own(position.value)
+      if not stays and type(redis.pcall('LPOP', lock.queue)) ~= 'string' then
+        return nil
+      end
+      if is_own(position.value) then
+        return position.value
+      end
+      if stays then
+        -- The waiter may be dead. A living one makes its position valid again.
+        local valid_until = math.min(position.valid_until, now + position.keep_ms + NOTIFIED_MS)
+        redis.call('PEXPIRE', lock.queue, math.max(redis.call('PTTL', lock.queue), valid_until - now + 1))
+        redis.pcall('LSET', lock.queue, '0', (string.gsub(text, '^%d+', string.format('%.0f', valid_until))))
+        if is_gap(position) then
+          return nil, valid_until - now
+        end
+        redis.pcall('SET', lock.name, position.value .. RESERVED, 'PX', position.keep_ms)
+        queues.notify_sharing(lock, 0)
+        return position.value
+      elseif position.is_valid then
+        local fence = draw_fences(lock.stream, position.fences)
+        local set = fence and redis.pcall('SET', lock.name, position.value, 'PX', position.keep_ms)
+        if set and not set.err then
+          notify(position, fence)
+          queues.notify_first(lock)
+          return position.value
+        end
+        notify(position)
+        return nil
+      end
+    end
+  end
+
+  -- Gives a lock without a holder to the next waiter, or else deletes it. `channel`: that of those who watch outside the queue.
+  function queues.pass_on(lock, channel)
+    local next, gap_ms = queues.grant_next(lock)
+    if is_own(next) then
+      next, gap_ms = queues.grant_next(lock)
+    end
+    if not next then
+      redis.call('DEL', lock.name)
+      redis.pcall('PUBLISH', channel, '')
+    end
+    if gap_ms then
+      queues.notify_first(lock)
+    end
+  end
+
+  -- Puts a gap before the waiters if one is due: clients of other libraries poll, and would never find the lock free otherwise. The key
+  -- `next_gap` has the time at which the next one is due. redis-py polls every 100 ms.
+  function queues.open_gap_if_due(lock, next_gap)
+    local GAP_MS, PERIOD_MS = 110, 1600
+    local due = tonumber(redis.pcall('GET', next_gap))
+    if due and due > now then
+      return
+    end
+    local planned = redis.pcall('SET', next_gap, now + PERIOD_MS, 'PX', 20 * PERIOD_MS)
+    if due and not planned.err then
+      redis.pcall('LPUSH', lock.queue, (now + GAP_MS) .. ' 0 0 0 0 :granted:nobody 0 gap')
+    end
+  end
+
+  -- Ends the claim's exclusive hold, or its position. `held`: the reply to a GET of the lock. `stay_ms`: for how long it stays taken.
+  -- Returns 1 released, 0 gone, 2 another value.
+  function queues.release(lock, held, stay_ms, channel)
+    if is_own(held) and stay_ms > 0 then
+      redis.call('PEXPIRE', lock.name, stay_ms)
+      queues.notify_first(lock)
+      redis.pcall('PUBLISH', channel, '')
+      return 1
+    end
+    if is_own(held) then
+      queues.pass_on(lock, channel)
+      return 1
+    end
+    local was_waiting = queues.leave(lock)
+    if type(held) == 'table' then
+      return held
+    end
+    if not held then
+      queues.pass_on(lock, channel)
+      return 0
+    end
+    -- Those behind this waiter may be able to share the lock with its holders.
+    if was_waiting and mode_of(held) then
+      queues.notify_sharing(lock, 0, mode_of(held))
+    end
+    return 2
+  end
+
+  -- The same for a claim that may be one of several holders.
+  function queues.release_holder(lock, held, stay_ms, channel)
+    local was_waiting = queues.leave(lock)
+    if type(held) == 'table' then
+      return held
+    end
+    local mode, own_end = held and mode_of(held), nil
+    if mode then
+      redis.call('ZREMRANGEBYSCORE', lock.holders, '-inf', now)
+      own_end = tonumber(redis.call('ZSCORE', lock.holders, value))
+      if own_end then
+        redis.call('ZREM', lock.holders, value)
+        if stay_ms > 0 then
+          redis.call('ZADD', lock.holders, now + stay_ms, value)
+        end
+      end
+      local last_end = end_with_last(lock.name, lock.holders, now)
+      if last_end then
+        if (own_end or was_waiting) and redis.pcall('LINDEX', lock.queue, '0') then
+          -- Not by PTTL: up to Redis 7.0, time goes on inside a script.
+          if own_end and tonumber(last_end) < own_end then
+            queues.notify_first(lock)
+          end
+          queues.notify_sharing(lock, redis.call('ZCARD', lock.holders), mode)
+        end
+        if own_end then
+          redis.pcall('PUBLISH', channel, '')
+        end
+        return own_end and 1 or 0
+      end
+    elseif held and not queues.is_reserved(held) then
+      if not is_own(held) then
+        return 2
+      end
+      own_end = now
+    end
+    -- A shared lock comes here only if it has no holder left.
+    if own_end or was_waiting or mode then
+      queues.pass_on(lock, channel)
+    end
+    return own_end and 1 or 0
+  end
+
+  return queues
+end
+

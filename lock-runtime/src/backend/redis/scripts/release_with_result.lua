@@ -1,0 +1,20 @@
+-- Stores the result of a call for `result_ms`, and does what release.lua does. `is_contended`: 1 if others may wait without a mark.
+-- Returns 0 if the claim does not hold the lock, and no earlier request has stored the record.
+local name, stream, queue, result = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
+local value, stay_ms, channel, record, result_ms, is_contended = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5], ARGV[6]
+
+local held = redis.pcall('GET', name)
+if not is_held_by(held, value) then
+  return redis.pcall('GET', result) == record and 1 or 0
+end
+local stored = redis.pcall('SET', result, record, 'PX', result_ms)
+if stored.err then
+  return stored
+end
+if held == value and stay_ms == '0' and is_contended == '0' then
+  return redis.call('DEL', name)
+end
+local lock, queues = {name = name, stream = stream, queue = queue}, wait_queues(value, server_ms())
+-- All waiting processes read the result now, and not one after the other under the lock.
+queues.notify_all(lock)
+return queues.release(lock, held, tonumber(stay_ms), channel)

@@ -1,0 +1,43 @@
+//! Tells a slow server from a dead connection.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// The bounds of [`Latency::stall_timeout`] for a server that replies quickly.
+pub(crate) const STALL_TIMEOUT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
+/// The time that a stalled connection has after another one got a reply. A server that was stopped replies to both at once.
+pub(crate) const STALL_GRACE: Duration = Duration::from_millis(50);
+/// A smaller latency changes no timeout. It is not stored, so that threads do not compete for the value.
+const NEGLIGIBLE: Duration = Duration::from_millis(50);
+
+/// How long the last reply took.
+#[derive(Default)]
+pub(crate) struct Latency {
+    millis: AtomicU64,
+}
+
+impl Latency {
+    pub(crate) fn record(&self, latency: Duration) {
+        let millis = if latency < NEGLIGIBLE { 0 } else { latency.as_millis() };
+        let millis = u64::try_from(millis).unwrap_or(u64::MAX);
+        if self.millis.load(Ordering::Relaxed) != millis {
+            self.millis.store(millis, Ordering::Relaxed);
+        }
+    }
+
+    /// Zero if it is negligible.
+    pub(crate) fn get(&self) -> Duration {
+        Duration::from_millis(self.millis.load(Ordering::Relaxed))
+    }
+
+    /// Returns `timeout`, or more if that is too short for this server.
+    pub(crate) fn at_least(&self, timeout: Duration) -> Duration {
+        timeout.max(self.get() * 2)
+    }
+
+    /// Returns after which time without a reply a connection may be dead. `left`: the time that the request has. The rest of it is for a
+    /// new connection and a retry.
+    pub(crate) fn stall_timeout(&self, left: Duration) -> Duration {
+        self.at_least((left / 3).clamp(STALL_TIMEOUT.0, STALL_TIMEOUT.1))
+    }
+}

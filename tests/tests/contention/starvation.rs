@@ -1,0 +1,178 @@
+//! No waiter is passed for ever, and its progress blocks nobody for ever.
+
+use std::future::Future;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use futures_util::future::join_all;
+use lock_runtime::LockManager;
+use lock_tests::{
+    Fixture, Proxy, RedisServer, Replication, Topology, each_backend, eventually, poll_until, until_waited_for, within,
+};
+use tokio::time::sleep;
+
+use crate::support::{LATE, LONG, ask, hold, job, ms};
+
+/// Runs `call` in a loop, and counts its ends.
+async fn for_ever<F: Future>(ends: &AtomicUsize, call: impl Fn() -> F) {
+    loop {
+        call().await;
+        ends.fetch_add(1, Ordering::SeqCst);
+    }
+}
+
+async fn use_key(locks: &LockManager, key: &str) {
+    locks
+        .lock(key)
+        .wait(LONG)
+        .run(async { sleep(ms(30)).await })
+        .await
+        .unwrap();
+}
+
+async fn until_busy(ends: &AtomicUsize) {
+    eventually("the keys are busy", LATE, async || ends.load(Ordering::SeqCst) > 20).await;
+}
+
+async fn four_busy_keys(fixture: Fixture) {
+    const KEYS: [&str; 4] = ["d", "b", "c", "a"];
+    let (managers, ends) = ([fixture.manager(), fixture.another_manager()], &AtomicUsize::new(0));
+    let callers = KEYS
+        .into_iter()
+        .flat_map(|key| managers.map(|locks| for_ever(ends, move || use_key(locks, key))));
+    poll_until(join_all(callers), async {
+        until_busy(ends).await;
+        for _ in 0..2 {
+            let all = managers[0].lock_all(KEYS).wait(LONG).run(async {});
+            within(LATE, "all four keys", all).await.unwrap();
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_call_for_four_busy_keys_has_its_turn() {
+    each_backend(four_busy_keys).await;
+    four_busy_keys(Fixture::remote(Topology::Cluster, ms(2)).await).await;
+}
+
+#[tokio::test]
+async fn a_reserved_key_does_not_deadlock_the_holder_of_another_one() {
+    async fn nested(locks: &LockManager) {
+        let body = async {
+            sleep(ms(30)).await;
+            within(LATE, "the nested call", use_key(locks, "a")).await;
+        };
+        locks.lock("b").wait(LONG).run(body).await.unwrap();
+    }
+    each_backend(async |fixture| {
+        let (managers, ends) = ([fixture.manager(), fixture.another_manager()], &AtomicUsize::new(0));
+        let nesting = join_all(managers.map(|locks| for_ever(ends, move || nested(locks))));
+        let others = join_all(managers.map(|locks| for_ever(ends, move || use_key(locks, "a"))));
+        poll_until(async { tokio::join!(nesting, others) }, async {
+            until_busy(ends).await;
+            // It reserves `a` first.
+            let both = managers[0].lock_all(["a", "b"]).wait(LONG).run(async {});
+            within(LATE, "both keys", both).await.unwrap();
+        })
+        .await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn no_later_reader_passes_a_writer_with_min_replicas() {
+    let replication = Replication::start(1);
+    let builder = LockManager::builder().url(replication.master.url()).min_replicas(1);
+    let locks = builder.connect().await.unwrap();
+    let reader = job(&locks).shared().acquire().await.unwrap();
+    let writer = ask(job(&locks));
+    until_waited_for(&locks, "job").await;
+    assert!(locks.lock("job").shared().try_acquire().await.unwrap().is_none());
+    drop(reader);
+    drop(within(LATE, "the writer", writer).await.unwrap());
+}
+
+#[tokio::test]
+async fn a_later_reader_does_not_get_the_place_of_one_that_has_left() {
+    each_backend(async |fixture| {
+        let (writers, readers) = (fixture.manager(), fixture.another_manager());
+        let until_calls_wait = async |calls| {
+            let wait = async || writers.inspect("job").await.unwrap().unwrap().waiters() == calls;
+            eventually("the server knows the waiters", LATE, wait).await;
+        };
+        let reader = || Box::pin(job(readers).shared().backoff(ms(20), ms(50)).acquire());
+        let (holder, mut early, mut late) = (hold(writers).await, reader(), reader());
+        poll_until(&mut early, until_calls_wait(1)).await;
+        let writer = ask(job(writers));
+        until_calls_wait(2).await;
+        // The order of the server counts whole milliseconds, and the time that a request takes.
+        sleep(ms(300)).await;
+        poll_until(&mut late, until_calls_wait(3)).await;
+        drop((early, holder));
+        poll_until(&mut late, async {
+            drop(within(LATE, "the writer", writer).await.unwrap())
+        })
+        .await;
+        drop(within(LATE, "the late reader", late).await.unwrap());
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn no_call_gets_between_a_release_and_its_waiter() {
+    let server = RedisServer::start();
+    let proxy = Proxy::with_rtt(server.port(), ms(10));
+    let far = LockManager::connect(&proxy.url()).await.unwrap();
+    let near = LockManager::connect(&server.url()).await.unwrap();
+    for _ in 0..5 {
+        let holder = far.lock("job").ttl(LONG).acquire().await.unwrap();
+        let waiter = ask(job(&near).backoff(ms(100), ms(200)));
+        until_waited_for(&near, "job").await;
+        let impatient = async {
+            loop {
+                assert!(
+                    near.lock("job").try_acquire().await.unwrap().is_none(),
+                    "it has passed the waiter"
+                );
+            }
+        };
+        let mut next = None;
+        poll_until(impatient, async {
+            holder.release().await.unwrap();
+            next = Some(within(LATE, "the waiter", waiter).await.unwrap());
+        })
+        .await;
+        next.unwrap().release().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_polls_gets_turns_in_the_empty_namespace() {
+    for turns in [Some(false), None] {
+        let server = RedisServer::start();
+        let connect = |turns: Option<bool>| {
+            let builder = LockManager::builder().url(server.url()).namespace("");
+            turns
+                .into_iter()
+                .fold(builder, |builder, turns| builder.turns_for_pollers(turns))
+                .connect()
+        };
+        let (managers, ends) = (join_all([turns; 3].map(connect)).await, &AtomicUsize::new(0));
+        let callers = managers
+            .iter()
+            .flatten()
+            .map(|locks| for_ever(ends, move || use_key(locks, "job")));
+        poll_until(join_all(callers), async {
+            until_busy(ends).await;
+            assert_eq!(server.cli(&["KEYS", "*"]).contains(":gap:"), turns.is_none());
+            // As `Lock` of redis-py does.
+            let poll = async {
+                while turns.is_none() && server.cli(&["SET", "job", "theirs", "NX", "PX", "100"]) != "OK" {
+                    sleep(ms(90)).await;
+                }
+            };
+            within(LATE, "the turn of the other client", poll).await;
+        })
+        .await;
+    }
+}
