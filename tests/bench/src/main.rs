@@ -4,6 +4,7 @@
 //! after the other; `table` prints the results. BENCHMARKS.md says what each row is.
 
 mod bench;
+mod calls;
 mod clients;
 mod clock;
 mod flags;

@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 use lock_tests::process::{Owned, command};
+use serde::de::DeserializeOwned;
 
-use crate::job::{Aborted, Job, Outcome};
+use crate::job::{Aborted, Job};
 use crate::server::PINNED_TO;
 
 /// Set by `cargo xtask bench`.
@@ -90,7 +91,7 @@ impl Worker {
     }
 
     /// Waits for what came out.
-    pub(crate) fn outcome(mut self) -> Result<Outcome> {
+    pub(crate) fn outcome<T: DeserializeOwned>(mut self) -> Result<T> {
         let line = self.line()?;
         serde_json::from_str(&line).with_context(|| format!("no outcome: {line:.200}"))
     }

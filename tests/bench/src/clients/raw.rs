@@ -64,16 +64,9 @@ impl Raw {
     }
 
     async fn delete(&self, key: &str, token: &str) -> redis::RedisResult<bool> {
-        self.delete_command(key, token)
-            .query_async(&mut self.connection.clone())
-            .await
-    }
-
-    /// Deletes the key if it has this value.
-    pub(super) fn delete_command(&self, key: &str, value: &str) -> redis::Cmd {
         let mut command = redis::cmd("EVALSHA");
-        command.arg(&self.release).arg(1).arg(key).arg(value);
-        command
+        command.arg(&self.release).arg(1).arg(key).arg(token);
+        command.query_async(&mut self.connection.clone()).await
     }
 }
 

@@ -12,6 +12,10 @@ pub(crate) struct Failures {
 }
 
 impl Failures {
+    pub(crate) fn new(count: u64, example: Option<String>) -> Failures {
+        Failures { count, example }
+    }
+
     /// Returns the value of a call that succeeded, and counts one that failed.
     pub(crate) fn record<T>(&mut self, result: anyhow::Result<T>) -> Option<T> {
         if let Err(error) = &result {

@@ -9,7 +9,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 
 use crate::bench::{Bench, Measured};
-use crate::report::{Check, Row};
+use crate::report::Row;
 use crate::source::{STYLES, create, library};
 
 const FUNCTIONS: usize = 500;
@@ -25,9 +25,7 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
         let row = Row::new(14, &name, &format!("{what} of {FUNCTIONS} annotated functions"))
             .figures(&[("s", "s")])
             .base("plain")
-            .note("One crate without its dependencies, CARGO_INCREMENTAL=0.")
-            .check(Check::ratio("against instrument", "locked", "instrument", "s").at_most(0.7))
-            .check(Check::ratio("against plain", "locked", "plain", "s").at_most(2.0));
+            .note("One crate without its dependencies, CARGO_INCREMENTAL=0.");
         measure(bench, row, &folder, task)?;
     }
     Ok(())

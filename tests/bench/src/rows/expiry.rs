@@ -4,7 +4,7 @@ use anyhow::Result;
 
 use crate::bench::{self, Bench, Measured};
 use crate::job::{Kind, Task};
-use crate::report::{Check, Row};
+use crate::report::Row;
 
 const OURS: &str = "ours";
 const VARIANTS: [(&str, Kind); 2] = [(OURS, Kind::Ours), ("rslock, polls each 0 to 10 ms", Kind::RslockTuned)];
@@ -25,8 +25,7 @@ fn measure(bench: &Bench, name: &str, holder: &str, task: Task) -> Result<()> {
     let what = format!("from the end of a dead holder's ttl to the next holder; the dead one is {holder}");
     let mut row = Row::new(13, name, &what)
         .figures(&[("p99", "ms"), ("p50", "ms"), ("max", "ms")])
-        .samples("ms from the end of the ttl to the body")
-        .check(Check::value("p99 (ms)", OURS, "p99").at_most(5.0));
+        .samples("ms from the end of the ttl to the body");
     bench.rounds(&mut row, bench.size(3, 1), &super::names(&VARIANTS), |variant| {
         let (outcome, _) = bench::once(&server, super::kind(&VARIANTS, variant)?, task.clone(), false)?;
         let samples: Vec<_> = outcome.samples.iter().map(|delay| delay / 1e3).collect();

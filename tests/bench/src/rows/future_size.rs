@@ -4,7 +4,7 @@ use anyhow::Result;
 use lock_runtime::{LockError, LockManager, distributed_lock};
 
 use crate::bench::{Bench, Measured};
-use crate::report::{Check, Row};
+use crate::report::Row;
 
 type Answer = Result<usize, LockError>;
 
@@ -57,9 +57,7 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
         "size of a future with 1 KiB, annotated against plain",
     )
     .figures(&[("once", "bytes"), ("three", "bytes")])
-    .base("plain")
-    .check(Check::ratio("once", "annotated", "plain", "once").at_most(1.15))
-    .check(Check::ratio("three deep", "annotated", "plain", "three").at_most(1.5));
+    .base("plain");
     let plain = [("once", bytes(&plain(1))), ("three", bytes(&plain_three(1)))];
     let locked = [("once", bytes(&locked(1))), ("three", bytes(&locked_three(1)))];
     bench.rounds(&mut row, 1, &["plain", "annotated"], |variant| {

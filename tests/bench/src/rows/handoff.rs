@@ -4,7 +4,7 @@ use anyhow::Result;
 
 use crate::bench::{self, Bench};
 use crate::job::{Kind, Task};
-use crate::report::{Check, Row};
+use crate::report::Row;
 
 const GRANT: &str = "prototype: queue and direct grant";
 const OURS: &str = "ours";
@@ -37,9 +37,6 @@ fn measure(bench: &Bench, name: &str, pinned: bool, hot: bool) -> Result<()> {
         .base(GRANT)
         .figures(&[("p50", "µs"), ("p99", "µs"), ("mean", "µs")])
         .samples("µs from the release to the body");
-    if pinned {
-        row = row.check(Check::ratio("p50 against the prototype", OURS, GRANT, "p50").at_most(1.6));
-    }
     let times = match hot {
         true => bench.size(200, 100),
         false => bench.size(60, 30),

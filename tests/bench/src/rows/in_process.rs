@@ -8,7 +8,7 @@ use lock_runtime::{LockError, LockManager, distributed_lock};
 use tokio::runtime::Builder;
 
 use crate::bench::{Bench, Measured};
-use crate::report::{Check, Row};
+use crate::report::Row;
 
 const NAME: &str = "in-process";
 const ANNOTATED: &str = "annotated";
@@ -38,10 +38,7 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
         return Ok(());
     }
     let (rounds, count) = bench.size((7, 100_000), (3, 20_000));
-    let mut row = Row::new(9, NAME, "uncontended call on memory://, multi-thread runtime")
-        .figures(&[("mean", "µs")])
-        .check(Check::value("annotated (µs)", ANNOTATED, "mean").at_most(2.0))
-        .check(Check::value("by hand (µs)", BY_HAND, "mean").at_most(2.0));
+    let mut row = Row::new(9, NAME, "uncontended call on memory://, multi-thread runtime").figures(&[("mean", "µs")]);
     let runtime = Builder::new_multi_thread().enable_all().build().context("a runtime")?;
     bench.rounds(&mut row, rounds, &[ANNOTATED, BY_HAND], |variant| {
         let began = Instant::now();

@@ -1,11 +1,12 @@
 //! The rows, in the order of the table.
 
+mod baseline;
 mod compile;
-mod counts;
 mod expiry;
 mod future_size;
 mod handoff;
 mod in_process;
+mod load;
 mod memory;
 mod one_key;
 pub(crate) mod postgres;
@@ -21,6 +22,8 @@ pub(crate) use uncontended::own_keys;
 
 /// Measures the rows that run once, however many servers there are.
 pub(crate) fn run(bench: &Bench) -> Result<()> {
+    baseline::redis(bench)?;
+    load::redis(bench)?;
     uncontended::run(bench)?;
     uncontended::with_metrics(bench)?;
     one_key::run(bench)?;
@@ -32,7 +35,6 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     renewal::run(bench)?;
     in_process::run(bench)?;
     memory::run(bench)?;
-    counts::run(bench)?;
     compile::run(bench)?;
     future_size::run(bench)
 }

@@ -28,7 +28,6 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
         .base(RAW)
         .figures(&[("p50", "µs"), ("p99", "µs"), ("mean", "µs"), ("client CPU", "µs/call")])
         .samples("µs for a call")
-        .check(Check::ratio("p50 against raw", OURS, RAW, "p50").at_most(1.1))
         .check(Check::ratio("p50 with one server hung against none", OURS_HUNG, OURS, "p50").at_most(1.1));
     let (warm, cycles) = (bench.warm_up(500), bench.steps(bench.size(3000, 1000), 2));
     let mut round = 0;

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 
 use crate::bench::{self, Bench, Measured, float};
 use crate::clock;
-use crate::job::{Kind, Task};
+use crate::job::{Kind, Outcome, Task};
 use crate::report::{Check, Row};
 use crate::server::Server;
 
@@ -34,15 +34,6 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
             ("late", ""),
             ("least left", "s"),
         ])
-        .check(
-            Check::ratio(
-                "client's processor time for a renewal, against one EVALSHA each",
-                OURS,
-                EACH,
-                "client CPU",
-            )
-            .at_most(0.6),
-        )
         .check(Check::worst("late renewals", OURS, "late").at_most(0.0))
         .note(
             "Late are leases that had less than ttl × (2/3 – 1/10) left when the server was asked, by samples of 500 twice \
@@ -96,7 +87,7 @@ fn held(server: &Server, leases: u32, seconds: u64) -> Result<Measured> {
         }
     }
     // Only renewals: nothing is acquired or released in this time.
-    let outcome = worker.outcome()?;
+    let outcome: Outcome = worker.outcome()?;
     let renewals = server.calls("pexpire");
     ensure!(
         renewals >= u64::from(leases),

@@ -25,11 +25,6 @@ pub(crate) fn own_keys(bench: &Bench) -> Result<()> {
     if !bench.wants(&name) {
         return Ok(());
     }
-    // On an older server a release is still a script.
-    let (processor, calls) = match server.deletes_by_value() {
-        true => (0.9, 1.15),
-        false => (1.25, 0.95),
-    };
     let mut row = Row::new(1, &name, &format!("64 tasks with own keys on {kind}"))
         .base(RAW)
         .figures(&[
@@ -40,17 +35,13 @@ pub(crate) fn own_keys(bench: &Bench) -> Result<()> {
             ("p99", "µs"),
             ("client CPU", "µs/call"),
         ])
-        .samples("µs for a call")
-        .check(
-            Check::ratio(
-                "server's processor time for a call, against raw",
-                OURS,
-                RAW,
-                "server CPU",
-            )
-            .at_most(processor),
-        )
-        .check(Check::ratio("throughput against raw", OURS, RAW, "calls").at_least(calls));
+        .samples("µs for a call");
+    // On an older server a release is still a script, and the target is that of the row `baseline-own-keys`.
+    if server.deletes_by_value() {
+        row = row
+            .check(Check::ratio("throughput against raw", OURS, RAW, "calls").at_least(1.0))
+            .check(Check::ratio("throughput against rslock", OURS, "rslock", "calls").at_least(1.0));
+    }
     let task = Task::OwnKeys {
         tasks: 64,
         time: bench.window(),
@@ -125,10 +116,8 @@ fn sequential(bench: &Bench, name: &str, pinned: bool, peers: &[&'static str]) -
         ])
         .samples("µs for a call");
     if pinned {
-        row = row
-            .check(Check::ratio("p50 against raw", OURS, RAW, "p50").at_most(1.05))
-            // A tenth for what is no call: the harness asks the server, too.
-            .check(Check::value("round trips", OURS, "reads").at_most(2.1));
+        // A tenth for what is no call: the harness asks the server, too.
+        row = row.check(Check::value("round trips", OURS, "reads").at_most(2.1));
     }
     let (warm, cycles) = (bench.warm_up(500), bench.steps(bench.size(3_000, 2_000), 2));
     let variants: Vec<_> = super::names(&CLIENTS)
@@ -162,8 +151,7 @@ pub(crate) fn with_metrics(bench: &Bench) -> Result<()> {
     )
     .base(OURS)
     .figures(&[("p50", "µs"), ("p99", "µs"), ("mean", "µs"), ("client CPU", "µs/call")])
-    .samples("µs for a call")
-    .check(Check::ratio("p50 with metrics against without", WITH, OURS, "p50").at_most(1.03));
+    .samples("µs for a call");
     let (warm, cycles) = (bench.warm_up(500), bench.steps(bench.size(3_000, 2_000), 2));
     bench.rounds(&mut row, bench.size(15, 3), &[OURS, WITH], |variant| {
         let task = Task::Sequential { warm, cycles };

@@ -29,7 +29,7 @@ const RELEASE: &str = "UPDATE by_hand SET until = clock_timestamp(), owner = NUL
 
 #[derive(Clone, Copy)]
 pub(crate) enum Protocol {
-    /// Works behind every pooler, as the library does.
+    /// Works behind every pooler.
     Unprepared,
     Prepared,
 }

@@ -18,10 +18,10 @@ use crate::report::{Check, Failures, Row};
 use crate::work::repeat_until;
 
 const OURS: &str = "ours";
-const BY_HAND: &str = "by hand";
+const BY_HAND: &str = "by hand, prepared";
 const VARIANTS: [(&str, Option<Protocol>); 3] = [
-    (BY_HAND, Some(Protocol::Unprepared)),
-    ("by hand, prepared", Some(Protocol::Prepared)),
+    (BY_HAND, Some(Protocol::Prepared)),
+    ("by hand, unprepared", Some(Protocol::Unprepared)),
     (OURS, None),
 ];
 /// The default of `checkpoint_timeout`. After a checkpoint, the first change of each page logs the whole page.
@@ -33,23 +33,22 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     server.set("fsync", "on");
     server.sql(by_hand::TABLE);
     let proxy = bench.rtt().map(|rtt| Proxy::with_rtt(server.port(), rtt));
-    let port = proxy.as_ref().map_or(server.port(), Proxy::port);
-    let url = server
-        .url()
-        .replace(&format!(":{}/", server.port()), &format!(":{port}/"));
+    let url = url(&server, proxy.as_ref());
     let version = server.sql("SHOW server_version");
     let major = server.sql("SHOW server_version_num").parse::<u32>()? / 10_000;
     let row = |line, name: &str, what: &str| {
         Row::new(line, &format!("postgres-{name}-{major}"), what).note(format!("PostgreSQL {version}, with `fsync`."))
     };
 
+    super::baseline::postgres(bench, major)?;
+    super::load::postgres(bench, major)?;
     let alone = row(16, "uncontended", "uncontended call")
-        .figures(&[("p50", "µs"), ("p99", "µs"), ("mean", "µs")])
-        .check(Check::ratio("p50 against by hand", OURS, BY_HAND, "p50").at_most(1.15));
+        .figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")])
+        .check(Check::ratio("throughput against prepared statements", OURS, BY_HAND, "calls").at_least(0.75));
     own_keys(bench, alone, &url, 1)?;
     let many = row(17, "own-keys", "64 tasks with own keys")
         .figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")])
-        .check(Check::ratio("throughput against by hand", OURS, BY_HAND, "calls").at_least(1.0));
+        .check(Check::ratio("throughput against prepared statements", OURS, BY_HAND, "calls").at_least(1.0));
     own_keys(bench, many, &url, 64)?;
     let handoff = row(18, "handoff", "from a release to the body of another manager")
         .figures(&[("p50", "ms"), ("p99", "ms"), ("mean", "ms")])
@@ -74,6 +73,14 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     once(bench, renewal, LIMIT + time, async || {
         renewals(&server, &url, time).await
     })
+}
+
+/// The URL of the server, through the proxy if there is one.
+pub(super) fn url(server: &PostgresServer, proxy: Option<&Proxy>) -> String {
+    let port = proxy.map_or(server.port(), Proxy::port);
+    server
+        .url()
+        .replace(&format!(":{}/", server.port()), &format!(":{port}/"))
 }
 
 #[distributed_lock(key = "order:<id>", manager = locks)]

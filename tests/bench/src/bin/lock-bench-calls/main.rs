@@ -1,0 +1,197 @@
+//! Annotated calls under load. The driver also builds this program against the baseline commit, so it may use only the
+//! API that both versions of the library have.
+
+mod protocol;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use lock_runtime::{LockError, LockManager, distributed_lock};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use self::protocol::{Call, Measurement, Plan, Step};
+
+const JOB_KEYS: u64 = 300;
+/// More than a worker runs in one step at 20 ms.
+const JOBS_PER_KEY: u64 = 40;
+
+static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+static JOBS_RUN: AtomicU64 = AtomicU64::new(0);
+
+#[distributed_lock(key = "own:<id>", ttl = "10s")]
+async fn own_key(id: u64) -> Result<(), LockError> {
+    Ok(())
+}
+
+#[distributed_lock(key = "one", ttl = "10s", on_conflict = "retry", wait = "1s")]
+async fn one_key() -> Result<(), LockError> {
+    Ok(())
+}
+
+#[distributed_lock(key = "permits", ttl = "10s", permits = 30, on_conflict = "retry", wait = "1s")]
+async fn permits() -> Result<(), LockError> {
+    Ok(())
+}
+
+#[distributed_lock(key = "shared:<id>", ttl = "10s", shared, on_conflict = "retry", wait = "1s")]
+async fn shared(id: u64) -> Result<(), LockError> {
+    Ok(())
+}
+
+#[distributed_lock(key = ["from:<id>", "to:<id>"], ttl = "10s")]
+async fn two_keys(id: u64) -> Result<(), LockError> {
+    Ok(())
+}
+
+#[distributed_lock(key = ["account:<id>", "account:shop"], ttl = "10s", on_conflict = "retry", wait = "1s")]
+async fn common_key(id: u64) -> Result<(), LockError> {
+    Ok(())
+}
+
+#[distributed_lock(key = "once:<id>", ttl = "10s", once = "1m")]
+async fn once(id: u64) -> Result<u64, LockError> {
+    Ok(id)
+}
+
+#[distributed_lock(key = "job:<id>", on_conflict = "queue")]
+async fn job(id: u64) -> Result<(), LockError> {
+    JOBS_RUN.fetch_add(1, Ordering::Relaxed);
+    Ok(())
+}
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    // As a task: the future of `block_on` has a thread of its own, which every reply would have to wake.
+    tokio::spawn(run()).await?
+}
+
+async fn run() -> Result<()> {
+    let plan: Plan = serde_json::from_str(&read_line()?).context("a plan")?;
+    // What an earlier process has left on the server is not seen.
+    let namespace = format!("bench{}", std::process::id());
+    let locks = LockManager::builder()
+        .url(&plan.url)
+        .namespace(namespace)
+        .connect()
+        .await?;
+    locks.install()?;
+    match plan.call {
+        Call::Job => enqueue(&locks).await?,
+        // Opens the connections and loads the scripts.
+        call => drop(closed_loop(call, 4, Duration::from_millis(200)).await),
+    }
+    println!("\"ready\"");
+    read_line()?;
+
+    let mut measurements = Vec::new();
+    for step in plan.steps {
+        measurements.push(match (plan.call, step) {
+            (Call::Job, Step::Tasks(concurrency)) => work(&locks, concurrency, plan.time).await?,
+            (Call::Job, Step::Rate(_)) => anyhow::bail!("a worker has a concurrency, not a rate"),
+            (call, Step::Tasks(tasks)) => closed_loop(call, tasks, plan.time).await,
+            (call, Step::Rate(rate)) => open_loop(call, rate, plan.time).await,
+        });
+    }
+    println!("{}", serde_json::to_string(&measurements)?);
+    Ok(())
+}
+
+fn read_line() -> Result<String> {
+    Ok(std::io::stdin().lines().next().context("the driver has gone")??)
+}
+
+/// Returns the time from `start` to the end of the call.
+async fn timed(call: Call, id: u64, start: Instant) -> Result<Duration, LockError> {
+    match call {
+        Call::OwnKey => own_key(id).await?,
+        Call::OneKey => one_key().await?,
+        Call::Permits => permits().await?,
+        Call::Shared => shared(id).await?,
+        Call::SharedOneKey => shared(0).await?,
+        Call::TwoKeys => two_keys(id).await?,
+        Call::CommonKey => common_key(id).await?,
+        Call::Once => drop(once(NEXT_ID.fetch_add(1, Ordering::Relaxed)).await?),
+        Call::Job => job(id).await?,
+    }
+    Ok(start.elapsed())
+}
+
+async fn closed_loop(call: Call, tasks: u32, time: Duration) -> Measurement {
+    let start = Instant::now();
+    let task = |id: u32| async move {
+        let mut results = Vec::new();
+        while start.elapsed() < time {
+            results.push(timed(call, id.into(), Instant::now()).await);
+        }
+        results
+    };
+    let results = (0..tasks).map(task).collect::<JoinSet<_>>().join_all().await;
+    summarize(start.elapsed(), results.into_iter().flatten())
+}
+
+async fn open_loop(call: Call, rate: u32, time: Duration) -> Measurement {
+    let start = Instant::now();
+    let mut calls = JoinSet::new();
+    let offsets = (0..).map(|index| Duration::from_secs(index) / rate);
+    for due in offsets.take_while(|offset| *offset < time).map(|offset| start + offset) {
+        if due > Instant::now() {
+            sleep_until(due).await;
+        }
+        calls.spawn(timed(call, NEXT_ID.fetch_add(1, Ordering::Relaxed), due));
+    }
+    let results = calls.join_all().await;
+    summarize(start.elapsed().max(time), results.into_iter())
+}
+
+fn summarize(elapsed: Duration, results: impl Iterator<Item = Result<Duration, LockError>>) -> Measurement {
+    let (mut times, mut failed, mut error) = (Vec::new(), 0, None);
+    for result in results {
+        match result {
+            Ok(time) => times.push(time),
+            Err(cause) => {
+                failed += 1;
+                error.get_or_insert_with(|| cause.to_string());
+            }
+        }
+    }
+    times.sort_unstable();
+    Measurement {
+        completed: times.len() as u64,
+        elapsed,
+        p99: times.get(times.len() * 99 / 100).copied(),
+        failed,
+        error,
+    }
+}
+
+/// A call is queued only while its key is busy.
+async fn enqueue(locks: &LockManager) -> Result<()> {
+    let mut keys = JoinSet::new();
+    for id in 0..JOB_KEYS {
+        let request = locks.lock(format!("job:{id}"));
+        keys.spawn(async move {
+            let guard = request.acquire().await?;
+            for _ in 0..JOBS_PER_KEY {
+                job(id).await?;
+            }
+            guard.release().await
+        });
+    }
+    Ok(keys.join_all().await.into_iter().collect::<Result<(), _>>()?)
+}
+
+async fn work(locks: &LockManager, concurrency: u32, time: Duration) -> Result<Measurement> {
+    let start = Instant::now();
+    let stop = async move {
+        while start.elapsed() < time && JOBS_RUN.load(Ordering::Relaxed) < JOB_KEYS * JOBS_PER_KEY {
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    locks.worker().concurrency(concurrency as usize).run_until(stop).await?;
+    Ok(Measurement {
+        completed: JOBS_RUN.load(Ordering::Relaxed),
+        ..summarize(start.elapsed(), std::iter::empty())
+    })
+}

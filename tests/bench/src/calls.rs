@@ -1,0 +1,102 @@
+//! Builds and runs `lock-bench-calls`, with this library and with that of the baseline commit.
+
+#[path = "bin/lock-bench-calls/protocol.rs"]
+mod protocol;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::bench::{Bench, LIMIT, float};
+use crate::source::repository;
+use crate::worker::Worker;
+
+pub(crate) use self::protocol::{Call, Measurement, Plan, Step};
+
+/// The commit that this build is compared with.
+pub(crate) const BASELINE: &str = "83868c5";
+
+impl Measurement {
+    /// Completed calls a second.
+    pub(crate) fn throughput(&self) -> f64 {
+        float(self.completed) / self.elapsed.as_secs_f64()
+    }
+
+    /// NaN if no call succeeded.
+    pub(crate) fn p99_ms(&self) -> f64 {
+        self.p99.map_or(f64::NAN, |p99| p99.as_secs_f64() * 1e3)
+    }
+}
+
+/// The program with this library.
+pub(crate) fn current() -> Result<PathBuf> {
+    Ok(std::env::current_exe()?.with_file_name("lock-bench-calls"))
+}
+
+/// Builds the program with the library of [`BASELINE`], unless it is up to date.
+pub(crate) fn baseline(bench: &Bench) -> Result<PathBuf> {
+    let (folder, repository) = (bench.folder().join(BASELINE), repository()?);
+    let library = folder.join("library");
+    if !library.join("Cargo.toml").exists() {
+        bench
+            .progress
+            .say(&format!("building {BASELINE}, which takes a few minutes"));
+        fs::create_dir_all(&library)?;
+        let archive = folder.join("library.tar");
+        let mut git = Command::new("git");
+        run(git
+            .current_dir(repository)
+            .args(["archive", BASELINE, "-o"])
+            .arg(&archive))
+        .with_context(|| format!("this clone needs the commit {BASELINE}; try `git fetch --unshallow`"))?;
+        run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(&library))?;
+    }
+    let source = repository.join("tests/bench/src/bin/lock-bench-calls/main.rs");
+    let package = folder.join("package");
+    fs::create_dir_all(&package)?;
+    let manifest = format!(
+        r#"[workspace]
+
+[package]
+name = "lock-bench-baseline"
+edition = "2024"
+
+[[bin]]
+name = "lock-bench-baseline"
+path = {source:?}
+
+[dependencies]
+lock-runtime = {{ path = "../library/lock-runtime", features = ["postgres"] }}
+anyhow = "1"
+serde = {{ version = "1", features = ["derive"] }}
+serde_json = "1"
+tokio = {{ version = "1", features = ["rt-multi-thread", "macros", "time"] }}
+"#
+    );
+    fs::write(package.join("Cargo.toml"), manifest)?;
+    if !package.join("Cargo.lock").exists() {
+        fs::copy(library.join("Cargo.lock"), package.join("Cargo.lock"))?;
+    }
+    let target = folder.join("target");
+    let mut cargo = Command::new("cargo");
+    cargo.current_dir(&package).env("CARGO_TARGET_DIR", &target);
+    run(cargo.args(["build", "--release"]))?;
+    Ok(target.join("release/lock-bench-baseline"))
+}
+
+fn run(command: &mut Command) -> Result<()> {
+    let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
+/// Runs a plan. `ready` is called between the warm-up and the first step.
+pub(crate) fn measure(program: &Path, plan: &Plan, ready: impl FnOnce()) -> Result<Vec<Measurement>> {
+    let mut worker = Worker::start_program(&[program.into()], &serde_json::to_string(plan)?, false, LIMIT)?;
+    worker.ready()?;
+    ready();
+    worker.go(0)?;
+    worker.outcome()
+}
