@@ -26,7 +26,7 @@ use crate::error::LockError;
 use crate::key::Keys;
 use crate::lease::keeper::{HandOff, LeaseKeeper};
 use crate::lease::lease_owner::LeaseOwner;
-use crate::options::ResolvedOptions;
+use crate::options::{LockMode, ResolvedOptions};
 use crate::shared::Shared;
 use crate::telemetry::Telemetry;
 
@@ -89,9 +89,18 @@ impl Acquirer {
             Some(position) if !position.tries_itself() => return position.wait().await,
             position => position,
         };
-        let not_granted = match self.try_acquire(&keys, &options, started, telemetry()).await {
-            Ok(owner) => return Ok(owner),
-            Err(not_granted) => not_granted,
+        // The first requests of a crowd would delay those of the call whose turn it is. Other modes may find room.
+        let may_skip =
+            keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
+        let not_granted = match may_skip
+            .then(|| self.turns.known_holder(&keys, options.mode, started))
+            .flatten()
+        {
+            Some(holder) => NotGranted::Busy(Some(holder)),
+            None => match self.try_acquire(&keys, &options, started, telemetry()).await {
+                Ok(owner) => return Ok(owner),
+                Err(not_granted) => not_granted,
+            },
         };
         let (waited, key) = (self.clock().now().since(started), keys.first());
         match (not_granted, position) {

@@ -25,6 +25,8 @@ pub(super) struct Reservation {
     length: Duration,
     /// `Some` during a reservation.
     until: Option<BootInstant>,
+    /// How often `until` was moved.
+    extensions: usize,
 }
 
 impl Reservation {
@@ -36,7 +38,14 @@ impl Reservation {
         let was_passed = self.waited_for.contains(&busy);
         self.waited_for.retain(|key| *key != busy);
         self.waited_for.push(busy);
-        if !was_passed || self.until.is_some() {
+        if let Some(until) = &mut self.until {
+            // Each lock takes a few requests. At most once for each, so that the reservation ends.
+            if self.extensions < keys.all().len() {
+                (*until, self.extensions) = (until.plus(latency * 4), self.extensions + 1);
+            }
+            return;
+        }
+        if !was_passed {
             return;
         }
         if self.order.is_empty() {
@@ -45,7 +54,7 @@ impl Reservation {
             self.order.sort_unstable_by_key(|index| keys.all()[*index].name());
         }
         self.length = (self.length * 3 / 2).max(FIRST_LENGTH + latency * 8);
-        self.until = Some(now.plus(self.length));
+        (self.until, self.extensions) = (Some(now.plus(self.length)), 0);
     }
 
     /// The end of the present reservation.

@@ -99,7 +99,14 @@ async fn in_steps(
     let busy_step = steps
         .iter()
         .position(|step| busy_key.is_some_and(|key| step.keys.all().contains(key)));
-    let (first, rest) = steps.split_at(busy_step.unwrap_or(0) + 1);
+    // The fence takes one more round, and a call that does not wait has no time for three slow ones.
+    let is_hurried = request.queue.is_none() && acquirer.background().latency.get() * 4 > timeout();
+    let last_of_first = if is_hurried {
+        steps.len() - 1
+    } else {
+        busy_step.unwrap_or(0)
+    };
+    let (first, rest) = steps.split_at(last_of_first + 1);
     let mut taken = Taken {
         acquirer,
         // A claim that has waited may have a position in the queue of each lock.
@@ -132,15 +139,15 @@ async fn in_steps(
             .collect();
         let refusal = replies.swap_remove(index);
         taken.steps = [&left, &steps[kept.clone()]].concat();
-        let is_confirmed = release(acquirer, &left, request.ttl).await;
-        if is_queued && !is_confirmed {
+        let is_confirmed = release(acquirer, &left, request.ttl, timeout()).await;
+        if is_confirmed {
+            taken.steps.clear();
+        } else if is_queued {
             // A release may still arrive. It must not end a lease that the same claim gets later.
-            taken.steps = steps[kept].to_vec();
             return Err(Failure::transient(
                 "one of several locks was given back, and the server has not confirmed that",
             ));
         }
-        taken.steps.clear();
         return refusal.map(|refusal| for_claim(refusal, &steps[index], claim));
     }
     let grants = replies.iter().filter_map(|reply| match reply {
@@ -195,15 +202,17 @@ fn for_claim(mut reply: Acquired, step: &Claim, claim: &Claim) -> Acquired {
 }
 
 /// Releases these steps, and waits for the replies, so that nobody finds their locks taken after this call. Returns false if a request
-/// may still arrive.
-async fn release(acquirer: &Acquirer, steps: &[Claim], ttl: Duration) -> bool {
+/// may still arrive, or if there is no reply within `timeout`.
+async fn release(acquirer: &Acquirer, steps: &[Claim], ttl: Duration, timeout: Duration) -> bool {
     let (clock, sent) = (acquirer.clock(), acquirer.clock().now());
     let longest = acquirer.background().latency.at_least(SLOW_RELEASE);
-    // The backend repeats a release that fails.
     let releases: Vec<_> = steps
         .iter()
         .map(|step| release_each(acquirer.shared(), step, AfterRelease::Nothing, ttl))
         .collect();
-    let released = join_all(releases).await;
-    released.iter().all(Result::is_ok) && clock.now().since(sent) < longest
+    let released = acquirer
+        .background()
+        .timeout_at(sent.plus(timeout), join_all(releases))
+        .await;
+    released.is_ok_and(|released| released.iter().all(Result::is_ok)) && clock.now().since(sent) < longest
 }

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use self::admission::Grant;
 use crate::acquire::attempt::{Attempt, Granted, NotGranted, new_claim, wall_time};
 use crate::acquire::reservation::Reservation;
-use crate::acquire::turns::{Permission, Turn};
+use crate::acquire::turns::{Permission, Turn, turn_name};
 use crate::acquire::wait_queue::{NextStep, WaitQueue};
 use crate::acquire::waiter::Waiter;
 use crate::acquire::waiters::FENCES_PER_GRANT;
@@ -26,6 +26,7 @@ use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::BootInstant;
 use crate::background::runtime::RunToEnd;
 use crate::error::LockError;
+use crate::holder::StoredLock;
 use crate::key::Key;
 use crate::lease::release;
 use crate::options::{Caller, LockMode};
@@ -267,6 +268,15 @@ impl<'a> Acquisition<'a> {
             return Continue(());
         }
         let now = task.now();
+        // A crowd that gives up together must not send a request for each call.
+        if permission == Permission::Wait
+            && let Some(holder) = task
+                .acquirer
+                .turns
+                .known_holder(&self.waiter.keys, self.waiter.options.mode, now)
+        {
+            return task.refuse(&NotGranted::Busy(Some(holder)));
+        }
         if self.claim.requests > 0
             && task.with_queue(|queue| queue.is_busy_at(now) && queue.waiters().all(|waiter| waiter.is_overdue()))
         {
@@ -358,6 +368,20 @@ impl<'a> Acquisition<'a> {
             }
             Ok(_) | Err(NotGranted::ShutDown) => {}
         }
+        if let Some(turn) = &self.turn {
+            let holder = match &reply {
+                Ok(_) => Some(StoredLock {
+                    value: self.claim.claim.value.text(),
+                    remaining: Some(self.claim.ttl),
+                    key_index: 0,
+                }),
+                Err(NotGranted::Busy(holder) | NotGranted::Queued(holder)) => holder.clone(),
+                Err(NotGranted::Failed(_) | NotGranted::ShutDown) => None,
+            };
+            if let Some(holder) = holder {
+                turn.record_holder(holder, task.now());
+            }
+        }
         reply
     }
 
@@ -372,8 +396,7 @@ impl<'a> Acquisition<'a> {
         else {
             return;
         };
-        // A writer must have a position of its own, or readers behind those of this process would pass it.
-        let name = format!("{}\n{:?}", key.name(), self.waiter.options.mode);
+        let name = turn_name(key, self.waiter.options.mode);
         if self.reservation.keeps_busy_key() {
             // Others wait for that key meanwhile.
             self.turn = None;

@@ -5,11 +5,18 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::Notify;
 
 use crate::background::clock::BootInstant;
+use crate::holder::StoredLock;
+use crate::key::{Key, Keys};
 use crate::mutex::Mutex;
+use crate::options::LockMode;
+
+/// For so long after a reply about a lock, the server counts as up. The task whose turn it is asks every 500 ms, by default.
+const REPLY_LIFETIME: Duration = Duration::from_millis(700);
 
 /// When a call began, and a number that tells calls of one instant apart.
 type Priority = (BootInstant, u64);
@@ -28,6 +35,8 @@ struct TurnQueue {
     /// The sum of their calls.
     calls: u64,
     last_number: u64,
+    /// The holder that the server has last named to one of the tasks, and when.
+    holder: Option<(StoredLock, BootInstant)>,
 }
 
 struct WaitingTask {
@@ -56,7 +65,30 @@ pub(super) struct Turn<'a> {
     priority: Priority,
 }
 
+/// The name of the turns at a key. A writer must have a position of its own, or readers behind those of this process would pass it.
+pub(super) fn turn_name(key: &Key, mode: LockMode) -> String {
+    format!("{}\n{mode:?}", key.name())
+}
+
 impl Turns {
+    /// Returns the holder of one of `keys` if tasks of this process take turns at it, and the server has just replied to one of them.
+    pub(super) fn known_holder(&self, keys: &Keys, mode: LockMode, now: BootInstant) -> Option<StoredLock> {
+        let by_name = self.by_name.lock();
+        if by_name.is_empty() {
+            return None;
+        }
+        keys.all().iter().enumerate().find_map(|(key_index, key)| {
+            let (holder, at) = by_name.get(&turn_name(key, mode))?.holder.as_ref()?;
+            (now < at.plus(REPLY_LIFETIME)).then(|| StoredLock {
+                value: holder.value.clone(),
+                remaining: holder
+                    .remaining
+                    .map(|remaining| remaining.saturating_sub(now.since(*at))),
+                key_index,
+            })
+        })
+    }
+
     /// Queues for the lock `name`. `wake` is notified when the turn has come, unless that is at once.
     pub(super) fn join(&self, name: &str, started: BootInstant, wake: &Arc<Notify>) -> Turn<'_> {
         let mut by_name = self.by_name.lock();
@@ -118,6 +150,13 @@ impl Turn<'_> {
             current.notify_one();
         }
         if may_try { Permission::TryOnce } else { Permission::Wait }
+    }
+
+    /// Records that the server has replied, and who holds the lock now.
+    pub(super) fn record_holder(&self, holder: StoredLock, now: BootInstant) {
+        if let Some(queue) = self.turns.by_name.lock().get_mut(&self.name) {
+            queue.holder = Some((holder, now));
+        }
     }
 
     /// Lets the next `count` tasks ask together, because the lock has room for them.

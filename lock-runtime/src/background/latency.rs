@@ -38,6 +38,8 @@ impl Latency {
     /// Returns after which time without a reply a connection may be dead. `left`: the time that the request has. The rest of it is for a
     /// new connection and a retry.
     pub(crate) fn stall_timeout(&self, left: Duration) -> Duration {
-        self.at_least((left / 3).clamp(STALL_TIMEOUT.0, STALL_TIMEOUT.1))
+        let least = (left / 3).clamp(STALL_TIMEOUT.0, STALL_TIMEOUT.1);
+        // One slow reply, perhaps long ago, must not take that rest away.
+        self.at_least(least).min(least.max(left / 2))
     }
 }

@@ -176,3 +176,37 @@ async fn a_client_that_polls_gets_turns_in_the_empty_namespace() {
         .await;
     }
 }
+
+#[tokio::test]
+async fn the_process_that_opens_a_gap_does_not_take_the_lock_in_it() {
+    let server = RedisServer::start();
+    let connect = || LockManager::builder().url(server.url()).namespace("").connect();
+    let (locks, others) = (connect().await.unwrap(), connect().await.unwrap());
+    let holder = hold(&locks).await;
+    let _waiter = ask(job(&others));
+    until_waited_for(&locks, "job").await;
+    // A gap that outlasts the test.
+    let queue = server.cli(&["KEYS", "*waiters*"]);
+    server.cli(&["LPUSH", &queue, "9999999999999 0 0 0 0 :granted:nobody 0 gap"]);
+    holder.release().await.unwrap();
+    assert!(locks.lock("job").try_acquire().await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn calls_with_hold_at_least_do_not_pass_a_distant_waiter_for_ever() {
+    let server = RedisServer::start();
+    let proxy = Proxy::with_rtt(server.port(), ms(40));
+    let far = LockManager::connect(&proxy.url()).await.unwrap();
+    let near = LockManager::connect(&server.url()).await.unwrap();
+    let ends = &AtomicUsize::new(0);
+    let impatient = for_ever(ends, async || {
+        drop(near.lock("job").hold_at_least(ms(200)).try_acquire().await.unwrap());
+    });
+    poll_until(impatient, async {
+        until_busy(ends).await;
+        for request in [job(&far), job(&far).shared()] {
+            within(LATE, "the waiter", request.run(async {})).await.unwrap();
+        }
+    })
+    .await;
+}

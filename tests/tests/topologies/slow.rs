@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
-use lock_tests::{Fixture, Remote, Topology, poll_until, within};
+use lock_test_postgres::TestDatabase;
+use lock_tests::{Fixture, Proxy, Remote, Topology, poll_until, within};
 use tokio::time::sleep;
+use tokio_postgres::NoTls;
 
 use crate::support::LATE;
 
@@ -80,4 +82,55 @@ async fn connect_works_from_another_continent() {
         let locks = LockManager::connect(&remote.url()).await.expect(topology.name());
         locks.lock("job").wait(LATE).run(async {}).await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn a_dead_connection_is_noticed_after_one_slow_reply() {
+    let call = async |topology: Topology| {
+        let fixture = Fixture::remote(topology, Duration::from_millis(1)).await;
+        let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
+        let _holder = fixture.another_manager().lock("job").acquire().await.unwrap();
+        for delay in [Duration::ZERO, SLOW * 2] {
+            proxy.delay(delay);
+            assert!(locks.lock("job").try_acquire().await.unwrap().is_none());
+        }
+        proxy.delay(Duration::ZERO);
+        proxy.hold_back();
+        assert!(locks.lock("job").try_acquire().await.expect(topology.name()).is_none());
+    };
+    join_all([Topology::Redis, Topology::Postgres].map(call)).await;
+}
+
+#[tokio::test]
+async fn the_slow_statement_of_another_client_does_not_hide_a_dead_connection() {
+    let (database, other_database) = (TestDatabase::new(), TestDatabase::new());
+    let proxy = Proxy::to_port(database.port());
+    let locks = LockManager::connect(&database.url_at(proxy.port())).await.unwrap();
+    let others = LockManager::connect(&other_database.url()).await.unwrap();
+    let (client, connection) = tokio_postgres::connect(&other_database.url(), NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client
+        .batch_execute("BEGIN; LOCK distributed_lock.holder")
+        .await
+        .unwrap();
+    poll_until(others.lock("job").wait_forever().acquire(), async {
+        proxy.hold_back();
+        locks.lock("job").run(async {}).await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_call_for_keys_in_several_slots_keeps_its_time_limit_with_slow_replies() {
+    let fixture = Fixture::remote(Topology::Cluster, Duration::from_millis(1)).await;
+    let lock = |prefix: &str| {
+        fixture
+            .manager()
+            .lock_all((0..6).map(|index| format!("{prefix}{index}")))
+    };
+    lock("first").run(async {}).await.unwrap();
+    fixture.proxies().iter().for_each(|proxy| proxy.delay(SLOW));
+    // From here on the manager knows that the server is slow.
+    fixture.manager().lock("job").wait(LATE).run(async {}).await.unwrap();
+    assert!(lock("first").try_acquire().await.unwrap().is_some());
 }

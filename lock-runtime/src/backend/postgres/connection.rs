@@ -27,9 +27,11 @@ const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(3);
 const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 
 const RUN: &str = "CALL distributed_lock.run($1)";
-/// Finds a statement of this library that the server has been working on for a while. A role sees its own statements.
+/// Finds a statement of this library that the server has been working on for a while: that of the server process `$1`, or any in this
+/// database if `$1` is NULL. A role sees its own statements.
 const IS_SERVER_SLOW: &str = "SELECT EXISTS (SELECT FROM pg_stat_activity
-    WHERE state = 'active' AND starts_with(query, 'CALL distributed_lock.') AND query_start < now() - interval '50 ms')";
+    WHERE datname = current_database() AND pid = coalesce($1, pid) AND state = 'active' AND wait_event_type IS DISTINCT FROM 'Client'
+    AND starts_with(query, 'CALL distributed_lock.') AND query_start < now() - interval '50 ms')";
 
 /// Returns why the server cannot store locks, or NULL; whether it has the schema; and the id of the server process.
 const CHECK_SERVER: &str = "SELECT CASE
@@ -46,6 +48,8 @@ pub(super) struct Connection {
     pub(super) had_schema: bool,
     /// There is a pooler between this client and the server.
     pub(super) is_pooled: bool,
+    /// The id of the server process at the login.
+    process: i32,
     /// [`RUN`], unless there is a pooler.
     prepared: OnceLock<Statement>,
     endpoint: Endpoint,
@@ -117,6 +121,7 @@ impl Connection {
         Ok(Self {
             had_schema: row.try_get(1).map_err(classify)?,
             is_pooled: cancel_request(&client).await?.get(8..12) != Some(&process.to_be_bytes()),
+            process,
             prepared: OnceLock::new(),
             client,
             endpoint: endpoint.clone(),
@@ -135,9 +140,15 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns true if the server is busy with a request of this library, so that a missing reply does not prove a dead connection.
-    pub(super) async fn is_server_slow(&self) -> Result<bool, Failure> {
-        self.select(IS_SERVER_SLOW).await
+    /// Returns true if the server is busy with a request of `stalled`, so that a missing reply does not prove a dead connection. Behind
+    /// a pooler, the request may be that of any client of this database.
+    pub(super) async fn is_server_slow(&self, stalled: &Self) -> Result<bool, Failure> {
+        let process = (!stalled.is_pooled).then_some(stalled.process);
+        let row = self
+            .client
+            .query_typed_one(IS_SERVER_SLOW, &[(&process, Type::INT4)])
+            .await;
+        row.and_then(|row| row.try_get(0)).map_err(classify)
     }
 
     /// Runs a query that returns one value.

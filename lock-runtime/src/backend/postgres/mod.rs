@@ -587,6 +587,7 @@ fn acquire_request(claim: &Claim, request: AcquireRequest) -> Value {
     });
     if let Some(queue) = request.queue {
         fields["calls"] = queue.calls.into();
+        fields["latency_ms"] = json::millis(queue.latency).into();
     }
     if request.queue.is_some() || !request.waited.is_zero() {
         fields["waited_ms"] = json::millis(request.waited).into();

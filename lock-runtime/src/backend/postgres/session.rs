@@ -107,10 +107,10 @@ impl Connector {
     }
 
     /// Returns a new connection when it shows that a stalled one is dead: the server replies, and does not work on a request.
-    async fn replacement(&self) -> Connection {
+    async fn replacement(&self, stalled: &Connection) -> Connection {
         loop {
             if let Ok(connection) = self.connect().await {
-                while let Ok(Ok(is_slow)) = timeout(OPEN_TIMEOUT, connection.is_server_slow()).await {
+                while let Ok(Ok(is_slow)) = timeout(OPEN_TIMEOUT, connection.is_server_slow(stalled)).await {
                     if !is_slow {
                         sleep(STALL_GRACE).await;
                         return connection;
@@ -362,7 +362,7 @@ impl<'a> Statements<'a> {
                 }
                 Some(other) = OptionFuture::from(replacement.as_mut()) => return Some(other),
                 Some(()) = OptionFuture::from(deadline.map(sleep_until)) => return None,
-                Some(()) = OptionFuture::from(stalled_at.map(sleep_until)) => replacement = Some(Box::pin(self.connector.replacement())),
+                Some(()) = OptionFuture::from(stalled_at.map(sleep_until)) => replacement = Some(Box::pin(self.connector.replacement(connection))),
                 has_request = may_send, if send_at.is_some() => {
                     if !has_request || connection.client.is_closed() {
                         return None;

@@ -14,7 +14,7 @@ use crate::background::clock::BootInstant;
 use crate::background::runtime::RuntimeRef;
 use crate::mutex::Mutex;
 
-/// Waiters ask so often to keep their positions (`waiter_ttl` in `locks.sql`), and workers to find the calls that a user's
+/// Waiters ask so often to keep their positions (`position_ttl` in `locks.sql`), and workers to find the calls that a user's
 /// transaction has stored.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A worker may watch 1,000 locks. Without a listener, it reads one in this time.

@@ -98,6 +98,17 @@ impl RedisBackend {
             *in_flight = InFlight::Somewhere;
             return Box::pin(self.acquire_together(claim, request, deadline)).await;
         }
+        if request.queue.is_none() && self.0.queue_hints.remove(claim.name()) {
+            *in_flight = InFlight::Somewhere;
+            match Box::pin(self.acquire_together(claim, request, deadline)).await {
+                Err(failure) if failure.applied == Applied::No => {}
+                Ok(busy @ Acquired::Busy(_)) => {
+                    self.0.queue_hints.insert(claim.name());
+                    return Ok(busy);
+                }
+                reply => return reply,
+            }
+        }
         let connection = self.connection(claim.name(), deadline).await?;
         let mut may_hold_lock = false;
         // The scripts are boxed, because their futures are large and rare.
@@ -162,6 +173,9 @@ impl RedisBackend {
             (Some(Ok(Value::BulkString(holder))), _)
                 if reply::without_mark(&holder) != claim.value.text().as_bytes() =>
             {
+                if is_shared(&holder) || reply::without_mark(&holder) != holder {
+                    self.0.queue_hints.insert(name);
+                }
                 if is_shared(&holder) {
                     // The value names the first holder, which may be gone.
                     let oldest = Box::pin(self.read_lock(name, None, deadline)).await?;
@@ -314,6 +328,8 @@ impl RedisBackend {
     pub(super) async fn move_fences_above(&self, name: &str, fence: Fence, deadline: &Deadline) -> Result<(), Failure> {
         let id = format!("{}-{}", fence.get() / 1_000, fence.get() % 1_000);
         let script = RAISE_STREAM.keys(1).arg((self.names().fences(name), id));
+        // This is the third round trip of its call, and the script is short.
+        let script = script.always_with_source();
         self.0.topology.run(name, &script, None, deadline).await.map(drop)
     }
 

@@ -25,6 +25,7 @@ mod jobs;
 mod key_names;
 mod list;
 mod moving_slot;
+mod queue_hints;
 mod quorum_member;
 mod release;
 mod replication;
@@ -62,6 +63,7 @@ pub(super) use self::endpoint::{Endpoint, ServerLocator};
 use self::hash_slot::slot;
 use self::key_names::KeyNames;
 pub(super) use self::list::new_names;
+use self::queue_hints::QueueHints;
 pub(super) use self::quorum_member::{QuorumRequest, Wake};
 use self::replication::ReplicatedServer;
 pub(super) use self::reply::Vote;
@@ -107,6 +109,7 @@ struct RedisShared {
     min_replicas: usize,
     /// A lock that goes from one waiter to the next is left free now and then.
     turns_for_pollers: bool,
+    queue_hints: QueueHints,
     /// The stream of fences, unless each slot has one.
     fence_stream: Arc<str>,
     background: RuntimeRef,
@@ -198,6 +201,7 @@ impl RedisBackend {
             data_loss_epoch,
             min_replicas: settings.min_replicas,
             turns_for_pollers: settings.turns_for_pollers.unwrap_or(namespace.is_empty()),
+            queue_hints: QueueHints::new(),
             fence_stream: KeyNames::new(&namespace).fences("").into(),
             releases: ReleaseRetries::new(background.clone()),
             background,
@@ -216,6 +220,7 @@ impl RedisBackend {
             data_loss_epoch: Arc::clone(&shared.data_loss_epoch),
             min_replicas: shared.min_replicas,
             turns_for_pollers: shared.turns_for_pollers,
+            queue_hints: QueueHints::new(),
             fence_stream: KeyNames::new(namespace).fences("").into(),
             background: shared.background.clone(),
             releases: shared.releases.clone(),

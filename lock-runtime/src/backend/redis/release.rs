@@ -26,6 +26,9 @@ impl RedisBackend {
 
     async fn send_release(&self, claim: &Claim, after: AfterRelease, timeout: Duration) -> Result<Released, Failure> {
         let (name, deadline) = (claim.name(), self.deadline(timeout)?);
+        if after != AfterRelease::Nothing {
+            self.0.queue_hints.insert(name);
+        }
         // The scripts are boxed, because their futures are large and rare.
         if claim.value.mode != LockMode::Exclusive {
             return Box::pin(self.release_shared(claim, after, &deadline)).await;
@@ -38,6 +41,9 @@ impl RedisBackend {
             && let Some(Ok(Value::Int(1))) = connection.run(delete, &deadline).await?.next()
         {
             return Ok(Released::Done);
+        }
+        if self.0.turns_for_pollers {
+            self.0.queue_hints.insert(name);
         }
         Box::pin(self.release_by_script(name, claim.value.text().as_bytes(), after, &deadline)).await
     }

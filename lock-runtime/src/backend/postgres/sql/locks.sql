@@ -69,9 +69,10 @@ BEGIN
   RETURN true;
 END $$;
 
--- A living waiter asks every 500 ms. One that is silent for so long while the lock has room loses its position.
-CREATE OR REPLACE FUNCTION distributed_lock.waiter_ttl() RETURNS interval LANGUAGE sql IMMUTABLE
-AS $$ SELECT interval '1500 ms' $$;
+-- A living waiter asks 500 ms after each reply. One that is silent for so long while the lock has room loses its position. It grows
+-- with the waiter's latency, in whole seconds, so that waiting writes nothing.
+CREATE OR REPLACE FUNCTION distributed_lock.position_ttl(request jsonb) RETURNS interval LANGUAGE sql IMMUTABLE
+AS $$ SELECT interval '1500 ms' + interval '1 s' * coalesce((request->'latency_ms')::bigint / 500, 0) $$;
 
 -- Deletes the expired holders of a lock, unless a transaction is tied to them, and its silent waiters.
 CREATE OR REPLACE FUNCTION distributed_lock.delete_expired(lock_name text, clock timestamptz) RETURNS void LANGUAGE plpgsql AS $$
@@ -81,7 +82,7 @@ DECLARE
 BEGIN
   FOR expired IN SELECT token, until FROM holder WHERE is_of(name, fence, lock_name, low) AND until <= clock FOR UPDATE SKIP LOCKED LOOP
     DELETE FROM holder WHERE name = lock_name AND token = expired.token;
-    UPDATE waiter SET until = expired.until + waiter_ttl() WHERE is_of(name, number, lock_name, low) AND until IS NULL;
+    UPDATE waiter SET until = expired.until + ttl WHERE is_of(name, number, lock_name, low) AND until IS NULL;
   END LOOP;
   DELETE FROM waiter WHERE is_of(name, number, lock_name, low) AND until <= clock;
 END $$;
@@ -131,7 +132,7 @@ BEGIN
   END IF;
   -- Only waiters are in the way, so they must show that they are alive.
   IF held.excludes IS NOT TRUE AND held.count < room THEN
-    UPDATE waiter SET until = clock + waiter_ttl() WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL;
+    UPDATE waiter SET until = clock + ttl WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL;
   END IF;
   RETURN jsonb_build_object(
     'name', lock_name,
@@ -148,13 +149,13 @@ AS $$ SELECT CASE WHEN until > clock THEN distributed_lock.to_ms(until - clock) 
 CREATE OR REPLACE FUNCTION distributed_lock.wait(request jsonb, lock_name text, arrival timestamptz, deadline timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  INSERT INTO waiter (name, token, value, mode, max_holders, calls, since, until, number)
+  INSERT INTO waiter (name, token, value, mode, max_holders, calls, since, until, ttl, number)
   SELECT lock_name, (request->>'token')::uuid, request->>'value', request->>'mode', (request->'max_holders')::bigint,
-    (request->'calls')::bigint, arrival, deadline, greatest(epoch_us(clock_timestamp()), horizon_of(lock_name))
+    (request->'calls')::bigint, arrival, deadline, position_ttl(request), greatest(epoch_us(clock_timestamp()), horizon_of(lock_name))
   WHERE NOT EXISTS (
     SELECT FROM waiter WHERE name = lock_name AND token = (request->>'token')::uuid
-      AND calls = (request->'calls')::bigint AND until IS NOT DISTINCT FROM deadline)
-  ON CONFLICT (name, token) DO UPDATE SET calls = excluded.calls, until = excluded.until;
+      AND calls = (request->'calls')::bigint AND until IS NOT DISTINCT FROM deadline AND ttl = position_ttl(request))
+  ON CONFLICT (name, token) DO UPDATE SET calls = excluded.calls, until = excluded.until, ttl = excluded.ttl;
 END $$;
 
 -- Gives all locks to the claim, or none. Returns {fence}, with `free_permits` for a claim with permits, or the result of `conflict`.
@@ -206,7 +207,7 @@ BEGIN
         FOR other IN DELETE FROM waiter WHERE name = ANY (used) AND name <> lock_name AND token = own RETURNING name LOOP
           PERFORM notify_waiters(other);
         END LOOP;
-        PERFORM wait(request, lock_name, arrival, CASE WHEN refusal->'is_full' <> 'true' THEN clock + waiter_ttl() END);
+        PERFORM wait(request, lock_name, arrival, CASE WHEN refusal->'is_full' <> 'true' THEN clock + position_ttl(request) END);
       END IF;
       RETURN refusal;
     END IF;
@@ -272,7 +273,7 @@ CREATE OR REPLACE FUNCTION distributed_lock.announce_release(lock_name text, loc
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   IF EXISTS (SELECT FROM waiters(lock_name)) THEN
-    UPDATE waiter SET until = clock + waiter_ttl() WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL;
+    UPDATE waiter SET until = clock + ttl WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL;
     PERFORM notify_waiters(lock_name);
   END IF;
   IF EXISTS (SELECT FROM job WHERE job_group = group_name(lock_namespace, lock_name)) THEN

@@ -103,7 +103,7 @@ BEGIN
   -- them. So these rows have numbers that grow, and searches begin at the lock's `horizon`: no row below it is left.
   IF to_regclass('distributed_lock.horizon') IS NULL THEN
     CREATE TABLE distributed_lock.horizon (name text COLLATE "C", number bigint, PRIMARY KEY (name, number)) WITH (vacuum_truncate = false);
-    ALTER TABLE distributed_lock.waiter ADD number bigint NOT NULL DEFAULT 0;
+    ALTER TABLE distributed_lock.waiter ADD number bigint NOT NULL DEFAULT 0, ADD ttl interval NOT NULL DEFAULT '1500 ms';
     -- On an expression, so that the planner cannot confuse them with the primary keys.
     CREATE INDEX ON distributed_lock.holder ((name || ''), fence);
     CREATE INDEX ON distributed_lock.waiter ((name || ''), number);

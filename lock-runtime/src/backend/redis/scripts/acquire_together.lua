@@ -127,13 +127,14 @@ local function can_take(lock)
 end
 
 local function refuse(index, ahead, behind)
-  local lock, holder, left = locks[index], ahead and ahead.value, ahead and ahead.valid_until - now
+  local lock, left = locks[index], ahead and ahead.valid_until - now
+  local holder = ahead and (queues.is_gap(ahead) and '' or ahead.value)
   if lock.held then
-    local ends = redis.call('PTTL', lock.name)
-    local first = queues.is_compatible(mode, mode_of(lock.held)) and redis.call('ZRANGE', lock.holders, '0', '0', 'WITHSCORES')[2]
+    local ends, can_share = redis.call('PTTL', lock.name), queues.is_compatible(mode, mode_of(lock.held))
+    local first = can_share and redis.call('ZRANGE', lock.holders, '0', '0', 'WITHSCORES')[2]
     -- A permit is free when the first of them ends.
     ends = math.min(ends, first and first - now or ends)
-    holder, left = oldest_holder(lock.held, lock.holders, now), math.min(left or ends, ends)
+    holder, left = oldest_holder(lock.held, lock.holders, now), math.min(can_share and left or ends, ends)
   end
   if waiter then
     waiter.since = since

@@ -91,6 +91,14 @@ impl ScriptCall {
         &self.by_hash
     }
 
+    /// Sends the source at once, which saves a round trip if the server does not know the script.
+    pub(super) fn always_with_source(self) -> Self {
+        Self {
+            by_hash: self.with_source(),
+            ..self
+        }
+    }
+
     pub(super) fn into_command(self) -> Cmd {
         self.by_hash
     }

@@ -57,6 +57,7 @@ local function wait_queues(value, now)
   local function is_gap(position)
     return position.keep_ms == '0'
   end
+  queues.is_gap = is_gap
 
   local function notify(position, fence)
     redis.pcall('PUBLISH', position.channel, (fence or '0') .. ' ' .. position.ending)

@@ -1,0 +1,38 @@
+//! Remembers which locks probably have waiters.
+//!
+//! A plain SET does not look at the queue. Mostly that does no harm, because a release passes the lock on in one step. But a lock with
+//! waiters is free after `hold_at_least`, and in a gap for clients that poll. A process that calls in a loop would take it every time.
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+const SLOTS: usize = 256;
+
+/// A direct-mapped cache of hashes of lock names. A hint that is lost lets one call pass the waiters.
+pub(super) struct QueueHints([AtomicU64; SLOTS]);
+
+impl QueueHints {
+    pub(super) fn new() -> Self {
+        Self([const { AtomicU64::new(0) }; SLOTS])
+    }
+
+    pub(super) fn insert(&self, name: &str) {
+        let (slot, hash) = self.slot(name);
+        slot.store(hash, Ordering::Relaxed);
+    }
+
+    /// Returns true if there was a hint.
+    pub(super) fn remove(&self, name: &str) -> bool {
+        let (slot, hash) = self.slot(name);
+        let is_there = slot.load(Ordering::Relaxed) == hash;
+        if is_there {
+            slot.store(0, Ordering::Relaxed);
+        }
+        is_there
+    }
+
+    fn slot(&self, name: &str) -> (&AtomicU64, u64) {
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(name);
+        (&self.0[usize::from(hash.to_le_bytes()[0]) % SLOTS], hash)
+    }
+}
