@@ -275,7 +275,12 @@ impl WaitQueue {
     }
 
     fn index_of(&self, waiter: &Arc<Waiter>) -> Option<usize> {
-        self.waiters.iter().position(|other| Arc::ptr_eq(other, waiter))
+        // They are in the order of their starts, but for a few. In a crowd, a search from the front would take quadratic time.
+        let guess = self.waiters.partition_point(|other| other.started() < waiter.started());
+        let is_at = |index: &usize| self.waiters.get(*index).is_some_and(|other| Arc::ptr_eq(other, waiter));
+        (0..self.waiters.len())
+            .flat_map(|distance| [guess + distance, guess.wrapping_sub(distance + 1)])
+            .find(is_at)
     }
 
     /// Returns true if a waiter does not send its own requests.

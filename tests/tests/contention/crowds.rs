@@ -290,3 +290,16 @@ async fn a_conflict_takes_one_round_trip() {
     assert!((LONG / 2..=LONG).contains(&error.holder().unwrap().remaining()));
     assert_eq!(proxy.requests_with("lock:theirs"), 1);
 }
+
+#[tokio::test]
+async fn a_crowd_that_is_too_large_for_its_permits_gets_conflicts() {
+    let fixture = far_away(Topology::Redis).await;
+    let request = || fixture.manager().lock("job").permits(3);
+    request().wait(LONG).run(async {}).await.unwrap();
+    let results = join_all((0..300).map(|_| request().wait(ms(1_000)).run(async {}))).await;
+    let errors: Vec<_> = results.into_iter().filter_map(Result::err).collect();
+    assert!(
+        !errors.is_empty() && errors.iter().all(LockError::is_conflict),
+        "{errors:?}"
+    );
+}

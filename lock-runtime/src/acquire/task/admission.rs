@@ -82,6 +82,12 @@ impl Acquisition<'_> {
             }
         }
         task.with_queue(WaitQueue::end_batch);
+        if !self.is_shared() && batch.len() == room {
+            // The batch has taken the last permit. In a crowd every request is granted, so overdue waiters get no other last reply.
+            let (now, holder) = (task.now(), task.with_queue(|queue| queue.holder(task.now())));
+            task.with_queue(|queue| queue.record_busy(holder.as_ref(), now));
+            let _whether_any_is_left = task.refuse(&NotGranted::Busy(holder));
+        }
         flow
     }
 
