@@ -75,12 +75,17 @@ fn backwards(by_grant: &[Hold]) -> u64 {
     let mut by_question = by_grant.to_vec();
     by_question.sort_by_key(|hold| hold.asked);
     let mut granted = by_grant.iter().peekable();
-    let (mut largest, mut count) = (0, 0);
+    let (mut largest, mut count) = (None::<&Hold>, 0);
     for hold in &by_question {
         while let Some(earlier) = granted.next_if(|earlier| earlier.granted < hold.asked) {
-            largest = largest.max(earlier.fence);
+            largest = largest
+                .filter(|largest| largest.fence > earlier.fence)
+                .or(Some(earlier));
         }
-        count += u64::from(hold.fence <= largest);
+        if let Some(earlier) = largest.filter(|earlier| hold.fence <= earlier.fence) {
+            eprintln!("a fence went back: {hold:?} after {earlier:?}");
+            count += 1;
+        }
     }
     count
 }
