@@ -78,8 +78,8 @@ async fn a_slow_read_of_a_cached_result_counts() {
 #[tokio::test]
 async fn connect_works_from_another_continent() {
     for topology in ALL {
-        let remote = Remote::start(topology, Duration::from_millis(250));
-        let locks = LockManager::connect(&remote.url()).await.expect(topology.name());
+        let (remote, name) = (Remote::start(topology, Duration::from_millis(250)), topology.name());
+        let locks = LockManager::connect(&remote.url()).await.expect(name);
         locks.lock("job").wait(LATE).run(async {}).await.unwrap();
     }
 }
@@ -88,7 +88,7 @@ async fn connect_works_from_another_continent() {
 async fn a_dead_connection_is_noticed_after_one_slow_reply() {
     let call = async |topology: Topology| {
         let fixture = Fixture::remote(topology, Duration::from_millis(1)).await;
-        let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
+        let (locks, proxy, name) = (fixture.manager(), &fixture.proxies()[0], fixture.name());
         let _holder = fixture.another_manager().lock("job").acquire().await.unwrap();
         for delay in [Duration::ZERO, SLOW * 2] {
             proxy.delay(delay);
@@ -96,7 +96,7 @@ async fn a_dead_connection_is_noticed_after_one_slow_reply() {
         }
         proxy.delay(Duration::ZERO);
         proxy.hold_back();
-        assert!(locks.lock("job").try_acquire().await.expect(topology.name()).is_none());
+        assert!(locks.lock("job").try_acquire().await.expect(name).is_none());
     };
     join_all([Topology::Redis, Topology::Postgres].map(call)).await;
 }

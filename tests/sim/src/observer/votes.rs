@@ -106,7 +106,8 @@ impl Votes {
 
     /// The claim of a new hold with this fence: one to which enough servers have granted each of the locks.
     ///
-    /// It is never a claim that was released: its process had given it up, whatever is granted to it later. A claim that
+    /// It is never a claim that was released: its process had given it up, whatever is granted to it later. Only a claim
+    /// for several locks goes on after it has given one of them back. A claim that
     /// became a hold before can only be one whose lease was handed on. Of several claims, it is the one whose votes lead to
     /// just this fence, then the last one.
     pub(super) fn claim(&mut self, locks: &[Vec<u8>], machine: usize, fence: u64) -> Option<Vec<u8>> {
@@ -117,7 +118,8 @@ impl Votes {
         };
         let is_hold = |claim: &Vec<u8>, grants: &Grants| {
             (!self.held.contains(claim) || (self.quorum == 1 && grants.is_handed_on(fence)))
-                && grants.released.is_empty()
+                && (grants.released.is_empty()
+                    || (locks.len() > 1 && grants.released.values().all(|at| *at <= grants.at)))
                 && fits(grants)
         };
         let claims = self.grants.keys().filter(|(lock, _)| locks.first() == Some(lock));
