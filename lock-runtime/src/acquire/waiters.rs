@@ -2,7 +2,7 @@
 //!
 //! One [task](super::task) for each key asks the backend, and the first waiter gets what is granted. When that lease ends, it
 //! is handed to the next waiter without a request to the backend. The backend still sees one claim; the next lease has the next
-//! fence of the grant, the confirmed deadline, and the options of its own call. This goes on for as many waiters as there were
+//! fence of the grant, the confirmed deadline, and the options of its own call. This goes on for the waiters that were there
 //! at the grant, and for [`HAND_OFF_PERIOD`] at most, because other processes wait, too.
 //!
 //! If the lock has room for more holders after a grant, the task asks for all waiters that fit, in one write.
@@ -131,7 +131,10 @@ impl HandOff for Waiters {
             && now < until
             && lease.options.hold_at_least.is_none()
             && !lease.shared.is_closed_to(Caller::Outside);
-        let take = |queue: &mut WaitQueue| queue.take_for_hand_off(|waiter| is_enough_for(lease, waiter, now));
+        // A later caller may know of a larger fence, if the server has lost this lock and granted it again.
+        let was_there = |waiter: &Waiter| waiter.started().plus(HAND_OFF_PERIOD) <= until;
+        let can_use = |waiter: &Waiter| was_there(waiter) && is_enough_for(lease, waiter, now);
+        let take = |queue: &mut WaitQueue| queue.take_for_hand_off(can_use);
         let taken = may_hand_off.then(|| self.with(&queue_name(&lease.claim.keys, lease.claim.value.mode), take));
         let Some((waiter, position_released, wake)) = taken.flatten() else {
             return false;

@@ -8,7 +8,7 @@ use lock_runtime::{LockError, LockManager, LostReason, current, distributed_lock
 use lock_tests::{Fixture, RedisServer, each_backend, eventually, spawn, within};
 
 use crate::support::{
-    LATE, Room, SOON, Visit, Waiting, ask, hold, job, manager, ms, served, soon, until_queued, until_they_wait,
+    LATE, Room, SOON, Visit, Waiting, ask, hold, job, manager, ms, served, soon, until_queued, until_they_wait, usual,
 };
 
 /// The token that the server has for each hold, hold by hold, when so many wait at once for a lock that another process
@@ -98,6 +98,25 @@ async fn a_lease_is_not_handed_off_to_a_caller_that_came_after_its_grant() {
         assert_ne!(server.get("lock:job"), before, "the lease was handed on to a newcomer");
         guard.release().await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn after_a_loss_of_data_a_new_caller_gets_no_older_fence_in_place_of_a_waiter_that_has_left() {
+    let fixture = Fixture::redis().await;
+    let (locks, other) = (manager(&fixture, true).await, fixture.another_manager());
+    let server = fixture.server().unwrap();
+    let guard = hold(other).await;
+    let (first, leaving) = (ask(usual(&locks)), ask(usual(&locks)));
+    until_queued(server, 1).await;
+    guard.release().await.unwrap();
+    let first = soon("the first waiter", first).await.unwrap();
+    drop(leaving);
+    server.cli(&["DEL", "lock:job"]);
+    let between = hold(other).await;
+    let fence = between.lease().fence();
+    let newcomer = ask(usual(&locks));
+    drop((first, between));
+    assert!(within(LATE, "the newcomer", newcomer).await.unwrap().lease().fence() > fence);
 }
 
 /// A lease of `ttl` that was handed on at least three times, its present hold, and calls that wait behind it.
