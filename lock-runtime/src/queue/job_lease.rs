@@ -1,12 +1,12 @@
 //! The job lease: the right of a worker to run one stored call. It is extended while the call runs, and ends with a result.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use uuid::Uuid;
@@ -31,6 +31,11 @@ pub(super) struct JobLeases {
     settling: TaskTracker,
     /// True after `stop`: the worker leases no more jobs.
     stopping: AtomicBool,
+    /// The last poll has left due jobs behind.
+    has_backlog: AtomicBool,
+    /// The runs that have left their slot: the body has succeeded, and only the release and the result are left.
+    finishing: AtomicUsize,
+    slot_freed: Notify,
 }
 
 impl JobLeases {
@@ -45,6 +50,9 @@ impl JobLeases {
             held: Mutex::default(),
             settling: TaskTracker::new(),
             stopping: AtomicBool::new(false),
+            has_backlog: AtomicBool::new(false),
+            finishing: AtomicUsize::new(0),
+            slot_freed: Notify::new(),
         });
         let heartbeat = Arc::clone(&leases).heartbeat();
         let heartbeat = AbortOnDropHandle::new(leases.client.background().spawn(heartbeat));
@@ -62,6 +70,24 @@ impl JobLeases {
     /// Tells the other workers, from now on, when there are jobs to lease.
     pub(super) fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        self.has_backlog.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_backlog(&self, has_backlog: bool) {
+        self.has_backlog.store(has_backlog, Ordering::Relaxed);
+    }
+
+    /// Returns how many runs do not count towards the worker's concurrency any more.
+    pub(super) fn finishing(&self) -> usize {
+        self.finishing.load(Ordering::Acquire)
+    }
+
+    /// Resolves when [`finishing`](Self::finishing) has grown. Cancel safe.
+    pub(super) async fn slot_freed(&self) {
+        self.slot_freed.notified().await;
     }
 
     /// Waits until all results are stored.
@@ -135,10 +161,11 @@ impl JobLeases {
         id: Uuid,
         token: Uuid,
         result: JobResult,
+        has_left_slot: bool,
     ) -> oneshot::Receiver<Result<SettleReply, Failure>> {
-        // After `Done` and `Dead`, this worker has room for one more job and polls by itself.
-        let notify =
-            self.stopping.load(Ordering::Acquire) || !matches!(result, JobResult::Done | JobResult::Dead { .. });
+        // After `Done` and `Dead`, this worker polls by itself if it gets room for one more job.
+        let gets_room = !has_left_slot && !self.stopping.load(Ordering::Acquire);
+        let notify = !gets_room || !matches!(result, JobResult::Done | JobResult::Dead { .. });
         let (sender, receiver) = oneshot::channel();
         let leases = Arc::clone(self);
         self.client.request_in_background(
@@ -169,6 +196,7 @@ pub(super) struct JobLease {
     /// The job was leased before its planned time, because its lock may be free.
     pub(super) is_early: bool,
     has_succeeded: AtomicBool,
+    has_left_slot: AtomicBool,
     settled: AtomicBool,
     /// Makes a shutdown wait until the result is stored, which happens after the lock was released.
     _unfinished: TaskTrackerToken,
@@ -187,6 +215,7 @@ impl JobLease {
             tried: job.tried,
             is_early: !job.early.is_zero(),
             has_succeeded: AtomicBool::new(false),
+            has_left_slot: AtomicBool::new(false),
             settled: AtomicBool::new(false),
             _unfinished: leases.client.shared().releases.token(),
         }
@@ -208,15 +237,21 @@ impl JobLease {
         started.await.map_err(|failure| client.error(None, failure))
     }
 
-    /// Makes the job done even if its run is dropped while it releases the lock.
+    /// Makes the job done even if its run is dropped while it releases the lock. A job that is due need not wait for that release, nor
+    /// for the result.
     pub(super) fn record_success(&self) {
-        self.has_succeeded.store(true, Ordering::Release);
+        if !self.has_succeeded.swap(true, Ordering::AcqRel) && self.leases.has_backlog() {
+            self.has_left_slot.store(true, Ordering::Release);
+            self.leases.finishing.fetch_add(1, Ordering::AcqRel);
+            self.leases.slot_freed.notify_one();
+        }
     }
 
     /// Stores the result of the job, which ends the lease.
     pub(super) async fn settle(&self, result: JobResult) -> Result<SettleReply, Failure> {
         self.settled.store(true, Ordering::Release);
-        let settled = self.leases.settle(self.id, self.token, result).await;
+        let has_left_slot = self.has_left_slot.load(Ordering::Acquire);
+        let settled = self.leases.settle(self.id, self.token, result, has_left_slot).await;
         settled.unwrap_or_else(|_| {
             Err(Failure::new(
                 crate::backend::FailureKind::Permanent,
@@ -230,6 +265,8 @@ impl JobLease {
 impl Drop for JobLease {
     /// Hands the job back if the run was dropped before its success. A panic counts as an attempt, because it would probably come again.
     fn drop(&mut self) {
+        let has_left_slot = *self.has_left_slot.get_mut();
+        self.leases.finishing.fetch_sub(has_left_slot.into(), Ordering::AcqRel);
         if self.settled.load(Ordering::Acquire) {
             return;
         }
@@ -245,6 +282,6 @@ impl Drop for JobLease {
         } else {
             JobResult::HandedBack
         };
-        drop(self.leases.settle(self.id, self.token, result));
+        drop(self.leases.settle(self.id, self.token, result, has_left_slot));
     }
 }

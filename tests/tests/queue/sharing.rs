@@ -2,9 +2,9 @@
 
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
-use lock_tests::{Fixture, Topology, each_backend};
+use lock_tests::{Fixture, Topology, each_backend, eventually};
 
-use crate::support::{Act, SOON, Shop, Working, counts, done, hold, hold_key, key, ms, no_violation, stored};
+use crate::support::{Act, LATE, SOON, Shop, Working, counts, done, hold, hold_key, key, ms, no_violation, stored};
 
 #[tokio::test]
 async fn two_workers_share_the_calls() {
@@ -169,4 +169,29 @@ async fn a_distant_worker_replaces_all_runs_that_have_ended_with_one_request() {
         working.stop().await;
         no_violation(&shop);
     }
+}
+
+#[tokio::test]
+async fn a_worker_with_a_backlog_asks_for_the_next_job_before_the_last_one_is_settled() {
+    let fixture = Fixture::remote(Topology::Postgres, ms(1)).await;
+    let (shop, proxy) = (Shop::on(fixture.manager()), &fixture.proxies()[0]);
+    let mut tickets = Vec::new();
+    for order in [1, 2] {
+        tickets.push(shop.store_stubborn_free(order, "gated", Act::Gate).await);
+    }
+    let is_due = async || counts(fixture.manager()).await == [2, 0, 0, 0];
+    eventually("both are due", LATE, is_due).await;
+    let working = Working::start(shop.worker(fixture.manager()).concurrency(1));
+    shop.until_inside(1).await;
+    let polls = || proxy.requests_with("no worker could run");
+    let before = polls();
+    proxy.freeze();
+    shop.open(2);
+    eventually("it polls", SOON, async || polls() > before).await;
+    proxy.thaw();
+    for ticket in tickets {
+        done(fixture.manager(), ticket).await;
+    }
+    working.stop().await;
+    assert_eq!(shop.most_inside(), 1);
 }

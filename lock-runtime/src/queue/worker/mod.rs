@@ -79,7 +79,10 @@ impl Worker {
         self
     }
 
-    /// Sets the largest number of calls that run at the same time. The default is 16.
+    /// Sets the largest number of bodies that run at the same time. The default is 16.
+    ///
+    /// While more calls are due, the worker starts the next one as soon as a body has succeeded. So up to twice as many calls can count
+    /// as running, until their locks are released and their results are stored.
     pub fn concurrency(mut self, calls: usize) -> Self {
         self.concurrency = calls;
         self

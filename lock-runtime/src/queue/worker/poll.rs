@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use uuid::Uuid;
@@ -20,7 +21,7 @@ use super::free_lock_watch::LockWatches;
 use crate::backend::job_store::{
     LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_UNSUPPORTED_TIME, UnsupportedJob,
 };
-use crate::backend::{Failure, SubscribeTo};
+use crate::backend::{BoxFuture, Failure, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
 use crate::mutex::Mutex;
@@ -28,6 +29,8 @@ use crate::shared::outage_log::{FailingOperation, FailureGuard};
 
 /// The server does nothing else for the queue while it leases, and Redis leases no more in one request.
 const JOBS_PER_POLL: usize = 100;
+/// While there is a backlog, a poll does not wait for the reply to the last one if it is for at least this part of the slots.
+const MAX_POLLS_IN_FLIGHT: usize = 16;
 /// A worker watches at most so many locks. Jobs for other locks start at the time of their next attempt.
 const MAX_WATCHED_LOCKS: usize = 1_000;
 /// After a message about new jobs, the worker asks for so many of the newest. The others are in the next survey.
@@ -56,42 +59,40 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
     // Declared after the values that the runs use, so that the runs are dropped first.
     let mut running = JoinSet::new();
     let mut stop = pin!(stop);
-    let mut poller = Poller::new(&leases, &context);
+    let mut poller = Poller::new(&leases, &context, worker.concurrency);
     // The subscription must exist before the first poll, so that no new job is missed.
     if timeout(Duration::from_millis(500), subscription.ready()).await.is_err() {
         tracing::debug!("no subscription yet; the worker polls at intervals");
     }
-    loop {
-        let has_room = running.len() < worker.concurrency;
-        // No request is cancelled here: `poll` is awaited after the `select!`.
-        tokio::select! {
-            biased;
-            _ = stop.as_mut() => break,
-            () = shared.shutdown_started.cancelled() => break,
-            Some(ended) = running.join_next() => {
-                telemetry::run_ended(&ended);
-                // The next job of the same lock is probably due now.
-                poller.poll_soon(LookAhead::Nothing);
-            }
-            _ = subscription.notified(), if has_room => poller.poll_soon(LookAhead::Latest(NEWEST_WATCHED)),
-            () = sleep_until(poller.next_poll(has_room)) => {}
-        }
-        // One poll replaces all runs that have ended. Otherwise the worker would start one job for each round trip.
-        while let Some(ended) = running.try_join_next() {
-            telemetry::run_ended(&ended);
-            poller.poll_soon(LookAhead::Nothing);
-        }
-        let room = worker.concurrency.saturating_sub(running.len());
-        if Instant::now() < poller.next_poll(room > 0) {
-            continue;
-        }
-        let reply = poller.poll(room.min(JOBS_PER_POLL), &shared.owner).await;
+    let start = |running: &mut JoinSet<()>, reply: PollResult| {
         for (lease, job) in reply.leased {
             running.spawn(boxed(run_job(Arc::clone(&context), lease, job)));
         }
         for upcoming in reply.upcoming {
             watches.watch(upcoming.id, &upcoming.group, Duration::ZERO);
         }
+    };
+    loop {
+        let room = poller.room(running.len());
+        let next_poll = poller.next_poll(room);
+        // All branches are cancel safe. A poll comes last, so that it replaces all runs that have ended.
+        tokio::select! {
+            biased;
+            _ = stop.as_mut() => break,
+            () = shared.shutdown_started.cancelled() => break,
+            Some(reply) = poller.next_reply() => start(&mut running, reply),
+            Some(ended) = running.join_next() => {
+                telemetry::run_ended(&ended);
+                // The next job of the same lock is probably due now.
+                poller.poll_soon(LookAhead::Nothing);
+            }
+            () = leases.slot_freed() => {}
+            _ = subscription.notified(), if room > 0 => poller.poll_soon(LookAhead::Latest(NEWEST_WATCHED)),
+            () = until(next_poll) => poller.poll(poller.room(running.len()).min(JOBS_PER_POLL), &shared.owner),
+        }
+    }
+    while let Some(reply) = poller.next_reply().await {
+        start(&mut running, reply);
     }
     leases.stop();
     drop(end_watches);
@@ -116,11 +117,26 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
     }
 }
 
+/// Sleeps until `at`, and for ever without one. A time that has passed does not wait for the timer's next tick.
+async fn until(at: Option<Instant>) {
+    match at {
+        Some(at) if at <= Instant::now() => {}
+        Some(at) => sleep_until(at).await,
+        None => std::future::pending().await,
+    }
+}
+
+type PollReply = Result<(LeasedJobs, Vec<(JobLease, LeasedJob)>), Failure>;
+
 /// Decides when to lease jobs, and for what to ask.
 struct Poller<'a> {
     leases: &'a Arc<JobLeases>,
     context: &'a WorkerContext,
     worker_id: Uuid,
+    concurrency: usize,
+    in_flight: FuturesUnordered<BoxFuture<'a, (LeaseJobsRequest, PollReply)>>,
+    /// The slots for which `in_flight` and `unanswered` ask.
+    requested: usize,
     next: Instant,
     /// The next poll if the worker has no room. It leases nothing, but it shows the backend that the worker is alive.
     next_without_room: Instant,
@@ -134,8 +150,8 @@ struct Poller<'a> {
     last_checked: u64,
     /// The unsupported jobs that this worker can run, with their positions. They wait until it has room.
     supported: VecDeque<(u64, Uuid)>,
-    /// A request without a reply. It is repeated unchanged, so that the reply has the jobs that were leased for it.
-    unanswered: Option<LeaseJobsRequest>,
+    /// Requests that have failed. Each is repeated unchanged, so that the reply has the jobs that were leased for it.
+    unanswered: VecDeque<LeaseJobsRequest>,
     retry_delays: Box<dyn Iterator<Item = Duration> + Send>,
     /// `Some` after a failed poll. Until a poll succeeds, no other reply counts as the end of the outage.
     outage: Option<FailureGuard>,
@@ -148,12 +164,15 @@ struct PollResult {
 }
 
 impl<'a> Poller<'a> {
-    fn new(leases: &'a Arc<JobLeases>, context: &'a WorkerContext) -> Self {
+    fn new(leases: &'a Arc<JobLeases>, context: &'a WorkerContext, concurrency: usize) -> Self {
         let now = Instant::now();
         Self {
             leases,
             context,
             worker_id: Uuid::new_v4(),
+            concurrency,
+            in_flight: FuturesUnordered::new(),
+            requested: 0,
             next: now,
             next_without_room: now,
             not_before: now,
@@ -161,15 +180,36 @@ impl<'a> Poller<'a> {
             next_survey: now,
             last_checked: 0,
             supported: VecDeque::new(),
-            unanswered: None,
+            unanswered: VecDeque::new(),
             retry_delays: Box::new(doubling_delays()),
             outage: None,
         }
     }
 
-    /// Returns the time of the next poll.
-    fn next_poll(&self, has_room: bool) -> Instant {
-        if has_room { self.next } else { self.next_without_room }
+    /// Returns how many more jobs the worker can lease while it has so many runs.
+    fn room(&self, runs: usize) -> usize {
+        // Bounded, in case results are stored more slowly than jobs are leased.
+        let finishing = self.leases.finishing().min(self.concurrency);
+        self.concurrency
+            .saturating_sub(runs.saturating_sub(finishing) + self.requested)
+    }
+
+    /// Returns the time of the next poll. `None`: after a reply, or with more room.
+    fn next_poll(&self, room: usize) -> Option<Instant> {
+        if self.in_flight.is_empty() {
+            let asks_for_jobs = room > 0 || !self.unanswered.is_empty();
+            return Some(if asks_for_jobs {
+                self.next
+            } else {
+                self.next_without_room
+            });
+        }
+        let may_overlap = self.leases.has_backlog()
+            && self.unanswered.is_empty()
+            && self.supported.is_empty()
+            && self.in_flight.len() < MAX_POLLS_IN_FLIGHT
+            && room >= self.concurrency.div_ceil(MAX_POLLS_IN_FLIGHT).min(JOBS_PER_POLL);
+        may_overlap.then_some(self.not_before)
     }
 
     /// Polls as soon as possible, because there may be jobs to lease.
@@ -180,67 +220,83 @@ impl<'a> Poller<'a> {
         }
     }
 
-    /// Leases at most `wanted` jobs.
-    async fn poll(&mut self, wanted: usize, worker: &str) -> PollResult {
-        let request = match self.unanswered.take() {
-            Some(request) => {
+    /// Begins to lease at most `wanted` jobs.
+    fn poll(&mut self, wanted: usize, worker: &str) {
+        let (leases, is_repeated) = (self.leases, !self.unanswered.is_empty());
+        let request = self.unanswered.pop_front().unwrap_or_else(|| {
+            let request = self.request(wanted, worker);
+            self.requested += wanted;
+            self.look_ahead = LookAhead::Nothing;
+            request
+        });
+        self.next = Instant::now() + MAX_POLL_INTERVAL;
+        self.next_without_room = self.next;
+        self.in_flight.push(Box::pin(async move {
+            if is_repeated {
                 // The first try may have leased jobs. Extend their leases, or the backend gives the jobs to others.
-                self.leases.extend_all().await;
-                request
+                leases.extend_all().await;
             }
-            None => self.request(wanted, worker),
-        };
-        let now = Instant::now;
-        self.next_without_room = now() + MAX_POLL_INTERVAL;
-        match lease_jobs(self.leases, request.clone()).await {
-            Ok((reply, leased)) => {
-                self.retry_delays = Box::new(doubling_delays());
-                self.outage = None;
-                self.leases.client().record_reply();
-                // The reply has upcoming jobs only if there were too few due ones.
-                let has_upcoming = leased.len() < request.tokens.len();
-                if has_upcoming {
-                    self.look_ahead = LookAhead::Nothing;
-                }
-                if has_upcoming && matches!(request.upcoming, LookAhead::Soonest(_)) {
-                    self.next_survey = now() + MAX_POLL_INTERVAL;
-                }
-                self.not_before = now()
-                    + if leased.is_empty() {
-                        POLL_DEBOUNCE
-                    } else {
-                        Duration::ZERO
-                    };
-                self.supported.retain(|(_, id)| !request.supported.contains(id));
-                let found_unsupported = !reply.unsupported.is_empty();
-                self.check_unsupported(reply.unsupported);
-                self.next = match reply.next {
-                    // There may be more jobs.
-                    _ if leased.len() == request.tokens.len() || found_unsupported || !self.supported.is_empty() => {
-                        now()
-                    }
-                    Some(next) => now() + next.min(MAX_POLL_INTERVAL),
-                    None => now() + MAX_POLL_INTERVAL,
-                };
-                telemetry::dead_lettered(&reply.dead);
-                if let Some(dead_letters) = reply.lost_to_eviction {
-                    telemetry::evicted(dead_letters);
-                }
-                PollResult {
-                    leased,
-                    upcoming: reply.upcoming,
-                }
-            }
-            Err(failure) => {
+            let reply = lease_jobs(leases, request.clone()).await;
+            (request, reply)
+        }));
+    }
+
+    /// `None`: no poll is in flight. Cancel safe.
+    async fn next_reply(&mut self) -> Option<PollResult> {
+        Some(match self.in_flight.next().await? {
+            (request, Ok((reply, leased))) => self.record_reply(&request, reply, leased),
+            (request, Err(failure)) => {
                 let shared = self.leases.client().shared();
                 self.outage
                     .get_or_insert_with(|| FailureGuard::new(shared, FailingOperation::Poll));
                 self.leases.client().record_failure(&failure);
-                self.next = now() + self.retry_delays.next().unwrap_or(MAX_POLL_INTERVAL);
+                self.leases.set_backlog(false);
+                self.next = Instant::now() + self.retry_delays.next().unwrap_or(MAX_POLL_INTERVAL);
                 self.not_before = self.next;
-                self.unanswered = Some(request);
+                self.unanswered.push_back(request);
                 PollResult::default()
             }
+        })
+    }
+
+    fn record_reply(
+        &mut self,
+        request: &LeaseJobsRequest,
+        reply: LeasedJobs,
+        leased: Vec<(JobLease, LeasedJob)>,
+    ) -> PollResult {
+        let now = Instant::now();
+        self.requested -= request.tokens.len();
+        self.retry_delays = Box::new(doubling_delays());
+        self.outage = None;
+        self.leases.client().record_reply();
+        // The reply has upcoming jobs only if there were too few due ones.
+        let is_full = leased.len() == request.tokens.len();
+        match request.upcoming {
+            LookAhead::Soonest(_) if !is_full => self.next_survey = now + MAX_POLL_INTERVAL,
+            LookAhead::Latest(_) if is_full => self.look_ahead = request.upcoming,
+            _ => {}
+        }
+        self.leases.set_backlog(is_full && reply.next == Some(Duration::ZERO));
+        self.not_before = if leased.is_empty() { now + POLL_DEBOUNCE } else { now };
+        self.supported.retain(|(_, id)| !request.supported.contains(id));
+        let found_unsupported = !reply.unsupported.is_empty();
+        self.check_unsupported(reply.unsupported);
+        let may_be_more = is_full || found_unsupported || !self.supported.is_empty() || !self.unanswered.is_empty();
+        let delay = if may_be_more {
+            Duration::ZERO
+        } else {
+            reply.next.unwrap_or(MAX_POLL_INTERVAL)
+        };
+        // `poll_soon` may have been called since the request.
+        self.next = self.next.max(self.not_before).min(now + delay.min(MAX_POLL_INTERVAL));
+        telemetry::dead_lettered(&reply.dead);
+        if let Some(dead_letters) = reply.lost_to_eviction {
+            telemetry::evicted(dead_letters);
+        }
+        PollResult {
+            leased,
+            upcoming: reply.upcoming,
         }
     }
 
@@ -271,7 +327,9 @@ impl<'a> Poller<'a> {
 
     /// Checks each job only once, because neither the job nor this program changes.
     fn check_unsupported(&mut self, jobs: Vec<UnsupportedJob>) {
-        for job in jobs {
+        // Polls that overlap can return the same jobs.
+        let checked = self.last_checked;
+        for job in jobs.into_iter().filter(|job| job.position > checked) {
             self.last_checked = job.position;
             if self.context.supports(&job.payload) {
                 self.supported.push_back((job.position, job.id));
@@ -282,10 +340,7 @@ impl<'a> Poller<'a> {
 
 /// Leases jobs. The `JobLease` of each is made when the reply arrives: if this future was dropped before, the leases are
 /// dropped, too, and hand the jobs back.
-async fn lease_jobs(
-    leases: &Arc<JobLeases>,
-    request: LeaseJobsRequest,
-) -> Result<(LeasedJobs, Vec<(JobLease, LeasedJob)>), Failure> {
+async fn lease_jobs(leases: &Arc<JobLeases>, request: LeaseJobsRequest) -> PollReply {
     let owner = Arc::clone(leases);
     leases
         .client()
