@@ -60,6 +60,9 @@ CREATE OR REPLACE FUNCTION distributed_lock.end_lease(j distributed_lock.job, re
 BEGIN
   IF j.token IS NOT NULL THEN
     PERFORM set_memo('job lease', j.token::text, result, '1 minute');
+  END IF;
+  -- The row of a job that is done is deleted next.
+  IF j.token IS NOT NULL AND result <> 'done' THEN
     UPDATE job SET token = NULL, worker = NULL, leased_at = NULL, is_started = false, stalls = j.stalls WHERE id = j.id;
   END IF;
 END $$;

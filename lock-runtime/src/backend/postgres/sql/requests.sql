@@ -32,7 +32,8 @@ DECLARE
   ignored text;
 BEGIN
   -- Requests for one name run one after the other. Unlike a row lock, an advisory lock writes nothing. One order: no deadlock.
-  IF requests->1 IS NULL AND requests->0->'names'->1 IS NULL THEN
+  -- The first case saves a query: one request for one lock, or a release and the next acquire.
+  IF requests->2 IS NULL AND requests->0->'names'->1 IS NULL AND (requests->1 IS NULL OR requests->1->'names' = requests->0->'names') THEN
     ignored := pg_advisory_xact_lock(1819239275, hashtext(requests->0->'names'->>0));
   ELSE
     PERFORM pg_advisory_xact_lock(1819239275, hash)
