@@ -6,6 +6,7 @@
 //! A backend knows no policy, no waiting call and no body. A new one is a folder here that implements [`Backend`], and a scheme in
 //! `open_url.rs`.
 
+mod backlog;
 mod capability;
 pub(crate) mod credentials_callback;
 #[cfg(feature = "queue")]
@@ -345,7 +346,7 @@ impl FailureKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Applied {
     No,
-    /// The request was not sent, because there was no connection in time. There may be one soon.
+    /// The request was not sent, because there was no connection in time, or no room on it. There may be soon.
     NotSent,
     Unknown,
 }

@@ -4,6 +4,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::{join_all, try_join_all};
 use lock_runtime::{LockError, LockManager};
 use lock_tests::{Fixture, Topology, each_backend, eventually, poll_until, until_waited_for, within};
@@ -292,14 +293,28 @@ async fn a_conflict_takes_one_round_trip() {
 }
 
 #[tokio::test]
-async fn a_crowd_that_is_too_large_for_its_permits_gets_conflicts() {
-    let fixture = far_away(Topology::Redis).await;
-    let request = || fixture.manager().lock("job").permits(3);
-    request().wait(LONG).run(async {}).await.unwrap();
-    let results = join_all((0..300).map(|_| request().wait(ms(1_000)).run(async {}))).await;
-    let errors: Vec<_> = results.into_iter().filter_map(Result::err).collect();
-    assert!(
-        !errors.is_empty() && errors.iter().all(LockError::is_conflict),
-        "{errors:?}"
-    );
+async fn a_caller_that_hangs_up_costs_one_release_for_each_key() {
+    let fixture = Fixture::remote(Topology::Redis, ms(10)).await;
+    let (locks, proxy) = (fixture.manager(), &fixture.proxies()[0]);
+    let requests = |round: &str| {
+        let key = |name| format!("{round}:{name}");
+        [
+            locks.lock(key("a")).shared(),
+            locks.lock(key("b")).permits(3),
+            locks.lock_all([key("c"), key("d")]),
+        ]
+    };
+    for request in requests("first") {
+        // Loads the scripts. The long body makes each release a script, too.
+        request.run(tokio::time::sleep(ms(100))).await.unwrap();
+    }
+    for request in requests("second") {
+        assert!(request.ttl(LONG).acquire().now_or_never().is_none());
+    }
+    // It waits for all releases.
+    locks.shutdown(LATE).await;
+    assert_eq!(fixture.server().unwrap().cli(&["KEYS", "lock:second:*"]), "");
+    for key in ["a", "b", "c", "d"] {
+        assert!(proxy.requests_with(&format!("second:{key}")) <= 2, "{key}");
+    }
 }

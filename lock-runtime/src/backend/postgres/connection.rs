@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSqlOwned, Type};
 use tokio_postgres::{AsyncMessage, Client, NoTls, Statement};
@@ -48,6 +48,8 @@ pub(super) struct Connection {
     pub(super) had_schema: bool,
     /// There is a pooler between this client and the server.
     pub(super) is_pooled: bool,
+    /// The time of a query that does not wait for the disk, at the login.
+    pub(super) round_trip: Duration,
     /// The id of the server process at the login.
     process: i32,
     /// [`RUN`], unless there is a pooler.
@@ -112,7 +114,9 @@ impl Connection {
             }
         });
         let driver = AbortOnDropHandle::new(driver);
+        let sent = Instant::now();
         let row = client.query_typed_one(CHECK_SERVER, &[]).await.map_err(classify)?;
+        let round_trip = sent.elapsed();
         if let Some(reason) = row.try_get::<_, Option<String>>(0).map_err(classify)? {
             return Err(Failure::transient(reason));
         }
@@ -121,6 +125,7 @@ impl Connection {
         Ok(Self {
             had_schema: row.try_get(1).map_err(classify)?,
             is_pooled: cancel_request(&client).await?.get(8..12) != Some(&process.to_be_bytes()),
+            round_trip,
             process,
             prepared: OnceLock::new(),
             client,

@@ -20,6 +20,7 @@ use super::error::{no_reply, unreadable_reply};
 use super::json::encode;
 use super::schema;
 use super::topics::Topics;
+use crate::backend::backlog::{Backlog, Sheddable, overloaded};
 use crate::backend::release_retries::runtime_ended;
 use crate::backend::{Applied, BoxFuture, Failure};
 use crate::background::latency::{Latency, STALL_GRACE, STALL_TIMEOUT};
@@ -27,14 +28,18 @@ use crate::background::runtime::{Deadline, RuntimeRef};
 
 /// Each name in a request takes an advisory lock, and a server has room for 64 for each of its connections (`max_locks_per_transaction`).
 const MAX_BATCH_NAMES: usize = 64;
+/// Also for one name, so that the requests of a crowd wait in the backlog, where others can pass them.
+const MAX_BATCH_REQUESTS: usize = 128;
 /// A batch ends with the request that exceeds this size, so that it takes milliseconds.
 const MAX_BATCH_BYTES: usize = 64 * 1024;
 /// The renewal of a short lease has a shorter timeout, but that says nothing about the connection.
 const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_millis(250);
 /// If a statement takes longer than this, the next ones do not wait for replies.
 const FAR_AWAY: Duration = Duration::from_millis(8);
-/// They are sent when they are full, or so often in the time of one. More would wait for each other if the disk is what takes the time.
-const STATEMENTS_PER_ROUND_TRIP: u32 = 4;
+/// They are sent when they are full, or so often in one round-trip time of the network.
+const STATEMENTS_PER_ROUND_TRIP: u32 = 12;
+/// But at most so often in the time that the server takes for one. More would wait for each other, at a slow disk for example.
+const STATEMENTS_PER_SERVER_TIME: u32 = 4;
 /// The most statements without a reply.
 const MAX_PIPELINED: usize = 16;
 
@@ -137,6 +142,8 @@ struct Request {
     /// The array of its locks' names, if it has one.
     names: Value,
     timeout: Duration,
+    /// `Some` if it begins a call. Under overload, the requests that end calls go first.
+    sheddable: Option<Sheddable>,
     /// The session sets this when it sends the request, and the caller when it gives up. The first of the two decides.
     is_taken: Arc<AtomicBool>,
     reply: oneshot::Sender<Result<Value, Failure>>,
@@ -166,7 +173,14 @@ impl Session {
             sender
         });
         let ((sender, reply), is_taken) = (oneshot::channel(), Arc::default());
+        let deadline = Deadline::after(&background, timeout);
+        let begins_call = match request["do"].as_str() {
+            Some("acquire") => request["names"][0].as_str(),
+            Some("recall") => request["key"].as_str(),
+            _ => None,
+        };
         let request = Request {
+            sheddable: begins_call.map(|name| Sheddable::new(name.as_bytes(), &deadline)),
             names: request["names"].clone(),
             releases: request["names"][0]
                 .as_str()
@@ -183,7 +197,7 @@ impl Session {
         };
         requests.send(request).map_err(|_| runtime_ended())?;
         Ok(PendingReply {
-            deadline: Deadline::after(&background, timeout),
+            deadline,
             is_taken,
             reply,
         })
@@ -223,7 +237,11 @@ impl PendingReply {
 }
 
 async fn serve(connector: Arc<Connector>, requests: mpsc::UnboundedReceiver<Request>) {
-    let mut queue = RequestQueue { requests, next: None };
+    let mut queue = RequestQueue {
+        requests,
+        next: None,
+        backlog: Backlog::default(),
+    };
     let (mut replacement, mut was_connected) = (None, false);
     while queue.wait().await {
         let connection = match replacement.take() {
@@ -252,24 +270,37 @@ async fn serve(connector: Arc<Connector>, requests: mpsc::UnboundedReceiver<Requ
 struct RequestQueue {
     requests: mpsc::UnboundedReceiver<Request>,
     next: Option<Request>,
+    backlog: Backlog<Request>,
 }
 
 impl RequestQueue {
     /// Waits for a request. Returns false if the session has ended. Cancel safe.
     async fn wait(&mut self) -> bool {
-        if self.next.is_none() {
+        if self.next.is_none() && self.backlog.len() == 0 {
             self.next = self.requests.recv().await;
         }
-        self.next.is_some()
+        self.next.is_some() || self.backlog.len() > 0
+    }
+
+    fn len(&self) -> usize {
+        usize::from(self.next.is_some()) + self.requests.len() + self.backlog.len()
     }
 
     fn pop(&mut self) -> Option<Request> {
-        self.next.take().or_else(|| self.requests.try_recv().ok())
+        while let Some(request) = self.next.take().or_else(|| self.requests.try_recv().ok()) {
+            match request.sheddable {
+                Some(sheddable) if self.backlog.len() > 0 || self.len() >= MAX_BATCH_NAMES => {
+                    self.backlog.push(sheddable, request);
+                }
+                _ => return Some(request),
+            }
+        }
+        self.backlog.pop(|shed| drop(shed.reply.send(Err(overloaded()))))
     }
 
     async fn next_batch(&mut self, topics: &Topics) -> Vec<Request> {
         let (mut batch, mut names, mut bytes, mut has_woken) = (Vec::<Request>::new(), 0, 0, false);
-        while names < MAX_BATCH_NAMES && bytes <= MAX_BATCH_BYTES {
+        while names < MAX_BATCH_NAMES && batch.len() < MAX_BATCH_REQUESTS && bytes <= MAX_BATCH_BYTES {
             let Some(request) = self.pop() else {
                 if !std::mem::take(&mut has_woken) {
                     break;
@@ -358,7 +389,7 @@ impl<'a> Statements<'a> {
                 biased;
                 Some(reply) = replies.next() => {
                     replacement = None;
-                    self.finish_first(reply)?;
+                    self.finish_first(reply, connection.round_trip)?;
                 }
                 Some(other) = OptionFuture::from(replacement.as_mut()) => return Some(other),
                 Some(()) = OptionFuture::from(deadline.map(sleep_until)) => return None,
@@ -384,7 +415,7 @@ impl<'a> Statements<'a> {
             return Some(self.last_reply);
         };
         let interval = self.interval.filter(|_| self.running.len() < MAX_PIPELINED)?;
-        Some(if queue.requests.len() >= MAX_BATCH_NAMES {
+        Some(if queue.len() >= MAX_BATCH_NAMES {
             *last_sent
         } else {
             *last_sent + interval
@@ -408,7 +439,7 @@ impl<'a> Statements<'a> {
     }
 
     /// `None`: the statement has failed.
-    fn finish_first(&mut self, reply: Result<Vec<Value>, Failure>) -> Option<()> {
+    fn finish_first(&mut self, reply: Result<Vec<Value>, Failure>, round_trip: Duration) -> Option<()> {
         let (batch, sent) = self.running.pop_front()?;
         let replies = match reply {
             Ok(replies) => replies,
@@ -421,7 +452,10 @@ impl<'a> Statements<'a> {
         let latency = self.last_reply - sent;
         self.latency.record(latency);
         self.connector.background.get()?.latency.record(latency);
-        self.interval = (latency > FAR_AWAY).then(|| latency / STATEMENTS_PER_ROUND_TRIP);
+        let network = round_trip.min(latency);
+        self.interval = (latency > FAR_AWAY).then(|| {
+            (network / STATEMENTS_PER_ROUND_TRIP).max(latency.saturating_sub(network) / STATEMENTS_PER_SERVER_TIME)
+        });
         for (request, reply) in batch.into_iter().zip(replies) {
             // An error means that the caller has given up.
             drop(request.reply.send(Ok(reply)));
@@ -439,5 +473,39 @@ fn fail(batch: Vec<Request>, mut failure: Failure) {
     for request in batch {
         let copy = failure.without_source();
         drop(request.reply.send(Err(std::mem::replace(&mut failure, copy))));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::background::runtime::BackgroundRuntime;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_release_and_another_key_pass_a_crowd() {
+        let runtime = Arc::new(BackgroundRuntime::on_caller_runtime(tokio::runtime::Handle::current()));
+        let deadline = Deadline::after(&runtime, Duration::from_secs(4));
+        let (sender, requests) = mpsc::unbounded_channel();
+        for text in ["crowd"; 1_000].into_iter().chain(["other", "release"]) {
+            let request = Request {
+                text: text.to_owned(),
+                releases: None,
+                names: serde_json::json!([text]),
+                timeout: deadline.left(),
+                sheddable: (text != "release").then(|| Sheddable::new(text.as_bytes(), &deadline)),
+                is_taken: Arc::default(),
+                reply: oneshot::channel().0,
+            };
+            assert!(sender.send(request).is_ok());
+        }
+        let mut queue = RequestQueue {
+            requests,
+            next: None,
+            backlog: Backlog::default(),
+        };
+        let batch = queue.next_batch(&Topics::default()).await;
+        let first: Vec<_> = batch.iter().take(4).map(|request| &request.text).collect();
+        assert_eq!(first, ["release", "crowd", "other", "crowd"]);
+        assert_eq!(batch.len(), MAX_BATCH_REQUESTS);
     }
 }

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use redis::{ToRedisArgs, Value, cmd};
 
+use super::super::backlog::Sheddable;
 use super::super::release_retries::LateRequest;
-use super::super::{
-    AcquireRequest, Acquired, AfterRelease, Applied, Claim, Failure, Fences, QueueRequest, REPLY_TIMEOUT,
-};
+use super::super::{AcquireRequest, Acquired, AfterRelease, Applied, Claim, Failure, Fences, QueueRequest};
 use super::batch::{Operation, command};
 use super::connection::{CommandError, Connection};
 use super::quorum_member::Wake;
 use super::release::{is_forbidden, release_script};
 use super::replication::ReplicaConfirmation;
+use super::script_routing::unsplit;
 use super::scripts::{ACQUIRE, ACQUIRE_OR_WAIT, ACQUIRE_TOGETHER, NEXT_FENCE, RAISE_STREAM, ScriptCall, TokenArg};
 use super::{RedisBackend, millis, reply};
 use crate::background::runtime::Deadline;
@@ -93,38 +93,32 @@ impl RedisBackend {
     ) -> Result<Acquired, Failure> {
         // One step of a claim for several locks needs the same place in each queue.
         let is_step = request.queue.is_some_and(|queue| queue.grant_ttl.is_zero());
+        // The scripts are boxed, because their futures are large and rare.
         if is_step || !claim.is_plain() {
             // A script that has no fallback: while its slot moves, it fails.
-            *in_flight = InFlight::Somewhere;
-            return Box::pin(self.acquire_together(claim, request, deadline)).await;
+            return Box::pin(self.acquire_together(claim, request, deadline, in_flight)).await;
         }
-        if request.queue.is_none() && self.0.queue_hints.remove(claim.name()) {
-            *in_flight = InFlight::Somewhere;
-            match Box::pin(self.acquire_together(claim, request, deadline)).await {
-                Err(failure) if failure.applied == Applied::No => {}
-                Ok(busy @ Acquired::Busy(_)) => {
-                    self.0.queue_hints.insert(claim.name());
-                    return Ok(busy);
-                }
-                reply => return reply,
-            }
-        }
-        let connection = self.connection(claim.name(), deadline).await?;
         let mut may_hold_lock = false;
-        // The scripts are boxed, because their futures are large and rare.
-        let decided = match (request.queue, connection) {
-            (None, Some(connection)) if connection.has_plain_commands() => {
-                *in_flight = InFlight::On(connection.clone());
-                self.acquire_by_commands(&connection, claim, request.ttl, deadline, &mut may_hold_lock)
-                    .await?
+        let decided = match request.queue {
+            Some(queue) => Box::pin(self.acquire_or_wait(claim, request, queue, deadline, in_flight)).await?,
+            None if self.0.queue_hints.remove(claim.name()) => {
+                match Box::pin(self.acquire_together(claim, request, deadline, in_flight)).await {
+                    Err(failure) if failure.applied == Applied::No => None,
+                    Ok(busy @ Acquired::Busy(_)) => {
+                        self.0.queue_hints.insert(claim.name());
+                        Some(busy)
+                    }
+                    reply => Some(reply?),
+                }
             }
-            (None, _) => None,
-            (Some(queue), connection) => {
-                // In a cluster, the script may go to several servers.
-                let connection = connection.filter(|_| !self.0.topology.is_cluster());
-                *in_flight = connection.map_or(InFlight::Somewhere, InFlight::On);
-                Box::pin(self.acquire_or_wait(claim, request, queue, deadline)).await?
-            }
+            None => match self.connection(claim.name(), deadline).await? {
+                Some(connection) if connection.has_plain_commands() => {
+                    *in_flight = InFlight::On(connection.clone());
+                    self.acquire_by_commands(&connection, claim, request.ttl, deadline, &mut may_hold_lock)
+                        .await?
+                }
+                _ => None,
+            },
         };
         if let Some(acquired) = decided {
             return Ok(acquired);
@@ -135,6 +129,27 @@ impl RedisBackend {
             Err(failure) if may_hold_lock => Err(failure.in_later_step()),
             acquired => acquired,
         }
+    }
+
+    /// Runs a script that acquires the claim, and records where. `None`: its keys are on several nodes, and nothing was done.
+    async fn run_acquire(
+        &self,
+        claim: &Claim,
+        script: &ScriptCall,
+        deadline: &Deadline,
+        in_flight: &mut InFlight,
+    ) -> Result<Option<Value>, Failure> {
+        let (topology, confirmation) = (&self.0.topology, self.confirmation(claim));
+        // In a cluster, the script may go to several servers.
+        if topology.is_cluster() || confirmation.is_some() {
+            *in_flight = InFlight::Somewhere;
+            return topology
+                .run_unsplit(claim.name(), script, confirmation.as_ref(), deadline)
+                .await;
+        }
+        let connection = topology.connection(claim.name(), deadline).await?;
+        *in_flight = InFlight::On(connection.clone());
+        unsplit(connection.run_script(script, deadline).await)
     }
 
     /// The connection for plain commands. `None`: with `min_replicas`, and if a node of a cluster cannot be reached. A script
@@ -211,6 +226,7 @@ impl RedisBackend {
         let options = (&value, millis(request.ttl), count);
         let (confirmation, fences) = (confirmation.as_ref(), || names.fences(name));
         let script = ACQUIRE.keys(2).arg(name).arg(fences()).arg(options);
+        let script = script.with_sheddable(Sheddable::new(name.as_bytes(), deadline));
         let reply = match topology.run_unsplit(name, &script, confirmation, deadline).await? {
             Some(reply) => reply,
             // The slot is moving: the lock and the fences are on different nodes. The lock comes first, then its fence. A later
@@ -236,23 +252,18 @@ impl RedisBackend {
         request: AcquireRequest,
         queue: QueueRequest,
         deadline: &Deadline,
+        in_flight: &mut InFlight,
     ) -> Result<Option<Acquired>, Failure> {
         // A release cannot grant a lease that replicas must confirm first.
-        let confirmation = self.confirmation(claim);
-        let (keep, granted_fences) = match confirmation {
-            None => (queue.grant_ttl, queue.fences),
-            Some(_) => (reservation(queue), 0),
+        let (keep, granted_fences) = match self.0.min_replicas {
+            0 => (queue.grant_ttl, queue.fences),
+            _ => (reservation(queue), 0),
         };
         let script = self
             .with_holders(ACQUIRE_OR_WAIT.keys(4), claim.name())
             .arg(claim_args(claim, request));
         let script = self.with_waiter(script, queue, keep).arg(granted_fences);
-        let reply = match self
-            .0
-            .topology
-            .run_unsplit(claim.name(), &script, confirmation.as_ref(), deadline)
-            .await
-        {
+        let reply = match self.run_acquire(claim, &script, deadline, in_flight).await {
             Ok(Some(reply)) => reply,
             Ok(None) => return Ok(None),
             Err(failure) if is_forbidden(&failure) => return Ok(None),
@@ -271,6 +282,7 @@ impl RedisBackend {
         claim: &Claim,
         request: AcquireRequest,
         deadline: &Deadline,
+        in_flight: &mut InFlight,
     ) -> Result<Acquired, Failure> {
         let keys = claim.keys.all();
         let with_keys = |script, key: &Key| self.with_holders(script, key.name());
@@ -279,13 +291,10 @@ impl RedisBackend {
         if let Some(queue) = request.queue {
             let channels = keys.iter().map(|key| self.names().free_channel(key.name()));
             script = self.with_waiter(script, queue, reservation(queue)).args(channels);
+        } else {
+            script = script.with_sheddable(Sheddable::new(claim.name().as_bytes(), deadline));
         }
-        let confirmation = self.confirmation(claim);
-        let reply = self
-            .0
-            .topology
-            .run_unsplit(claim.name(), &script, confirmation.as_ref(), deadline);
-        let Some(reply) = reply.await? else {
+        let Some(reply) = self.run_acquire(claim, &script, deadline, in_flight).await? else {
             return Err(Failure::transient(
                 "the lock is moving to another node of the cluster at present",
             ));
@@ -335,29 +344,20 @@ impl RedisBackend {
 
     /// Gives up a claim that may have the lock, or may still get it.
     fn give_up(&self, claim: &Claim, ttl: Duration, in_flight: InFlight) {
-        let late = match in_flight {
-            InFlight::Nothing => return,
-            InFlight::Position => LateRequest::None,
-            InFlight::Somewhere => LateRequest::Possible,
-            InFlight::On(connection) => {
-                let (backend, claim) = (self.clone(), claim.clone());
-                LateRequest::Before(Box::pin(async move {
-                    let (deadline, value) = (backend.deadline(REPLY_TIMEOUT)?, claim.value.text());
-                    let script = backend.release_with_queue(claim.name(), value.as_bytes(), AfterRelease::Nothing);
-                    reply::released(&connection.run_script(&script, &deadline).await?)
-                }))
-            }
-        };
-        self.0.releases.record_released(claim.value.token);
-        if claim.keys.are_several() {
-            for part in claim.parts().iter().cloned() {
-                self.0
-                    .releases
-                    .give_up(ttl, LateRequest::Possible, self.clone().sender(part));
-            }
+        if matches!(in_flight, InFlight::Nothing) {
             return;
         }
-        self.0.releases.give_up(ttl, late, self.clone().sender(claim.clone()));
+        self.0.releases.record_released(claim.value.token);
+        for part in claim.parts().iter() {
+            let late = match &in_flight {
+                InFlight::Nothing | InFlight::Position => LateRequest::None,
+                InFlight::Somewhere => LateRequest::Possible,
+                InFlight::On(connection) => {
+                    LateRequest::Before(Box::pin(self.clone().release_on(connection.clone(), part.clone())))
+                }
+            };
+            self.0.releases.give_up(ttl, late, self.clone().sender(part.clone()));
+        }
     }
 }
 

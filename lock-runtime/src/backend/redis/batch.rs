@@ -18,9 +18,12 @@ use tokio::task::unconstrained;
 
 use super::scripts::DELETE_IF_EQUAL;
 use crate::backend::BoxFuture;
+use crate::backend::backlog::{Backlog, Sheddable};
 
 /// The most operations in one pipeline. The server works on it while the client makes the next one.
 const MAX_OPERATIONS: usize = 32;
+/// Further acquires wait in the [`Backlog`]. That allows 50,000 a second at a round-trip time of 80 ms.
+const MAX_ACQUIRES_IN_FLIGHT: usize = 4_096;
 /// After so many acquires without a conflict, a batch does not ask for the ttl of other holders. That saves the server a fifth of its
 /// time, and costs the next conflict a second round trip.
 const GRANTS_BEFORE_OPTIMISM: usize = 1_000;
@@ -36,9 +39,16 @@ pub(super) enum Operation {
 
 type Replies = Result<Vec<Value>, RedisError>;
 
+struct Request {
+    operation: Operation,
+    sheddable: Option<Sheddable>,
+    /// `None`: it was shed.
+    replies: oneshot::Sender<Option<Replies>>,
+}
+
 /// Sends the operations of one connection.
 pub(super) struct Batcher {
-    requests: mpsc::UnboundedSender<(Operation, oneshot::Sender<Replies>)>,
+    requests: mpsc::UnboundedSender<Request>,
     shared: Arc<BatcherShared>,
 }
 
@@ -64,13 +74,21 @@ impl Batcher {
         self.shared.unsent.load(Ordering::Acquire) > 0
     }
 
-    /// Sends the operation with the next batch.
-    pub(super) fn send(&self, operation: Operation) -> impl Future<Output = Replies> + use<> {
+    /// Sends the operation with the next batch. If it is `sheddable`, later ones may pass it, and `None` means that it was shed.
+    pub(super) fn send(
+        &self,
+        operation: Operation,
+        sheddable: Option<Sheddable>,
+    ) -> impl Future<Output = Result<Option<Vec<Value>>, RedisError>> + use<> {
         let (sender, replies) = oneshot::channel();
         self.shared.unsent.fetch_add(1, Ordering::AcqRel);
         // After an error the sender of the replies is dropped.
-        drop(self.requests.send((operation, sender)));
-        replies.map(|replies| replies.unwrap_or_else(|_| Err(runtime_ended())))
+        drop(self.requests.send(Request {
+            operation,
+            sheddable,
+            replies: sender,
+        }));
+        replies.map(|replies| replies.map_err(|_| runtime_ended())?.transpose())
     }
 
     /// Sends the operation now, in a pipeline of its own.
@@ -85,44 +103,97 @@ fn runtime_ended() -> RedisError {
     io::Error::from(io::ErrorKind::BrokenPipe).into()
 }
 
+/// The requests that are not sent yet.
+struct RequestQueue<'a> {
+    requests: mpsc::UnboundedReceiver<Request>,
+    next: Option<Request>,
+    backlog: Backlog<Request>,
+    /// The sheddable requests that have left this queue, and have no reply yet.
+    acquires_in_flight: usize,
+    unsent: &'a AtomicUsize,
+}
+
+impl RequestQueue<'_> {
+    fn has_ready(&self) -> bool {
+        self.next.is_some() || (self.backlog.len() > 0 && self.acquires_in_flight < MAX_ACQUIRES_IN_FLIGHT)
+    }
+
+    fn pop(&mut self) -> Option<Request> {
+        let has_room = self.acquires_in_flight < MAX_ACQUIRES_IN_FLIGHT;
+        loop {
+            let request = match self.next.take().or_else(|| self.requests.try_recv().ok()) {
+                Some(request) => match request.sheddable {
+                    Some(sheddable) if !has_room || self.backlog.len() > 0 => {
+                        self.backlog.push(sheddable, request);
+                        continue;
+                    }
+                    _ => request,
+                },
+                None if has_room => self.backlog.pop(|shed| {
+                    self.unsent.fetch_sub(1, Ordering::AcqRel);
+                    drop(shed.replies.send(None));
+                })?,
+                None => return None,
+            };
+            // The release of a caller that has given up may have passed this acquire.
+            if request.sheddable.is_none() || !request.replies.is_closed() {
+                return Some(request);
+            }
+            self.unsent.fetch_sub(1, Ordering::AcqRel);
+        }
+    }
+}
+
 async fn run(
     connection: MultiplexedConnection,
-    mut requests: mpsc::UnboundedReceiver<(Operation, oneshot::Sender<Replies>)>,
+    requests: mpsc::UnboundedReceiver<Request>,
     shared: Arc<BatcherShared>,
 ) {
-    let (mut in_flight, mut next) = (FuturesUnordered::new(), None);
+    let mut queue = RequestQueue {
+        requests,
+        next: None,
+        backlog: Backlog::default(),
+        acquires_in_flight: 0,
+        unsent: &shared.unsent,
+    };
+    let (mut in_flight, mut left_over) = (FuturesUnordered::new(), None);
     loop {
-        while next.is_none() {
+        while left_over.is_none() && !queue.has_ready() {
             // Both branches are cancel safe.
             tokio::select! {
                 biased;
-                Some(()) = in_flight.next() => {}
-                request = requests.recv() => match request {
+                Some(acquires) = in_flight.next() => queue.acquires_in_flight -= acquires,
+                request = queue.requests.recv() => match request {
                     None => return,
-                    request => next = request,
+                    request => queue.next = request,
                 },
             }
         }
         yield_once().await;
-        let (mut operations, mut senders) = (Vec::<Operation>::new(), Vec::new());
-        while let Some((operation, sender)) = next.take().or_else(|| requests.try_recv().ok()) {
+        let (mut operations, mut senders, mut acquires) = (Vec::<Operation>::new(), Vec::new(), 0);
+        while let Some(request) = left_over.take().or_else(|| queue.pop()) {
             // Two holders of one key must not get the same fence.
-            let key = operation.acquired_key();
+            let key = request.operation.acquired_key();
             let is_repeated = key.is_some() && operations.iter().any(|other| other.acquired_key() == key);
             if is_repeated || operations.len() == MAX_OPERATIONS {
-                next = Some((operation, sender));
+                left_over = Some(request);
                 break;
             }
-            operations.push(operation);
-            senders.push(sender);
+            acquires += usize::from(request.sheddable.is_some());
+            operations.push(request.operation);
+            senders.push(request.replies);
         }
         let count = operations.len();
+        if count == 0 {
+            continue;
+        }
         let asks_ttl = count == 1 || shared.grants_in_a_row.load(Ordering::Relaxed) < GRANTS_BEFORE_OPTIMISM;
         let batch = Batch::new(operations, asks_ttl, &shared);
         // Its first poll gives the pipeline its place among the requests of the connection.
-        let mut delivery: BoxFuture<'_, ()> =
-            Box::pin(unconstrained(deliver(batch, senders, connection.clone(), &shared)));
+        let delivery = deliver(batch, senders, connection.clone(), &shared).map(move |()| acquires);
+        let mut delivery: BoxFuture<'_, usize> = Box::pin(unconstrained(delivery));
         if delivery.as_mut().now_or_never().is_none() {
+            queue.acquires_in_flight += acquires;
             in_flight.push(delivery);
         }
         shared.unsent.fetch_sub(count, Ordering::AcqRel);
@@ -144,7 +215,7 @@ async fn yield_once() {
 
 async fn deliver(
     mut batch: Batch,
-    senders: Vec<oneshot::Sender<Replies>>,
+    senders: Vec<oneshot::Sender<Option<Replies>>>,
     mut connection: MultiplexedConnection,
     shared: &BatcherShared,
 ) {
@@ -152,19 +223,19 @@ async fn deliver(
     match batch.send(&mut connection, shared).await {
         Ok(replies) => {
             for (sender, replies) in senders.into_iter().zip(batch.split(replies)) {
-                drop(sender.send(Ok(replies)));
+                drop(sender.send(Some(Ok(replies))));
             }
         }
         Err(error) => {
             for sender in senders {
-                drop(sender.send(Err(error.clone())));
+                drop(sender.send(Some(Err(error.clone()))));
             }
         }
     }
 }
 
 impl Operation {
-    fn acquired_key(&self) -> Option<&[u8]> {
+    pub(super) fn acquired_key(&self) -> Option<&[u8]> {
         match self {
             Self::Acquire { set, .. } => key_of(set),
             Self::Delete { .. } | Self::Commands(_) => None,
@@ -327,4 +398,46 @@ pub(super) fn command(words: impl redis::ToRedisArgs) -> Cmd {
     let mut command = Cmd::with_capacity(10, 256);
     command.arg(words);
     command
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::background::runtime::{BackgroundRuntime, Deadline};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_connection_sends_releases_and_later_only_the_acquires_that_are_still_wanted() {
+        let runtime = Arc::new(BackgroundRuntime::on_caller_runtime(tokio::runtime::Handle::current()));
+        let deadline = Deadline::after(&runtime, Duration::from_secs(4));
+        let ((sender, requests), shared) = (mpsc::unbounded_channel(), Arc::<BatcherShared>::default());
+        let batcher = Batcher {
+            requests: sender,
+            shared,
+        };
+        let acquire = |key: &str| {
+            let (set, stream) = (command(("SET", key)), "fences".into());
+            batcher.send(
+                Operation::Acquire { set, stream },
+                Some(Sheddable::new(key.as_bytes(), &deadline)),
+            )
+        };
+        drop(acquire("cancelled"));
+        let _wanted = acquire("wanted");
+        drop(batcher.send(Operation::Commands(Vec::new()), None));
+        let mut queue = RequestQueue {
+            requests,
+            next: None,
+            backlog: Backlog::default(),
+            acquires_in_flight: MAX_ACQUIRES_IN_FLIGHT,
+            unsent: &batcher.shared.unsent,
+        };
+        assert_eq!(queue.pop().unwrap().operation.acquired_key(), None);
+        assert!(queue.pop().is_none() && !queue.has_ready());
+        queue.acquires_in_flight -= 1;
+        assert!(queue.has_ready());
+        assert_eq!(queue.pop().unwrap().operation.acquired_key(), Some(&b"wanted"[..]));
+        assert!(queue.pop().is_none());
+    }
 }

@@ -10,6 +10,7 @@ use redis::aio::MultiplexedConnection;
 use redis::{Cmd, RedisError, Value};
 use tokio_util::sync::CancellationToken;
 
+use super::super::backlog::{Sheddable, overloaded};
 use super::super::{Applied, Failure};
 use super::batch::{Batcher, Operation};
 use super::connections::ConnectionsShared;
@@ -116,27 +117,38 @@ impl Connection {
     /// Runs a script. If the server does not know it (after a restart, a failover or SCRIPT FLUSH), a second round trip
     /// sends its source.
     pub(super) async fn run_script(&self, call: &ScriptCall, deadline: &Deadline) -> Result<Value, CommandError> {
-        match self.run_command(call.by_hash(), deadline).await {
-            Err(CommandError::NoScript) => self.run_command(&call.with_source(), deadline).await,
+        match self.send(call.by_hash(), call.sheddable(), deadline).await {
+            Err(CommandError::NoScript) => self.send(&call.with_source(), call.sheddable(), deadline).await,
             reply => reply,
         }
     }
 
     /// Sends one command.
     pub(super) async fn run_command(&self, command: &Cmd, deadline: &Deadline) -> Result<Value, CommandError> {
+        self.send(command, None, deadline).await
+    }
+
+    async fn send(
+        &self,
+        command: &Cmd,
+        sheddable: Option<Sheddable>,
+        deadline: &Deadline,
+    ) -> Result<Value, CommandError> {
         let reply = pin!(async {
             if self.is_busy() {
-                let mut replies = self
-                    .state
-                    .batcher
-                    .send(Operation::Commands(vec![command.clone()]))
-                    .await?;
-                return Ok(replies.pop().unwrap_or_default());
+                let operation = Operation::Commands(vec![command.clone()]);
+                let replies = self.state.batcher.send(operation, sheddable).await?;
+                return Ok(replies.map(|mut replies| replies.pop().unwrap_or_default()));
             }
-            self.state.multiplexed.clone().send_packed_command(command).await
+            self.state
+                .multiplexed
+                .clone()
+                .send_packed_command(command)
+                .await
+                .map(Some)
         });
         let reply = self.exchange(reply, deadline).await?;
-        self.check(reply)
+        self.check(reply.ok_or_else(overloaded)?)
     }
 
     /// Sends the commands of an operation together, and returns its replies.
@@ -149,11 +161,14 @@ impl Connection {
         // The larger future is boxed, because under load it would only be copied.
         let replies = pin!(async {
             if self.is_busy() {
-                return batcher.send(operation).await;
+                let sheddable = operation.acquired_key().map(|key| Sheddable::new(key, deadline));
+                return batcher.send(operation, sheddable).await;
             }
-            Box::pin(batcher.send_alone(self.state.multiplexed.clone(), operation)).await
+            Box::pin(batcher.send_alone(self.state.multiplexed.clone(), operation))
+                .await
+                .map(Some)
         });
-        let replies = self.exchange(replies, deadline).await?;
+        let replies = self.exchange(replies, deadline).await?.ok_or_else(overloaded)?;
         Ok(replies.into_iter().map(|reply| self.check(reply)))
     }
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 use redis::Value;
 
 use super::super::release_retries::SendRelease;
-use super::super::{AfterRelease, Applied, Claim, Failure, FailureKind, Released};
+use super::super::{AfterRelease, Applied, Claim, Failure, FailureKind, REPLY_TIMEOUT, Released};
+use super::connection::Connection;
 use super::key_names::KeyNames;
 use super::quorum_member::Wake;
 use super::scripts::{RELEASE, RELEASE_HOLDER, RELEASE_WITHOUT_QUEUE, ScriptCall};
@@ -46,6 +47,16 @@ impl RedisBackend {
             self.0.queue_hints.insert(name);
         }
         Box::pin(self.release_by_script(name, claim.value.text().as_bytes(), after, &deadline)).await
+    }
+
+    /// Releases a claim for one lock on the connection of its acquire, so that the release arrives after it.
+    pub(super) async fn release_on(self, connection: Connection, claim: Claim) -> Result<Released, Failure> {
+        let (name, value, after) = (claim.name(), claim.value.text(), AfterRelease::Nothing);
+        let script = match claim.value.mode {
+            LockMode::Exclusive => self.release_with_queue(name, value.as_bytes(), after),
+            LockMode::Shared | LockMode::Permits(_) => self.release_holder(name, &value, after),
+        };
+        reply::released(&connection.run_script(&script, &self.deadline(REPLY_TIMEOUT)?).await?)
     }
 
     async fn release_shared(

@@ -110,11 +110,7 @@ impl Topology {
         confirmation: Option<&ReplicaConfirmation>,
         deadline: &Deadline,
     ) -> Result<Option<Value>, Failure> {
-        match self.send(key, call, confirmation, deadline).await {
-            Ok(reply) => Ok(Some(reply)),
-            Err(CommandError::SeveralSlots(_)) => Ok(None),
-            Err(error) => Err(error.into()),
-        }
+        unsplit(self.send(key, call, confirmation, deadline).await)
     }
 
     /// Renews all claims of one server with one script, or all of one slot if the topology is sharded.
@@ -164,6 +160,15 @@ impl Topology {
             reply::renewed(self.run(claim.name(), &call, None, deadline).await, 1)
         });
         join_all(one_by_one).await.into_iter().flatten().collect()
+    }
+}
+
+/// `None`: the keys of the script are on several nodes, and nothing was done.
+pub(super) fn unsplit(reply: Result<Value, CommandError>) -> Result<Option<Value>, Failure> {
+    match reply {
+        Ok(reply) => Ok(Some(reply)),
+        Err(CommandError::SeveralSlots(_)) => Ok(None),
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use redis::{Cmd, RedisWrite, Script, ToRedisArgs, cmd};
 
 use crate::backend;
+use crate::backend::backlog::Sheddable;
 
 /// A script: the libraries that it needs, and the file of its entry point.
 macro_rules! script {
@@ -55,6 +56,7 @@ pub(super) struct LuaScript {
 pub(super) struct ScriptCall {
     script: &'static LuaScript,
     by_hash: Cmd,
+    sheddable: Option<Sheddable>,
 }
 
 impl LuaScript {
@@ -70,7 +72,11 @@ impl LuaScript {
         // Room for common lengths.
         let mut by_hash = Cmd::with_capacity(2 * count + 8, 128 * count + 256);
         by_hash.arg(("EVALSHA", self.script.get_hash(), count));
-        ScriptCall { script: self, by_hash }
+        ScriptCall {
+            script: self,
+            by_hash,
+            sheddable: None,
+        }
     }
 }
 
@@ -85,6 +91,18 @@ impl ScriptCall {
             self.by_hash.arg(arg);
         }
         self
+    }
+
+    /// Marks an acquire that may wait in the backlog of its connection.
+    pub(super) fn with_sheddable(self, sheddable: Sheddable) -> Self {
+        Self {
+            sheddable: Some(sheddable),
+            ..self
+        }
+    }
+
+    pub(super) fn sheddable(&self) -> Option<Sheddable> {
+        self.sheddable
     }
 
     pub(super) fn by_hash(&self) -> &Cmd {

@@ -1,0 +1,133 @@
+//! Load shedding: the acquires that wait because their connection has enough requests in flight.
+//!
+//! Without it, every request of an overloaded client would reach the server just before its timeout, and would need a release, too. The
+//! keys take turns, so that a crowd delays no other key.
+
+use std::collections::{HashMap, VecDeque};
+use std::hash::{DefaultHasher, Hasher};
+
+use super::{Applied, Failure, FailureKind};
+use crate::background::clock::{BootInstant, Clock};
+use crate::background::runtime::Deadline;
+
+/// A shorter backlog is sent in a moment, so a late request in it may still get its reply.
+const MIN_SHED_LEN: usize = 256;
+
+/// What the backlog must know of a request.
+#[derive(Clone, Copy)]
+pub(super) struct Sheddable {
+    /// Keys with the same hash share their turns, which does no harm.
+    key_hash: u64,
+    clock: Clock,
+    /// From then on, too little of its timeout is left for a reply.
+    stale_at: BootInstant,
+}
+
+impl Sheddable {
+    pub(super) fn new(key: &[u8], deadline: &Deadline) -> Self {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(key);
+        Self {
+            key_hash: hasher.finish(),
+            clock: deadline.runtime().clock,
+            stale_at: deadline.at().minus(deadline.left() / 4),
+        }
+    }
+}
+
+/// First in, first out for each key, and round robin among the keys.
+pub(super) struct Backlog<T> {
+    by_key: HashMap<u64, VecDeque<(Sheddable, T)>>,
+    /// Each key of `by_key`, once.
+    turns: VecDeque<u64>,
+    len: usize,
+}
+
+impl<T> Default for Backlog<T> {
+    fn default() -> Self {
+        Self {
+            by_key: HashMap::new(),
+            turns: VecDeque::new(),
+            len: 0,
+        }
+    }
+}
+
+impl<T> Backlog<T> {
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn push(&mut self, sheddable: Sheddable, request: T) {
+        let requests = self.by_key.entry(sheddable.key_hash).or_insert_with(|| {
+            self.turns.push_back(sheddable.key_hash);
+            VecDeque::with_capacity(1)
+        });
+        requests.push_back((sheddable, request));
+        self.len += 1;
+    }
+
+    /// Returns the next request to send. Those that have waited too long go to `shed`.
+    pub(super) fn pop(&mut self, mut shed: impl FnMut(T)) -> Option<T> {
+        loop {
+            let key_hash = self.turns.pop_front()?;
+            let requests = self.by_key.get_mut(&key_hash)?;
+            let (Sheddable { clock, stale_at, .. }, request) = requests.pop_front()?;
+            if requests.is_empty() {
+                self.by_key.remove(&key_hash);
+            } else {
+                self.turns.push_back(key_hash);
+            }
+            self.len -= 1;
+            if self.len < MIN_SHED_LEN || clock.now() < stale_at {
+                return Some(request);
+            }
+            shed(request);
+        }
+    }
+}
+
+/// The failure of a request that was shed.
+pub(super) fn overloaded() -> Failure {
+    let reason = "the request was not sent in time, because this process makes more calls than the server can answer";
+    Failure::new(FailureKind::Transient, Applied::NotSent, reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::background::runtime::BackgroundRuntime;
+
+    fn sheddable(key: &str, timeout_secs: u64) -> Sheddable {
+        let runtime = Arc::new(BackgroundRuntime::on_caller_runtime(tokio::runtime::Handle::current()));
+        Sheddable::new(
+            key.as_bytes(),
+            &Deadline::after(&runtime, Duration::from_secs(timeout_secs)),
+        )
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn keys_take_turns() {
+        let mut backlog = Backlog::default();
+        for request in ["a1", "a2", "a3", "b1", "c1", "b2"] {
+            backlog.push(sheddable(&request[..1], 4), request);
+        }
+        let sent: Vec<_> = std::iter::from_fn(|| backlog.pop(|_| panic!("none is stale"))).collect();
+        assert_eq!(sent, ["a1", "b1", "c1", "a2", "b2", "a3"]);
+        assert_eq!((backlog.len(), backlog.by_key.len()), (0, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_long_backlog_sheds_and_only_stale_requests() {
+        let (mut backlog, mut shed) = (Backlog::default(), Vec::new());
+        for request in 0..MIN_SHED_LEN + 3 {
+            backlog.push(sheddable("a", if request == 1 { 5 } else { 4 }), request);
+        }
+        tokio::time::advance(Duration::from_secs(3)).await;
+        let sent: Vec<_> = std::iter::from_fn(|| backlog.pop(|request| shed.push(request))).collect();
+        assert_eq!((&shed[..], &sent[..2]), (&[0, 2][..], &[1, 3][..]));
+    }
+}
