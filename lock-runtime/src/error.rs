@@ -4,7 +4,7 @@ use std::error::Error;
 use std::fmt;
 use std::time::Duration;
 
-use crate::holder::{Holder, StoredLock};
+use crate::holder::{Holder, StoredLock, whole_millis};
 use crate::key::{Key, Keys};
 
 /// The errors of annotated functions, requests, guards and managers.
@@ -16,8 +16,9 @@ use crate::key::{Key, Keys};
 pub enum LockError {
     /// Somebody else holds the lock. The body did not run. Try again later, or wait longer.
     #[error(
-        "lock `{key}` is held by {} (waited {waited:?}); try again later, or wait longer with `on_conflict = \"retry\"` and `wait`",
-        held_by(.holder.as_deref())
+        "lock `{key}` is held by {} (waited {:?}); try again later, or wait longer with `on_conflict = \"retry\"` and `wait`",
+        held_by(.holder.as_deref()),
+        whole_millis(*.waited)
     )]
     #[non_exhaustive]
     Conflict {

@@ -213,9 +213,8 @@ impl Holder {
         match self.lock.remaining {
             None => format!("{owner}, and has no ttl"),
             Some(Duration::ZERO) => owner,
-            // Whole milliseconds: the network time makes more digits meaningless.
             Some(remaining) => {
-                let rounded = Duration::from_millis(u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX));
+                let rounded = whole_millis(remaining);
                 format!("{owner} for {rounded:?} more, unless it is renewed or released")
             }
         }
@@ -244,6 +243,11 @@ impl WaitingProcess {
     pub fn calls(&self) -> u64 {
         self.calls
     }
+}
+
+/// Rounds a measured time down for a message: the network makes more digits meaningless.
+pub(crate) fn whole_millis(time: Duration) -> Duration {
+    Duration::from_millis(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]

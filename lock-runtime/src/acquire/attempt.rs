@@ -11,7 +11,7 @@ use crate::backend::{
     AcquireRequest, Acquired, Applied, Claim, Failure, FailureKind, Fences, OwnerToken, REPLY_TIMEOUT,
 };
 use crate::background::clock::BootInstant;
-use crate::holder::{StoredLock, permits_of};
+use crate::holder::{StoredLock, permits_of, whole_millis};
 use crate::key::{Key, Keys};
 use crate::lease::release;
 use crate::lease::state::{HandOffBudget, NewLease, deadline, next_renewal};
@@ -245,6 +245,7 @@ impl Acquirer {
 }
 
 fn late_reply_failure(delay: Duration, ttl: Duration) -> Failure {
+    let delay = whole_millis(delay);
     Failure::new(
         FailureKind::Transient,
         Applied::Unknown,
