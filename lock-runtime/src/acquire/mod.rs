@@ -13,6 +13,8 @@ pub(crate) mod waiters;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::OwnedSemaphorePermit;
+
 use crate::acquire::attempt::{Attempt, NotGranted, new_claim};
 use crate::acquire::position::{QueuePosition, REPLY_GRACE};
 use crate::acquire::turns::Turns;
@@ -82,6 +84,17 @@ impl Acquirer {
         }
         let telemetry = || Telemetry::capture(shared.redact_keys);
         let started = self.clock().now();
+        // The first requests of a crowd would delay those of the call whose turn it is. Other modes may find room.
+        let may_skip =
+            keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
+        let (_permit, entered) = if may_skip {
+            (
+                Box::pin(self.enter_crowd(&keys, &options, started)).await?,
+                self.clock().now(),
+            )
+        } else {
+            (None, started)
+        };
         // A call that may wait gets its queue position before its first request, so that later callers queue behind it.
         let join = |_| QueuePosition::join(self, Waiter::new(keys.clone(), options, telemetry(), started));
         let position = options.wait.holder.map(join).transpose()?;
@@ -89,15 +102,12 @@ impl Acquirer {
             Some(position) if !position.tries_itself() => return position.wait().await,
             position => position,
         };
-        // The first requests of a crowd would delay those of the call whose turn it is. Other modes may find room.
-        let may_skip =
-            keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
         let not_granted = match may_skip
-            .then(|| self.turns.known_holder(&keys, options.mode, started))
+            .then(|| self.turns.known_holder(&keys, options.mode, entered))
             .flatten()
         {
             Some(holder) => NotGranted::Busy(Some(holder)),
-            None => match self.try_acquire(&keys, &options, started, telemetry()).await {
+            None => match self.try_acquire(&keys, &options, (started, entered), telemetry()).await {
                 Ok(owner) => return Ok(owner),
                 Err(not_granted) => not_granted,
             },
@@ -116,18 +126,46 @@ impl Acquirer {
         }
     }
 
-    /// Sends requests until one is granted, a reply is final, or the time for the backend is over.
-    async fn try_acquire(
+    /// Waits while too many calls of this process wait for one of `keys`. Keep the permit for the rest of the wait.
+    async fn enter_crowd(
         &self,
         keys: &Keys,
         options: &ResolvedOptions,
         started: BootInstant,
+    ) -> Result<Option<OwnedSemaphorePermit>, LockError> {
+        let Some(entry) = self.turns.entry(keys, options.mode) else {
+            return Ok(None);
+        };
+        // A shutdown or an outage ends the calls before this one, and so this wait.
+        let deadline = started.plus(options.wait.holder.unwrap_or_default());
+        if let Ok(permit) = self.background().timeout_at(deadline, entry.acquire_owned()).await {
+            return Ok(permit.ok());
+        }
+        let now = self.clock().now();
+        match self.turns.known_holder(keys, options.mode, now) {
+            Some(holder) => Err(LockError::conflict(keys, now.since(started), Some(holder))),
+            // Its own request tells a conflict from an outage.
+            None => Ok(None),
+        }
+    }
+
+    /// Sends requests until one is granted, a reply is final, or the time for the backend is over. That time counts from `entered`.
+    async fn try_acquire(
+        &self,
+        keys: &Keys,
+        options: &ResolvedOptions,
+        (started, entered): (BootInstant, BootInstant),
         telemetry: Telemetry,
     ) -> Result<LeaseOwner, NotGranted> {
         let clock = self.clock();
         let (retries_until, replies_until) = match options.wait.backend {
             None => (started.plus(NO_WAIT_TIMEOUT), started.plus(NO_WAIT_TIMEOUT)),
-            Some(wait) => (started.plus(wait), started.plus(wait).plus(REPLY_GRACE)),
+            Some(wait) => {
+                let end = entered
+                    .plus(wait)
+                    .min(started.plus(wait.max(options.wait.holder.unwrap_or_default())));
+                (end, end.plus(REPLY_GRACE))
+            }
         };
         let request = AcquireRequest::new(options.lease.ttl);
         let mut attempt = Attempt::new(self, options.caller);

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::background::clock::BootInstant;
 use crate::holder::StoredLock;
@@ -17,6 +17,9 @@ use crate::options::LockMode;
 
 /// For so long after a reply about a lock, the server counts as up. The task whose turn it is asks every 500 ms, by default.
 const REPLY_LIFETIME: Duration = Duration::from_millis(700);
+
+/// Further calls wait in their own futures. Tasks for all of them would overload the thread that renews leases, too.
+const MAX_CALLS_WITH_TASKS: usize = 1_024;
 
 /// When a call began, and a number that tells calls of one instant apart.
 type Priority = (BootInstant, u64);
@@ -37,6 +40,31 @@ struct TurnQueue {
     last_number: u64,
     /// The holder that the server has last named to one of the tasks, and when.
     holder: Option<(StoredLock, BootInstant)>,
+    entry: Entry,
+}
+
+/// Has a permit for each new call that may start a task. It is closed with its queue, because the calls that have the permits may wait
+/// for other keys by then.
+struct Entry(Arc<Semaphore>);
+
+impl Entry {
+    /// The calls without a permit. Each call has one reference.
+    fn waiting_calls(&self) -> u64 {
+        let with_permit = MAX_CALLS_WITH_TASKS - self.0.available_permits();
+        (Arc::strong_count(&self.0) - 1).saturating_sub(with_permit) as u64
+    }
+}
+
+impl Default for Entry {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(MAX_CALLS_WITH_TASKS)))
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        self.0.close();
+    }
 }
 
 struct WaitingTask {
@@ -89,6 +117,17 @@ impl Turns {
         })
     }
 
+    /// Returns the semaphore that a new call must pass, if tasks of this process take turns at one of `keys`.
+    pub(super) fn entry(&self, keys: &Keys, mode: LockMode) -> Option<Arc<Semaphore>> {
+        let by_name = self.by_name.lock();
+        if by_name.is_empty() {
+            return None;
+        }
+        let queues = keys.all().iter().filter_map(|key| by_name.get(&turn_name(key, mode)));
+        let longest = queues.max_by_key(|queue| queue.waiting.len())?;
+        Some(Arc::clone(&longest.entry.0))
+    }
+
     /// Queues for the lock `name`. `wake` is notified when the turn has come, unless that is at once.
     pub(super) fn join(&self, name: &str, started: BootInstant, wake: &Arc<Notify>) -> Turn<'_> {
         let mut by_name = self.by_name.lock();
@@ -136,7 +175,7 @@ impl Turn<'_> {
         };
         let Some(task) = queue.waiting.get_mut(&self.priority) else {
             return Permission::Queue {
-                calls_behind: queue.calls,
+                calls_behind: queue.calls + queue.entry.waiting_calls(),
             };
         };
         let (before, may_try) = (
@@ -190,7 +229,9 @@ impl Drop for Turn<'_> {
             drop(by_name);
             wake.notify_one();
         } else {
-            by_name.remove(&self.name);
+            let unused = by_name.remove(&self.name);
+            drop(by_name);
+            drop(unused);
         }
     }
 }

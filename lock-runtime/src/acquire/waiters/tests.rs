@@ -3,11 +3,13 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
 use crate::backend::{Acquired, Fences, Released};
+use crate::holder::StoredLock;
 use crate::key::Key;
 use crate::lease::lease_owner::LeaseOwner;
 use crate::manager::{LockManager, ManagerInner};
@@ -263,4 +265,70 @@ async fn a_waiter_gets_its_lease_although_a_subscriber_panics() {
     let owner = acquire(&manager, &options()).await.unwrap();
     assert_eq!(owner.inner().fence().get(), 70);
     assert!(manager.acquirer(&Key::from("k")).unwrap().keeper.leases().len() == 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crowd_that_is_too_large_for_its_permits_gets_conflicts_although_every_request_is_granted() {
+    const CROWD: usize = 100;
+    let first_tries = (0..CROWD).map(|_| (ms(1), Ok(BUSY)));
+    let with_room = || Acquired::Granted {
+        fences: Fences::one(Fence::from(1)),
+        free_permits: 1,
+    };
+    let grants = (0..CROWD).map(|_| (ms(40), Ok(with_room())));
+    let (_, manager) = Scripted::default().acquires(first_tries.chain(grants)).manager();
+    let options = options().permits(2).wait(ms(100));
+    let results = join_all((0..CROWD).map(|_| acquire(&manager, &options))).await;
+    let errors: Vec<_> = results.into_iter().filter_map(Result::err).collect();
+    assert!(
+        errors.len() > CROWD / 2 && errors.iter().all(LockError::is_conflict),
+        "{errors:?}"
+    );
+}
+
+/// Calls for a key of their own and one in common, which is taken. One comes first, and the others 100 ms later.
+fn crowd_at_a_common_key(count: u64, options: CallOptions) -> (Arc<Scripted>, impl Future<Output = Vec<LockError>>) {
+    let holder = StoredLock {
+        value: "other".to_owned(),
+        remaining: Some(LONG),
+        key_index: 0,
+    };
+    let replies = (0..count * 3).map(|_| (ms(40), Ok(Acquired::Busy(Some(holder.clone())))));
+    let (backend, manager) = Scripted::default().acquires(replies).manager();
+    let transfer = move |account: u64| {
+        let manager = Arc::clone(&manager);
+        async move {
+            sleep(if account == 0 { AT_ONCE } else { ms(100) }).await;
+            // This backend asks for one key after the other, in the order of their names.
+            let keys = vec![Key::from("bank"), Key::from(format!("customer:{account}"))];
+            let options = ResolvedOptions::new(&options, DEFAULT_TTL, None, &keys[0]).unwrap();
+            let acquirer = manager.acquirer(&keys[0]).unwrap();
+            acquirer.acquire(keys.into(), options).await.err().unwrap()
+        }
+    };
+    (backend, join_all((0..count).map(transfer)))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crowd_at_a_common_key_sends_few_requests_and_has_a_bounded_number_of_tasks() {
+    let (backend, calls) = crowd_at_a_common_key(2_000, options());
+    let mut calls = Box::pin(calls);
+    assert!(timeout(ms(500), &mut calls).await.is_err());
+    assert!(backend.requests().len() < 10, "{}", backend.requests().len());
+    let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
+    assert!(tasks < 1_100, "{tasks}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_without_a_task_does_not_use_up_the_time_for_the_backend() {
+    // By default a call waits longer for a holder than for the backend.
+    let (_, calls) = crowd_at_a_common_key(1_100, CallOptions::retry().backoff(LONG, LONG));
+    let errors = calls.await;
+    assert_eq!(
+        errors
+            .iter()
+            .find(|error| !error.is_conflict())
+            .map(ToString::to_string),
+        None
+    );
 }
