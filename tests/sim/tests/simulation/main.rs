@@ -8,6 +8,7 @@
 )]
 
 mod conformance;
+mod crowds;
 mod holders;
 mod judge;
 mod late;

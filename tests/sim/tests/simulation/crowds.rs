@@ -1,0 +1,214 @@
+//! How many round trips a crowd needs, in simulated time and with the real scripts.
+
+use std::cell::{Cell, RefCell};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use lock_runtime::simulation::{Connecting, Network, Stream};
+use lock_runtime::{LockManager, LockRequest};
+use lock_sim::server::{Server, ServerClock, resp};
+use lock_tests::at_rate;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split};
+use tokio::sync::mpsc::unbounded_channel;
+use tokio::time::{Instant, sleep, sleep_until};
+
+const RTT: Duration = ms(40);
+
+const fn ms(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+/// A server at a fixed round-trip time.
+#[derive(Clone)]
+struct Remote {
+    server: Arc<Mutex<Server>>,
+    started: Instant,
+    rtt: Duration,
+}
+
+impl Network for Remote {
+    fn connect<'a>(&'a self, _host: &'a str, _port: u16) -> Connecting<'a> {
+        let (ours, theirs) = duplex(1 << 20);
+        tokio::spawn(self.clone().serve(ours));
+        Box::pin(async move {
+            sleep(self.rtt).await;
+            Ok(Box::new(theirs) as Box<dyn Stream>)
+        })
+    }
+}
+
+impl Remote {
+    async fn serve(self, stream: DuplexStream) {
+        let (mut incoming, mut outgoing) = split(stream);
+        let ((sent, mut commands), (outbox, mut output)) = (unbounded_channel(), unbounded_channel());
+        let (replied, mut replies) = unbounded_channel::<(Instant, Vec<u8>)>();
+        let (session, arrival) = (self.server.lock().unwrap().connect(outbox), || {
+            Instant::now() + self.rtt / 2
+        });
+        let read = async {
+            let mut buffer = Vec::new();
+            while let Ok(1..) = incoming.read_buf(&mut buffer).await {
+                while let Ok(Some(command)) = resp::next_command(&mut buffer) {
+                    sent.send((arrival(), command)).unwrap();
+                }
+            }
+        };
+        let execute = async {
+            while let Some((at, command)) = commands.recv().await {
+                sleep_until(at).await;
+                let mut server = self.server.lock().unwrap();
+                server.handle(session, &command, self.started.elapsed());
+                server.done.clear();
+            }
+        };
+        let reply = async {
+            while let Some(bytes) = output.recv().await {
+                replied.send((arrival(), bytes)).unwrap();
+            }
+        };
+        let write = async {
+            while let Some((at, bytes)) = replies.recv().await {
+                sleep_until(at).await;
+                drop(outgoing.write_all(&bytes).await);
+            }
+        };
+        tokio::select! {
+            biased;
+            () = read => {}
+            () = execute => {}
+            () = reply => {}
+            () = write => {}
+        }
+    }
+}
+
+/// Managers that have their connections, on a server that has the scripts.
+async fn managers<const N: usize>(rtt: Duration) -> [LockManager; N] {
+    fastrand::seed(7);
+    let mut server = Server::new("s1", ServerClock::default());
+    server.start(Duration::ZERO);
+    let (server, started) = (Arc::new(Mutex::new(server)), Instant::now());
+    let network = Arc::new(Remote { server, started, rtt });
+    let mut managers = Vec::new();
+    for _ in 0..N {
+        let builder = LockManager::builder().url("redis://s1").network(network.clone());
+        let locks = builder.connect().await.unwrap();
+        let request = || locks.lock("warm-up").wait(ms(10_000));
+        let (first, second) = join(request().shared().run(sleep(rtt * 5)), request().run(sleep(rtt * 5))).await;
+        first.and(second).unwrap();
+        request()
+            .run_once(ms(1), async { Ok::<_, ()>(()) })
+            .await
+            .unwrap()
+            .unwrap();
+        managers.push(locks);
+    }
+    managers.try_into().unwrap()
+}
+
+fn job(locks: &LockManager) -> LockRequest {
+    locks.lock("job").wait(ms(3_000))
+}
+
+/// Returns when the body began and when it ended.
+async fn hold(request: LockRequest, time: Duration) -> (Instant, Instant) {
+    let body = async {
+        let began = Instant::now();
+        sleep(time).await;
+        (began, Instant::now())
+    };
+    request.run(body).await.unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_readers_are_in_within_four_round_trips_of_a_writer() {
+    let [readers, writers] = managers(RTT).await;
+    for writers in [&writers, &readers] {
+        let read = async |_| (Instant::now(), hold(job(&readers).shared(), ms(100)).await.0);
+        let write = async {
+            sleep(ms(1_000)).await;
+            hold(job(writers), ms(500)).await
+        };
+        let (reads, (_, released)) = join(at_rate(50, 200, read), write).await;
+        for (asked, began) in reads.into_iter().map(|read| read.output) {
+            assert!(
+                began <= asked.max(released) + RTT * 4,
+                "{:?}",
+                began - asked.max(released)
+            );
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn permits_are_filled_again_within_four_round_trips() {
+    let [locks] = managers(RTT).await;
+    let mut holds = join_all((0..150).map(|_| hold(job(&locks).permits(30), ms(200)))).await;
+    holds.sort();
+    for ((_, ended), (began, _)) in holds.iter().zip(&holds[30..]) {
+        assert!((*ended..=*ended + RTT * 4).contains(began), "{:?}", *began - *ended);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn readers_get_their_turn_between_two_writers_that_alternate() {
+    let [readers, one, two] = managers(RTT).await;
+    let ends = RefCell::new(Vec::new());
+    let write = async |locks| {
+        for _ in 0..10 {
+            let (_, ended) = hold(job(locks), ms(100)).await;
+            ends.borrow_mut().push(ended);
+        }
+    };
+    let read = async {
+        sleep(ms(500)).await;
+        let asked = Instant::now();
+        (
+            asked,
+            join_all((0..100).map(|_| hold(job(&readers).shared(), ms(10)))).await,
+        )
+    };
+    let (_, (asked, reads)) = join(join(write(&one), write(&two)), read).await;
+    let last = reads.into_iter().max().unwrap().0;
+    let writes = ends
+        .borrow()
+        .iter()
+        .filter(|ended| (asked..last).contains(ended))
+        .count();
+    assert!((1..=3).contains(&writes), "{writes}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_of_once_have_the_result_within_four_round_trips_and_later_ones_within_one() {
+    let managers: [_; 2] = managers(RTT).await;
+    let ended = Cell::new(None);
+    let call = async |locks| {
+        let body = async {
+            sleep(ms(500)).await;
+            assert_eq!(ended.replace(Some(Instant::now())), None);
+            Ok::<_, ()>(7)
+        };
+        assert_eq!(job(locks).run_once(ms(60_000), body).await.unwrap(), Ok(7));
+    };
+    join_all(managers.iter().cycle().take(100).map(call)).await;
+    let after_body = ended.get().unwrap().elapsed();
+    assert!(after_body <= RTT * 4, "{after_body:?}");
+    let asked = Instant::now();
+    call(&managers[0]).await;
+    assert_eq!(asked.elapsed(), RTT);
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_with_a_key_in_common_take_few_round_trips_each() {
+    const CALLS: u32 = 300;
+    let [locks, other] = managers(RTT).await;
+    let transfer = async |account| {
+        sleep(RTT).await;
+        let keys = [format!("account:{account}"), "job".to_owned()];
+        hold(locks.lock_all(keys).wait(ms(600_000)), Duration::ZERO).await
+    };
+    let ((_, released), holds) = join(hold(job(&other), ms(2_000)), join_all((0..CALLS).map(transfer))).await;
+    let each = (holds.into_iter().max().unwrap().0 - released) / CALLS;
+    assert!(each <= RTT * 5 / 2, "{each:?}");
+}
