@@ -106,16 +106,16 @@ async fn after_a_loss_of_data_a_new_caller_gets_no_older_fence_in_place_of_a_wai
     let (locks, other) = (manager(&fixture, true).await, fixture.another_manager());
     let server = fixture.server().unwrap();
     let guard = hold(other).await;
-    let (first, leaving) = (ask(usual(&locks)), ask(usual(&locks)));
+    let (first, mut leaving) = (ask(usual(&locks)), Box::pin(usual(&locks).acquire()));
+    assert!(futures_util::poll!(&mut leaving).is_pending());
     until_queued(server, 1).await;
     guard.release().await.unwrap();
     let first = soon("the first waiter", first).await.unwrap();
-    drop(leaving);
-    server.cli(&["DEL", "lock:job"]);
-    let between = hold(other).await;
-    let fence = between.lease().fence();
+    // Somebody else has the lock now. All keys draw their fences from one stream.
+    server.cli(&["SET", "lock:job", "theirs", "PX", "500"]);
+    let fence = other.lock("later").acquire().await.unwrap().lease().fence();
     let newcomer = ask(usual(&locks));
-    drop((first, between));
+    drop((leaving, first));
     assert!(within(LATE, "the newcomer", newcomer).await.unwrap().lease().fence() > fence);
 }
 

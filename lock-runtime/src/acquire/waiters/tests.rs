@@ -277,7 +277,7 @@ async fn a_crowd_that_is_too_large_for_its_permits_gets_conflicts_although_every
     };
     let grants = (0..CROWD).map(|_| (ms(40), Ok(with_room())));
     let (_, manager) = Scripted::default().acquires(first_tries.chain(grants)).manager();
-    let options = options().permits(2).wait(ms(100));
+    let options = options().permits(2).wait(ms(300));
     let results = join_all((0..CROWD).map(|_| acquire(&manager, &options))).await;
     let errors: Vec<_> = results.into_iter().filter_map(Result::err).collect();
     assert!(
@@ -286,7 +286,7 @@ async fn a_crowd_that_is_too_large_for_its_permits_gets_conflicts_although_every
     );
 }
 
-/// Calls for a key of their own and one in common, which is taken. One comes first, and the others 100 ms later.
+/// Calls for a key of their own and one in common, which is taken. One comes 100 ms before the others, and waits longer.
 fn crowd_at_a_common_key(count: u64, options: CallOptions) -> (Arc<Scripted>, impl Future<Output = Vec<LockError>>) {
     let holder = StoredLock {
         value: "other".to_owned(),
@@ -301,6 +301,7 @@ fn crowd_at_a_common_key(count: u64, options: CallOptions) -> (Arc<Scripted>, im
             sleep(if account == 0 { AT_ONCE } else { ms(100) }).await;
             // This backend asks for one key after the other, in the order of their names.
             let keys = vec![Key::from("bank"), Key::from(format!("customer:{account}"))];
+            let options = if account == 0 { options.wait(LONG) } else { options };
             let options = ResolvedOptions::new(&options, DEFAULT_TTL, None, &keys[0]).unwrap();
             let acquirer = manager.acquirer(&keys[0]).unwrap();
             acquirer.acquire(keys.into(), options).await.err().unwrap()
