@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use uuid::Uuid;
@@ -23,6 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// How long a request without a reply may still arrive, counted from a later reply. TCP gives up on data that is not
 /// acknowledged after 5 s (`TCP_USER_TIMEOUT`).
 pub(super) const LATE_REQUEST_PERIOD: Duration = Duration::from_secs(10);
+/// The retries of a crowd would keep a slow server overloaded, and so cause more of them.
+const MAX_RETRIES_IN_FLIGHT: usize = 256;
 /// How many released claims are remembered: more than are on their way to a server at a time.
 const MAX_RELEASED_TOKENS: usize = 1_024;
 
@@ -37,6 +40,22 @@ struct RetriesShared {
     last_call: CancellationToken,
     /// The tokens of the last released claims. A std mutex, held for one search.
     released_tokens: Mutex<VecDeque<Uuid>>,
+    retry_permits: RetryPermits,
+}
+
+struct RetryPermits(Semaphore);
+
+impl Default for RetryPermits {
+    fn default() -> Self {
+        Self(Semaphore::new(MAX_RETRIES_IN_FLIGHT))
+    }
+}
+
+/// Says if the next request is the first release of its claim. That one never waits for the retries of others.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Try {
+    First,
+    Retry,
 }
 
 /// Says if an acquire without a reply may arrive after the release.
@@ -90,7 +109,7 @@ impl ReleaseRetries {
             maybe_released |= failure.applied == Applied::Unknown;
             elapsed = clock.now().since(started);
             if elapsed > longest * 3 / 4 || failure.kind != FailureKind::Transient || runtime.is_stopped() {
-                self.repeat(&runtime, after.later(elapsed), ttl, Duration::ZERO, send);
+                self.repeat(&runtime, Try::Retry, after.later(elapsed), ttl, Duration::ZERO, send);
                 return Err(failure);
             }
             runtime.sleep(RETRY_DELAY).await;
@@ -104,16 +123,32 @@ impl ReleaseRetries {
             return;
         };
         let first = match late {
-            LateRequest::None => return self.repeat(&runtime, AfterRelease::Nothing, ttl, Duration::ZERO, send),
+            LateRequest::None => {
+                return self.repeat(&runtime, Try::First, AfterRelease::Nothing, ttl, Duration::ZERO, send);
+            }
             LateRequest::Possible => {
-                return self.repeat(&runtime, AfterRelease::Nothing, ttl, LATE_REQUEST_PERIOD, send);
+                return self.repeat(
+                    &runtime,
+                    Try::First,
+                    AfterRelease::Nothing,
+                    ttl,
+                    LATE_REQUEST_PERIOD,
+                    send,
+                );
             }
             LateRequest::Before(first) => first,
         };
         let (retries, background, in_progress) = (self.clone(), Arc::clone(&runtime), exit::begin_release());
         let task = async move {
             if first.await.is_err() {
-                retries.repeat(&background, AfterRelease::Nothing, ttl, LATE_REQUEST_PERIOD, send);
+                retries.repeat(
+                    &background,
+                    Try::Retry,
+                    AfterRelease::Nothing,
+                    ttl,
+                    LATE_REQUEST_PERIOD,
+                    send,
+                );
             }
             drop(in_progress);
         };
@@ -124,6 +159,7 @@ impl ReleaseRetries {
     fn repeat(
         &self,
         runtime: &Arc<BackgroundRuntime>,
+        mut next: Try,
         after: AfterRelease,
         ttl: Duration,
         longer: Duration,
@@ -136,10 +172,17 @@ impl ReleaseRetries {
             let (clock, started) = (background.clock, background.clock.now());
             let (mut deadline, mut has_reply) = (started.plus(ttl), false);
             for delay in doubling_delays() {
+                let permit = tokio::select! {
+                    biased;
+                    () = std::future::ready(()), if next == Try::First => None,
+                    () = retries.0.last_call.cancelled() => None,
+                    permit = retries.0.retry_permits.0.acquire() => permit.ok(),
+                };
+                next = Try::Retry;
                 // Read before the request: a release that starts before the last call is repeated after it.
                 let is_last = retries.0.last_call.is_cancelled();
                 let reply = send(after.later(clock.now().since(started)), REPLY_TIMEOUT).await;
-                drop(in_progress.take());
+                drop((permit, in_progress.take()));
                 let now = clock.now();
                 // Nothing is left to release if the key has another type.
                 let is_over = reply.map_or_else(|failure| failure.kind == FailureKind::WrongType, |_| true);
@@ -368,6 +411,25 @@ mod tests {
         last_call.cancel();
         finished.await;
         assert_eq!(times(&sent), [0, 50, 150, 350, 750, 1_550, 2_000]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retries_in_flight_are_bounded_and_first_releases_are_not() {
+        let (_runtime, retries) = retries();
+        let give_up = |_| {
+            let (sent, send) = server([(0, Err(Applied::No))]);
+            retries.give_up(TTL, LateRequest::None, send);
+            sent
+        };
+        let requests = |all: &[Sent]| all.iter().map(|sent| times(sent).len()).sum::<usize>();
+        let crowd: Vec<_> = (0..1_000).map(give_up).collect();
+        sleep(ms(1_000)).await;
+        let late = give_up(0);
+        sleep(ms(1_000)).await;
+        assert_eq!(
+            (requests(&crowd), requests(&[late])),
+            (1_000 + MAX_RETRIES_IN_FLIGHT, 1)
+        );
     }
 
     #[test]

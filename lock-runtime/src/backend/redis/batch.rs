@@ -6,7 +6,7 @@
 use std::future::{Future, poll_fn};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::Poll;
 
 use futures_util::FutureExt;
@@ -56,6 +56,8 @@ pub(super) struct Batcher {
 struct BatcherShared {
     /// The operations that wait for their batch.
     unsent: AtomicUsize,
+    /// The batches that have their replies, whether or not anybody has waited for them.
+    answered: AtomicU64,
     grants_in_a_row: AtomicUsize,
     /// The server has run [`DELETE_IF_EQUAL`], so its hash is enough.
     knows_delete_script: AtomicBool,
@@ -72,6 +74,11 @@ impl Batcher {
     /// Returns true if a request that is sent without a batch would pass an earlier one.
     pub(super) fn has_unsent(&self) -> bool {
         self.shared.unsent.load(Ordering::Acquire) > 0
+    }
+
+    /// Returns how many batches have their replies.
+    pub(super) fn answered(&self) -> u64 {
+        self.shared.answered.load(Ordering::Relaxed)
     }
 
     /// Sends the operation with the next batch. If it is `sheddable`, later ones may pass it, and `None` means that it was shed.
@@ -169,6 +176,10 @@ async fn run(
                 },
             }
         }
+        // Otherwise replies would wait for as long as there is something to send.
+        while let Some(Some(acquires)) = in_flight.next().now_or_never() {
+            queue.acquires_in_flight -= acquires;
+        }
         yield_once().await;
         let (mut operations, mut senders, mut acquires) = (Vec::<Operation>::new(), Vec::new(), 0);
         while let Some(request) = left_over.take().or_else(|| queue.pop()) {
@@ -222,6 +233,7 @@ async fn deliver(
     // An error of `send` means that the caller has given up.
     match batch.send(&mut connection, shared).await {
         Ok(replies) => {
+            shared.answered.fetch_add(1, Ordering::Relaxed);
             for (sender, replies) in senders.into_iter().zip(batch.split(replies)) {
                 drop(sender.send(Some(Ok(replies))));
             }

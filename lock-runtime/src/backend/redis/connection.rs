@@ -44,7 +44,7 @@ pub(super) struct ConnectionState {
     /// The commands that the server has in place of scripts.
     plain_commands: Option<PlainCommands>,
     in_flight: AtomicUsize,
-    /// How many replies have come so far.
+    /// How many callers have got their replies.
     replies: AtomicU64,
     latency: Latency,
     /// No reply has come for a while. The connection gets no new requests until one comes.
@@ -83,6 +83,22 @@ impl Connection {
 
     pub(super) fn is_stalled(&self) -> bool {
         self.state.is_stalled.load(Ordering::Acquire)
+    }
+
+    /// Returns a number that grows with the replies, also with those to requests that have timed out.
+    pub(super) fn progress(&self) -> u64 {
+        self.state.replies.load(Ordering::Relaxed) + self.state.batcher.answered()
+    }
+
+    /// Lets a stalled connection have requests again, because it got a reply.
+    pub(super) fn recover(&self) {
+        if self.is_stalled()
+            && !self.state.dead.is_cancelled()
+            && let Some(connections) = self.state.connections.upgrade()
+        {
+            self.state.is_stalled.store(false, Ordering::Release);
+            connections.recovered.notify_waiters();
+        }
     }
 
     pub(super) fn has_requests(&self) -> bool {
@@ -191,11 +207,11 @@ impl Connection {
     ) -> Result<T, CommandError> {
         let (state, runtime) = (&*self.state, deadline.runtime());
         let _in_flight = InFlight::new(&state.in_flight);
-        let (sent, replies) = (runtime.clock.now(), state.replies.load(Ordering::Relaxed));
+        let (sent, progress) = (runtime.clock.now(), self.progress());
         let stalled_at = sent.plus(state.latency.stall_timeout(deadline.at().since(sent)));
         let reply = match runtime.timeout_at(stalled_at.min(deadline.at()), reply.as_mut()).await {
             Ok(reply) => reply,
-            Err(_) => match select(reply, Box::pin(self.until_hopeless(sent, replies, deadline))).await {
+            Err(_) => match select(reply, Box::pin(self.until_hopeless(sent, progress, deadline))).await {
                 Either::Left((reply, _)) => reply,
                 Either::Right(_) => return Err(no_reply("waiting for a reply from", Applied::Unknown).into()),
             },
@@ -205,27 +221,21 @@ impl Connection {
         state.latency.record(latency);
         runtime.latency.record(latency);
         state.replies.fetch_add(1, Ordering::Relaxed);
-        if self.is_stalled()
-            && !state.dead.is_cancelled()
-            && let Some(connections) = state.connections.upgrade()
-        {
-            state.is_stalled.store(false, Ordering::Release);
-            connections.recovered.notify_waiters();
-        }
+        self.recover();
         Ok(reply)
     }
 
     /// Resolves at the deadline, or when this connection has turned out to be dead. The library would keep such a connection for ever.
-    /// `replies`: their number when the request was sent.
-    async fn until_hopeless(&self, sent: BootInstant, mut replies: u64, deadline: &Deadline) {
+    /// `progress`: its value when the request was sent.
+    async fn until_hopeless(&self, sent: BootInstant, mut progress: u64, deadline: &Deadline) {
         let state = &*self.state;
         // A shorter timeout says nothing about the connection.
         if deadline.runtime().clock.now().since(sent) < STALL_TIMEOUT.0 {
             return;
         }
         loop {
-            let before = std::mem::replace(&mut replies, state.replies.load(Ordering::Relaxed));
-            if replies == before
+            let before = std::mem::replace(&mut progress, self.progress());
+            if progress == before
                 && !state.is_stalled.swap(true, Ordering::AcqRel)
                 && let Some(connections) = state.connections.upgrade()
             {

@@ -244,6 +244,7 @@ impl ConnectionsShared {
     /// Ends the requests of a stalled connection, and replaces it, unless it gets a reply first.
     /// Boxed, because its request on another connection may call it again.
     pub(super) fn replace_unless_slow(self: Arc<Self>, stalled: Connection) -> BoxFuture<'static, ()> {
+        let progress = stalled.progress();
         Box::pin(async move {
             let failed_over = async {
                 match self.failover_epoch.clone() {
@@ -256,7 +257,12 @@ impl ConnectionsShared {
                 biased;
                 () = self.after_recovery(|| (!stalled.is_stalled()).then_some(())) => return,
                 () = failed_over => {}
-                () = self.until_another_replies(&stalled) => {}
+                () = self.until_another_replies(&stalled) => {
+                    // The server still works on requests that have timed out. A new connection would lose the releases among them.
+                    if stalled.progress() != progress {
+                        return stalled.recover();
+                    }
+                }
             }
             stalled.state.dead.cancel();
             self.discard(&stalled, true);

@@ -1,5 +1,6 @@
-//! The queue of waiters on a real server. The tests use the backend directly.
+//! The queue of waiters and the connection, on a real server. The tests use the backend directly.
 
+mod connection;
 mod grants;
 mod positions;
 

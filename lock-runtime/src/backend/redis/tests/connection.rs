@@ -1,0 +1,25 @@
+//! When a connection counts as dead.
+
+use futures_util::future::join_all;
+use redis::cmd;
+use tokio::time::{Duration, timeout};
+
+use super::{LONG, NAME, Server, backend};
+
+#[tokio::test]
+async fn a_connection_is_alive_while_it_has_replies_to_requests_that_have_timed_out() {
+    let server = Server::start();
+    let backend = backend(&server);
+    let deadline = backend.deadline(LONG).unwrap();
+    let connection = backend.0.topology.connection(NAME, &deadline).await.unwrap();
+    // It delays only this connection, so a new one would reply first. The first calls make the others go in batches.
+    let slow = cmd("BLPOP").arg(("nothing", "0.1")).clone();
+    let first = join_all((0..8).map(|_| connection.run_command(&slow, &deadline)));
+    let last = async {
+        for _ in 0..30 {
+            drop(timeout(Duration::ZERO, connection.run_command(&slow, &deadline)).await);
+        }
+        connection.run_command(&cmd("PING"), &deadline).await
+    };
+    assert!(tokio::join!(biased; first, last).1.is_ok());
+}
