@@ -142,7 +142,7 @@ struct Request {
     /// The array of its locks' names, if it has one.
     names: Value,
     timeout: Duration,
-    /// `Some` if it begins a call. Under overload, the requests that end calls go first.
+    /// Under overload, the others go first. So on the connection of the acquires, only releases may be without it.
     sheddable: Option<Sheddable>,
     /// The session sets this when it sends the request, and the caller when it gives up. The first of the two decides.
     is_taken: Arc<AtomicBool>,
@@ -174,13 +174,13 @@ impl Session {
         });
         let ((sender, reply), is_taken) = (oneshot::channel(), Arc::default());
         let deadline = Deadline::after(&background, timeout);
-        let begins_call = match request["do"].as_str() {
-            Some("acquire") => request["names"][0].as_str(),
-            Some("recall") => request["key"].as_str(),
+        let backlog_key = match request["do"].as_str() {
+            Some("acquire" | "inspect" | "forget") => request["names"][0].as_str(),
+            Some("recall" | "has_unfinished") => request["key"].as_str(),
             _ => None,
         };
         let request = Request {
-            sheddable: begins_call.map(|name| Sheddable::new(name.as_bytes(), &deadline)),
+            sheddable: backlog_key.map(|name| Sheddable::new(name.as_bytes(), &deadline)),
             names: request["names"].clone(),
             releases: request["names"][0]
                 .as_str()
