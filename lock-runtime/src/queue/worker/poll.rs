@@ -64,14 +64,6 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
     if timeout(Duration::from_millis(500), subscription.ready()).await.is_err() {
         tracing::debug!("no subscription yet; the worker polls at intervals");
     }
-    let start = |running: &mut JoinSet<()>, reply: PollResult| {
-        for (lease, job) in reply.leased {
-            running.spawn(boxed(run_job(Arc::clone(&context), lease, job)));
-        }
-        for upcoming in reply.upcoming {
-            watches.watch(upcoming.id, &upcoming.group, Duration::ZERO);
-        }
-    };
     loop {
         let room = poller.room(running.len());
         let next_poll = poller.next_poll(room);
@@ -80,7 +72,14 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
             biased;
             _ = stop.as_mut() => break,
             () = shared.shutdown_started.cancelled() => break,
-            Some(reply) = poller.next_reply() => start(&mut running, reply),
+            Some(reply) = poller.next_reply() => {
+                for (lease, job) in reply.leased {
+                    running.spawn(boxed(run_job(Arc::clone(&context), lease, job)));
+                }
+                for upcoming in reply.upcoming {
+                    watches.watch(upcoming.id, &upcoming.group, Duration::ZERO);
+                }
+            }
             Some(ended) = running.join_next() => {
                 telemetry::run_ended(&ended);
                 // The next job of the same lock is probably due now.
@@ -91,10 +90,9 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
             () = until(next_poll) => poller.poll(poller.room(running.len()).min(JOBS_PER_POLL), &shared.owner),
         }
     }
-    while let Some(reply) = poller.next_reply().await {
-        start(&mut running, reply);
-    }
     leases.stop();
+    // The drop of a reply hands its jobs back.
+    while poller.next_reply().await.is_some() {}
     drop(end_watches);
     let grace = async {
         while let Some(ended) = running.join_next().await {
@@ -251,8 +249,11 @@ impl<'a> Poller<'a> {
                     .get_or_insert_with(|| FailureGuard::new(shared, FailingOperation::Poll));
                 self.leases.client().record_failure(&failure);
                 self.leases.set_backlog(false);
-                self.next = Instant::now() + self.retry_delays.next().unwrap_or(MAX_POLL_INTERVAL);
-                self.not_before = self.next;
+                // Polls that fail together count once.
+                if self.not_before <= Instant::now() {
+                    self.not_before = Instant::now() + self.retry_delays.next().unwrap_or(MAX_POLL_INTERVAL);
+                }
+                self.next = self.not_before;
                 self.unanswered.push_back(request);
                 PollResult::default()
             }
