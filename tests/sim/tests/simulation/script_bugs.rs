@@ -7,7 +7,7 @@ use lock_sim::run::run_plan;
 use lock_sim::server::Patch;
 
 /// Most bugs are found by one of the first ten. Which one finds a bug changes with every request that the library adds.
-const SEEDS: u64 = 200;
+const SEEDS: u64 = 1_000;
 
 const ENDED: &str = "has ended the hold of another claim";
 const CHANGED: &str = "has changed the hold of another claim";
@@ -93,7 +93,7 @@ fn a_renewal_without_the_token_check_fails_a_seed() {
 #[test]
 fn a_renewal_of_one_of_several_holders_without_the_token_check_fails_a_seed() {
     assert_found(
-        sharing_from::<24>,
+        sharing_from::<164>,
         "redis.pcall('ZSCORE', holders, value)",
         "tostring(now + 1)",
         "has added a holder without a fence",
