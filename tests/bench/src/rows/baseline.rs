@@ -78,7 +78,11 @@ pub(crate) fn redis(bench: &Bench) -> Result<()> {
             continue;
         }
         let server = Server::start(false, case.rtt(bench))?;
-        let row = row(&name, case).figures(&[("server CPU", "µs/call")]);
+        let mut row = row(&name, case);
+        // The server's time would include the warm-up of a worker.
+        if case.call != Call::Job {
+            row = row.figures(&[("server CPU", "µs/call")]);
+        }
         compare(bench, row, |variant| {
             server.clear();
             let mut before = server.usage();
@@ -140,7 +144,7 @@ fn measure(bench: &Bench, variant: &str, case: &Case, url: String, ready: impl F
         url,
         call: case.call,
         steps: vec![Step::Tasks(case.tasks)],
-        // A worker's start takes several round trips.
+        // A job takes several round trips.
         time: bench.window() * if case.call == Call::Job { 3 } else { 1 },
     };
     calls::measure(&program, &plan, ready)?.pop().context("a measurement")

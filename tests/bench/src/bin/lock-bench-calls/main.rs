@@ -16,6 +16,7 @@ use self::protocol::{Call, Measurement, Plan, Step};
 const JOB_KEYS: u64 = 300;
 /// More than a worker runs in one step at 20 ms.
 const JOBS_PER_KEY: u64 = 40;
+const WORKER_WARM_UP: Duration = Duration::from_millis(500);
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 static JOBS_RUN: AtomicU64 = AtomicU64::new(0);
@@ -182,16 +183,20 @@ async fn enqueue(locks: &LockManager) -> Result<()> {
     Ok(keys.join_all().await.into_iter().collect::<Result<(), _>>()?)
 }
 
+/// Counts while the worker is in its steady state, as the other steps do: after a warm-up, and before the stop.
 async fn work(locks: &LockManager, concurrency: u32, time: Duration) -> Result<Measurement> {
-    let start = Instant::now();
-    let stop = async move {
+    let (mut completed, mut elapsed) = (0, Duration::ZERO);
+    let stop = async {
+        sleep(WORKER_WARM_UP).await;
+        let (start, before) = (Instant::now(), JOBS_RUN.load(Ordering::Relaxed));
         while start.elapsed() < time && JOBS_RUN.load(Ordering::Relaxed) < JOB_KEYS * JOBS_PER_KEY {
             sleep(Duration::from_millis(1)).await;
         }
+        (completed, elapsed) = (JOBS_RUN.load(Ordering::Relaxed) - before, start.elapsed());
     };
     locks.worker().concurrency(concurrency as usize).run_until(stop).await?;
     Ok(Measurement {
-        completed: JOBS_RUN.load(Ordering::Relaxed),
-        ..summarize(start.elapsed(), std::iter::empty())
+        completed,
+        ..summarize(elapsed, std::iter::empty())
     })
 }
