@@ -1,6 +1,7 @@
 //! `cargo xtask ci`: everything that must hold before a change is merged.
 
 use std::time::{Duration, Instant};
+use std::{fs, panic, thread};
 
 use anyhow::{Context, Result, ensure};
 
@@ -53,11 +54,14 @@ const PAYMENTS: &[&str] = &[
     "lock-macros/src",
 ];
 
+/// These build in directories of their own and depend on no timing, so they can use the processor while the tests wait.
+const BACKGROUND: [&str; 3] = ["newest dependencies", "oldest dependencies", "simulation"];
+
 /// In the order in which they fail soonest.
-const STEPS: [Step; 22] = [
+const STEPS: [Step; 23] = [
     ("format", When::Always, format),
     ("clippy", When::Always, clippy),
-    ("without features", When::Always, clippy_without_features),
+    ("without features", When::Always, |shell| clippy_with(shell, "")),
     ("documentation", When::Always, documentation),
     ("test", When::Always, test::run),
     ("compile-fail", When::Always, test::compile_fail),
@@ -68,6 +72,7 @@ const STEPS: [Step; 22] = [
     ("payments", When::Changed(PAYMENTS), |shell| {
         programs::payments(shell, 300)
     }),
+    ("feature sets", When::Thorough, feature_sets),
     ("seeds of all tests", When::Thorough, simulation_tests),
     ("soak", When::Thorough, soak),
     ("pgbouncer", When::Thorough, test::behind_pgbouncer),
@@ -108,23 +113,22 @@ impl Flags {
 /// # Errors
 /// When a step failed, or none has that name.
 pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
-    let (steps, mut report) = (flags.steps(shell)?, Vec::new());
-    let simulates_later = steps.iter().skip(1).any(|(name, ..)| *name == "simulation");
-    let early_build = simulates_later
-        .then(|| programs::build_simulation_when_idle(shell))
-        .flatten();
-    for (name, _, step) in steps {
-        let start = Instant::now();
-        let result = step(shell);
-        if let Err(error) = &result {
-            eprintln!("{name}: {error:#}");
-        }
-        report.push((name, start.elapsed(), result));
-    }
-    if let Some(mut build) = early_build {
-        // The step has waited for it, and has reported its errors.
-        build.wait().context("cannot wait for the build of the simulation")?;
-    }
+    let steps = flags.steps(shell)?;
+    let (background, foreground): (Vec<_>, Vec<_>) = steps
+        .into_iter()
+        .partition(|(name, ..)| flags.only.is_none() && BACKGROUND.contains(name));
+    fs::create_dir_all(shell.target()).context("cannot make the target directory")?;
+    let log = shell.target().join("ci-background.log");
+    let background_shell = shell.in_background(&log)?;
+    let (mut report, background_report) = thread::scope(|scope| {
+        let background = scope.spawn(|| run_steps(&background_shell, &background));
+        (run_steps(shell, &foreground), background.join())
+    });
+    report.extend(background_report.unwrap_or_else(|payload| panic::resume_unwind(payload)));
+    print!(
+        "{}",
+        fs::read_to_string(&log).with_context(|| format!("cannot read {}", log.display()))?
+    );
 
     println!();
     for (name, took, result) in &report {
@@ -140,6 +144,18 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
         changes::record_pass(shell)?;
     }
     Ok(())
+}
+
+fn run_steps(shell: &Shell, steps: &[Step]) -> Vec<(&'static str, Duration, Result<()>)> {
+    let run_step = |(name, _, step): &Step| {
+        let start = Instant::now();
+        let result = step(shell);
+        if let Err(error) = &result {
+            eprintln!("{name}: {error:#}");
+        }
+        (*name, start.elapsed(), result)
+    };
+    steps.iter().map(run_step).collect()
 }
 
 fn line(name: &str, took: Duration, result: &Result<()>) -> String {
@@ -173,22 +189,14 @@ fn clippy(shell: &Shell) -> Result<()> {
 }
 
 /// The tests have `rediss://` with the provider that they link; here it brings its own.
-fn clippy_without_features(shell: &Shell) -> Result<()> {
-    for features in ["", "macros,queue,tls-ring", "metrics,postgres,tower"] {
-        let arguments = [
-            "clippy",
-            "--package",
-            "lock-runtime",
-            "--no-default-features",
-            "--features",
-            features,
-            "--",
-            "-D",
-            "warnings",
-        ];
-        shell.run(&mut shell.cargo(arguments))?;
-    }
-    Ok(())
+fn feature_sets(shell: &Shell) -> Result<()> {
+    clippy_with(shell, "macros,queue,tls-ring")?;
+    clippy_with(shell, "metrics,postgres,tower")
+}
+
+fn clippy_with(shell: &Shell, features: &str) -> Result<()> {
+    let mut command = shell.cargo(["clippy", "--package", "lock-runtime", "--no-default-features"]);
+    shell.run(command.args(["--features", features, "--", "-D", "warnings"]))
 }
 
 /// With `--examples` the dependencies have the features that they had for clippy, so they are not checked again.

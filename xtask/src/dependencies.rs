@@ -46,6 +46,8 @@ fn check(shell: &Shell, name: &str, choose: impl FnOnce(&mut Command) -> &mut Co
         command
     };
     shell.run(choose(&mut cargo(&["update", "--quiet"])))?;
+    // As in Cargo.toml: our code cannot tell which back end `url` has, and ICU is a quarter of this build.
+    shell.run(&mut cargo(&["update", "--quiet", "idna_adapter", "--precise", "1.0.0"]))?;
     shell.run(&mut cargo(&[
         "clippy",
         "--workspace",

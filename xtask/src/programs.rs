@@ -1,7 +1,6 @@
 //! `cargo xtask sim`, `chaos` and `payments`: programs of the workspace with their own command lines.
 
 use std::ffi::OsString;
-use std::process::{Child, Stdio};
 
 use anyhow::Result;
 
@@ -14,15 +13,6 @@ use crate::{packages, test};
 /// When it cannot be built, or finds something.
 pub(crate) fn simulation(shell: &Shell, arguments: &[OsString]) -> Result<()> {
     run(shell, "lock-sim", "simulation", arguments)
-}
-
-/// Starts the build for [`simulation`] with the lowest priority, so that it gets the processor time that other steps leave. It has a
-/// profile of its own, so they do not wait for its lock. `None`: there is no `nice`, and [`simulation`] builds as usual.
-pub(crate) fn build_simulation_when_idle(shell: &Shell) -> Option<Child> {
-    let build = shell.cargo(["build", "--locked", "--profile", "simulation", "--package", "lock-sim"]);
-    let mut nice = shell.command("nice");
-    nice.args(["-n", "19"]).arg(build.get_program()).args(build.get_args());
-    nice.stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()
 }
 
 /// Real servers and processes, and what happens to them.

@@ -1,6 +1,8 @@
 //! The one place that runs commands: each is printed before it runs, and an error names it.
 
 use std::ffi::OsStr;
+use std::fs::File;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 
@@ -9,6 +11,8 @@ use anyhow::{Context, Result, bail, ensure};
 /// Runs commands in the workspace's root.
 pub(crate) struct Shell {
     root: PathBuf,
+    /// Where [`Shell::run`] prints, if this shell is one for the background.
+    log: Option<File>,
 }
 
 impl Shell {
@@ -23,7 +27,23 @@ impl Shell {
             "{} was moved since xtask was built: `touch xtask/src/main.rs` and try again",
             root.display()
         );
-        Ok(Shell { root: root.to_owned() })
+        Ok(Shell {
+            root: root.to_owned(),
+            log: None,
+        })
+    }
+
+    /// A shell whose commands have the lowest priority, so that they get the processor time that others leave. [`Shell::run`]
+    /// prints to the file `log`.
+    ///
+    /// # Errors
+    /// When the file cannot be written.
+    pub(crate) fn in_background(&self, log: &Path) -> Result<Shell> {
+        let log = File::create(log).with_context(|| format!("cannot write {}", log.display()))?;
+        Ok(Shell {
+            root: self.root.clone(),
+            log: Some(log),
+        })
     }
 
     /// The workspace's root.
@@ -50,7 +70,13 @@ impl Shell {
     /// `cargo run` told this process which package it is; build scripts that look there (ring's
     /// does) would run again for every change between `cargo` and `cargo xtask`.
     pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
-        let mut command = Command::new(program);
+        let mut command = if self.log.is_some() {
+            let mut nice = Command::new("nice");
+            nice.args(["-n", "19"]).arg(program);
+            nice
+        } else {
+            Command::new(program)
+        };
         command.current_dir(&self.root).stdin(Stdio::null());
         for (name, _) in std::env::vars_os() {
             let about_this_package = name
@@ -68,7 +94,10 @@ impl Shell {
     /// # Errors
     /// When it cannot be started or fails.
     pub(crate) fn run(&self, command: &mut Command) -> Result<()> {
-        let line = announce(command);
+        let line = match &self.log {
+            Some(log) => redirect(command, log).context("cannot write the log")?,
+            None => announce(command),
+        };
         let status = command.status().with_context(|| format!("cannot start `{line}`"))?;
         succeeded(status, &line)
     }
@@ -115,6 +144,13 @@ fn announce(command: &Command) -> String {
     let line = shown(command);
     eprintln!("\n$ {line}");
     line
+}
+
+fn redirect(command: &mut Command, mut log: &File) -> std::io::Result<String> {
+    let line = shown(command);
+    writeln!(log, "\n$ {line}")?;
+    command.stdout(log.try_clone()?).stderr(log.try_clone()?);
+    Ok(line)
 }
 
 /// The command as one would type it: what was set in the environment, the program's name, the arguments.
