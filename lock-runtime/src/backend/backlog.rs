@@ -73,13 +73,17 @@ impl<T> Backlog<T> {
             let key_hash = self.turns.pop_front()?;
             let requests = self.by_key.get_mut(&key_hash)?;
             let (Sheddable { clock, stale_at, .. }, request) = requests.pop_front()?;
+            self.len -= 1;
+            let is_shed = self.len >= MIN_SHED_LEN && clock.now() >= stale_at;
             if requests.is_empty() {
                 self.by_key.remove(&key_hash);
+            } else if is_shed {
+                // The key keeps its turn. After another round, its next request would be stale, too.
+                self.turns.push_front(key_hash);
             } else {
                 self.turns.push_back(key_hash);
             }
-            self.len -= 1;
-            if self.len < MIN_SHED_LEN || clock.now() < stale_at {
+            if !is_shed {
                 return Some(request);
             }
             shed(request);
@@ -129,5 +133,15 @@ mod tests {
         tokio::time::advance(Duration::from_secs(3)).await;
         let sent: Vec<_> = std::iter::from_fn(|| backlog.pop(|request| shed.push(request))).collect();
         assert_eq!((&shed[..], &sent[..2]), (&[0, 2][..], &[1, 3][..]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_key_keeps_its_turn_if_its_request_is_shed() {
+        let mut backlog = Backlog::default();
+        backlog.push(sheddable("a", 1), "stale");
+        (0..MIN_SHED_LEN).for_each(|_| backlog.push(sheddable("b", 4), "other key"));
+        backlog.push(sheddable("a", 4), "next");
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(backlog.pop(drop), Some("next"));
     }
 }

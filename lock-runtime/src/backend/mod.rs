@@ -576,6 +576,16 @@ pub(crate) trait Backend: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(no_results())))
     }
 
+    /// As [`recall`](Self::recall), for a caller that holds the lock. Under overload, it passes the requests of calls that hold none.
+    #[cfg(feature = "queue")]
+    fn recall_as_holder<'a>(
+        &'a self,
+        name: &'a str,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Option<String>, Failure>> {
+        self.recall(name, timeout)
+    }
+
     /// Removes the stored result of the lock `name`. Returns true if there was one.
     #[cfg(feature = "queue")]
     fn forget<'a>(&'a self, _name: &'a str, _timeout: Duration) -> BoxFuture<'a, Result<bool, Failure>> {

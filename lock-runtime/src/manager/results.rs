@@ -173,7 +173,7 @@ impl LockManager {
                 Deadline::after(background, timeout()),
                 shared.result_waiters.begin_read(),
             );
-            let record = retry(&look, || shared.backend.recall(named.name(), look.left())).await;
+            let record = retry(&look, || shared.backend.recall_as_holder(named.name(), look.left())).await;
             let lost = owner.inner().loss();
             if matches!(record, Ok(None)) && lost.is_none() {
                 return Ok(Found::Lock(owner));

@@ -1,6 +1,9 @@
 //! What a manager costs the server, counted.
 
-use futures_util::future::join_all;
+use std::time::Duration;
+
+use futures_util::future::{OptionFuture, join_all};
+use lock_runtime::LockGuard;
 use lock_test_postgres::{PostgresServer, TestDatabase};
 use lock_tests::{Proxy, eventually, spawn};
 
@@ -19,6 +22,48 @@ async fn many_calls_share_five_connections_and_their_statements() {
     assert!(proxy.requests_with(r#"[{"#) < 200);
     locks.shutdown(SOON).await;
     eventually("no connections", SOON, async || database.sql(connections) == "0").await;
+}
+
+#[tokio::test]
+async fn an_uncontended_call_takes_the_short_procedure() {
+    each_way(async |fixture| {
+        let refusal = "jsonb_build_object('name', request->'names'->0, 'value', '', 'remaining_ms', 1)";
+        for (function, reply) in [("acquire", refusal), ("release", r#"'"missing"'::jsonb"#)] {
+            let head = format!("distributed_lock.{function}(request jsonb, clock timestamptz)");
+            sql(
+                &fixture,
+                &format!("CREATE OR REPLACE FUNCTION {head} RETURNS jsonb RETURN {reply}"),
+            );
+        }
+        // A search for holders that was slow is left to `acquire`.
+        eventually("a call gets the lock", SOON, async || {
+            let guard = fixture.manager().lock("a").ttl(LONG).try_acquire().await.unwrap();
+            OptionFuture::from(guard.map(LockGuard::release))
+                .await
+                .transpose()
+                .unwrap()
+                .is_some()
+        })
+        .await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn far_from_the_server_a_statement_does_not_wait_for_the_reply_to_the_last_one() {
+    let database = TestDatabase::new();
+    let proxy = Proxy::with_rtt(database.port(), Duration::from_millis(20));
+    let locks = connect(&database.url_at(proxy.port())).await;
+    let _measures_the_latency = hold(&locks, "a").await;
+    proxy.swallow_replies(true);
+    for key in ["first", "second"] {
+        spawn(locks.lock(key).acquire());
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    eventually("the second is sent", SOON, async || {
+        proxy.requests_with("lock:second") > 0
+    })
+    .await;
 }
 
 #[tokio::test]

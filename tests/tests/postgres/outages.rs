@@ -200,6 +200,10 @@ async fn a_call_does_not_take_its_own_unanswered_request_for_a_conflict() {
     let locks = connect(&database.url_at(proxy.port())).await;
     // No release gets through.
     database.sql("CREATE OR REPLACE FUNCTION distributed_lock.release(request jsonb, clock timestamptz) RETURNS jsonb RETURN NULL::jsonb");
+    database.sql(
+        "CREATE OR REPLACE FUNCTION distributed_lock.apply_uncontended(lock_name text, released uuid, lock_namespace text, \
+         acquirer uuid, acquirer_value text, lease_ms bigint) RETURNS text RETURN NULL::text",
+    );
     proxy.lose_reply_to("\"acquire\"");
     unavailable(&locks).await;
 }

@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -17,6 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::endpoint::Endpoint;
 use super::error::{classify, no_reply, unreadable_reply, wrong_part};
+use super::statement::{Batch, STATEMENTS};
 use super::topics::Topics;
 use crate::backend::{Applied, Failure, FailureKind, REPLY_TIMEOUT};
 
@@ -26,7 +28,6 @@ const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time in which the server begins the next statement after one was cancelled.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 
-const RUN: &str = "CALL distributed_lock.run($1)";
 /// Finds a statement of this library that the server has been working on for a while: that of the server process `$1`, or any in this
 /// database if `$1` is NULL. A role sees its own statements.
 const IS_SERVER_SLOW: &str = "SELECT EXISTS (SELECT FROM pg_stat_activity
@@ -52,8 +53,8 @@ pub(super) struct Connection {
     pub(super) round_trip: Duration,
     /// The id of the server process at the login.
     process: i32,
-    /// [`RUN`], unless there is a pooler.
-    prepared: OnceLock<Statement>,
+    /// [`STATEMENTS`], unless there is a pooler.
+    prepared: OnceLock<Vec<Statement>>,
     endpoint: Endpoint,
     topics: Arc<Topics>,
     /// The server has warned that a commit did not wait for its synchronous standby.
@@ -139,8 +140,9 @@ impl Connection {
     /// Saves the server a part of the work for each later [`run`](Self::run).
     pub(super) async fn prepare(&self) -> Result<(), Failure> {
         if !self.is_pooled {
-            let statement = self.client.prepare_typed(RUN, &[Type::TEXT]).await.map_err(classify)?;
-            self.prepared.get_or_init(|| statement);
+            let prepared = STATEMENTS.map(|(text, types)| self.client.prepare_typed(text, types));
+            let statements = try_join_all(prepared).await.map_err(classify)?;
+            self.prepared.get_or_init(|| statements);
         }
         Ok(())
     }
@@ -164,11 +166,16 @@ impl Connection {
 
     /// Runs requests in one transaction, and returns their replies.
     /// Statements are sent in the order of their first polls.
-    pub(super) async fn run(&self, requests: &[&str]) -> Result<Vec<Value>, Failure> {
-        let batch = format!("[{}]", requests.join(","));
+    pub(super) async fn run(&self, batch: Batch) -> Result<Vec<Value>, Failure> {
+        let one_lock = batch.one_lock();
+        let (index, parameters) = batch.statement(one_lock.as_ref());
         let row = match self.prepared.get() {
-            Some(statement) => self.client.query_one(statement, &[&batch]).await,
-            None => self.client.query_typed_one(RUN, &[(&batch, Type::TEXT)]).await,
+            Some(statements) => self.client.query_one(&statements[index], &parameters).await,
+            None => {
+                let (text, types) = STATEMENTS[index];
+                let typed: Vec<_> = parameters.into_iter().zip(types.iter().cloned()).collect();
+                self.client.query_typed_one(text, &typed).await
+            }
         };
         // It stays set: the warning may be that of a later statement.
         if self.is_unconfirmed.load(Ordering::Acquire) {
@@ -185,7 +192,7 @@ impl Connection {
             parts.for_each(|message| self.topics.deliver(&message));
         }
         match replies {
-            Some(Value::Array(replies)) if replies.len() == requests.len() => Ok(replies),
+            Some(Value::Array(replies)) if replies.len() == batch.len() => Ok(replies),
             _ => Err(unreadable_reply()),
         }
     }

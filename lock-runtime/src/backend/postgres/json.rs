@@ -17,7 +17,7 @@ pub(crate) fn encode(mut value: Value) -> String {
     value.to_string()
 }
 
-fn escape(value: &mut Value) {
+pub(super) fn escape(value: &mut Value) {
     match value {
         Value::String(text) if text.contains(['\0', ESCAPE]) => {
             *text = text.replace(ESCAPE, ESCAPED_ESCAPE).replace('\0', ESCAPED_NUL);

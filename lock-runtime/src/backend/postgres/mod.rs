@@ -8,6 +8,7 @@ pub(crate) mod json;
 mod listener;
 pub(crate) mod schema;
 mod session;
+mod statement;
 mod topics;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -235,13 +236,7 @@ impl PostgresBackend {
         }
     }
 
-    fn read_memo(
-        &self,
-        kind: &str,
-        key: &str,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Result<Option<String>, Failure>> {
-        let request = json!({"do": "recall", "kind": kind, "key": key});
+    fn read_memo(&self, request: Value, timeout: Duration) -> BoxFuture<'static, Result<Option<String>, Failure>> {
         Box::pin(
             self.database
                 .locks
@@ -456,7 +451,8 @@ impl Backend for PostgresBackend {
     }
 
     fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
-        let operator = self.read_memo("released by", &claim.value.token.to_string(), REPLY_TIMEOUT);
+        let request = json!({"do": "recall", "kind": "released by", "key": claim.value.token.to_string()});
+        let operator = self.read_memo(request, REPLY_TIMEOUT);
         Box::pin(async move { operator.await.ok().flatten() })
     }
 
@@ -477,7 +473,18 @@ impl Backend for PostgresBackend {
     }
 
     fn recall<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<Option<String>, Failure>> {
-        self.read_memo("result", name, timeout)
+        self.read_memo(json!({"do": "recall", "kind": "result", "key": name}), timeout)
+    }
+
+    fn recall_as_holder<'a>(
+        &'a self,
+        name: &'a str,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Option<String>, Failure>> {
+        self.read_memo(
+            json!({"do": "recall", "kind": "result", "key": name, "is_holder": true}),
+            timeout,
+        )
     }
 
     fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<bool, Failure>> {

@@ -17,7 +17,7 @@ pub const SCHEMA: &str = concat!(
 );
 
 /// The version that `sql/tables.sql` stores.
-const VERSION: i32 = 4;
+const VERSION: i32 = 5;
 
 /// The beginning of the failure if somebody else has to run [`SCHEMA`].
 pub(super) const NOT_INSTALLED: &str = "the schema `distributed_lock` is missing or too old";

@@ -17,8 +17,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::connection::{Connection, OPEN_TIMEOUT};
 use super::endpoint::Endpoint;
 use super::error::{no_reply, unreadable_reply};
-use super::json::encode;
+use super::json::escape;
 use super::schema;
+use super::statement::Batch;
 use super::topics::Topics;
 use crate::backend::backlog::{Backlog, Sheddable, overloaded};
 use crate::backend::release_retries::runtime_ended;
@@ -40,6 +41,8 @@ const FAR_AWAY: Duration = Duration::from_millis(8);
 const STATEMENTS_PER_ROUND_TRIP: u32 = 12;
 /// But at most so often in the time that the server takes for one. More would wait for each other, at a slow disk for example.
 const STATEMENTS_PER_SERVER_TIME: u32 = 4;
+/// Under overload, a call with `once` has asked for the lock by then, and reads its result under that.
+const MAX_RECALL_DELAY: Duration = Duration::from_millis(250);
 /// The most statements without a reply.
 const MAX_PIPELINED: usize = 16;
 
@@ -85,13 +88,13 @@ impl Connector {
     }
 
     async fn prepare(&self, connection: &Connection) -> Result<(), Failure> {
-        let register = encode(serde_json::json!({"do": "register", "namespace": self.namespace}));
-        let register = [&*register];
+        let mut register = serde_json::json!({"do": "register", "namespace": self.namespace});
+        escape(&mut register);
         // In one round trip.
         let begin = || {
             join3(
                 schema::is_current(connection),
-                connection.run(&register),
+                connection.run(Batch::new([(register.clone(), register.to_string())])),
                 connection.prepare(),
             )
         };
@@ -135,14 +138,14 @@ pub(super) struct Session {
 }
 
 struct Request {
-    /// Empty: it only waits for the connection.
+    /// Escaped. `Null`: it only waits for the connection.
+    fields: Value,
+    /// `fields` as JSON.
     text: String,
     /// The lock that it releases. Its waiters in this process ask for it in the same statement.
     releases: Option<String>,
-    /// The array of its locks' names, if it has one.
-    names: Value,
     timeout: Duration,
-    /// Under overload, the others go first. So on the connection of the acquires, only releases may be without it.
+    /// `Some`: under overload it waits in the backlog, and requests with `None` pass it. Those finish work that has begun.
     sheddable: Option<Sheddable>,
     /// The session sets this when it sends the request, and the caller when it gives up. The first of the two decides.
     is_taken: Arc<AtomicBool>,
@@ -165,7 +168,7 @@ impl Session {
     }
 
     /// Queues a request. It is sent also if nobody waits for its reply.
-    pub(super) fn send(&self, request: Value, timeout: Duration) -> Result<PendingReply, Failure> {
+    pub(super) fn send(&self, mut request: Value, timeout: Duration) -> Result<PendingReply, Failure> {
         let background = self.connector.background.get().ok_or_else(runtime_ended)?;
         let requests = self.requests.get_or_init(|| {
             let (sender, receiver) = mpsc::unbounded_channel();
@@ -174,23 +177,25 @@ impl Session {
         });
         let ((sender, reply), is_taken) = (oneshot::channel(), Arc::default());
         let deadline = Deadline::after(&background, timeout);
-        let backlog_key = match request["do"].as_str() {
-            Some("acquire" | "inspect" | "forget") => request["names"][0].as_str(),
-            Some("recall" | "has_unfinished") => request["key"].as_str(),
+        let sheddable = match request["do"].as_str() {
+            Some("acquire" | "inspect" | "forget") => request["names"][0].as_str().map(|name| (name, deadline.clone())),
+            Some("has_unfinished") => request["key"].as_str().map(|key| (key, deadline.clone())),
+            Some("recall") if request["is_holder"] != true => request["key"]
+                .as_str()
+                .map(|key| (key, deadline.within(MAX_RECALL_DELAY))),
             _ => None,
         };
+        let sheddable = sheddable.map(|(name, deadline)| Sheddable::new(name.as_bytes(), &deadline));
+        let releases = request["names"][0]
+            .as_str()
+            .filter(|_| request["do"] == "release")
+            .map(str::to_owned);
+        escape(&mut request);
         let request = Request {
-            sheddable: backlog_key.map(|name| Sheddable::new(name.as_bytes(), &deadline)),
-            names: request["names"].clone(),
-            releases: request["names"][0]
-                .as_str()
-                .filter(|_| request["do"] == "release")
-                .map(str::to_owned),
-            text: if request.is_null() {
-                String::new()
-            } else {
-                encode(request)
-            },
+            text: request.to_string(),
+            fields: request,
+            releases,
+            sheddable,
             timeout,
             is_taken: Arc::clone(&is_taken),
             reply: sender,
@@ -312,7 +317,7 @@ impl RequestQueue {
             if request.is_taken.swap(true, Ordering::AcqRel) {
                 continue;
             }
-            if request.text.is_empty() {
+            if request.fields.is_null() {
                 drop(request.reply.send(Ok(Value::Null)));
                 continue;
             }
@@ -320,9 +325,15 @@ impl RequestQueue {
                 .releases
                 .as_deref()
                 .is_some_and(|name| topics.release_is_sent(name));
-            names += match request.names.as_array() {
+            names += match request.fields["names"].as_array() {
                 // The requests of a crowd need the same advisory locks.
-                Some(_) if batch.last().is_some_and(|last| last.names == request.names) => 0,
+                Some(_)
+                    if batch
+                        .last()
+                        .is_some_and(|last| last.fields["names"] == request.fields["names"]) =>
+                {
+                    0
+                }
                 Some(names) => names.len(),
                 None => 1,
             };
@@ -399,9 +410,9 @@ impl<'a> Statements<'a> {
                         return None;
                     }
                     let mut batch = queue.next_batch(&self.connector.topics).await;
-                    let texts: Vec<_> = batch.iter_mut().map(|request| std::mem::take(&mut request.text)).collect();
                     if !batch.is_empty() {
-                        replies.push_back(async move { connection.run(&texts.iter().map(String::as_str).collect::<Vec<_>>()).await });
+                        let requests = batch.iter_mut().map(|request| (request.fields.take(), std::mem::take(&mut request.text)));
+                        replies.push_back(connection.run(Batch::new(requests)));
                         self.running.push_back((batch, Instant::now()));
                     }
                 }
@@ -490,7 +501,7 @@ mod tests {
             let request = Request {
                 text: text.to_owned(),
                 releases: None,
-                names: serde_json::json!([text]),
+                fields: serde_json::json!({"names": [text]}),
                 timeout: deadline.left(),
                 sheddable: (text != "release").then(|| Sheddable::new(text.as_bytes(), &deadline)),
                 is_taken: Arc::default(),

@@ -158,6 +158,19 @@ BEGIN
   ON CONFLICT (name, token) DO UPDATE SET calls = excluded.calls, until = excluded.until, ttl = excluded.ttl;
 END $$;
 
+-- The search for the holders and waiters of a lock takes a tenth of this time without deleted rows.
+CREATE OR REPLACE FUNCTION distributed_lock.is_slow_search(started timestamptz) RETURNS boolean LANGUAGE sql
+AS $$ SELECT clock_timestamp() > started + interval '300 us' $$;
+
+-- The sequence goes back in a failover to a late replica, and the clock when it is set. The larger of the two does not.
+CREATE OR REPLACE FUNCTION distributed_lock.next_fence(lowest bigint) RETURNS bigint LANGUAGE plpgsql AS $$
+DECLARE
+  drawn bigint := nextval('fence');
+  least_fence bigint := greatest(epoch_us(clock_timestamp()), lowest);
+BEGIN
+  RETURN CASE WHEN drawn < least_fence THEN setval('fence', least_fence) ELSE drawn END;
+END $$;
+
 -- Gives all locks to the claim, or none. Returns {fence}, with `free_permits` for a claim with permits, or the result of `conflict`.
 -- A grant has `old_snapshot` if the server process with that id slows the lock down.
 CREATE OR REPLACE FUNCTION distributed_lock.acquire(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
@@ -185,8 +198,7 @@ BEGIN
       OR EXISTS (SELECT FROM waiter w WHERE is_of(name, w.number, lock_name, h.number))
     INTO low, is_used FROM (SELECT coalesce((SELECT number FROM horizon WHERE name = lock_name ORDER BY number DESC LIMIT 1), 0) AS number OFFSET 0) h;
     highest_horizon := greatest(highest_horizon, low);
-    -- It takes a tenth of that without deleted rows.
-    IF clock_timestamp() > started + interval '300 us' THEN
+    IF is_slow_search(started) THEN
       slow := slow || lock_name;
     END IF;
     IF is_used THEN
@@ -214,11 +226,7 @@ BEGIN
     DELETE FROM waiter WHERE name = ANY (used) AND token = own;
     DELETE FROM holder WHERE name = ANY (used) AND token = own;
   END IF;
-  -- The sequence goes back in a failover to a late replica, and the clock when it is set. The larger of the two does not.
-  new_fence := nextval('fence');
-  IF new_fence < greatest(epoch_us(clock), highest_horizon) THEN
-    new_fence := setval('fence', greatest(epoch_us(clock_timestamp()), highest_horizon));
-  END IF;
+  new_fence := next_fence(highest_horizon);
   FOR i IN 0 .. jsonb_array_length(names) - 1 LOOP
     INSERT INTO holder VALUES (names->>i, own, request->>'value', request->>'mode', new_fence, (request->'ttl_ms')::bigint, false,
       clock + from_ms((request->'ttl_ms')::bigint));

@@ -1,4 +1,4 @@
--- The library sends one statement: `CALL distributed_lock.run(…)`. It has an array of requests, and returns a reply for each.
+-- Runs an array of requests in one transaction, and returns a reply for each.
 CREATE OR REPLACE PROCEDURE distributed_lock.run(INOUT batch text) LANGUAGE plpgsql AS $$
 DECLARE
   messages text;
@@ -18,6 +18,64 @@ BEGIN
     PERFORM pg_notify('distributed_lock', message::text) FROM jsonb_array_elements(('[' || substr(messages, 2) || ']')::jsonb) message;
   END IF;
 END $$;
+
+-- As `run`, for a batch that releases one lock, or acquires it exclusively, or does both in this order. The other parameters repeat what
+-- `batch` says. PL/pgSQL prepares each expression anew in each transaction, so `run` takes a fifth longer for such a batch.
+CREATE OR REPLACE PROCEDURE distributed_lock.run_one_lock(
+  INOUT batch text, lock_name text, released uuid, lock_namespace text, acquirer uuid, acquirer_value text, lease_ms bigint)
+LANGUAGE plpgsql AS $$
+DECLARE
+  replies text := distributed_lock.apply_uncontended(lock_name, released, lock_namespace, acquirer, acquirer_value, lease_ms);
+BEGIN
+  IF replies IS NULL THEN
+    CALL distributed_lock.run(batch);
+  ELSE
+    batch := replies;
+  END IF;
+END $$;
+
+-- Returns what `run` would. Returns NULL and changes nothing unless the case is the simplest: no waiter, no job, no tie, no other holder.
+CREATE OR REPLACE FUNCTION distributed_lock.apply_uncontended(
+  lock_name text, released uuid, lock_namespace text, acquirer uuid, acquirer_value text, lease_ms bigint)
+RETURNS text LANGUAGE plpgsql
+SET search_path = distributed_lock, pg_temp SET lock_timeout = '1s' SET plan_cache_mode = force_generic_plan
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+DECLARE
+  ignored text;
+  started timestamptz;
+  replies text;
+BEGIN
+  IF current_setting('transaction_isolation') <> 'read committed' THEN
+    RETURN NULL;
+  END IF;
+  ignored := pg_advisory_xact_lock(1819239275, hashtext(lock_name));
+  IF released IS NOT NULL THEN
+    DELETE FROM holder WHERE ctid = (
+      SELECT ctid FROM holder WHERE name = lock_name AND token = released AND until > clock_timestamp() FOR UPDATE SKIP LOCKED)
+      AND (acquirer IS NULL OR mode = 'exclusive')
+      AND NOT EXISTS (SELECT FROM waiters(lock_name)) AND NOT EXISTS (SELECT FROM job WHERE job_group = group_name(lock_namespace, lock_name));
+    IF acquirer IS NULL OR NOT FOUND THEN
+      RETURN CASE WHEN FOUND AND set_config('synchronous_commit', 'off', true) IS NOT NULL THEN '[["done"]]' END;
+    END IF;
+  END IF;
+  started := clock_timestamp();
+  INSERT INTO holder
+  SELECT lock_name, acquirer, acquirer_value, 'exclusive', next_fence(low), lease_ms, false, clock_timestamp() + from_ms(lease_ms)
+  FROM (SELECT coalesce((SELECT number FROM horizon WHERE name = lock_name ORDER BY number DESC LIMIT 1), 0) AS low OFFSET 0) h
+  WHERE CASE WHEN released IS NOT NULL THEN true
+    WHEN EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, low)) THEN false
+    WHEN EXISTS (SELECT FROM waiter WHERE is_of(name, number, lock_name, low)) THEN false
+    -- After a slow search, `acquire` moves the horizon.
+    ELSE NOT is_slow_search(started) END
+  RETURNING CASE WHEN released IS NULL THEN '[[' ELSE '[["done",' END || '{"fence":' || fence || '}]]', flush_commit() INTO replies, ignored;
+  RETURN replies;
+END $$;
+
+-- Lets the commit wait for the disk. Only a warning tells the client that it has stopped waiting for a standby.
+CREATE OR REPLACE FUNCTION distributed_lock.flush_commit() RETURNS text LANGUAGE sql AS $$
+  SELECT concat(CASE WHEN current_setting('synchronous_commit') = 'off' THEN set_config('synchronous_commit', 'on', true) END,
+    set_config('client_min_messages', 'warning', true))
+$$;
 
 -- The tables are often empty when a plan is made, and large a moment later. So all plans must use an index.
 CREATE OR REPLACE FUNCTION distributed_lock.apply(requests jsonb) RETURNS jsonb LANGUAGE plpgsql
@@ -68,15 +126,7 @@ BEGIN
     END CASE;
     replies := array_append(replies, reply);
   END LOOP;
-  IF NOT must_flush THEN
-    ignored := set_config('synchronous_commit', 'off', true);
-  ELSE
-    IF current_setting('synchronous_commit') = 'off' THEN
-      ignored := set_config('synchronous_commit', 'on', true);
-    END IF;
-    -- Only a warning tells the client that a commit has stopped waiting for its standby.
-    ignored := set_config('client_min_messages', 'warning', true);
-  END IF;
+  ignored := CASE WHEN must_flush THEN flush_commit() ELSE set_config('synchronous_commit', 'off', true) END;
   RETURN to_jsonb(replies);
 END $$;
 
