@@ -1,7 +1,8 @@
-//! Many leases that one request renews: each has an answer of its own.
+//! Many leases that one request renews or releases: each has an answer of its own.
 
+use futures_util::future::{join_all, try_join_all};
 use lock_runtime::LostReason;
-use lock_tests::{RedisServer, eventually, within};
+use lock_tests::{RedisServer, eventually, spawn, until_waited_for, within};
 
 use crate::support::{LATE, LONG, SOON, redis};
 
@@ -55,4 +56,39 @@ async fn a_bad_key_in_a_batch_is_reported_to_its_holder_only() {
     assert!(requests <= 6, "{requests} requests, so this was no batch");
     assert_eq!(server.cli(&["LRANGE", "lock:job:13", "0", "-1"]), "a");
     assert_eq!(server.get("lock:job:27").as_deref(), Some("somebody"));
+}
+
+#[tokio::test]
+async fn holders_that_are_released_together_each_get_their_own_reply() {
+    let (server, manager) = redis().await;
+    let read = |number: usize| {
+        manager
+            .lock(format!("job:{}", number % LEASES))
+            .shared()
+            .ttl(LONG)
+            .acquire()
+    };
+    // Loads the scripts. The first ten keys get two readers.
+    read(0).await.unwrap().release().await.unwrap();
+    let mut guards = try_join_all((0..LEASES + 10).map(read)).await.unwrap();
+    let stays = guards.pop().unwrap();
+    let writer = spawn(manager.lock("job:30").ttl(LONG).wait(LONG).acquire());
+    until_waited_for(&manager, "job:30").await;
+    server.cli(&["DEL", "lock:job:20"]);
+    server.cli(&["SET", "lock:job:21", "somebody"]);
+    server.cli(&["SET", &server.cli(&["KEYS", "*holders*job:22"]), "not a set"]);
+    server.cli(&["CONFIG", "RESETSTAT"]);
+    let released = join_all(guards.into_iter().map(|guard| guard.release())).await;
+    let requests = calls(&server, "evalsha");
+    let failed: Vec<_> = (0..released.len())
+        .filter(|number| released[*number].is_err())
+        .collect();
+    assert_eq!(failed, [20, 21, 22], "{released:?}");
+    assert!(requests < LEASES, "{requests} requests, so this was no batch");
+    let _writer = within(SOON, "the writer", writer).await.unwrap().unwrap();
+    let left = server.cli(&["KEYS", "lock:job:*"]);
+    let mut left: Vec<_> = left.lines().collect();
+    left.sort_unstable();
+    assert_eq!(left, ["lock:job:21", "lock:job:22", "lock:job:30", "lock:job:9"]);
+    stays.release().await.unwrap();
 }

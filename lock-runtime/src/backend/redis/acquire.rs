@@ -68,7 +68,7 @@ impl RedisBackend {
             in_flight: InFlight::Nothing,
         };
         let in_flight = &mut unfinished.in_flight;
-        let reply = self.request_lock(claim, request, &deadline, in_flight).await;
+        let reply = self.request_lock(claim, &request, &deadline, in_flight).await;
         match &reply {
             Err(failure) if failure.applied == Applied::Unknown && !matches!(in_flight, InFlight::Nothing) => {}
             // The claim may still have the queue position of an earlier request.
@@ -87,7 +87,7 @@ impl RedisBackend {
     async fn request_lock(
         &self,
         claim: &Claim,
-        request: AcquireRequest,
+        request: &AcquireRequest,
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> Result<Acquired, Failure> {
@@ -96,13 +96,13 @@ impl RedisBackend {
         // The scripts are boxed, because their futures are large and rare.
         if is_step || !claim.is_plain() {
             // A script that has no fallback: while its slot moves, it fails.
-            return Box::pin(self.acquire_together(claim, request, deadline, in_flight)).await;
+            return Box::pin(self.acquire_together(claim, *request, deadline, in_flight)).await;
         }
         let mut may_hold_lock = false;
         let decided = match request.queue {
-            Some(queue) => Box::pin(self.acquire_or_wait(claim, request, queue, deadline, in_flight)).await?,
+            Some(queue) => Box::pin(self.acquire_or_wait(claim, *request, queue, deadline, in_flight)).await?,
             None if self.0.queue_hints.remove(claim.name()) => {
-                match Box::pin(self.acquire_together(claim, request, deadline, in_flight)).await {
+                match Box::pin(self.acquire_together(claim, *request, deadline, in_flight)).await {
                     Err(failure) if failure.applied == Applied::No => None,
                     Ok(busy @ Acquired::Busy(_)) => {
                         self.0.queue_hints.insert(claim.name());
@@ -125,7 +125,7 @@ impl RedisBackend {
         }
         // The fallback needs the fewest permissions, and works on every server and while a slot moves.
         *in_flight = InFlight::Somewhere;
-        match Box::pin(self.acquire_by_script(claim, request, deadline)).await {
+        match Box::pin(self.acquire_by_script(claim, *request, deadline)).await {
             Err(failure) if may_hold_lock => Err(failure.in_later_step()),
             acquired => acquired,
         }
@@ -175,44 +175,57 @@ impl RedisBackend {
         may_hold_lock: &mut bool,
     ) -> Result<Option<Acquired>, Failure> {
         let name = claim.name();
-        let acquire = Operation::Acquire {
+        let acquire = || Operation::Acquire {
             set: command(("SET", name, TokenArg(&claim.value), "NX", "GET", "PX", millis(ttl))),
             stream: self.fence_stream(name),
         };
-        let mut replies = connection.run(acquire, deadline).await?;
-        match (replies.next(), replies.next()) {
+        let mut replies = connection.run(acquire(), deadline).await?;
+        let refusal = match (replies.next(), replies.next()) {
             (Some(Ok(Value::Nil)), Some(Ok(id))) if id != Value::Nil => {
                 let fence = reply::stream_fence(&id)?;
-                Ok(fence.map(|fence| Acquired::granted(Fences::one(fence))))
+                return Ok(fence.map(|fence| Acquired::granted(Fences::one(fence))));
             }
             (Some(Ok(Value::BulkString(holder))), _)
                 if reply::without_mark(&holder) != claim.value.text().as_bytes() =>
             {
-                if is_shared(&holder) || reply::without_mark(&holder) != holder {
-                    self.0.queue_hints.insert(name);
-                }
-                if is_shared(&holder) {
-                    // The value names the first holder, which may be gone.
-                    let oldest = Box::pin(self.read_lock(name, None, deadline)).await?;
-                    return Ok(Some(Acquired::Busy(oldest.map(|held| held.lock))));
-                }
-                let pttl = match replies.next() {
-                    Some(pttl) => pttl,
-                    None => Box::pin(async { connection.run_command(cmd("PTTL").arg(name), deadline).await }).await,
-                };
-                let pttl = match pttl {
-                    // The key has moved to another node since, where the script finds it.
-                    Err(CommandError::Moved(_) | CommandError::Ask(_)) => return Ok(None),
-                    pttl => pttl?,
-                };
-                let holder = reply::stored(&Value::Array(vec![Value::BulkString(holder), pttl]))?;
-                Ok(Some(Acquired::Busy(holder)))
+                Box::pin(self.read_refusal(connection, name, holder, replies.next(), deadline))
             }
             (set, _) => {
                 *may_hold_lock = !matches!(set, Some(Err(_)));
-                Ok(None)
+                return Ok(None);
             }
+        };
+        refusal.await
+    }
+
+    /// Completes the reply to a SET that has found `holder`. `None`: a script must decide.
+    async fn read_refusal(
+        &self,
+        connection: &Connection,
+        name: &str,
+        holder: Vec<u8>,
+        pttl: Option<Result<Value, CommandError>>,
+        deadline: &Deadline,
+    ) -> Result<Option<Acquired>, Failure> {
+        if is_shared(&holder) || reply::without_mark(&holder) != holder {
+            self.0.queue_hints.insert(name);
         }
+        if is_shared(&holder) {
+            // The value names the first holder, which may be gone.
+            let oldest = Box::pin(self.read_lock(name, None, deadline)).await?;
+            return Ok(Some(Acquired::Busy(oldest.map(|held| held.lock))));
+        }
+        let pttl = match pttl {
+            Some(pttl) => pttl,
+            None => connection.run_command(cmd("PTTL").arg(name), deadline).await,
+        };
+        let pttl = match pttl {
+            // The key has moved to another node since, where the script finds it.
+            Err(CommandError::Moved(_) | CommandError::Ask(_)) => return Ok(None),
+            pttl => pttl?,
+        };
+        let holder = reply::stored(&Value::Array(vec![Value::BulkString(holder), pttl]))?;
+        Ok(Some(Acquired::Busy(holder)))
     }
 
     async fn acquire_by_script(

@@ -12,11 +12,11 @@ use std::task::Poll;
 use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use redis::aio::MultiplexedConnection;
-use redis::{Arg, Cmd, Pipeline, RedisError, Value};
+use redis::{Cmd, Pipeline, RedisError, Value};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::unconstrained;
 
-use super::scripts::DELETE_IF_EQUAL;
+use super::scripts::{DELETE_IF_EQUAL, merge_releases, words};
 use crate::backend::BoxFuture;
 use crate::backend::backlog::{Backlog, Sheddable};
 
@@ -33,6 +33,8 @@ pub(super) enum Operation {
     Acquire { set: Cmd, stream: Arc<str> },
     /// Deletes the key if it has this value, on a server without such a command. The reply is 1 if it did.
     Delete { key: String, value: String },
+    /// A call of `release_holder.lua` for one claim.
+    ReleaseHolder(Cmd),
     /// There is a reply for each.
     Commands(Vec<Cmd>),
 }
@@ -247,22 +249,23 @@ async fn deliver(
 }
 
 impl Operation {
+    pub(super) fn command(command: Cmd) -> Self {
+        Self::Commands(vec![command])
+    }
+
     pub(super) fn acquired_key(&self) -> Option<&[u8]> {
         match self {
             Self::Acquire { set, .. } => key_of(set),
-            Self::Delete { .. } | Self::Commands(_) => None,
+            Self::Delete { .. } | Self::ReleaseHolder(_) | Self::Commands(_) => None,
         }
     }
 }
 
 fn key_of(set: &Cmd) -> Option<&[u8]> {
-    match set.args_iter().nth(1)? {
-        Arg::Simple(key) => Some(key),
-        _ => None,
-    }
+    words(set).nth(1)
 }
 
-/// The pipeline of some operations: the script for all deletes, then the others in their order, then an XADD for each stream.
+/// The pipeline of some operations: a script for all deletes, one for all releases of holders, then the others in their order, then an XADD for each stream.
 struct Batch {
     commands: Pipeline,
     /// Where the replies to each operation are.
@@ -277,6 +280,7 @@ struct Batch {
 enum Place {
     Acquire { set: usize, stream: usize },
     Delete { bit: usize },
+    ReleaseHolder { script: usize, claim: usize },
     Commands { first: usize, count: usize },
 }
 
@@ -289,7 +293,7 @@ impl Batch {
         let (mut commands, mut places) = (Pipeline::with_capacity(count + 2), Vec::with_capacity(count));
         let deletes = operations.as_ref().iter().filter_map(|operation| match operation {
             Operation::Delete { key, value } => Some((key, value)),
-            Operation::Acquire { .. } | Operation::Commands(_) => None,
+            _ => None,
         });
         let has_deletes = deletes.clone().next().is_some();
         if has_deletes {
@@ -304,7 +308,15 @@ impl Batch {
                 script.with_source()
             });
         }
-        let (mut streams, mut bit) = (Vec::<Arc<str>>::new(), 0);
+        let releases = operations.as_ref().iter().filter_map(|operation| match operation {
+            Operation::ReleaseHolder(call) => Some(call),
+            _ => None,
+        });
+        let script = commands.len();
+        if releases.clone().next().is_some() {
+            commands.add_command(merge_releases(releases));
+        }
+        let (mut streams, mut bit, mut claim) = (Vec::<Arc<str>>::new(), 0, 0);
         for operation in operations {
             let first = commands.len();
             match operation {
@@ -324,6 +336,10 @@ impl Batch {
                 Operation::Delete { .. } => {
                     places.push(Place::Delete { bit });
                     bit += 1;
+                }
+                Operation::ReleaseHolder(_) => {
+                    places.push(Place::ReleaseHolder { script, claim });
+                    claim += 1;
                 }
                 Operation::Commands(each) => {
                     places.push(Place::Commands {
@@ -397,6 +413,10 @@ impl Batch {
             Place::Delete { bit } => match replies.first() {
                 Some(Value::Int(bits)) => vec![Value::Int(bits >> bit & 1)],
                 error => error.cloned().into_iter().collect(),
+            },
+            Place::ReleaseHolder { script, claim } => match replies.get_mut(script) {
+                Some(Value::Array(each)) => each.get_mut(claim).map(std::mem::take).into_iter().collect(),
+                only_reply_or_error => only_reply_or_error.cloned().into_iter().collect(),
             },
             Place::Commands { first, count } => {
                 replies.iter_mut().skip(first).take(count).map(std::mem::take).collect()

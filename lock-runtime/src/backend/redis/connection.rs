@@ -117,7 +117,7 @@ impl Connection {
             .plain_commands
             .and_then(|plain| plain.delete_if_equal(key, &value))
         {
-            Some(command) => Operation::Commands(vec![command]),
+            Some(command) => Operation::command(command),
             None => Operation::Delete {
                 key: key.to_owned(),
                 value,
@@ -133,27 +133,36 @@ impl Connection {
     /// Runs a script. If the server does not know it (after a restart, a failover or SCRIPT FLUSH), a second round trip
     /// sends its source.
     pub(super) async fn run_script(&self, call: &ScriptCall, deadline: &Deadline) -> Result<Value, CommandError> {
-        match self.send(call.by_hash(), call.sheddable(), deadline).await {
-            Err(CommandError::NoScript) => self.send(&call.with_source(), call.sheddable(), deadline).await,
+        let batched = if call.is_mergeable() {
+            Operation::ReleaseHolder
+        } else {
+            Operation::command
+        };
+        match self.send(call.by_hash(), batched, call.sheddable(), deadline).await {
+            Err(CommandError::NoScript) => {
+                self.send(&call.with_source(), Operation::command, call.sheddable(), deadline)
+                    .await
+            }
             reply => reply,
         }
     }
 
     /// Sends one command.
     pub(super) async fn run_command(&self, command: &Cmd, deadline: &Deadline) -> Result<Value, CommandError> {
-        self.send(command, None, deadline).await
+        self.send(command, Operation::command, None, deadline).await
     }
 
+    /// `batched`: what the command becomes in a batch.
     async fn send(
         &self,
         command: &Cmd,
+        batched: fn(Cmd) -> Operation,
         sheddable: Option<Sheddable>,
         deadline: &Deadline,
     ) -> Result<Value, CommandError> {
         let reply = pin!(async {
             if self.is_busy() {
-                let operation = Operation::Commands(vec![command.clone()]);
-                let replies = self.state.batcher.send(operation, sheddable).await?;
+                let replies = self.state.batcher.send(batched(command.clone()), sheddable).await?;
                 return Ok(replies.map(|mut replies| replies.pop().unwrap_or_default()));
             }
             self.state

@@ -65,7 +65,9 @@ impl RedisBackend {
         after: AfterRelease,
         deadline: &Deadline,
     ) -> Result<Released, Failure> {
-        let script = self.release_holder(claim.name(), &claim.value.text(), after);
+        let script = self
+            .release_holder(claim.name(), &claim.value.text(), after)
+            .with_mergeable(!self.0.topology.is_sharded());
         match self
             .0
             .topology

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redis::{Arg, Cmd, Value};
+use redis::{Cmd, Value};
 
 use super::super::{Claim, Failure, Renewed};
 use super::cluster::Cluster;
@@ -14,7 +14,7 @@ use super::connection::{CommandError, Connection};
 use super::hash_slot::slot;
 use super::key_names::KeyNames;
 use super::replication::{ReplicaConfirmation, ReplicatedServer};
-use super::scripts::{COMMAND, RENEW, RENEW_HOLDERS, ScriptCall, TokenArg};
+use super::scripts::{COMMAND, RENEW, RENEW_HOLDERS, ScriptCall, TokenArg, words};
 use super::{millis, reply};
 use crate::background::runtime::Deadline;
 use crate::options::LockMode;
@@ -80,10 +80,7 @@ impl Topology {
                 .run_command(command, deadline)
                 .await?);
         }
-        let mut words = command.args_iter().filter_map(|word| match word {
-            Arg::Simple(word) => Some(word),
-            _ => None,
-        });
+        let mut words = words(command);
         let (name, own_key) = (words.next(), words.next());
         let script = COMMAND.keys(1).arg((own_key, name)).args(words);
         self.run(key, &script, None, deadline).await

@@ -8,7 +8,8 @@ local value, ttl_ms, fences, waited_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 local waiter = ARGV[5] and {keep_ms = ARGV[5], valid_ms = ARGV[6], channel = ARGV[7], request_number = ARGV[8], calls = ARGV[9], fences = 0}
 local FIRST_CHANNEL = 10
 
-local mode = mode_of(value)
+-- The suffix first, because the pattern takes as long as a command.
+local mode = string.sub(value, -7) == '\tshared' and 'shared' or mode_of(value)
 local permits = mode and tonumber(mode)
 
 -- Mostly nobody holds the locks or waits for them.

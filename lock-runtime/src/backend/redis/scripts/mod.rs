@@ -57,6 +57,7 @@ pub(super) struct ScriptCall {
     script: &'static LuaScript,
     by_hash: Cmd,
     sheddable: Option<Sheddable>,
+    is_mergeable: bool,
 }
 
 impl LuaScript {
@@ -76,6 +77,7 @@ impl LuaScript {
             script: self,
             by_hash,
             sheddable: None,
+            is_mergeable: false,
         }
     }
 }
@@ -105,6 +107,15 @@ impl ScriptCall {
         self.sheddable
     }
 
+    /// Lets a call of [`RELEASE_HOLDER`] for one claim be [merged](merge_releases) with the others of its batch.
+    pub(super) fn with_mergeable(self, is_mergeable: bool) -> Self {
+        Self { is_mergeable, ..self }
+    }
+
+    pub(super) fn is_mergeable(&self) -> bool {
+        self.is_mergeable
+    }
+
     pub(super) fn by_hash(&self) -> &Cmd {
         &self.by_hash
     }
@@ -126,13 +137,31 @@ impl ScriptCall {
     pub(super) fn with_source(&self) -> Cmd {
         let mut full = cmd("EVAL");
         full.arg(self.script.text);
-        for arg in self.by_hash.args_iter().skip(2) {
-            if let redis::Arg::Simple(arg) = arg {
-                full.arg(arg);
-            }
+        for word in words(&self.by_hash).skip(2) {
+            full.arg(word);
         }
         full
     }
+}
+
+/// Makes one call of [`RELEASE_HOLDER`] from calls for one claim each.
+pub(super) fn merge_releases<'a>(calls: impl Iterator<Item = &'a Cmd> + Clone) -> Cmd {
+    // After EVALSHA, the hash and the number of keys.
+    const FIRST_KEY: usize = 3;
+    const KEYS: usize = 4;
+    RELEASE_HOLDER
+        .keys(KEYS * calls.clone().count())
+        .args(calls.clone().flat_map(|call| words(call).skip(FIRST_KEY).take(KEYS)))
+        .args(calls.flat_map(|call| words(call).skip(FIRST_KEY + KEYS)))
+        .into_command()
+}
+
+/// The name and the arguments of a command.
+pub(super) fn words(command: &Cmd) -> impl Iterator<Item = &[u8]> {
+    command.args_iter().filter_map(|word| match word {
+        redis::Arg::Simple(word) => Some(word),
+        _ => None,
+    })
 }
 
 /// The token and owner label of a claim, as an argument.
@@ -158,13 +187,7 @@ mod tests {
     fn the_full_call_has_the_same_keys_and_arguments() {
         let call = RELEASE.keys(1).arg("name").arg("value").arg(0).arg("channel");
         let full = call.with_source();
-        let args: Vec<_> = full
-            .args_iter()
-            .map(|arg| match arg {
-                redis::Arg::Simple(arg) => String::from_utf8_lossy(arg).into_owned(),
-                _ => panic!("only simple arguments"),
-            })
-            .collect();
+        let args: Vec<_> = words(&full).map(String::from_utf8_lossy).collect();
         assert_eq!(args[0], "EVAL");
         assert_eq!(args[2..], ["1", "name", "value", "0", "channel"]);
     }

@@ -1,22 +1,49 @@
--- As release.lua, for a claim that may be one of several holders.
-local name, stream, queue, holders = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local value, stay_ms, channel = ARGV[1], ARGV[2], ARGV[3]
+-- As release.lua, for claims that may be one of several holders.
+-- KEYS: for each claim: lock, stream of fences, queue, set of holders. ARGV: for each claim: value, `stay_ms`, `channel`.
+-- With several claims, returns an array of their replies and errors.
+local keys, args = KEYS, ARGV
 
-local held = redis.pcall('GET', name)
--- Mostly nobody waits.
-if type(held) == 'string' and stay_ms == '0' and not redis.pcall('LINDEX', queue, '0') then
-  local last = redis.pcall('ZREVRANGE', holders, '0', '1')
-  -- It is the only holder, or another one lets the lock last.
-  if held == value and last[1] == value and not last[2] then
-    redis.call('DEL', name, holders)
-    redis.pcall('PUBLISH', channel, '')
-    return 1
+local queues = {}
+for i = 3, #keys, 4 do
+  queues[#queues + 1] = keys[i]
+end
+local has_no_waiters = redis.pcall('EXISTS', unpack(queues)) == 0
+-- One command deletes them at the end.
+local unused = {}
+
+local function release(index)
+  local name, stream, queue, holders = unpack(keys, 4 * index - 3, 4 * index)
+  local value, stay_ms, channel = unpack(args, 3 * index - 2, 3 * index)
+  local held = redis.pcall('GET', name)
+  if type(held) == 'string' and stay_ms == '0' and (has_no_waiters or not redis.pcall('LINDEX', queue, '0')) then
+    local last = redis.pcall('ZREVRANGE', holders, '0', '1')
+    -- It is the only holder, or another one lets the lock last.
+    if held == value and last[1] == value and not last[2] then
+      unused[#unused + 1], unused[#unused + 2] = name, holders
+      redis.pcall('PUBLISH', channel, '')
+      return 1
+    end
+    if last[1] and last[1] ~= value and mode_of(held) and (tonumber(redis.call('ZSCORE', holders, value)) or 0) > server_ms() then
+      redis.call('ZREM', holders, value)
+      redis.pcall('PUBLISH', channel, '')
+      return 1
+    end
   end
-  if last[1] and last[1] ~= value and mode_of(held) and (tonumber(redis.call('ZSCORE', holders, value)) or 0) > server_ms() then
-    redis.call('ZREM', holders, value)
-    redis.pcall('PUBLISH', channel, '')
-    return 1
+  local lock = {name = name, stream = stream, queue = queue, holders = holders}
+  return wait_queues(value, server_ms()).release_holder(lock, held, tonumber(stay_ms), channel)
+end
+
+local replies = {}
+if #queues == 1 then
+  replies = release(1)
+else
+  for index = 1, #queues do
+    -- An error of one lock must not fail the others. Since Redis 7.0, it may be a table.
+    local has_ended, reply = pcall(release, index)
+    replies[index] = (has_ended or type(reply) == 'table') and reply or {err = tostring(reply)}
   end
 end
-local lock = {name = name, stream = stream, queue = queue, holders = holders}
-return wait_queues(value, server_ms()).release_holder(lock, held, tonumber(stay_ms), channel)
+if unused[1] then
+  redis.call('DEL', unpack(unused))
+end
+return replies
