@@ -19,6 +19,7 @@ mod callers;
 mod child;
 mod clocks;
 mod deployment;
+mod distance;
 mod endings;
 mod eviction;
 mod exclusion;

@@ -5,7 +5,7 @@ use lock_tests::{Fixture, Topology, each_backend, eventually};
 
 use crate::functions::ship;
 use crate::support::{
-    Act, SOON, Shop, ShopError, Working, counts, done, hold, key, ms, no_violation, soon, stored, waiting,
+    Act, POLL, SOON, Shop, ShopError, Working, counts, done, hold, key, ms, no_violation, soon, stored, waiting,
 };
 
 /// Waits until the call is stored and nobody runs it; as it was handed back, it was not tried.
@@ -63,6 +63,26 @@ async fn a_worker_that_stops_takes_no_more_calls() {
         worker.stop().await;
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_worker_that_stops_during_a_poll_hands_its_jobs_back() {
+    let fixture = Fixture::remote(Topology::Postgres, ms(1)).await;
+    let (shop, proxy) = (Shop::on(fixture.manager()), &fixture.proxies()[0]);
+    let ticket = shop.store_free(7, "leased too late", Act::Note).await;
+    fixture
+        .database()
+        .unwrap()
+        .sql("UPDATE distributed_lock.job SET due_at = now(), state_at = now()");
+    proxy.freeze_before_the(1, POLL);
+    let worker = shop.work(fixture.manager());
+    eventually("the worker polls", SOON, async || proxy.is_frozen()).await;
+    let stopped = worker.tell_to_stop();
+    tokio::task::yield_now().await;
+    proxy.thaw();
+    soon("the worker stops", stopped).await.unwrap().unwrap();
+    assert_eq!(shop.begun(), [""; 0]);
+    handed_back(fixture.manager(), ticket).await;
 }
 
 #[tokio::test]

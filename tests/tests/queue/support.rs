@@ -21,6 +21,9 @@ pub(crate) const LATE: Duration = Duration::from_secs(30);
 /// The longest that a call may take when the backend does not answer.
 pub(crate) const ANSWER: Duration = Duration::from_secs(5);
 
+/// What a worker's request for jobs contains on PostgreSQL.
+pub(crate) const POLL: &str = r#""do":"lease""#;
+
 pub(crate) const fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
 }

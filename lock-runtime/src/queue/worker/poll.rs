@@ -29,7 +29,7 @@ use crate::shared::outage_log::{FailingOperation, FailureGuard};
 
 /// The server does nothing else for the queue while it leases, and Redis leases no more in one request.
 const JOBS_PER_POLL: usize = 100;
-/// While there is a backlog, a poll does not wait for the reply to the last one if it is for at least this part of the slots.
+/// While jobs are due, polls overlap. Each of those asks for at least `concurrency / MAX_POLLS_IN_FLIGHT` jobs, so that few are needed.
 const MAX_POLLS_IN_FLIGHT: usize = 16;
 /// A worker watches at most so many locks. Jobs for other locks start at the time of their next attempt.
 const MAX_WATCHED_LOCKS: usize = 1_000;
