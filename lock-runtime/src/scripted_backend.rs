@@ -155,7 +155,7 @@ pub(crate) fn lease(manager: &ManagerInner, options: &CallOptions) -> Arc<LeaseI
 
 /// Returns the runtime that renews and releases the leases of the test.
 pub(crate) fn keeper(manager: &ManagerInner) -> Arc<LeaseKeeper> {
-    manager.acquirer(&Key::from("k")).unwrap().keeper
+    manager.acquirer(&Key::from("k")).unwrap().into_owned().keeper
 }
 
 /// As [`lease`], but nothing renews the lease.

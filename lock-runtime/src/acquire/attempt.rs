@@ -86,8 +86,8 @@ impl Granted {
     }
 }
 
-pub(crate) struct Attempt {
-    acquirer: Acquirer,
+pub(crate) struct Attempt<'a> {
+    acquirer: &'a Acquirer,
     caller: Caller,
     /// The index of the key that was taken at the last refusal.
     pub(crate) busy_key: Option<usize>,
@@ -103,11 +103,11 @@ pub(crate) struct Attempt {
     _tokens: [TaskTrackerToken; 2],
 }
 
-impl Attempt {
-    pub(crate) fn new(acquirer: &Acquirer, caller: Caller) -> Self {
+impl<'a> Attempt<'a> {
+    pub(crate) fn new(acquirer: &'a Acquirer, caller: Caller) -> Self {
         Self {
             _tokens: [&acquirer.shared().pending_acquires, &acquirer.shared().releases].map(TaskTracker::token),
-            acquirer: acquirer.clone(),
+            acquirer,
             caller,
             busy_key: None,
             reserves: Vec::new(),
@@ -140,7 +140,7 @@ impl Attempt {
         let reply = if claim.keys.are_several() {
             let timeout = || self.timeout.min(until.since(clock.now()));
             Box::pin(several::acquire(
-                &self.acquirer,
+                self.acquirer,
                 claim,
                 request,
                 self.busy_key,
@@ -161,7 +161,7 @@ impl Attempt {
                 if let Acquired::Busy(holder) | Acquired::Queued(holder) = &reply {
                     self.busy_key = holder.as_ref().map(|holder| holder.key_index);
                 }
-                self.acquirer.shared().backend_answered(sent, &Telemetry::DISABLED);
+                self.acquirer.shared().backend_answered(now, &Telemetry::DISABLED);
                 match reply {
                     Acquired::Granted { fences, free_permits } => self.acquirer.check_grant(
                         claim,

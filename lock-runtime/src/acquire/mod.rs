@@ -17,7 +17,6 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::acquire::attempt::{Attempt, NotGranted, new_claim};
 use crate::acquire::position::{QueuePosition, REPLY_GRACE};
-use crate::acquire::turns::Turns;
 use crate::acquire::waiter::Waiter;
 use crate::acquire::waiters::Waiters;
 use crate::backend::{AcquireRequest, BoxFuture, FailureKind};
@@ -45,7 +44,6 @@ pub(crate) type PendingAcquire = BoxFuture<'static, Result<LeaseOwner, LockError
 pub(crate) struct Acquirer {
     pub(crate) keeper: Arc<LeaseKeeper>,
     pub(crate) waiters: Arc<Waiters>,
-    turns: Arc<Turns>,
 }
 
 impl Acquirer {
@@ -56,7 +54,6 @@ impl Acquirer {
         Self {
             keeper: Arc::new(LeaseKeeper::new(shared, background, next_holder)),
             waiters,
-            turns: Arc::default(),
         }
     }
 
@@ -75,7 +72,7 @@ impl Acquirer {
     /// Acquires the locks of `keys`, which have their namespace already: all or none.
     ///
     /// Cancel safe: after a drop, whatever it has locked is released in the background.
-    pub(crate) async fn acquire(&self, keys: Keys, options: ResolvedOptions) -> Result<LeaseOwner, LockError> {
+    pub(crate) async fn acquire(&self, keys: &Keys, options: &ResolvedOptions) -> Result<LeaseOwner, LockError> {
         let shared = self.shared();
         if shared.is_closed_to(options.caller) {
             return Err(LockError::ShutDown {
@@ -89,37 +86,37 @@ impl Acquirer {
             keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
         let (_permit, entered) = if may_skip {
             (
-                Box::pin(self.enter_crowd(&keys, &options, started)).await?,
+                Box::pin(self.enter_crowd(keys, options, started)).await?,
                 self.clock().now(),
             )
         } else {
             (None, started)
         };
         // A call that may wait gets its queue position before its first request, so that later callers queue behind it.
-        let join = |_| QueuePosition::join(self, Waiter::new(keys.clone(), options, telemetry(), started));
+        let join = |_| QueuePosition::join(self, Waiter::new(keys.clone(), *options, telemetry(), started));
         let position = options.wait.holder.map(join).transpose()?;
         let position = match position {
             Some(position) if !position.tries_itself() => return position.wait().await,
             position => position,
         };
         let not_granted = match may_skip
-            .then(|| self.turns.known_holder(&keys, options.mode, entered))
+            .then(|| self.waiters.turns.known_holder(keys, options.mode, entered))
             .flatten()
         {
             Some(holder) => NotGranted::Busy(Some(holder)),
-            None => match self.try_acquire(&keys, &options, (started, entered), telemetry()).await {
+            None => match self.try_acquire(keys, options, (started, entered), telemetry()).await {
                 Ok(owner) => return Ok(owner),
                 Err(not_granted) => not_granted,
             },
         };
         let (waited, key) = (self.clock().now().since(started), keys.first());
         match (not_granted, position) {
-            (NotGranted::Busy(holder), Some(position)) if waited < options.wait.holder.unwrap_or_default() => {
+            (NotGranted::Busy(holder), Some(mut position)) if waited < options.wait.holder.unwrap_or_default() => {
                 position.end_first_try(holder)?;
                 position.wait().await
             }
             (NotGranted::Busy(holder) | NotGranted::Queued(holder), _) => {
-                Err(LockError::conflict(&keys, waited, holder))
+                Err(LockError::conflict(keys, waited, holder))
             }
             (NotGranted::Failed(failure), _) => Err(failure.into_lock_error(key)),
             (NotGranted::ShutDown, _) => Err(LockError::ShutDown { key: Some(key.clone()) }),
@@ -133,7 +130,7 @@ impl Acquirer {
         options: &ResolvedOptions,
         started: BootInstant,
     ) -> Result<Option<OwnedSemaphorePermit>, LockError> {
-        let Some(entry) = self.turns.entry(keys, options.mode) else {
+        let Some(entry) = self.waiters.turns.entry(keys, options.mode) else {
             return Ok(None);
         };
         // A shutdown or an outage ends the calls before this one, and so this wait.
@@ -142,7 +139,7 @@ impl Acquirer {
             return Ok(permit.ok());
         }
         let now = self.clock().now();
-        match self.turns.known_holder(keys, options.mode, now) {
+        match self.waiters.turns.known_holder(keys, options.mode, now) {
             Some(holder) => Err(LockError::conflict(keys, now.since(started), Some(holder))),
             // Its own request tells a conflict from an outage.
             None => Ok(None),
@@ -179,8 +176,7 @@ impl Acquirer {
                     let waited = || granted.granted_at.since(started);
                     let telemetry = telemetry.granted(keys.first(), &self.shared().owner, granted.fences.first, waited);
                     let lease = granted.lease(claim, &options.lease);
-                    let keeper = Arc::clone(&self.keeper);
-                    return LeaseOwner::start(keeper, lease, options.lease, options.caller, telemetry)
+                    return LeaseOwner::start(&self.keeper, lease, options.lease, options.caller, telemetry)
                         .ok_or(NotGranted::ShutDown);
                 }
                 Err(not_granted) => not_granted,

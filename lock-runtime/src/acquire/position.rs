@@ -11,6 +11,7 @@ use crate::acquire::{Acquirer, task};
 use crate::background::clock::BootInstant;
 use crate::error::LockError;
 use crate::holder::StoredLock;
+use crate::options::LockMode;
 
 /// The time that a caller waits for a last reply of the backend after its wait; the contract allows 1 s.
 pub(crate) const REPLY_GRACE: Duration = Duration::from_millis(700);
@@ -23,6 +24,8 @@ pub(crate) struct QueuePosition<'a> {
     outcome: Option<oneshot::Receiver<Outcome>>,
     /// This caller came first, and sends its own requests. Nobody asks for the waiters behind it meanwhile.
     tries_itself: bool,
+    /// The queue counts those requests, because others may send theirs at the same time.
+    is_counted: bool,
 }
 
 impl<'a> QueuePosition<'a> {
@@ -38,6 +41,7 @@ impl<'a> QueuePosition<'a> {
         let waiter = Arc::new(waiter);
         let wake = acquirer.waiters.join(&waiter, acquirer.shared())?;
         let position = Self {
+            is_counted: wake.is_none() && waiter.options.mode != LockMode::Exclusive,
             acquirer,
             waiter,
             outcome: Some(outcome),
@@ -57,7 +61,7 @@ impl<'a> QueuePosition<'a> {
     /// # Errors
     ///
     /// [`LockError::ShutDown`].
-    pub(crate) fn end_first_try(&self, holder: Option<StoredLock>) -> Result<(), LockError> {
+    pub(crate) fn end_first_try(&mut self, holder: Option<StoredLock>) -> Result<(), LockError> {
         if let Some(holder) = &holder {
             self.waiter.busy_key.get_or_init(|| holder.key_index);
         }
@@ -66,8 +70,15 @@ impl<'a> QueuePosition<'a> {
                 .waiters
                 .end_first_try(&self.waiter, self.acquirer.shared())?,
         );
+        self.end_first_request();
         self.with_queue(|queue| queue.record_busy(holder.as_ref(), self.acquirer.clock().now()));
         Ok(())
+    }
+
+    fn end_first_request(&mut self) {
+        if std::mem::take(&mut self.is_counted) {
+            self.with_queue(WaitQueue::end_first_request);
+        }
     }
 
     /// Waits for the lock until the caller's wait is over.
@@ -144,6 +155,7 @@ impl<'a> QueuePosition<'a> {
 
 impl Drop for QueuePosition<'_> {
     fn drop(&mut self) {
+        self.end_first_request();
         // Whoever has sent a result has removed the waiter.
         if let Some(outcome) = self.outcome.take() {
             self.wake(self.with_queue(|queue| queue.leave(&self.waiter)));

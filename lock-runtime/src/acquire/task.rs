@@ -36,7 +36,7 @@ use crate::options::{Caller, LockMode};
 const GRANT_TTL: Duration = Duration::from_millis(1_500);
 /// The time that this task gives callers to act before it goes on for the others: to send their own requests, or to leave with a result.
 const CALLER_TIMEOUT: Duration = Duration::from_millis(100);
-/// After a grant, the task waits so long for the release before it joins the queue of the backend for the next waiter.
+/// After a grant in this process, a task waits so long for its release to be sent before it asks for the next waiter.
 const SHORT_BODY: Duration = Duration::from_millis(2);
 /// The ttl of a queue position is the time until its next request, and this time.
 const QUEUE_POSITION_GRACE: Duration = Duration::from_secs(1);
@@ -198,7 +198,7 @@ struct Acquisition<'a> {
     /// The first waiter when this began. The claim has its place in the backend's queue, also after it has left.
     waiter: Arc<Waiter>,
     claim: TaskClaim<'a>,
-    attempt: Attempt,
+    attempt: Attempt<'a>,
     /// The delays between requests while the lock is taken, and after failures.
     checks: JitteredBackoff,
     failures: JitteredBackoff,
@@ -237,6 +237,9 @@ impl<'a> Acquisition<'a> {
     /// Sends one request, and waits until the next one is due.
     async fn step(&mut self) -> ControlFlow<()> {
         let task = self.task;
+        if self.turn.as_ref().is_some_and(Turn::take_expected_release) {
+            task.acquirer.clock().sleep_until(task.now().plus(SHORT_BODY)).await;
+        }
         let waiting = task.with_queue(|queue| {
             let calls = queue.waiters().len() as u64;
             queue.first().map(|_| (calls, queue.take_awaited_release()))
@@ -270,10 +273,11 @@ impl<'a> Acquisition<'a> {
         let now = task.now();
         // A crowd that gives up together must not send a request for each call.
         if permission == Permission::Wait
-            && let Some(holder) = task
-                .acquirer
-                .turns
-                .known_holder(&self.waiter.keys, self.waiter.options.mode, now)
+            && let Some(holder) =
+                task.acquirer
+                    .waiters
+                    .turns
+                    .known_holder(&self.waiter.keys, self.waiter.options.mode, now)
         {
             return task.refuse(&NotGranted::Busy(Some(holder)));
         }
@@ -379,7 +383,7 @@ impl<'a> Acquisition<'a> {
                 Err(NotGranted::Failed(_) | NotGranted::ShutDown) => None,
             };
             if let Some(holder) = holder {
-                turn.record_holder(holder, task.now());
+                turn.record_reply(holder, self.attempt.latency, task.now());
             }
         }
         reply
@@ -401,7 +405,12 @@ impl<'a> Acquisition<'a> {
             // Others wait for that key meanwhile.
             self.turn = None;
         } else if self.turn.as_ref().is_none_or(|turn| turn.name() != name) {
-            self.turn = Some(task.acquirer.turns.join(&name, self.waiter.started(), &task.changed));
+            self.turn = Some(
+                task.acquirer
+                    .waiters
+                    .turns
+                    .join(&name, self.waiter.started(), &task.changed),
+            );
         }
     }
 

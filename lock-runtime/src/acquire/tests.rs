@@ -27,7 +27,7 @@ fn waiting(wait: Duration) -> CallOptions {
 async fn acquire(manager: &Arc<ManagerInner>, options: &CallOptions) -> Result<LeaseOwner, LockError> {
     let key = Key::from("k");
     let options = ResolvedOptions::new(options, DEFAULT_TTL, None, &key).unwrap();
-    manager.acquirer(&key).unwrap().acquire(key.into(), options).await
+    manager.acquirer(&key).unwrap().acquire(&key.into(), &options).await
 }
 
 /// Makes one call. Returns its result, its duration, and when its requests were sent, in milliseconds.

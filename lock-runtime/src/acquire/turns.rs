@@ -18,6 +18,9 @@ use crate::options::LockMode;
 /// For so long after a reply about a lock, the server counts as up. The task whose turn it is asks every 500 ms, by default.
 const REPLY_LIFETIME: Duration = Duration::from_millis(700);
 
+/// With a faster server, the message about a release comes as soon as a task could follow that release by a timer.
+const FAR_AWAY: Duration = Duration::from_millis(8);
+
 /// Further calls wait in their own futures. Tasks for all of them would overload the thread that renews leases, too.
 const MAX_CALLS_WITH_TASKS: usize = 1_024;
 
@@ -40,6 +43,10 @@ struct TurnQueue {
     last_number: u64,
     /// The holder that the server has last named to one of the tasks, and when.
     holder: Option<(StoredLock, BootInstant)>,
+    /// That reply took at least [`FAR_AWAY`].
+    is_far_away: bool,
+    /// A lease of this process is about to be released, or may be. A request right behind that release saves a round trip.
+    expects_release: bool,
     entry: Entry,
 }
 
@@ -128,6 +135,25 @@ impl Turns {
         Some(Arc::clone(&longest.entry.0))
     }
 
+    /// Wakes the tasks whose turn it is at `keys`, which a lease of this process is about to release.
+    pub(super) fn release_begins(&self, keys: &Keys, mode: LockMode) {
+        if !keys.are_several() || mode != LockMode::Exclusive {
+            return;
+        }
+        let (mut by_name, mut woken) = (self.by_name.lock(), Vec::new());
+        if by_name.is_empty() {
+            return;
+        }
+        for key in keys.all() {
+            if let Some(queue) = by_name.get_mut(&turn_name(key, mode)).filter(|queue| queue.is_far_away) {
+                queue.expects_release = true;
+                woken.push(Arc::clone(&queue.current));
+            }
+        }
+        drop(by_name);
+        woken.iter().for_each(|task| task.notify_one());
+    }
+
     /// Queues for the lock `name`. `wake` is notified when the turn has come, unless that is at once.
     pub(super) fn join(&self, name: &str, started: BootInstant, wake: &Arc<Notify>) -> Turn<'_> {
         let mut by_name = self.by_name.lock();
@@ -191,11 +217,20 @@ impl Turn<'_> {
         if may_try { Permission::TryOnce } else { Permission::Wait }
     }
 
-    /// Records that the server has replied, and who holds the lock now.
-    pub(super) fn record_holder(&self, holder: StoredLock, now: BootInstant) {
+    /// Records who holds the lock now, and how long the server took to say so.
+    pub(super) fn record_reply(&self, holder: StoredLock, latency: Duration, now: BootInstant) {
         if let Some(queue) = self.turns.by_name.lock().get_mut(&self.name) {
-            queue.holder = Some((holder, now));
+            (queue.holder, queue.is_far_away) = (Some((holder, now)), latency >= FAR_AWAY);
         }
+    }
+
+    /// Returns true once if the turn has come, and a release of this process should be sent before the task's next request.
+    pub(super) fn take_expected_release(&self) -> bool {
+        let mut by_name = self.turns.by_name.lock();
+        by_name
+            .get_mut(&self.name)
+            .filter(|queue| !queue.waiting.contains_key(&self.priority))
+            .is_some_and(|queue| std::mem::take(&mut queue.expects_release))
     }
 
     /// Lets the next `count` tasks ask together, because the lock has room for them.
@@ -225,7 +260,7 @@ impl Drop for Turn<'_> {
             queue.calls -= task.calls;
         } else if let Some((_, WaitingTask { wake, calls, .. })) = queue.waiting.pop_first() {
             queue.calls -= calls;
-            queue.current = Arc::clone(&wake);
+            (queue.current, queue.expects_release) = (Arc::clone(&wake), queue.is_far_away);
             drop(by_name);
             wake.notify_one();
         } else {

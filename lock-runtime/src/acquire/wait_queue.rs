@@ -12,17 +12,24 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::acquire::waiter::Waiter;
 use crate::background::clock::BootInstant;
 use crate::holder::StoredLock;
+use crate::options::LockMode;
 
 /// The time for which a "busy" reply of the backend counts as current.
 const BUSY_REPLY_LIFETIME: Duration = Duration::from_millis(100);
+/// A request needs three times the memory of a waiter. So many allow 50,000 calls a second at a round-trip time of 80 ms.
+const MAX_FIRST_REQUESTS: u32 = 4_096;
 
 #[derive(Default)]
 pub(super) struct WaitQueue {
     waiters: VecDeque<Arc<Waiter>>,
     /// The first waiter still sends its own first requests.
     first_tries: bool,
+    /// The callers that would share the lock, and whose first requests are on their way. They are not among the waiters.
+    first_requests: u32,
     /// The lock has room for all waiters and more, and their requests are on their way. A new caller need not queue behind them.
     has_room: bool,
+    /// During a batch, the start of its last waiter. Requests for that one and those before it are on their way.
+    batch_end: Option<BootInstant>,
     /// The time of the last "busy" reply of the backend.
     busy_at: Option<BootInstant>,
     /// The last known holder, and when it was known.
@@ -68,11 +75,28 @@ impl WaitQueue {
     }
 
     pub(super) fn is_unused(&self) -> bool {
+        self.is_idle() && self.first_requests == 0
+    }
+
+    fn is_idle(&self) -> bool {
         self.waiters.is_empty() && self.task.is_none()
     }
 
-    pub(super) fn has_room(&self) -> bool {
-        self.has_room
+    /// Returns true if a new caller may send its own request. In a crowd, those for which the lock has no room would delay the ones that count.
+    pub(super) fn may_try(&self, mode: LockMode) -> bool {
+        let limit = match mode {
+            LockMode::Permits(permits) => permits.min(MAX_FIRST_REQUESTS),
+            LockMode::Exclusive | LockMode::Shared => MAX_FIRST_REQUESTS,
+        };
+        (self.has_room || self.is_idle()) && self.first_requests < limit
+    }
+
+    pub(super) fn begin_first_request(&mut self) {
+        self.first_requests += 1;
+    }
+
+    pub(super) fn end_first_request(&mut self) {
+        self.first_requests -= 1;
     }
 
     pub(super) fn waiters(&self) -> impl ExactSizeIterator<Item = &Arc<Waiter>> {
@@ -125,7 +149,9 @@ impl WaitQueue {
     /// Marks a caller whose wait is over as overdue, so that it gets a last reply. `None`: it needs none.
     pub(super) fn request_last_reply(&mut self, waiter: &Arc<Waiter>, now: BootInstant) -> Option<Wake> {
         let goes_on = self.waiters.len() > 1;
-        if !self.awaits_reply(waiter) || (goes_on && self.is_busy_at(now)) {
+        // In a crowd, each batch is for the waiters whose time is nearly over. If they left, all grants would be wasted.
+        let is_in_batch = self.batch_end.is_some_and(|end| waiter.started() <= end);
+        if !self.awaits_reply(waiter) || (goes_on && !is_in_batch && self.is_busy_at(now)) {
             return None;
         }
         waiter.mark_overdue();
@@ -170,11 +196,12 @@ impl WaitQueue {
         let others = self.waiters.iter().filter(|waiter| !Arc::ptr_eq(waiter, except));
         let batch: Vec<_> = others.take(room).cloned().collect();
         self.has_room = (1..room).contains(&batch.len());
+        self.batch_end = batch.iter().map(|waiter| waiter.started()).max();
         batch
     }
 
     pub(super) fn end_batch(&mut self) {
-        self.has_room = false;
+        (self.has_room, self.batch_end) = (false, None);
     }
 
     /// Removes `waiter`, because it gets a lease. `holder`: what the backend has stored for the lease. Returns how many others wait

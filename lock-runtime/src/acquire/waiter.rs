@@ -95,7 +95,7 @@ impl Waiter {
     }
 
     /// Makes the lease of a grant, and wakes the caller. If the caller has given up, the lease is released at once.
-    pub(crate) fn grant(&self, grant: NewLease, keeper: Arc<LeaseKeeper>) {
+    pub(crate) fn grant(&self, grant: NewLease, keeper: &Arc<LeaseKeeper>) {
         let waited = || grant.granted_at.since(self.started);
         let telemetry = self
             .telemetry

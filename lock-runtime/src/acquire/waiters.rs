@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::acquire::turns::Turns;
 use crate::acquire::wait_queue::{WaitQueue, Wake};
 use crate::acquire::waiter::Waiter;
 use crate::background::clock::BootInstant;
@@ -36,6 +37,7 @@ const MIN_REMAINING_TTL: Duration = Duration::from_millis(500);
 pub(crate) struct Waiters {
     /// Sorted, because that costs less than a hash while there are few, and so that a simulated run can be repeated.
     by_name: Mutex<BTreeMap<String, WaitQueue>>,
+    pub(super) turns: Turns,
 }
 
 /// Names the queue of a call. Calls wait in one queue if they want the same locks in the same mode. For most, this is the name of
@@ -71,7 +73,11 @@ impl Waiters {
     pub(super) fn join(&self, waiter: &Arc<Waiter>, shared: &Shared) -> Result<Option<Wake>, LockError> {
         let mut by_name = self.by_name.lock();
         check_open(waiter, shared)?;
-        if let Some(queue) = by_name.get_mut(waiter.queue_name()).filter(|queue| !queue.has_room()) {
+        let mode = waiter.options.mode;
+        if let Some(queue) = by_name
+            .get_mut(waiter.queue_name())
+            .filter(|queue| !queue.may_try(mode))
+        {
             return Ok(Some(queue.push(Arc::clone(waiter))));
         }
         // Calls that can hold the lock together do not wait for each other's first requests.
@@ -80,6 +86,11 @@ impl Waiters {
                 waiter.queue_name().to_owned(),
                 WaitQueue::with_first(Arc::clone(waiter)),
             );
+        } else if mode != LockMode::Exclusive {
+            by_name
+                .entry(waiter.queue_name().to_owned())
+                .or_default()
+                .begin_first_request();
         }
         Ok(None)
     }
@@ -137,6 +148,9 @@ impl HandOff for Waiters {
         let take = |queue: &mut WaitQueue| queue.take_for_hand_off(can_use);
         let taken = may_hand_off.then(|| self.with(&queue_name(&lease.claim.keys, lease.claim.value.mode), take));
         let Some((waiter, position_released, wake)) = taken.flatten() else {
+            if lease.options.hold_at_least.is_none() {
+                self.turns.release_begins(&lease.claim.keys, lease.claim.value.mode);
+            }
             return false;
         };
         if let Wake::Task(task) = wake {
@@ -158,7 +172,7 @@ impl HandOff for Waiters {
                 position_released,
             },
         };
-        waiter.grant(grant, Arc::clone(keeper));
+        waiter.grant(grant, keeper);
         true
     }
 }

@@ -65,19 +65,18 @@ impl LeaseOwner {
     /// Makes the lease of a grant, and renews it from now on. `None`: a shutdown refuses the caller, and the lease was
     /// released.
     pub(crate) fn start(
-        keeper: Arc<LeaseKeeper>,
+        keeper: &Arc<LeaseKeeper>,
         grant: NewLease,
         options: LeaseOptions,
         caller: Caller,
         telemetry: Telemetry,
     ) -> Option<Self> {
-        let shared = Arc::clone(&keeper.shared);
-        let clock = keeper.background.clock;
-        let lease = Arc::new(LeaseInner::new(grant, options, Arc::clone(&shared), clock, telemetry));
-        let owner = Self::new(Arc::clone(&lease), Arc::clone(&keeper));
+        let (shared, clock) = (Arc::clone(&keeper.shared), keeper.background.clock);
+        let lease = Arc::new(LeaseInner::new(grant, options, shared, clock, telemetry));
+        let owner = Self::new(Arc::clone(&lease), Arc::clone(keeper));
         keeper.watch(&lease);
         // A shutdown that began before `watch` has not seen the lease.
-        if shared.is_closed_to(caller) {
+        if lease.shared.is_closed_to(caller) {
             lease.mark_lost(LostReason::Shutdown);
             return None;
         }

@@ -51,14 +51,14 @@ pub(crate) fn start(
     lost: Option<LostReason>,
 ) -> PendingRelease {
     // A shutdown waits for this token.
-    let (lease, token) = (Arc::clone(lease), lease.shared.releases.token());
-    let (releases, owned) = (lease.shared.releases.clone(), Arc::clone(background));
+    let token = lease.shared.releases.token();
+    let (releases, lease, owned) = (&lease.shared.releases, Arc::clone(lease), Arc::clone(background));
     let release = async move {
         let outcome = release(&lease, &owned, lost).await;
         drop(token);
         outcome
     };
-    PendingRelease::Running(RunToEnd::new(background, &releases, release))
+    PendingRelease::Running(RunToEnd::new(background, releases, release))
 }
 
 /// As [`start`], for a lease whose body has a result to store. `None`: it has none.

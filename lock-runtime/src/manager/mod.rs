@@ -4,6 +4,7 @@ pub(crate) mod holders;
 #[cfg(feature = "queue")]
 pub(crate) mod results;
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::fmt;
 use std::future::{Future, Pending, ready};
@@ -166,7 +167,10 @@ impl LockManager {
 
     /// As [`force_release`](Self::force_release). `only`: the token of the holder that may lose the lock.
     pub(crate) async fn force_release_from(&self, key: Key, only: Option<String>) -> Result<bool, LockError> {
-        let (keeper, by) = (self.0.acquirer(&key)?.keeper, Arc::clone(&self.0.shared.owner));
+        let (keeper, by) = (
+            self.0.acquirer(&key)?.into_owned().keeper,
+            Arc::clone(&self.0.shared.owner),
+        );
         self.request(key, |backend, name| async move {
             let released = backend
                 .force_release(&name, &by, only.as_deref(), INSPECT_TIMEOUT)
@@ -278,7 +282,7 @@ impl LockManager {
                     metrics.discard();
                     return Err(reason);
                 }
-                outcome = acquirer.acquire(keys, resolved) => outcome,
+                outcome = acquirer.acquire(&keys, &resolved) => outcome,
             };
             metrics.finish(outcome.as_ref().map(|owner| owner.inner().granted_at().since_origin()));
             match &outcome {
@@ -343,7 +347,7 @@ impl ManagerInner {
 
     /// Returns the acquirer for the caller's clock, and starts the background thread if there is none. `key` is only for the
     /// text of an error.
-    pub(crate) fn acquirer(&self, key: &Key) -> Result<Acquirer, LockError> {
+    pub(crate) fn acquirer(&self, key: &Key) -> Result<Cow<'_, Acquirer>, LockError> {
         let is_on_caller_runtime = match self.clock_source {
             ClockSource::Real => false,
             ClockSource::PausedOrReal => Clock::for_caller() == Clock::Paused,
@@ -355,10 +359,12 @@ impl ManagerInner {
                 let background = BackgroundRuntime::on_caller_runtime(handle);
                 Acquirer::new(Arc::clone(&self.shared), Arc::new(background))
             };
-            return Ok(acquirers.entry(handle.id()).or_insert_with(|| new(handle)).clone());
+            return Ok(Cow::Owned(
+                acquirers.entry(handle.id()).or_insert_with(|| new(handle)).clone(),
+            ));
         }
         if let Some(acquirer) = self.background.get() {
-            return Ok(acquirer.clone());
+            return Ok(Cow::Borrowed(acquirer));
         }
         let background = BackgroundRuntime::on_own_thread().map_err(|error| LockError::Unavailable {
             key: Some(key.clone()),
@@ -367,7 +373,7 @@ impl ManagerInner {
         })?;
         // Two callers may come here at once. The thread of the second one ends with its runtime.
         let new = || Acquirer::new(Arc::clone(&self.shared), Arc::new(background));
-        Ok(self.background.get_or_init(new).clone())
+        Ok(Cow::Borrowed(self.background.get_or_init(new)))
     }
 
     /// Returns every acquirer that was started.

@@ -163,7 +163,7 @@ impl AcquireTask {
             let _whether_any_is_left = self.refuse(&NotGranted::Busy(Some(holder)));
         }
         lease.hand_offs = hand_off_budget(now, granted.fences.count, others);
-        waiter.grant(lease, Arc::clone(&self.acquirer.keeper));
+        waiter.grant(lease, &self.acquirer.keeper);
         true
     }
 }

@@ -31,7 +31,7 @@ fn options() -> CallOptions {
 async fn acquire(manager: &Arc<ManagerInner>, options: &CallOptions) -> Result<LeaseOwner, LockError> {
     let key = Key::from("k");
     let options = ResolvedOptions::new(options, DEFAULT_TTL, None, &key).unwrap();
-    manager.acquirer(&key).unwrap().acquire(key.into(), options).await
+    manager.acquirer(&key).unwrap().acquire(&key.into(), &options).await
 }
 
 /// The callers that got the lock, with their fences, in this order.
@@ -162,7 +162,7 @@ async fn a_cancelled_caller_leaves_the_queue_and_the_next_one_gets_the_lease() {
     }
     assert!(log.lock().unwrap().iter().map(|(number, _)| *number).eq([0, 2]));
     sleep(ms(1)).await;
-    let waiters = locks.0.acquirer(&Key::from("k")).unwrap().waiters;
+    let waiters = locks.0.acquirer(&Key::from("k")).unwrap().into_owned().waiters;
     assert!(waiters.is_empty());
     assert!(locks.inspect("k").await.unwrap().is_none());
 }
@@ -304,7 +304,7 @@ fn crowd_at_a_common_key(count: u64, options: CallOptions) -> (Arc<Scripted>, im
             let options = if account == 0 { options.wait(LONG) } else { options };
             let options = ResolvedOptions::new(&options, DEFAULT_TTL, None, &keys[0]).unwrap();
             let acquirer = manager.acquirer(&keys[0]).unwrap();
-            acquirer.acquire(keys.into(), options).await.err().unwrap()
+            acquirer.acquire(&keys.into(), &options).await.err().unwrap()
         }
     };
     (backend, join_all((0..count).map(transfer)))

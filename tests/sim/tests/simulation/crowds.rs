@@ -8,12 +8,17 @@ use futures_util::future::{join, join_all};
 use lock_runtime::simulation::{Connecting, Network, Stream};
 use lock_runtime::{LockManager, LockRequest};
 use lock_sim::server::{Server, ServerClock, resp};
-use lock_tests::at_rate;
+use lock_tests::{at_rate, poll_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split};
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::{Instant, sleep, sleep_until};
 
 const RTT: Duration = ms(40);
+
+thread_local! {
+    /// How many commands the server of this test has got.
+    static COMMANDS: Cell<usize> = const { Cell::new(0) };
+}
 
 const fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -60,6 +65,7 @@ impl Remote {
                 let mut server = self.server.lock().unwrap();
                 server.handle(session, &command, self.started.elapsed());
                 server.done.clear();
+                COMMANDS.set(COMMANDS.get() + 1);
             }
         };
         let reply = async {
@@ -200,15 +206,65 @@ async fn callers_of_once_have_the_result_within_four_round_trips_and_later_ones_
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_with_a_key_in_common_take_few_round_trips_each() {
-    const CALLS: u32 = 300;
+async fn a_crowd_sends_no_more_first_requests_than_there_are_permits() {
     let [locks, other] = managers(RTT).await;
-    let transfer = async |account| {
-        sleep(RTT).await;
-        let keys = [format!("account:{account}"), "job".to_owned()];
-        hold(locks.lock_all(keys).wait(ms(600_000)), Duration::ZERO).await
+    let _writer = job(&other).acquire().await.unwrap();
+    let before = COMMANDS.get();
+    let refused = join_all((0..300).map(|_| job(&locks).permits(3).wait(RTT * 2).acquire())).await;
+    assert!(refused.into_iter().all(|call| call.unwrap_err().is_conflict()));
+    let commands = COMMANDS.get() - before;
+    assert!(commands <= 10, "{commands}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn permits_stay_in_use_while_most_calls_wait_in_vain() {
+    let [locks] = managers(RTT).await;
+    let (started, call) = (Instant::now(), |_| {
+        job(&locks).permits(5).wait(ms(400)).run(async { Instant::now() })
+    });
+    let calls = at_rate(500, 1_000, call).await;
+    let began = calls.into_iter().filter_map(|call| call.output.ok());
+    let in_last_second = began
+        .filter(|began| (ms(1_000)..ms(2_000)).contains(&(*began - started)))
+        .count();
+    // Each permit once in four round trips.
+    assert!(in_last_second >= 5 * 1_000 / 160, "{in_last_second}");
+}
+
+fn transfer(locks: &LockManager, account: u32) -> LockRequest {
+    let keys = [format!("account:{account}"), "job".to_owned()];
+    locks.lock_all(keys).wait(ms(600_000))
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_with_a_key_in_common_take_one_round_trip_each() {
+    const CALLS: u32 = 100;
+    let [locks, other] = managers(RTT).await;
+    for body in [Duration::ZERO, RTT * 3] {
+        let call = async |account| {
+            sleep(RTT).await;
+            hold(transfer(&locks, account), body).await
+        };
+        let ((_, released), holds) = join(hold(job(&other), ms(2_000)), join_all((0..CALLS).map(call))).await;
+        let each = (holds.into_iter().max().unwrap().0 - released) / CALLS;
+        assert!(each <= body + RTT * 5 / 4, "{each:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_operator_sees_all_calls_of_a_crowd_that_is_too_large_for_a_task_each() {
+    const CALLS: u32 = 1_100;
+    let [locks, other] = managers(RTT).await;
+    let _holder = job(&other).acquire().await.unwrap();
+    let call = async |account| {
+        // The others find the key known as busy.
+        sleep(RTT * 4 * u32::from(account > 0)).await;
+        transfer(&locks, account).acquire().await
     };
-    let ((_, released), holds) = join(hold(job(&other), ms(2_000)), join_all((0..CALLS).map(transfer))).await;
-    let each = (holds.into_iter().max().unwrap().0 - released) / CALLS;
-    assert!(each <= RTT * 5 / 2, "{each:?}");
+    let inspect = async {
+        sleep(ms(1_500)).await;
+        let holder = other.inspect("job").await.unwrap().unwrap();
+        assert_eq!(holder.waiters(), u64::from(CALLS));
+    };
+    poll_until(join_all((0..CALLS).map(call)), inspect).await;
 }
