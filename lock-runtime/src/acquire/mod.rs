@@ -33,6 +33,9 @@ use crate::telemetry::Telemetry;
 
 /// The time that a call without `wait` has for all its requests; the contract allows 5 s.
 const NO_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
+/// In a full crowd, a call with less time left gets no task. A thousand others would be before it, and under overload, tasks that end at once
+/// would keep the background thread from the one whose turn it is.
+const MIN_TASK_WAIT: Duration = Duration::from_millis(100);
 /// The bounds of the delay after a failure.
 pub(crate) const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
@@ -135,9 +138,11 @@ impl Acquirer {
         };
         // A shutdown or an outage ends the calls before this one, and so this wait.
         let deadline = started.plus(options.wait.holder.unwrap_or_default());
-        if let Ok(permit) = self.background().timeout_at(deadline, entry.acquire_owned()).await {
+        let last_entry = deadline.minus(MIN_TASK_WAIT);
+        if let Ok(permit) = self.background().timeout_at(last_entry, entry.acquire_owned()).await {
             return Ok(permit.ok());
         }
+        self.background().sleep(deadline.since(self.clock().now())).await;
         let now = self.clock().now();
         match self.waiters.turns.known_holder(keys, options.mode, now) {
             Some(holder) => Err(LockError::conflict(keys, now.since(started), Some(holder))),
