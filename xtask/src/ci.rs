@@ -125,10 +125,8 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
         (run_steps(shell, &foreground), background.join())
     });
     report.extend(background_report.unwrap_or_else(|payload| panic::resume_unwind(payload)));
-    print!(
-        "{}",
-        fs::read_to_string(&log).with_context(|| format!("cannot read {}", log.display()))?
-    );
+    let output = fs::read(&log).with_context(|| format!("cannot read {}", log.display()))?;
+    print!("{}", String::from_utf8_lossy(&output));
 
     println!();
     for (name, took, result) in &report {

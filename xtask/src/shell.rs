@@ -70,7 +70,7 @@ impl Shell {
     /// `cargo run` told this process which package it is; build scripts that look there (ring's
     /// does) would run again for every change between `cargo` and `cargo xtask`.
     pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
-        let mut command = if self.log.is_some() {
+        let mut command = if self.log.is_some() && find_program("nice").is_some() {
             let mut nice = Command::new("nice");
             nice.args(["-n", "19"]).arg(program);
             nice
