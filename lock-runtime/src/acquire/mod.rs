@@ -142,7 +142,12 @@ impl Acquirer {
         if let Ok(permit) = self.background().timeout_at(last_entry, entry.acquire_owned()).await {
             return Ok(permit.ok());
         }
-        self.background().sleep(deadline.since(self.clock().now())).await;
+        let shutdown = self.shared().closed_to(options.caller);
+        if self.background().timeout_at(deadline, shutdown).await.is_ok() {
+            return Err(LockError::ShutDown {
+                key: Some(keys.first().clone()),
+            });
+        }
         let now = self.clock().now();
         match self.waiters.turns.known_holder(keys, options.mode, now) {
             Some(holder) => Err(LockError::conflict(keys, now.since(started), Some(holder))),

@@ -24,7 +24,7 @@ pub(crate) struct QueuePosition<'a> {
     outcome: Option<oneshot::Receiver<Outcome>>,
     /// This caller came first, and sends its own requests. Nobody asks for the waiters behind it meanwhile.
     tries_itself: bool,
-    /// The queue counts those requests, because others may send theirs at the same time.
+    /// The queue counts those requests, because they are for a permit.
     is_counted: bool,
 }
 
@@ -41,7 +41,7 @@ impl<'a> QueuePosition<'a> {
         let waiter = Arc::new(waiter);
         let wake = acquirer.waiters.join(&waiter, acquirer.shared())?;
         let position = Self {
-            is_counted: wake.is_none() && waiter.options.mode != LockMode::Exclusive,
+            is_counted: wake.is_none() && matches!(waiter.options.mode, LockMode::Permits(_)),
             acquirer,
             waiter,
             outcome: Some(outcome),

@@ -16,15 +16,13 @@ use crate::options::LockMode;
 
 /// The time for which a "busy" reply of the backend counts as current.
 const BUSY_REPLY_LIFETIME: Duration = Duration::from_millis(100);
-/// A request needs three times the memory of a waiter. So many allow 50,000 calls a second at a round-trip time of 80 ms.
-const MAX_FIRST_REQUESTS: u32 = 4_096;
 
 #[derive(Default)]
 pub(super) struct WaitQueue {
     waiters: VecDeque<Arc<Waiter>>,
     /// The first waiter still sends its own first requests.
     first_tries: bool,
-    /// The callers that would share the lock, and whose first requests are on their way. They are not among the waiters.
+    /// The callers with permits whose first requests are on their way. They are not among the waiters.
     first_requests: u32,
     /// The lock has room for all waiters and more, and their requests are on their way. A new caller need not queue behind them.
     has_room: bool,
@@ -82,13 +80,11 @@ impl WaitQueue {
         self.waiters.is_empty() && self.task.is_none()
     }
 
-    /// Returns true if a new caller may send its own request. In a crowd, those for which the lock has no room would delay the ones that count.
+    /// Returns true if a new caller may send its own request. The backend would refuse more of those than there are permits, and in a crowd
+    /// the refusals would delay the requests that count.
     pub(super) fn may_try(&self, mode: LockMode) -> bool {
-        let limit = match mode {
-            LockMode::Permits(permits) => permits.min(MAX_FIRST_REQUESTS),
-            LockMode::Exclusive | LockMode::Shared => MAX_FIRST_REQUESTS,
-        };
-        (self.has_room || self.is_idle()) && self.first_requests < limit
+        let is_at_limit = matches!(mode, LockMode::Permits(permits) if self.first_requests >= permits);
+        (self.has_room || self.is_idle()) && !is_at_limit
     }
 
     pub(super) fn begin_first_request(&mut self) {

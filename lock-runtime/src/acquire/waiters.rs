@@ -86,7 +86,7 @@ impl Waiters {
                 waiter.queue_name().to_owned(),
                 WaitQueue::with_first(Arc::clone(waiter)),
             );
-        } else if mode != LockMode::Exclusive {
+        } else if let LockMode::Permits(_) = mode {
             by_name
                 .entry(waiter.queue_name().to_owned())
                 .or_default()
