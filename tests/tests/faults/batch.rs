@@ -92,3 +92,22 @@ async fn holders_that_are_released_together_each_get_their_own_reply() {
     assert_eq!(left, ["lock:job:21", "lock:job:22", "lock:job:30", "lock:job:9"]);
     stays.release().await.unwrap();
 }
+
+#[tokio::test]
+async fn a_forbidden_key_fails_no_other_release_of_its_batch() {
+    let (server, manager) = redis().await;
+    let read = |key: String| manager.lock(key).shared().ttl(LONG).acquire();
+    let keys = (0..LEASES).map(|number| format!("{}:{number}", if number == 20 { "secret" } else { "job" }));
+    let guards = try_join_all(keys.map(read)).await.unwrap();
+    server.cli(&[
+        "ACL",
+        "SETUSER",
+        "default",
+        "resetkeys",
+        "~lock:job:*",
+        "~lock:distributed-lock:*",
+    ]);
+    let released = join_all(guards.into_iter().map(|guard| guard.release())).await;
+    let failed: Vec<_> = (0..LEASES).filter(|number| released[*number].is_err()).collect();
+    assert_eq!(failed, [20], "{released:?}");
+}

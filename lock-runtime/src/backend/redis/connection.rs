@@ -16,6 +16,7 @@ use super::batch::{Batcher, Operation};
 use super::connections::ConnectionsShared;
 use super::endpoint::Opened;
 use super::error::{classify, code, no_reply};
+use super::release::is_forbidden;
 use super::scripts::ScriptCall;
 use super::server_version::PlainCommands;
 use crate::background::clock::BootInstant;
@@ -138,13 +139,13 @@ impl Connection {
         } else {
             Operation::command
         };
-        match self.send(call.by_hash(), batched, call.sheddable(), deadline).await {
-            Err(CommandError::NoScript) => {
-                self.send(&call.with_source(), Operation::command, call.sheddable(), deadline)
-                    .await
-            }
-            reply => reply,
-        }
+        let again = match self.send(call.by_hash(), batched, call.sheddable(), deadline).await {
+            Err(CommandError::NoScript) => call.with_source(),
+            // The server checks the permissions for all keys before a script runs, and those of another claim may be missing.
+            Err(CommandError::Other(failure)) if call.is_mergeable() && is_forbidden(&failure) => call.with_source(),
+            reply => return reply,
+        };
+        self.send(&again, Operation::command, call.sheddable(), deadline).await
     }
 
     /// Sends one command.
