@@ -576,9 +576,9 @@ pub(crate) trait Backend: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(no_results())))
     }
 
-    /// As [`recall`](Self::recall), for a caller that holds the lock. Under overload, it passes the requests of calls that hold none.
+    /// As [`recall`](Self::recall), for a call whose acquire has a reply. Under overload, it passes the requests of new calls.
     #[cfg(feature = "queue")]
-    fn recall_as_holder<'a>(
+    fn recall_after_acquire<'a>(
         &'a self,
         name: &'a str,
         timeout: Duration,

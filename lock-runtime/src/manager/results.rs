@@ -71,9 +71,11 @@ impl LockManager {
         .await
     }
 
-    /// Returns the remembered result, or why it cannot be read.
+    /// Returns the remembered result after a conflict, or why it cannot be read.
     async fn recall(&self, key: &Key, timeout: Duration) -> Result<Result<Option<String>, Failure>, LockError> {
-        let recall = |backend: Arc<dyn Backend>, name: String| async move { Ok(backend.recall(&name, timeout).await) };
+        let recall = |backend: Arc<dyn Backend>, name: String| async move {
+            Ok(backend.recall_after_acquire(&name, timeout).await)
+        };
         self.request(key.clone(), recall).await
     }
 
@@ -173,7 +175,7 @@ impl LockManager {
                 Deadline::after(background, timeout()),
                 shared.result_waiters.begin_read(),
             );
-            let record = retry(&look, || shared.backend.recall_as_holder(named.name(), look.left())).await;
+            let record = retry(&look, || shared.backend.recall_after_acquire(named.name(), look.left())).await;
             let lost = owner.inner().loss();
             if matches!(record, Ok(None)) && lost.is_none() {
                 return Ok(Found::Lock(owner));

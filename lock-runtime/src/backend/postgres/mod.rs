@@ -476,13 +476,13 @@ impl Backend for PostgresBackend {
         self.read_memo(json!({"do": "recall", "kind": "result", "key": name}), timeout)
     }
 
-    fn recall_as_holder<'a>(
+    fn recall_after_acquire<'a>(
         &'a self,
         name: &'a str,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Option<String>, Failure>> {
         self.read_memo(
-            json!({"do": "recall", "kind": "result", "key": name, "is_holder": true}),
+            json!({"do": "recall", "kind": "result", "key": name, "is_after_acquire": true}),
             timeout,
         )
     }

@@ -180,7 +180,7 @@ impl Session {
         let sheddable = match request["do"].as_str() {
             Some("acquire" | "inspect" | "forget") => request["names"][0].as_str().map(|name| (name, deadline.clone())),
             Some("has_unfinished") => request["key"].as_str().map(|key| (key, deadline.clone())),
-            Some("recall") if request["is_holder"] != true => request["key"]
+            Some("recall") if request["is_after_acquire"] != true => request["key"]
                 .as_str()
                 .map(|key| (key, deadline.within(MAX_RECALL_DELAY))),
             _ => None,

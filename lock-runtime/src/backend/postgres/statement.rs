@@ -52,7 +52,9 @@ impl Batch {
     /// `None`: the batch needs `run`.
     pub(super) fn one_lock(&self) -> Option<OneLock<'_>> {
         let is_release = |request: &Value| request["do"] == "release" && request["keep_ms"] == 0;
-        let is_acquire = |request: &Value| request["mode"] == "exclusive" && request["names"][1].is_null();
+        let is_acquire = |request: &Value| {
+            request["do"] == "acquire" && request["mode"] == "exclusive" && request["names"][1].is_null()
+        };
         let (release, acquire) = match &self.requests[..] {
             [release] if is_release(release) => (release, &Value::Null),
             [acquire] if is_acquire(acquire) => (&Value::Null, acquire),

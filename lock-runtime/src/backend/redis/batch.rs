@@ -265,7 +265,8 @@ fn key_of(set: &Cmd) -> Option<&[u8]> {
     words(set).nth(1)
 }
 
-/// The pipeline of some operations: a script for all deletes, one for all releases of holders, then the others in their order, then an XADD for each stream.
+/// The pipeline of some operations: a script for all deletes, one for all releases of holders, then the others in their order, then
+/// an XADD for each stream.
 struct Batch {
     commands: Pipeline,
     /// Where the replies to each operation are.
