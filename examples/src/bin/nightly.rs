@@ -10,14 +10,16 @@ use std::time::Duration;
 
 use lock_examples::Replica;
 use lock_runtime::{LockError, distributed_lock};
-use tokio::time::{sleep, timeout};
+use tokio::sync::Notify;
+use tokio::time::sleep;
 
 /// How much later than the first one each replica believes that it is midnight.
 const CLOCKS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(50), Duration::from_millis(600)];
-/// The first replica dies so long after its midnight. Here its call is dropped, which releases the lock at once. The lock of a killed
+/// The first replica dies so long after it has begun. Here its call is dropped, which releases the lock at once. The lock of a killed
 /// process stays taken until its ttl is over, 30 s by default.
 const DEATH: Duration = Duration::from_millis(100);
 
+static BEGUN: Notify = Notify::const_new();
 static WRITTEN: AtomicU32 = AtomicU32::new(0);
 
 /// The date is in the key, so there is one result for each night. It is remembered for longer than any two clocks differ.
@@ -26,6 +28,7 @@ static WRITTEN: AtomicU32 = AtomicU32::new(0);
 #[distributed_lock(key = "report:<date>", on_conflict = "retry", wait = "forever", once = "3 days", manager = replica.locks)]
 async fn report(replica: &Replica, date: &str) -> Result<u32, LockError> {
     replica.says(format_args!("begins the report of {date}"));
+    BEGUN.notify_one();
     sleep(DEATH * 2).await;
     replica.says("has written the report");
     Ok(90 + WRITTEN.fetch_add(1, Ordering::SeqCst))
@@ -35,10 +38,16 @@ async fn report(replica: &Replica, date: &str) -> Result<u32, LockError> {
 async fn main() -> Result<ExitCode, Box<dyn Error>> {
     println!("Three replicas have the same job at midnight, and clocks that differ.");
     let [a, b, c] = lock_examples::replicas("nightly").await?;
+    let mut first = Box::pin(midnight(&a, CLOCKS[0]));
+    // The other clocks count from the beginning of its report, so that a slow connection does not change the story.
+    tokio::select! {
+        ended = &mut first => return Err(format!("the first replica has not begun the report: {ended:?}").into()),
+        () = BEGUN.notified() => {}
+    }
     let dies = async {
-        if timeout(DEATH, midnight(&a, CLOCKS[0])).await.is_err() {
-            a.says("dies in the middle");
-        }
+        sleep(DEATH).await;
+        drop(first);
+        a.says("dies in the middle");
         Ok(())
     };
     tokio::try_join!(dies, midnight(&b, CLOCKS[1]), midnight(&c, CLOCKS[2]))?;
