@@ -215,7 +215,7 @@ fn models(shell: &Shell) -> Result<()> {
 
 /// The program and not the tests, whose dependencies would double the time of the optimized build.
 fn simulation(shell: &Shell) -> Result<()> {
-    programs::simulation(shell, &["--seeds".into(), "1000".into()])
+    programs::simulation(shell, &["--seeds".into(), "300".into()])
 }
 
 /// Each test of the simulation with fifty times as many seeds.

@@ -47,7 +47,10 @@ fn check(shell: &Shell, name: &str, choose: impl FnOnce(&mut Command) -> &mut Co
     };
     shell.run(choose(&mut cargo(&["update", "--quiet"])))?;
     // As in Cargo.toml: our code cannot tell which back end `url` has, and ICU is a quarter of this build.
-    shell.run(&mut cargo(&["update", "--quiet", "idna_adapter", "--precise", "1.0.0"]))?;
+    let chosen = fs::read_to_string(copy.join("Cargo.lock")).context("cannot read the new Cargo.lock")?;
+    if chosen.contains("\"idna_adapter\"") {
+        shell.run(&mut cargo(&["update", "--quiet", "idna_adapter", "--precise", "1.0.0"]))?;
+    }
     shell.run(&mut cargo(&[
         "clippy",
         "--workspace",
