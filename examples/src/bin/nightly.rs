@@ -34,7 +34,7 @@ async fn report(replica: &Replica, date: &str) -> Result<u32, LockError> {
     Ok(90 + WRITTEN.fetch_add(1, Ordering::SeqCst))
 }
 
-#[tokio::main]
+#[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<ExitCode, Box<dyn Error>> {
     println!("Three replicas have the same job at midnight, and clocks that differ.");
     let [a, b, c] = lock_examples::replicas("nightly").await?;

@@ -60,7 +60,7 @@ async fn run(replica: &Replica) -> Result<(), LockError> {
     }
 }
 
-#[tokio::main]
+#[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<ExitCode, Box<dyn Error>> {
     println!("Three replicas could write the report, and one of them does.");
     let [a, b, c] = lock_examples::replicas("projector").await?;

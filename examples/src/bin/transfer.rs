@@ -47,7 +47,7 @@ async fn work(replica: &Replica, first: usize) -> Result<(), LockError> {
     Ok(())
 }
 
-#[tokio::main]
+#[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<ExitCode, Box<dyn Error>> {
     println!("Three accounts have 300 together.");
     let [a, b, c] = lock_examples::replicas("transfer").await?;

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
-
 use crate::acquire::Acquirer;
 use crate::backend::{AcquireRequest, Acquired, AfterRelease, Claim, Failure, Fences, QueueRequest};
+use crate::background::join::join_all;
 use crate::fence::Fence;
 use crate::lease::release::release_each;
 

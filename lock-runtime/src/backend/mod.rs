@@ -35,13 +35,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join_all, select_all};
+use futures_util::future::select_all;
 use futures_util::stream::BoxStream;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 pub(crate) use self::capability::Capability;
+use crate::background::join::join_all;
 use crate::background::runtime::BackgroundRuntime;
 use crate::error::LockError;
 use crate::fence::Fence;

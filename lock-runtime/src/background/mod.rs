@@ -3,6 +3,7 @@
 pub(crate) mod backoff;
 pub(crate) mod clock;
 pub(crate) mod exit;
+pub(crate) mod join;
 pub(crate) mod latency;
 pub(crate) mod runtime;
 pub(crate) mod thread;

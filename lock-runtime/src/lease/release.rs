@@ -4,10 +4,10 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::task::unconstrained;
 
 use crate::backend::{AfterRelease, BoxFuture, Claim, Failure, Released};
+use crate::background::join::join_all;
 use crate::background::latency::STALL_TIMEOUT;
 use crate::background::runtime::{BackgroundRuntime, RunToEnd};
 use crate::error::LostReason;

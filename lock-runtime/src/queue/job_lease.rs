@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
@@ -16,6 +15,7 @@ use super::status::DeathCause;
 use super::store_client::{JobStoreClient, RetryLimits};
 use crate::backend::Failure;
 use crate::backend::job_store::{JobResult, LeasedJob, SettleReply, retry_delay};
+use crate::background::join::join_all;
 use crate::error::LockError;
 use crate::mutex::Mutex;
 

@@ -25,7 +25,7 @@ const ORDER: u64 = 7;
 /// Far more than the whole story takes.
 const LONGEST: Duration = Duration::from_secs(60);
 
-#[tokio::main]
+#[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     let told = async {
         match worker::role() {

@@ -10,6 +10,7 @@ use tokio::time::sleep;
 use crate::{Failure, check};
 
 const ORDER: u64 = 42;
+/// Long enough that the other replicas meet the held lock, also on a distant server.
 const PACKING: Duration = Duration::from_millis(200);
 
 /// How many bodies run at this moment. The locks see to it that this is never more than one.
@@ -17,29 +18,29 @@ static PACKING_NOW: AtomicU32 = AtomicU32::new(0);
 
 #[distributed_lock(key = "order:<order>", ttl = "5s", manager = replica.locks)]
 async fn ship_or_fail(replica: &Replica, order: u64) -> Result<(), LockError> {
-    pack(replica, order).await;
+    pack(replica, order, PACKING).await;
     Ok(())
 }
 
 #[distributed_lock(key = "order:<order>", ttl = "5s", on_conflict = "retry", wait = "10s", manager = replica.locks)]
 async fn ship_in_turn(replica: &Replica, order: u64) -> Result<(), LockError> {
-    pack(replica, order).await;
+    pack(replica, order, PACKING / 10).await;
     Ok(())
 }
 
 /// `Option`, because a call that is skipped needs something to return: `None`.
 #[distributed_lock(key = "order:<order>", ttl = "5s", on_conflict = "skip", manager = replica.locks)]
 async fn ship_if_free(replica: &Replica, order: u64) -> Result<Option<&'static str>, LockError> {
-    pack(replica, order).await;
+    pack(replica, order, PACKING).await;
     Ok(Some("parcel"))
 }
 
-async fn pack(replica: &Replica, order: u64) {
+async fn pack(replica: &Replica, order: u64, time: Duration) {
     let others = PACKING_NOW.fetch_add(1, Ordering::SeqCst);
     replica.says(format_args!(
         "has the lock, packs order {order} (others that pack it now: {others})"
     ));
-    sleep(PACKING).await;
+    sleep(time).await;
     if PACKING_NOW.fetch_sub(1, Ordering::SeqCst) == 1 {
         replica.says("is done, releases the lock");
     }

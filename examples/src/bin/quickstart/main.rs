@@ -14,7 +14,7 @@ use std::process::ExitCode;
 /// What went wrong, in words.
 type Failure = Box<dyn Error + Send + Sync>;
 
-#[tokio::main]
+#[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     match run().await {
         Ok(()) => {

@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, RedisError, Value, cmd, pipe};
 use tokio::time::{Instant, timeout};
@@ -27,6 +26,7 @@ use super::millis;
 use super::scripts::RAISE_FENCE;
 use super::server_check::ServerInfo;
 
+use crate::background::join::join_all;
 use crate::mutex::Mutex;
 
 /// How far a fence counter may be ahead of its server's time, in microseconds (see `acquire_vote.lua`).

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use redis::{Cmd, Value};
 
 use super::super::{Claim, Failure, Renewed};
@@ -16,6 +15,7 @@ use super::key_names::KeyNames;
 use super::replication::{ReplicaConfirmation, ReplicatedServer};
 use super::scripts::{COMMAND, RENEW, RENEW_HOLDERS, ScriptCall, TokenArg, words};
 use super::{millis, reply};
+use crate::background::join::join_all;
 use crate::background::runtime::Deadline;
 use crate::options::LockMode;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use futures_util::future::{OptionFuture, join_all};
+use futures_util::future::OptionFuture;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Pipeline, RedisError, Value, cmd};
 use tokio::sync::{OnceCell, watch};
@@ -23,6 +23,7 @@ use super::script_routing::Topology;
 use super::scripts::{DELETE_ALL, RENEW};
 use super::url;
 use crate::backend::open_url::BackendSettings;
+use crate::background::join::join_all;
 use crate::background::runtime::Deadline;
 use crate::error::LockError;
 

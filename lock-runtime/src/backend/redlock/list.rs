@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join_all, ready};
+use futures_util::future::ready;
 use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt, TryStreamExt};
 
 use super::super::Failure;
@@ -20,6 +20,7 @@ use super::servers::QuorumServers;
 use super::{no_majority, quorum};
 #[cfg(feature = "cli-core")]
 use crate::background::clock::Clock;
+use crate::background::join::join_all;
 use crate::background::runtime::Deadline;
 use crate::holder::{HeldLock, WaitingProcess};
 

@@ -55,7 +55,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::url::Url;
-use futures_util::future::join_all;
 use futures_util::stream::BoxStream;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -71,6 +70,7 @@ use super::{
 };
 use crate::backend::open_url::{BackendSettings, invalid};
 use crate::background::clock::Clock;
+use crate::background::join::join_all;
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
 use crate::error::LockError;
 
