@@ -2,6 +2,7 @@
 
 pub(crate) mod attempt;
 pub(crate) mod position;
+mod readers;
 mod reservation;
 mod several;
 pub(crate) mod task;
@@ -13,7 +14,7 @@ pub(crate) mod waiters;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::acquire::attempt::{Attempt, NotGranted, new_claim};
 use crate::acquire::position::{QueuePosition, REPLY_GRACE};
@@ -95,11 +96,23 @@ impl Acquirer {
         } else {
             (None, started)
         };
+        let reader_limit = (options.mode == LockMode::Shared).then(|| {
+            self.waiters
+                .readers
+                .semaphore(keys.first().name(), shared.pending_acquires.len())
+        });
+        let first_request = match reader_limit.flatten() {
+            Some(limit) => Some(Box::pin(self.pass_reader_limit(limit, keys, options, started)).await?),
+            None => None,
+        };
         // A call that may wait gets its queue position before its first request, so that later callers queue behind it.
         let join = |_| QueuePosition::join(self, Waiter::new(keys.clone(), *options, telemetry(), started));
         let position = options.wait.holder.map(join).transpose()?;
         let position = match position {
-            Some(position) if !position.tries_itself() => return position.wait().await,
+            Some(position) if !position.tries_itself() => {
+                drop(first_request);
+                return position.wait().await;
+            }
             position => position,
         };
         let not_granted = match may_skip
@@ -112,6 +125,7 @@ impl Acquirer {
                 Err(not_granted) => not_granted,
             },
         };
+        drop(first_request);
         let (waited, key) = (self.clock().now().since(started), keys.first());
         match (not_granted, position) {
             (NotGranted::Busy(holder), Some(mut position)) if waited < options.wait.holder.unwrap_or_default() => {
@@ -123,6 +137,25 @@ impl Acquirer {
             }
             (NotGranted::Failed(failure), _) => Err(failure.into_lock_error(key)),
             (NotGranted::ShutDown, _) => Err(LockError::ShutDown { key: Some(key.clone()) }),
+        }
+    }
+
+    /// Waits for a permit for a reader's first requests. They keep a quarter of the call's time for their replies.
+    async fn pass_reader_limit(
+        &self,
+        limit: Arc<Semaphore>,
+        keys: &Keys,
+        options: &ResolvedOptions,
+        started: BootInstant,
+    ) -> Result<OwnedSemaphorePermit, LockError> {
+        let time = options.wait.backend.map_or(NO_WAIT_TIMEOUT, |wait| wait + REPLY_GRACE);
+        // A shutdown ends the calls before this one, and so this wait.
+        let permit = self
+            .background()
+            .timeout_at(started.plus(time - time / 4), limit.acquire_owned());
+        match permit.await {
+            Ok(Ok(permit)) => Ok(permit),
+            _ => Err(task::no_reply_error(keys.first())),
         }
     }
 

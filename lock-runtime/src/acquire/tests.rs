@@ -277,3 +277,44 @@ async fn a_dropped_manager_leaves_no_task_on_the_callers_runtime() {
     sleep(ms(1)).await;
     assert_eq!(tasks.num_alive_tasks(), 0);
 }
+
+/// Starts so many readers at once, and returns their results.
+async fn readers(manager: &Arc<ManagerInner>, count: usize) -> Vec<Result<(), LockError>> {
+    let read = async |_| acquire(manager, &CallOptions::fail().shared()).await.map(drop);
+    futures_util::future::join_all((0..count).map(read)).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crowd_of_readers_sends_its_first_requests_in_waves_and_delays_no_other_key() {
+    const CROWD: usize = 3 * readers::MAX_FIRST_REQUESTS;
+    let replies = (0..=CROWD).map(|_| (ms(100), Ok(granted())));
+    let (backend, manager) = Scripted::default().acquires(replies).manager();
+    let began = Instant::now();
+    let other = async {
+        sleep(ms(50)).await;
+        let key = Key::from("other");
+        let options = ResolvedOptions::new(&CallOptions::fail().shared(), DEFAULT_TTL, None, &key).unwrap();
+        let _owner = manager
+            .acquirer(&key)
+            .unwrap()
+            .acquire(&key.into(), &options)
+            .await
+            .unwrap();
+        began.elapsed()
+    };
+    let (results, other) = tokio::join!(readers(&manager, CROWD), other);
+    assert!(results.iter().all(Result::is_ok));
+    assert_eq!(other, ms(150));
+    let at_once = backend.acquired(began).into_iter().filter(|sent| *sent == 0).count();
+    assert_eq!(at_once, 2 * readers::MAX_FIRST_REQUESTS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn readers_behind_a_full_limit_notice_a_hanging_backend_in_time() {
+    let (backend, manager) = Scripted::default().manager();
+    let began = Instant::now();
+    let results = readers(&manager, 2 * readers::MAX_FIRST_REQUESTS + 10).await;
+    assert!(results.into_iter().all(|result| result.unwrap_err().is_unavailable()));
+    assert_eq!(began.elapsed(), NO_WAIT_TIMEOUT);
+    assert_eq!(backend.acquired(began).len(), 2 * readers::MAX_FIRST_REQUESTS);
+}

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::acquire::readers::ReaderLimits;
 use crate::acquire::turns::Turns;
 use crate::acquire::wait_queue::{WaitQueue, Wake};
 use crate::acquire::waiter::Waiter;
@@ -38,6 +39,7 @@ pub(crate) struct Waiters {
     /// Sorted, because that costs less than a hash while there are few, and so that a simulated run can be repeated.
     by_name: Mutex<BTreeMap<String, WaitQueue>>,
     pub(super) turns: Turns,
+    pub(super) readers: ReaderLimits,
 }
 
 /// Names the queue of a call. Calls wait in one queue if they want the same locks in the same mode. For most, this is the name of
