@@ -31,7 +31,7 @@ pub(super) struct Topics {
 impl Topics {
     pub(super) fn subscribe(self: &Arc<Self>, to: SubscribeTo<'_>, background: &RuntimeRef) -> Box<dyn Subscription> {
         let name = match to {
-            SubscribeTo::Grant(claim) if claim.is_plain() => {
+            SubscribeTo::Grant(claim) if !claim.keys.are_several() => {
                 let granted = self.subscribe_topic(format!("waiter {}", claim.value.token), false, background);
                 let released_here = Box::new(self.topic(format!("local {}", claim.name())).subscribe());
                 return Box::new(AnyOf(vec![granted, released_here]));
