@@ -320,3 +320,29 @@ impl WaitQueue {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::key::Key;
+    use crate::options::{CallOptions, DEFAULT_TTL, ResolvedOptions};
+    use crate::telemetry::Telemetry;
+
+    /// Otherwise a crowd wastes all grants: each batch is for the calls whose wait is nearly over.
+    #[test]
+    fn a_waiter_whose_request_is_on_its_way_waits_for_the_reply_and_a_later_one_does_not() {
+        let (key, mut queue) = (Key::from("k"), WaitQueue::default());
+        let options = ResolvedOptions::new(&CallOptions::retry().permits(2), DEFAULT_TTL, None, &key).unwrap();
+        let [first, in_batch, later] = [1, 2, 3].map(|nanos| {
+            let started = BootInstant::from_nanos(nanos);
+            let waiter = Arc::new(Waiter::new(key.clone().into(), options, Telemetry::DISABLED, started).0);
+            drop(queue.push(Arc::clone(&waiter)));
+            waiter
+        });
+        let now = BootInstant::from_nanos(4);
+        queue.record_busy(None, now);
+        assert_eq!(queue.begin_batch(&first, 1).len(), 1);
+        assert!(queue.request_last_reply(&in_batch, now).is_some());
+        assert!(queue.request_last_reply(&later, now).is_none());
+    }
+}
