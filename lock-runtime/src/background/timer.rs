@@ -1,13 +1,17 @@
 //! A timer with many entries, for one driver task that sleeps until the first entry is due.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard};
 
+use slab::Slab;
 use tokio::sync::Notify;
 
 use crate::background::clock::BootInstant;
 use crate::mutex::Mutex;
+
+/// An empty timer with room for more entries frees its memory.
+const KEPT_CAPACITY: usize = 1_024;
 
 /// `T` is what the driver needs for an entry that is due: a lease, or the waker of a task.
 pub(crate) struct Timer<T> {
@@ -19,10 +23,10 @@ pub(crate) struct Timer<T> {
 }
 
 struct TimerState<T> {
-    entries: BTreeMap<TimerKey, Entry<T>>,
+    entries: Slab<Entry<T>>,
     /// The times of the entries that have one, in their order.
     times: BTreeSet<(BootInstant, TimerKey)>,
-    last_key: TimerKey,
+    last_id: u64,
     /// The time at which the driver wakes by itself. Removing the first entry does not change it, so that short-lived
     /// entries never wake the driver.
     next_wake: BootInstant,
@@ -31,6 +35,7 @@ struct TimerState<T> {
 }
 
 struct Entry<T> {
+    id: u64,
     /// `NEVER`: the entry was due, and waits for its next time.
     at: BootInstant,
     value: T,
@@ -38,15 +43,18 @@ struct Entry<T> {
 
 /// Identifies one entry. The key of a removed entry is not used again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct TimerKey(u64);
+pub(crate) struct TimerKey {
+    id: u64,
+    index: usize,
+}
 
 impl<T> Default for Timer<T> {
     fn default() -> Self {
         Self {
             state: Mutex::new(TimerState {
-                entries: BTreeMap::new(),
+                entries: Slab::new(),
                 times: BTreeSet::new(),
-                last_key: TimerKey(0),
+                last_id: 0,
                 next_wake: BootInstant::NEVER,
                 has_driver: false,
             }),
@@ -67,10 +75,13 @@ impl<T: Clone> Timer<T> {
     #[must_use]
     pub(crate) fn insert(&self, at: BootInstant, make: impl FnOnce(TimerKey) -> T) -> (TimerKey, bool) {
         let mut state = self.state();
-        let key = TimerKey(state.last_key.0 + 1);
-        state.last_key = key;
+        state.last_id += 1;
+        let key = TimerKey {
+            id: state.last_id,
+            index: state.entries.vacant_key(),
+        };
         let value = make(key);
-        state.entries.insert(key, Entry { at, value });
+        state.entries.insert(Entry { id: key.id, at, value });
         state.times.insert((at, key));
         self.wake_if_earlier(&mut state, at);
         (key, !std::mem::replace(&mut state.has_driver, true))
@@ -101,18 +112,26 @@ impl<T: Clone> Timer<T> {
     #[must_use]
     pub(crate) fn remove(&self, key: TimerKey) -> Option<T> {
         let mut state = self.state();
-        let entry = state.entries.remove(&key)?;
+        state.entry(key)?;
+        let entry = state.entries.try_remove(key.index)?;
         state.times.remove(&(entry.at, key));
+        if state.entries.is_empty() && state.entries.capacity() > KEPT_CAPACITY {
+            state.entries = Slab::new();
+        }
         Some(entry.value)
     }
 
     /// Returns the first result of `find`, which is called under the mutex.
     pub(crate) fn find_map<U>(&self, find: impl Fn(&T) -> Option<U>) -> Option<U> {
-        self.state().entries.values().find_map(|entry| find(&entry.value))
+        self.state().entries.iter().find_map(|(_, entry)| find(&entry.value))
     }
 
     pub(crate) fn values(&self) -> Vec<T> {
-        self.state().entries.values().map(|entry| entry.value.clone()).collect()
+        self.state()
+            .entries
+            .iter()
+            .map(|(_, entry)| entry.value.clone())
+            .collect()
     }
 
     /// Returns the values of the entries that are due at `now`. The entries stay, but are not due again until the next
@@ -124,7 +143,7 @@ impl<T: Clone> Timer<T> {
             && at <= now
         {
             state.times.pop_first();
-            if let Some(entry) = state.entries.get_mut(&key) {
+            if let Some(entry) = state.entry(key) {
                 entry.at = BootInstant::NEVER;
                 due.push(entry.value.clone());
             }
@@ -170,13 +189,16 @@ impl<T: Clone> Timer<T> {
 
 impl<T> TimerState<T> {
     fn move_to(&mut self, key: TimerKey, at: BootInstant) -> Option<&mut Entry<T>> {
-        let entry = self.entries.get_mut(&key)?;
-        self.times.remove(&(entry.at, key));
-        entry.at = at;
+        let before = std::mem::replace(&mut self.entry(key)?.at, at);
+        self.times.remove(&(before, key));
         if at != BootInstant::NEVER {
             self.times.insert((at, key));
         }
-        Some(entry)
+        self.entry(key)
+    }
+
+    fn entry(&mut self, key: TimerKey) -> Option<&mut Entry<T>> {
+        self.entries.get_mut(key.index).filter(|entry| entry.id == key.id)
     }
 }
 
