@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use serde_json::json;
 use serde_json::value::RawValue;
 use tokio_util::sync::CancellationToken;
 
@@ -45,6 +44,7 @@ impl Function {
         // Compilers differ in whether they print lifetimes.
         ["::{{closure}}", "'_, ", "'_ ", "<'_>"]
             .iter()
+            .filter(|noise| function.contains(*noise))
             .fold(function.to_owned(), |name, noise| name.replace(noise, ""))
     }
 }
@@ -80,7 +80,7 @@ impl ResultSpec {
         ];
         let labels = labels
             .into_iter()
-            .filter_map(|(name, text)| Some((name, json!(text?).to_string())));
+            .filter_map(|(name, text)| Some((name, serde_json::to_string(text?).ok()?)));
         object(labels.chain(value.ok().map(|value| ("value", value.to_string()))))
     }
 

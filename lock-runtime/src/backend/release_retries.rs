@@ -93,8 +93,32 @@ impl ReleaseRetries {
         ttl: Duration,
         send: impl SendRelease,
     ) -> Result<Released, Failure> {
+        let released = self.release_now(after, &send).await;
+        released.map_err(|(failure, after)| self.release_later(failure, after, ttl, send))
+    }
+
+    /// The second half of [`release`](Self::release). Returns `failure`.
+    pub(super) fn release_later(
+        &self,
+        failure: Failure,
+        after: AfterRelease,
+        ttl: Duration,
+        send: impl SendRelease,
+    ) -> Failure {
+        if let Some(runtime) = self.0.runtime.get() {
+            self.repeat(&runtime, Try::Retry, after, ttl, Duration::ZERO, send);
+        }
+        failure
+    }
+
+    /// The first half, whose `send` may borrow. A failure comes with what is left of `after`.
+    pub(super) async fn release_now<F: Future<Output = Result<Released, Failure>>>(
+        &self,
+        after: AfterRelease,
+        send: impl Fn(AfterRelease, Duration) -> F,
+    ) -> Result<Released, (Failure, AfterRelease)> {
         let Some(runtime) = self.0.runtime.get() else {
-            return Err(runtime_ended());
+            return Err((runtime_ended(), after));
         };
         let (clock, started) = (runtime.clock, runtime.clock.now());
         let longest = runtime.latency.at_least(RESULT_TIMEOUT);
@@ -109,8 +133,7 @@ impl ReleaseRetries {
             maybe_released |= failure.applied == Applied::Unknown;
             elapsed = clock.now().since(started);
             if elapsed > longest * 3 / 4 || failure.kind != FailureKind::Transient || runtime.is_stopped() {
-                self.repeat(&runtime, Try::Retry, after.later(elapsed), ttl, Duration::ZERO, send);
-                return Err(failure);
+                return Err((failure, after.later(elapsed)));
             }
             runtime.sleep(RETRY_DELAY).await;
             elapsed = clock.now().since(started);

@@ -1,4 +1,6 @@
-//! Many leases that one request renews or releases: each has an answer of its own.
+//! Many leases that one request acquires, renews or releases: each has an answer of its own.
+
+use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use lock_runtime::LostReason;
@@ -59,6 +61,44 @@ async fn a_bad_key_in_a_batch_is_reported_to_its_holder_only() {
 }
 
 #[tokio::test]
+async fn claims_that_are_acquired_together_each_get_their_own_reply() {
+    let (server, manager) = redis().await;
+    let lock = |key: &str| manager.lock(key).ttl(LONG).wait(Duration::ZERO);
+    let both = |keys: [&str; 2]| manager.lock_all(keys).ttl(LONG).wait(Duration::ZERO);
+    // Loads the script.
+    let _earlier = lock("read").shared().acquire().await.unwrap();
+    let _broken = lock("broken").shared().acquire().await.unwrap();
+    server.cli(&["SET", &server.cli(&["KEYS", "*holders*broken"]), "not a set"]);
+    server.cli(&["SET", "lock:foreign", "somebody", "PX", "600000"]);
+    server.cli(&["CONFIG", "RESETSTAT"]);
+    // The first few requests of a connection are sent alone.
+    let others = (0..10).map(|number| lock(&format!("job:{number}")).shared());
+    let requests = [
+        lock("new").shared(),
+        lock("new").shared(),
+        lock("broken").shared(),
+        lock("read").shared(),
+        lock("foreign").shared(),
+        lock("permit").permits(1),
+        lock("permit").permits(1),
+        both(["from", "to"]),
+        both(["to", "free"]),
+        lock("free").shared(),
+    ];
+    let replies = join_all(others.chain(requests).map(|request| request.acquire())).await;
+    let requests = calls(&server, "evalsha");
+    let outcomes = replies[10..].iter().map(|reply| match reply {
+        Ok(_) => '+',
+        Err(error) if error.is_conflict() => '-',
+        Err(_) => '!',
+    });
+    assert_eq!(outcomes.collect::<String>(), "++!+-+-+-+", "{replies:?}");
+    let fence = |index: usize| replies[index].as_ref().unwrap().lease().fence();
+    assert!(fence(10) < fence(11), "two readers of one lock");
+    assert!(requests < 15, "{requests} requests, so this was no batch");
+}
+
+#[tokio::test]
 async fn holders_that_are_released_together_each_get_their_own_reply() {
     let (server, manager) = redis().await;
     let read = |number: usize| {
@@ -94,11 +134,11 @@ async fn holders_that_are_released_together_each_get_their_own_reply() {
 }
 
 #[tokio::test]
-async fn a_forbidden_key_fails_no_other_release_of_its_batch() {
+async fn a_forbidden_key_fails_no_other_request_of_its_batch() {
     let (server, manager) = redis().await;
     let read = |key: String| manager.lock(key).shared().ttl(LONG).acquire();
     let keys = (0..LEASES).map(|number| format!("{}:{number}", if number == 20 { "secret" } else { "job" }));
-    let guards = try_join_all(keys.map(read)).await.unwrap();
+    let guards = try_join_all(keys.clone().map(read)).await.unwrap();
     server.cli(&[
         "ACL",
         "SETUSER",
@@ -110,4 +150,7 @@ async fn a_forbidden_key_fails_no_other_release_of_its_batch() {
     let released = join_all(guards.into_iter().map(|guard| guard.release())).await;
     let failed: Vec<_> = (0..LEASES).filter(|number| released[*number].is_err()).collect();
     assert_eq!(failed, [20], "{released:?}");
+    let acquired = join_all(keys.map(read)).await;
+    let failed: Vec<_> = (0..LEASES).filter(|number| acquired[*number].is_err()).collect();
+    assert_eq!(failed, [20], "{acquired:?}");
 }

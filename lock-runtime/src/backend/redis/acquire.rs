@@ -13,7 +13,9 @@ use super::quorum_member::Wake;
 use super::release::{is_forbidden, release_script};
 use super::replication::ReplicaConfirmation;
 use super::script_routing::unsplit;
-use super::scripts::{ACQUIRE, ACQUIRE_OR_WAIT, ACQUIRE_TOGETHER, NEXT_FENCE, RAISE_STREAM, ScriptCall, TokenArg};
+use super::scripts::{
+    ACQUIRE, ACQUIRE_OR_WAIT, ACQUIRE_TOGETHER, Merge, NEXT_FENCE, RAISE_STREAM, ScriptCall, TokenArg,
+};
 use super::{RedisBackend, millis, reply};
 use crate::background::runtime::Deadline;
 use crate::fence::Fence;
@@ -23,6 +25,8 @@ use crate::options::LockMode;
 
 /// The bounds of the time for which a release keeps the lock for a waiter that must acquire it itself. It grows with the latency.
 const RESERVATION: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(3));
+/// A claim for more locks has a script of its own, because no other client of the server runs during one.
+const MAX_MERGED_KEYS: usize = 4;
 
 /// The last request of an acquire. Its drop gives up the claim, unless there was a clear reply.
 struct UnfinishedAcquire<'a> {
@@ -56,7 +60,7 @@ impl RedisBackend {
     pub(super) async fn acquire(
         &self,
         claim: &Claim,
-        request: AcquireRequest,
+        request: &AcquireRequest,
         timeout: Duration,
     ) -> Result<Acquired, Failure> {
         let deadline = self.deadline(timeout)?;
@@ -68,7 +72,7 @@ impl RedisBackend {
             in_flight: InFlight::Nothing,
         };
         let in_flight = &mut unfinished.in_flight;
-        let reply = self.request_lock(claim, &request, &deadline, in_flight).await;
+        let reply = self.request_lock(claim, request, &deadline, in_flight).await;
         match &reply {
             Err(failure) if failure.applied == Applied::Unknown && !matches!(in_flight, InFlight::Nothing) => {}
             // The claim may still have the queue position of an earlier request.
@@ -181,9 +185,8 @@ impl RedisBackend {
         };
         let mut replies = connection.run(acquire(), deadline).await?;
         let refusal = match (replies.next(), replies.next()) {
-            (Some(Ok(Value::Nil)), Some(Ok(id))) if id != Value::Nil => {
-                let fence = reply::stream_fence(&id)?;
-                return Ok(fence.map(|fence| Acquired::granted(Fences::one(fence))));
+            (Some(Ok(Value::Nil)), Some(Ok(fence @ Value::Int(_)))) => {
+                return Ok(Some(Acquired::granted(Fences::one(reply::fence(&fence)?))));
             }
             (Some(Ok(Value::BulkString(holder))), _)
                 if reply::without_mark(&holder) != claim.value.text().as_bytes() =>
@@ -305,7 +308,10 @@ impl RedisBackend {
             let channels = keys.iter().map(|key| self.names().free_channel(key.name()));
             script = self.with_waiter(script, queue, reservation(queue)).args(channels);
         } else {
-            script = script.with_sheddable(Sheddable::new(claim.name().as_bytes(), deadline));
+            let is_merged = keys.len() <= MAX_MERGED_KEYS && !self.0.topology.is_sharded();
+            script = script
+                .with_sheddable(Sheddable::new(claim.name().as_bytes(), deadline))
+                .with_merge(is_merged.then_some(Merge::Acquires));
         }
         let Some(reply) = self.run_acquire(claim, &script, deadline, in_flight).await? else {
             return Err(Failure::transient(

@@ -16,7 +16,8 @@ use redis::{Cmd, Pipeline, RedisError, Value};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::unconstrained;
 
-use super::scripts::{DELETE_IF_EQUAL, merge_releases, words};
+use super::reply;
+use super::scripts::{DELETE_IF_EQUAL, merge_acquires, merge_releases, words};
 use crate::backend::BoxFuture;
 use crate::backend::backlog::{Backlog, Sheddable};
 
@@ -29,23 +30,52 @@ const MAX_ACQUIRES_IN_FLIGHT: usize = 4_096;
 const GRANTS_BEFORE_OPTIMISM: usize = 1_000;
 
 pub(super) enum Operation {
-    /// `set`: `SET key value NX GET PX ttl`. The replies are that of `set`, the id of a new entry in `stream`, and perhaps that of PTTL.
-    Acquire { set: Cmd, stream: Arc<str> },
+    /// `set`: `SET key value NX GET PX ttl`. The replies are that of `set`, a [fence](reply::id_to_fence) from `stream`, and perhaps that of PTTL.
+    Acquire {
+        set: Cmd,
+        stream: Arc<str>,
+    },
     /// Deletes the key if it has this value, on a server without such a command. The reply is 1 if it did.
-    Delete { key: String, value: String },
+    Delete {
+        key: String,
+        value: String,
+    },
+    /// A call of `acquire_together.lua` for one claim that does not wait.
+    AcquireTogether(Cmd),
     /// A call of `release_holder.lua` for one claim.
     ReleaseHolder(Cmd),
+    Command(Cmd),
     /// There is a reply for each.
     Commands(Vec<Cmd>),
 }
 
-type Replies = Result<Vec<Value>, RedisError>;
+/// The replies to one operation. A few need no allocation, which another thread would have to free.
+#[derive(Default)]
+pub(super) struct Replies {
+    first: [Option<Value>; 3],
+    rest: Vec<Value>,
+}
+
+impl Replies {
+    fn one(reply: Option<Value>) -> Self {
+        Self {
+            first: [reply, None, None],
+            rest: Vec::new(),
+        }
+    }
+
+    pub(super) fn into_values(self) -> impl Iterator<Item = Value> {
+        self.first.into_iter().flatten().chain(self.rest)
+    }
+}
+
+type ReplySender = oneshot::Sender<Result<Option<Replies>, RedisError>>;
 
 struct Request {
     operation: Operation,
     sheddable: Option<Sheddable>,
     /// `None`: it was shed.
-    replies: oneshot::Sender<Option<Replies>>,
+    replies: ReplySender,
 }
 
 /// Sends the operations of one connection.
@@ -88,7 +118,7 @@ impl Batcher {
         &self,
         operation: Operation,
         sheddable: Option<Sheddable>,
-    ) -> impl Future<Output = Result<Option<Vec<Value>>, RedisError>> + use<> {
+    ) -> impl Future<Output = Result<Option<Replies>, RedisError>> + use<> {
         let (sender, replies) = oneshot::channel();
         self.shared.unsent.fetch_add(1, Ordering::AcqRel);
         // After an error the sender of the replies is dropped.
@@ -97,11 +127,15 @@ impl Batcher {
             sheddable,
             replies: sender,
         }));
-        replies.map(|replies| replies.map_err(|_| runtime_ended())?.transpose())
+        replies.map(|replies| replies.map_err(|_| runtime_ended())?)
     }
 
     /// Sends the operation now, in a pipeline of its own.
-    pub(super) async fn send_alone(&self, mut connection: MultiplexedConnection, operation: Operation) -> Replies {
+    pub(super) async fn send_alone(
+        &self,
+        mut connection: MultiplexedConnection,
+        operation: Operation,
+    ) -> Result<Replies, RedisError> {
         let mut batch = Batch::new([operation], true, &self.shared);
         let replies = batch.send(&mut connection, &self.shared).await?;
         Ok(batch.split(replies).next().unwrap_or_default())
@@ -140,7 +174,7 @@ impl RequestQueue<'_> {
                 },
                 None if has_room => self.backlog.pop(|shed| {
                     self.unsent.fetch_sub(1, Ordering::AcqRel);
-                    drop(shed.replies.send(None));
+                    drop(shed.replies.send(Ok(None)));
                 })?,
                 None => return None,
             };
@@ -228,7 +262,7 @@ async fn yield_once() {
 
 async fn deliver(
     mut batch: Batch,
-    senders: Vec<oneshot::Sender<Option<Replies>>>,
+    senders: Vec<ReplySender>,
     mut connection: MultiplexedConnection,
     shared: &BatcherShared,
 ) {
@@ -237,26 +271,22 @@ async fn deliver(
         Ok(replies) => {
             shared.answered.fetch_add(1, Ordering::Relaxed);
             for (sender, replies) in senders.into_iter().zip(batch.split(replies)) {
-                drop(sender.send(Some(Ok(replies))));
+                drop(sender.send(Ok(Some(replies))));
             }
         }
         Err(error) => {
             for sender in senders {
-                drop(sender.send(Some(Err(error.clone()))));
+                drop(sender.send(Err(error.clone())));
             }
         }
     }
 }
 
 impl Operation {
-    pub(super) fn command(command: Cmd) -> Self {
-        Self::Commands(vec![command])
-    }
-
     pub(super) fn acquired_key(&self) -> Option<&[u8]> {
         match self {
             Self::Acquire { set, .. } => key_of(set),
-            Self::Delete { .. } | Self::ReleaseHolder(_) | Self::Commands(_) => None,
+            _ => None,
         }
     }
 }
@@ -266,7 +296,7 @@ fn key_of(set: &Cmd) -> Option<&[u8]> {
 }
 
 /// The pipeline of some operations: a script for all deletes, one for all releases of holders, then the others in their order, then
-/// an XADD for each stream.
+/// an XADD for each stream. Calls of `acquire_together.lua` that follow each other there are one call.
 struct Batch {
     commands: Pipeline,
     /// Where the replies to each operation are.
@@ -281,7 +311,8 @@ struct Batch {
 enum Place {
     Acquire { set: usize, stream: usize },
     Delete { bit: usize },
-    ReleaseHolder { script: usize, claim: usize },
+    Merged { script: usize, claim: usize },
+    Command(usize),
     Commands { first: usize, count: usize },
 }
 
@@ -318,9 +349,24 @@ impl Batch {
             commands.add_command(merge_releases(releases));
         }
         let (mut streams, mut bit, mut claim) = (Vec::<Arc<str>>::new(), 0, 0);
+        let mut acquires = Vec::new();
         for operation in operations {
+            // An acquire must not pass a release before it, and the release of a caller that gives up must not pass its acquire.
+            if matches!(
+                operation,
+                Operation::Acquire { .. } | Operation::Command(_) | Operation::Commands(_)
+            ) {
+                add_acquires(&mut commands, &mut acquires);
+            }
             let first = commands.len();
             match operation {
+                Operation::AcquireTogether(call) => {
+                    places.push(Place::Merged {
+                        script: first,
+                        claim: acquires.len(),
+                    });
+                    acquires.push(call);
+                }
                 Operation::Acquire { set, stream } => {
                     let pttl = asks_ttl.then(|| command(("PTTL", key_of(&set))));
                     commands.add_command(set);
@@ -339,8 +385,12 @@ impl Batch {
                     bit += 1;
                 }
                 Operation::ReleaseHolder(_) => {
-                    places.push(Place::ReleaseHolder { script, claim });
+                    places.push(Place::Merged { script, claim });
                     claim += 1;
+                }
+                Operation::Command(command) => {
+                    places.push(Place::Command(first));
+                    commands.add_command(command);
                 }
                 Operation::Commands(each) => {
                     places.push(Place::Commands {
@@ -353,6 +403,7 @@ impl Batch {
                 }
             }
         }
+        add_acquires(&mut commands, &mut acquires);
         let first_fence = commands.len();
         // After the last SET, so that each fence is larger than that of the holder before. Only a script starts a stream: its first id
         // must be above those of a stream that was deleted just now. `lib/fences.lua` says which streams keep entries.
@@ -379,7 +430,11 @@ impl Batch {
         }
     }
 
-    async fn send(&mut self, connection: &mut MultiplexedConnection, shared: &BatcherShared) -> Replies {
+    async fn send(
+        &mut self,
+        connection: &mut MultiplexedConnection,
+        shared: &BatcherShared,
+    ) -> Result<Vec<Value>, RedisError> {
         let replies = connection
             .send_packed_commands(&self.commands, 0, self.commands.len())
             .await?;
@@ -402,27 +457,39 @@ impl Batch {
     }
 
     /// Returns the replies to each operation. The library returns one for each command.
-    fn split(&self, mut replies: Vec<Value>) -> impl Iterator<Item = Vec<Value>> {
+    fn split(&self, mut replies: Vec<Value>) -> impl Iterator<Item = Replies> {
+        replies.iter_mut().skip(self.first_fence).for_each(reply::id_to_fence);
         self.places.iter().map(move |place| match *place {
-            Place::Acquire { set, stream } => {
-                let mut own = Vec::with_capacity(3);
-                own.extend(replies.get_mut(set).map(std::mem::take));
-                own.extend(replies.get(self.first_fence + stream).cloned());
-                own.extend(replies.get(set + 1).filter(|_| self.asks_ttl).cloned());
-                own
-            }
-            Place::Delete { bit } => match replies.first() {
-                Some(Value::Int(bits)) => vec![Value::Int(bits >> bit & 1)],
-                error => error.cloned().into_iter().collect(),
+            Place::Acquire { set, stream } => Replies {
+                first: [
+                    replies.get_mut(set).map(std::mem::take),
+                    replies.get(self.first_fence + stream).cloned(),
+                    replies.get(set + 1).filter(|_| self.asks_ttl).cloned(),
+                ],
+                rest: Vec::new(),
             },
-            Place::ReleaseHolder { script, claim } => match replies.get_mut(script) {
-                Some(Value::Array(each)) => each.get_mut(claim).map(std::mem::take).into_iter().collect(),
-                only_reply_or_error => only_reply_or_error.cloned().into_iter().collect(),
+            Place::Delete { bit } => Replies::one(match replies.first() {
+                Some(Value::Int(bits)) => Some(Value::Int(bits >> bit & 1)),
+                error => error.cloned(),
+            }),
+            Place::Merged { script, claim } => Replies::one(match replies.get_mut(script) {
+                Some(Value::Array(each)) => each.get_mut(claim).map(std::mem::take),
+                only_reply_or_error => only_reply_or_error.cloned(),
+            }),
+            Place::Command(index) => Replies::one(replies.get_mut(index).map(std::mem::take)),
+            Place::Commands { first, count } => Replies {
+                rest: replies.iter_mut().skip(first).take(count).map(std::mem::take).collect(),
+                ..Replies::default()
             },
-            Place::Commands { first, count } => {
-                replies.iter_mut().skip(first).take(count).map(std::mem::take).collect()
-            }
         })
+    }
+}
+
+/// Moves `acquires` into the pipeline, as one call.
+fn add_acquires(commands: &mut Pipeline, acquires: &mut Vec<Cmd>) {
+    if !acquires.is_empty() {
+        commands.add_command(merge_acquires(acquires));
+        acquires.clear();
     }
 }
 
@@ -439,6 +506,30 @@ mod tests {
 
     use super::*;
     use crate::background::runtime::{BackgroundRuntime, Deadline};
+
+    #[test]
+    fn acquires_are_merged_unless_another_command_is_between_them() {
+        let acquire = |key| Operation::AcquireTogether(command(("EVALSHA", "hash", 1, key, "value", 9, 1, 0)));
+        let delete = Operation::Delete {
+            key: "c".into(),
+            value: "value".into(),
+        };
+        let operations = vec![
+            acquire("a"),
+            Operation::Command(command(("DEL", "b"))),
+            acquire("b"),
+            delete,
+            acquire("c"),
+        ];
+        let batch = Batch::new(operations, false, &BatcherShared::default());
+        let is_key = |word: &&[u8]| matches!(*word, b"a" | b"b" | b"c");
+        let keys: Vec<_> = batch
+            .commands
+            .cmd_iter()
+            .map(|call| words(call).filter(is_key).collect::<Vec<_>>().concat())
+            .collect();
+        assert_eq!(keys, [&b"c"[..], b"a", b"b", b"bc"]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_full_connection_sends_releases_and_later_only_the_acquires_that_are_still_wanted() {

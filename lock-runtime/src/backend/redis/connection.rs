@@ -17,7 +17,7 @@ use super::connections::ConnectionsShared;
 use super::endpoint::Opened;
 use super::error::{classify, code, no_reply};
 use super::release::is_forbidden;
-use super::scripts::ScriptCall;
+use super::scripts::{Merge, ScriptCall};
 use super::server_version::PlainCommands;
 use crate::background::clock::BootInstant;
 use crate::background::latency::{Latency, STALL_TIMEOUT};
@@ -118,7 +118,7 @@ impl Connection {
             .plain_commands
             .and_then(|plain| plain.delete_if_equal(key, &value))
         {
-            Some(command) => Operation::command(command),
+            Some(command) => Operation::Command(command),
             None => Operation::Delete {
                 key: key.to_owned(),
                 value,
@@ -134,23 +134,23 @@ impl Connection {
     /// Runs a script. If the server does not know it (after a restart, a failover or SCRIPT FLUSH), a second round trip
     /// sends its source.
     pub(super) async fn run_script(&self, call: &ScriptCall, deadline: &Deadline) -> Result<Value, CommandError> {
-        let batched = if call.is_mergeable() {
-            Operation::ReleaseHolder
-        } else {
-            Operation::command
+        let batched = match call.merge() {
+            Some(Merge::Acquires) => Operation::AcquireTogether,
+            Some(Merge::Releases) => Operation::ReleaseHolder,
+            None => Operation::Command,
         };
         let again = match self.send(call.by_hash(), batched, call.sheddable(), deadline).await {
             Err(CommandError::NoScript) => call.with_source(),
             // The server checks the permissions for all keys before a script runs, and those of another claim may be missing.
-            Err(CommandError::Other(failure)) if call.is_mergeable() && is_forbidden(&failure) => call.with_source(),
+            Err(CommandError::Other(failure)) if call.merge().is_some() && is_forbidden(&failure) => call.with_source(),
             reply => return reply,
         };
-        self.send(&again, Operation::command, call.sheddable(), deadline).await
+        Box::pin(self.send(&again, Operation::Command, call.sheddable(), deadline)).await
     }
 
     /// Sends one command.
     pub(super) async fn run_command(&self, command: &Cmd, deadline: &Deadline) -> Result<Value, CommandError> {
-        self.send(command, Operation::command, None, deadline).await
+        self.send(command, Operation::Command, None, deadline).await
     }
 
     /// `batched`: what the command becomes in a batch.
@@ -164,12 +164,10 @@ impl Connection {
         let reply = pin!(async {
             if self.is_busy() {
                 let replies = self.state.batcher.send(batched(command.clone()), sheddable).await?;
-                return Ok(replies.map(|mut replies| replies.pop().unwrap_or_default()));
+                return Ok(replies.map(|replies| replies.into_values().next().unwrap_or_default()));
             }
-            self.state
-                .multiplexed
-                .clone()
-                .send_packed_command(command)
+            let mut multiplexed = self.state.multiplexed.clone();
+            Box::pin(async move { multiplexed.send_packed_command(command).await })
                 .await
                 .map(Some)
         });
@@ -195,7 +193,7 @@ impl Connection {
                 .map(Some)
         });
         let replies = self.exchange(replies, deadline).await?.ok_or_else(overloaded)?;
-        Ok(replies.into_iter().map(|reply| self.check(reply)))
+        Ok(replies.into_values().map(|reply| self.check(reply)))
     }
 
     fn is_busy(&self) -> bool {
@@ -219,12 +217,14 @@ impl Connection {
         let _in_flight = InFlight::new(&state.in_flight);
         let (sent, progress) = (runtime.clock.now(), self.progress());
         let stalled_at = sent.plus(state.latency.stall_timeout(deadline.at().since(sent)));
-        let reply = match runtime.timeout_at(stalled_at.min(deadline.at()), reply.as_mut()).await {
-            Ok(reply) => reply,
-            Err(_) => match select(reply, Box::pin(self.until_hopeless(sent, progress, deadline))).await {
+        // Not `match`, which would keep room for the first result in this future.
+        let reply = if let Ok(reply) = runtime.timeout_at(stalled_at.min(deadline.at()), reply.as_mut()).await {
+            reply
+        } else {
+            match select(reply, Box::pin(self.until_hopeless(sent, progress, deadline))).await {
                 Either::Left((reply, _)) => reply,
                 Either::Right(_) => return Err(no_reply("waiting for a reply from", Applied::Unknown).into()),
-            },
+            }
         };
         let reply = reply.map_err(|error| self.command_error(error))?;
         let latency = runtime.clock.now().since(sent);

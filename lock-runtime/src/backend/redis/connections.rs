@@ -278,7 +278,7 @@ impl ConnectionsShared {
                 if connection.state.opened_at < stalled_at {
                     let deadline = Deadline::after(&self.background.get()?, REPLY_TIMEOUT);
                     // Every user may send HELLO, and the error of an old server is a reply, too.
-                    drop(connection.run(Operation::command(cmd("HELLO")), &deadline).await.ok()?);
+                    drop(connection.run(Operation::Command(cmd("HELLO")), &deadline).await.ok()?);
                 }
                 Some(())
             };

@@ -335,7 +335,7 @@ impl Backend for RedisBackend {
         request: AcquireRequest,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Acquired, Failure>> {
-        Box::pin(self.acquire(claim, request, timeout))
+        Box::pin(async move { self.acquire(claim, &request, timeout).await })
     }
 
     fn renew<'a>(
@@ -359,7 +359,11 @@ impl Backend for RedisBackend {
     ) -> BoxFuture<'a, Result<Released, Failure>> {
         Box::pin(async move {
             let releases = &self.0.releases;
-            let released = releases.release(after, ttl, self.clone().sender(claim.clone())).await;
+            let send = |after, timeout| self.send_release(claim, after, timeout);
+            // In two halves, because the claim is rarely needed in the background.
+            let released = releases.release_now(after, send).await.map_err(|(failure, after)| {
+                releases.release_later(failure, after, ttl, self.clone().sender(claim.clone()))
+            });
             if released.is_err() && after == AfterRelease::Nothing {
                 releases.record_released(claim.value.token);
             }

@@ -10,7 +10,7 @@ use super::super::{AfterRelease, Applied, Claim, Failure, FailureKind, REPLY_TIM
 use super::connection::Connection;
 use super::key_names::KeyNames;
 use super::quorum_member::Wake;
-use super::scripts::{RELEASE, RELEASE_HOLDER, RELEASE_WITHOUT_QUEUE, ScriptCall};
+use super::scripts::{Merge, RELEASE, RELEASE_HOLDER, RELEASE_WITHOUT_QUEUE, ScriptCall};
 use super::{RedisBackend, millis, reply};
 use crate::background::runtime::Deadline;
 use crate::options::LockMode;
@@ -25,7 +25,12 @@ impl RedisBackend {
         }
     }
 
-    async fn send_release(&self, claim: &Claim, after: AfterRelease, timeout: Duration) -> Result<Released, Failure> {
+    pub(super) async fn send_release(
+        &self,
+        claim: &Claim,
+        after: AfterRelease,
+        timeout: Duration,
+    ) -> Result<Released, Failure> {
         let (name, deadline) = (claim.name(), self.deadline(timeout)?);
         if after != AfterRelease::Nothing {
             self.0.queue_hints.insert(name);
@@ -67,7 +72,7 @@ impl RedisBackend {
     ) -> Result<Released, Failure> {
         let script = self
             .release_holder(claim.name(), &claim.value.text(), after)
-            .with_mergeable(!self.0.topology.is_sharded());
+            .with_merge(Some(Merge::Releases).filter(|_| !self.0.topology.is_sharded()));
         match self
             .0
             .topology

@@ -97,9 +97,20 @@ impl ReplicatedServer {
         confirmation: Option<&ReplicaConfirmation>,
         deadline: &Deadline,
     ) -> Result<Value, CommandError> {
-        let Some(confirmation) = confirmation else {
-            return run(&self.connection(deadline).await?, call, with_asking, deadline).await;
-        };
+        match confirmation {
+            None => run(&self.connection(deadline).await?, call, with_asking, deadline).await,
+            // Boxed, because a waiting call would otherwise have the memory for this, too.
+            Some(confirmation) => Box::pin(self.run_confirmed(call, with_asking, confirmation, deadline)).await,
+        }
+    }
+
+    async fn run_confirmed(
+        &self,
+        call: &ScriptCall,
+        with_asking: bool,
+        confirmation: &ReplicaConfirmation,
+        deadline: &Deadline,
+    ) -> Result<Value, CommandError> {
         let permit = deadline.limit(self.replica_waits.permits.acquire()).await;
         let Ok(Ok(_permit)) = permit else {
             return Err(too_many_waits().into());
@@ -131,7 +142,7 @@ async fn run(
     }
     // With the source, because a NOSCRIPT error would use up the ASKING.
     let commands = Operation::Commands(vec![cmd("ASKING"), call.with_source()]);
-    let reply = connection.run(commands, deadline).await?.nth(1);
+    let reply = Box::pin(connection.run(commands, deadline)).await?.nth(1);
     reply.unwrap_or_else(|| Err(reply::unexpected(&Value::Nil).into()))
 }
 

@@ -111,15 +111,18 @@ pub(super) fn fence(reply: &Value) -> Result<Fence, Failure> {
     fence.map(Fence::from).ok_or_else(|| unexpected(reply))
 }
 
-/// Parses the id of a new stream entry as a fence, as `scripts/lib/fences.lua` does. `None`: the id is too large for that.
-pub(super) fn stream_fence(reply: &Value) -> Result<Option<Fence>, Failure> {
-    let id = match reply {
-        Value::BulkString(id) => str::from_utf8(id).ok().and_then(|id| id.split_once('-')),
-        _ => None,
-    };
-    let numbers = id.and_then(|(ms, number)| Some((ms.parse::<u64>().ok()?, number.parse::<u64>().ok()?)));
-    let (ms, number) = numbers.ok_or_else(|| unexpected(reply))?;
-    Ok((number < 1_000).then(|| Fence::from(ms.saturating_mul(1_000) + number)))
+/// Replaces the id that XADD has returned by its fence, as `scripts/lib/fences.lua` makes it. Nil if a script must draw the fence: the id's second part has
+/// more than three digits. Other replies stay as they are.
+pub(super) fn id_to_fence(reply: &mut Value) {
+    if let Value::BulkString(id) = reply
+        && let Some((ms, number)) = str::from_utf8(id).ok().and_then(|id| id.split_once('-'))
+        && let (Ok(ms), Ok(number)) = (ms.parse::<i64>(), number.parse::<i64>())
+    {
+        *reply = match number {
+            0..1_000 => Value::Int(ms.saturating_mul(1_000).saturating_add(number)),
+            _ => Value::Nil,
+        };
+    }
 }
 
 /// Parses a message to a waiter: the token of its claim, and the notification.
@@ -289,14 +292,16 @@ mod tests {
 
     #[test]
     fn the_id_of_a_stream_entry_is_a_fence_unless_its_second_part_has_four_digits() {
-        let id = |id: &str| stream_fence(&Value::BulkString(id.into()));
-        assert_eq!(id("1797621638209-0").unwrap(), Some(Fence::from(1_797_621_638_209_000)));
-        assert_eq!(
-            id("1797621638209-999").unwrap(),
-            Some(Fence::from(1_797_621_638_209_999))
-        );
-        assert_eq!(id("1797621638209-1000").unwrap(), None);
-        assert!(id("1797621638209").is_err() && stream_fence(&Value::Nil).is_err());
+        let text = |id: &str| Value::BulkString(id.into());
+        for (mut id, fence) in [
+            (text("1797621638209-0"), Value::Int(1_797_621_638_209_000)),
+            (text("1797621638209-999"), Value::Int(1_797_621_638_209_999)),
+            (text("1797621638209-1000"), Value::Nil),
+            (text("1797621638209"), text("1797621638209")),
+        ] {
+            id_to_fence(&mut id);
+            assert_eq!(id, fence);
+        }
     }
 
     #[test]

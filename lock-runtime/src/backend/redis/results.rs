@@ -5,6 +5,7 @@ use std::time::Duration;
 use redis::{Value, cmd};
 
 use super::super::{AfterRelease, Backend, Claim, Failure, Renewed};
+use super::batch::command;
 use super::release::{is_forbidden, remaining_ms};
 use super::scripts::{RELEASE_WITH_RESULT, TokenArg};
 use super::{RedisBackend, millis, reply};
@@ -13,8 +14,7 @@ use crate::cached_result::NewResult;
 
 impl RedisBackend {
     pub(super) async fn read_result(&self, name: &str, timeout: Duration) -> Result<Option<String>, Failure> {
-        let mut get = cmd("GET");
-        get.arg(self.names().result(name));
+        let get = command(("GET", self.names().result(name)));
         Ok(reply::text(&self.run_beside_lock(name, &get, timeout).await?))
     }
 
@@ -42,6 +42,18 @@ impl RedisBackend {
                 Err(failure) => return Err(failure),
             }
         }
+        Box::pin(self.write_result_in_steps(claim, result, release, ttl, deadline)).await
+    }
+
+    async fn write_result_in_steps(
+        &self,
+        claim: &Claim,
+        result: &NewResult,
+        release: Option<AfterRelease>,
+        ttl: Duration,
+        deadline: &Deadline,
+    ) -> Result<bool, Failure> {
+        let (name, names, topology) = (claim.name(), self.names(), &self.0.topology);
         // The renewal shows that the claim holds the lock, and keeps it until the result is stored.
         if topology.renew(&[(claim, ttl)], deadline).await.pop().transpose()? != Some(Renewed::Extended) {
             return Ok(self.read_result(name, deadline.left()).await?.as_ref() == Some(&result.record));

@@ -83,7 +83,7 @@ impl Topology {
         let mut words = words(command);
         let (name, own_key) = (words.next(), words.next());
         let script = COMMAND.keys(1).arg((own_key, name)).args(words);
-        self.run(key, &script, None, deadline).await
+        Box::pin(self.run(key, &script, None, deadline)).await
     }
 
     async fn send(
@@ -95,7 +95,7 @@ impl Topology {
     ) -> Result<Value, CommandError> {
         match self {
             Self::Single { node, .. } => node.run_script(call, false, confirmation, deadline).await,
-            Self::Cluster(cluster) => cluster.run_script(slot(key), call, confirmation, deadline).await,
+            Self::Cluster(cluster) => Box::pin(cluster.run_script(slot(key), call, confirmation, deadline)).await,
         }
     }
 

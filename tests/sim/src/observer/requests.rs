@@ -194,7 +194,14 @@ impl Done {
             }
             _ => None,
         });
-        published.or_else(|| fences_in(&self.reply, &self.writes).filter(|_| self.names(claim)))
+        published.or_else(|| match &self.reply {
+            // Each of several claims has a reply of its own, and one fence.
+            Reply::Array(replies) if self.claims().count() > 1 => {
+                let reply = replies.get(self.claims().position(|word| mentions(word, claim))?)?;
+                fences_in(reply, &self.writes).map(|fences| fences.start..fences.start + 1)
+            }
+            reply => fences_in(reply, &self.writes).filter(|_| self.names(claim)),
+        })
     }
 }
 

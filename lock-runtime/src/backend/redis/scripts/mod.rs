@@ -57,7 +57,16 @@ pub(super) struct ScriptCall {
     script: &'static LuaScript,
     by_hash: Cmd,
     sheddable: Option<Sheddable>,
-    is_mergeable: bool,
+    merge: Option<Merge>,
+}
+
+/// The scripts that can serve several claims of a batch in one call.
+#[derive(Clone, Copy)]
+pub(super) enum Merge {
+    /// [`ACQUIRE_TOGETHER`], for a claim that does not wait.
+    Acquires,
+    /// [`RELEASE_HOLDER`].
+    Releases,
 }
 
 impl LuaScript {
@@ -77,7 +86,7 @@ impl LuaScript {
             script: self,
             by_hash,
             sheddable: None,
-            is_mergeable: false,
+            merge: None,
         }
     }
 }
@@ -107,13 +116,13 @@ impl ScriptCall {
         self.sheddable
     }
 
-    /// Lets a call of [`RELEASE_HOLDER`] for one claim be [merged](merge_releases) with the others of its batch.
-    pub(super) fn with_mergeable(self, is_mergeable: bool) -> Self {
-        Self { is_mergeable, ..self }
+    /// Lets a call for one claim be merged with others of its batch. All keys of those must be on one server.
+    pub(super) fn with_merge(self, merge: Option<Merge>) -> Self {
+        Self { merge, ..self }
     }
 
-    pub(super) fn is_mergeable(&self) -> bool {
-        self.is_mergeable
+    pub(super) fn merge(&self) -> Option<Merge> {
+        self.merge
     }
 
     pub(super) fn by_hash(&self) -> &Cmd {
@@ -144,16 +153,32 @@ impl ScriptCall {
     }
 }
 
+/// In a call, the keys come after EVALSHA, the hash and their number.
+const FIRST_KEY: usize = 3;
+
 /// Makes one call of [`RELEASE_HOLDER`] from calls for one claim each.
 pub(super) fn merge_releases<'a>(calls: impl Iterator<Item = &'a Cmd> + Clone) -> Cmd {
-    // After EVALSHA, the hash and the number of keys.
-    const FIRST_KEY: usize = 3;
     const KEYS: usize = 4;
     RELEASE_HOLDER
         .keys(KEYS * calls.clone().count())
         .args(calls.clone().flat_map(|call| words(call).skip(FIRST_KEY).take(KEYS)))
         .args(calls.flat_map(|call| words(call).skip(FIRST_KEY + KEYS)))
         .into_command()
+}
+
+/// Makes one call of [`ACQUIRE_TOGETHER`] from calls for one claim each.
+pub(super) fn merge_acquires(calls: &[Cmd]) -> Cmd {
+    const ARGUMENTS: usize = 4;
+    let keys = |call: &Cmd| call.args_iter().len() - FIRST_KEY - ARGUMENTS;
+    let mut merged = ACQUIRE_TOGETHER.keys(calls.iter().map(keys).sum());
+    for call in calls {
+        merged = merged.args(words(call).skip(FIRST_KEY).take(keys(call)));
+    }
+    merged = merged.arg("merged");
+    for call in calls {
+        merged = merged.arg(keys(call)).args(words(call).skip(FIRST_KEY + keys(call)));
+    }
+    merged.into_command()
 }
 
 /// The name and the arguments of a command.
