@@ -20,6 +20,7 @@ use crate::acquire::attempt::{Attempt, NotGranted, new_claim};
 use crate::acquire::position::{QueuePosition, REPLY_GRACE};
 use crate::acquire::waiter::Waiter;
 use crate::acquire::waiters::Waiters;
+use crate::backend::backlog::overloaded;
 use crate::backend::{AcquireRequest, BoxFuture, FailureKind};
 use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::{BootInstant, Clock};
@@ -155,7 +156,7 @@ impl Acquirer {
             .timeout_at(started.plus(time - time / 4), limit.acquire_owned());
         match permit.await {
             Ok(Ok(permit)) => Ok(permit),
-            _ => Err(task::no_reply_error(keys.first())),
+            _ => Err(overloaded().into_lock_error(keys.first())),
         }
     }
 

@@ -10,8 +10,8 @@ use tokio::sync::Semaphore;
 
 use crate::mutex::Mutex;
 
-/// That allows 25,000 calls a second at a round-trip time of 80 ms.
-pub(super) const MAX_FIRST_REQUESTS: usize = 2_048;
+/// More than a connection has in flight, so that a single burst is no slower for it. The unit tests need no crowd of that size.
+pub(super) const MAX_FIRST_REQUESTS: usize = if cfg!(test) { 256 } else { 8_192 };
 
 #[derive(Default)]
 pub(super) struct ReaderLimits {

@@ -92,7 +92,7 @@ impl<T> Backlog<T> {
 }
 
 /// The failure of a request that was shed.
-pub(super) fn overloaded() -> Failure {
+pub(crate) fn overloaded() -> Failure {
     let reason = "the request was not sent in time, because this process makes more calls than the server can answer";
     Failure::new(FailureKind::Transient, Applied::NotSent, reason)
 }

@@ -6,7 +6,7 @@
 //! A backend knows no policy, no waiting call and no body. A new one is a folder here that implements [`Backend`], and a scheme in
 //! `open_url.rs`.
 
-mod backlog;
+pub(crate) mod backlog;
 mod capability;
 pub(crate) mod credentials_callback;
 #[cfg(feature = "queue")]
