@@ -31,12 +31,11 @@ pub(super) struct Topics {
 impl Topics {
     pub(super) fn subscribe(self: &Arc<Self>, to: SubscribeTo<'_>, background: &RuntimeRef) -> Box<dyn Subscription> {
         let name = match to {
-            SubscribeTo::Grant(claim) if !claim.keys.are_several() => {
+            SubscribeTo::Grant(claim) => {
                 let granted = self.subscribe_topic(format!("waiter {}", claim.value.token), false, background);
                 let released_here = Box::new(self.topic(format!("local {}", claim.name())).subscribe());
                 return Box::new(AnyOf(vec![granted, released_here]));
             }
-            SubscribeTo::Grant(claim) => format!("waiter {}", claim.value.token),
             SubscribeTo::Release(name) => format!("lock {name}"),
             SubscribeTo::Jobs(channel) => channel.to_owned(),
         };
