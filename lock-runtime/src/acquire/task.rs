@@ -226,8 +226,8 @@ impl<'a> Acquisition<'a> {
 
     /// Ends when a waiter has got the lock, or when none needs it any more. `is_held_here`: the waiter before has just got it.
     async fn run(mut self, is_held_here: bool) -> TaskClaim<'a> {
-        let needs_release = !self.waiter.keys.are_several() && self.waiter.options.mode != LockMode::Shared;
-        if is_held_here && needs_release && self.task.acquirer.shared().backend.acquires_with_release() {
+        let needs_release = is_held_here && self.waiter.options.mode != LockMode::Shared;
+        if needs_release && self.task.acquirer.shared().backend.acquires_with_release() {
             self.wait_before_retry(&NotGranted::Busy(None), SHORT_BODY).await;
         }
         self.queue_for_turn();
@@ -339,9 +339,10 @@ impl<'a> Acquisition<'a> {
 
     async fn request(&mut self, queue: Option<QueueRequest>) -> Result<Granted, NotGranted> {
         let (task, sent) = (self.task, self.task.now());
+        let delay = task.with_queue(|queue| queue.position_delay());
         let request = AcquireRequest {
             ttl: self.claim.ttl,
-            waited: sent.since(self.waiter.started()),
+            waited: sent.since(self.waiter.started().plus(delay)),
             queue,
         };
         self.claim.requests += 1;

@@ -16,6 +16,8 @@ use crate::options::LockMode;
 
 /// The time for which a "busy" reply of the backend counts as current.
 const BUSY_REPLY_LIFETIME: Duration = Duration::from_millis(100);
+/// The least limit of a batch after one with refusals.
+const MIN_BATCH_LIMIT: usize = 128;
 
 #[derive(Default)]
 pub(super) struct WaitQueue {
@@ -28,6 +30,11 @@ pub(super) struct WaitQueue {
     has_room: bool,
     /// During a batch, the start of its last waiter. Requests for that one and those before it are on their way.
     batch_end: Option<BootInstant>,
+    /// The most waiters of the next batch. Readers behind the next writer are refused, so if each batch had all of them, a queue with
+    /// many writers would take quadratic time.
+    batch_limit: Option<usize>,
+    /// See [`position_delay`](Self::position_delay).
+    position_delay: Duration,
     /// The time of the last "busy" reply of the backend.
     busy_at: Option<BootInstant>,
     /// The last known holder, and when it was known.
@@ -189,14 +196,28 @@ impl WaitQueue {
     /// Returns at most `room` waiters other than `except`. They stay in the queue. Call [`end_batch`](Self::end_batch) when their
     /// requests have ended.
     pub(super) fn begin_batch(&mut self, except: &Arc<Waiter>, room: usize) -> Vec<Arc<Waiter>> {
+        let room = self.batch_limit.map_or(room, |limit| limit.min(room));
         let others = self.waiters.iter().filter(|waiter| !Arc::ptr_eq(waiter, except));
         let batch: Vec<_> = others.take(room).cloned().collect();
+        self.position_delay = Duration::ZERO;
         self.has_room = (1..room).contains(&batch.len());
         self.batch_end = batch.iter().map(|waiter| waiter.started()).max();
         batch
     }
 
-    pub(super) fn end_batch(&mut self) {
+    /// The time by which the task's next queue position must be younger than its first waiter.
+    ///
+    /// The server computes the age of a call from `waited`, so a request that is delayed in a batch seems younger, and is refused for a
+    /// writer that came just after it. A position with the true age would be before that writer again: each grant would admit one call.
+    pub(super) fn position_delay(&self) -> Duration {
+        self.position_delay
+    }
+
+    /// `admitted`: how many requests of the batch were granted. `refused_after`: how long the first refusal took.
+    pub(super) fn end_batch(&mut self, admitted: usize, refused_after: Option<Duration>) {
+        let is_limited = refused_after.is_some() || self.batch_limit == Some(admitted);
+        self.batch_limit = is_limited.then(|| MIN_BATCH_LIMIT.max(2 * admitted));
+        self.position_delay = refused_after.unwrap_or_default();
         (self.has_room, self.batch_end) = (false, None);
     }
 
@@ -328,21 +349,42 @@ mod tests {
     use crate::options::{CallOptions, DEFAULT_TTL, ResolvedOptions};
     use crate::telemetry::Telemetry;
 
+    /// A queue of waiters that have started one nanosecond apart.
+    fn queue_of(count: u64) -> (WaitQueue, Vec<Arc<Waiter>>) {
+        let (key, mut queue) = (Key::from("k"), WaitQueue::default());
+        let options = ResolvedOptions::new(&CallOptions::retry().shared(), DEFAULT_TTL, None, &key).unwrap();
+        for started in (0..count).map(BootInstant::from_nanos) {
+            let (waiter, _) = Waiter::new(key.clone().into(), options, Telemetry::DISABLED, started);
+            drop(queue.push(Arc::new(waiter)));
+        }
+        let waiters = queue.waiters().cloned().collect();
+        (queue, waiters)
+    }
+
     /// Otherwise a crowd wastes all grants: each batch is for the calls whose wait is nearly over.
     #[test]
     fn a_waiter_whose_request_is_on_its_way_waits_for_the_reply_and_a_later_one_does_not() {
-        let (key, mut queue) = (Key::from("k"), WaitQueue::default());
-        let options = ResolvedOptions::new(&CallOptions::retry().permits(2), DEFAULT_TTL, None, &key).unwrap();
-        let [first, in_batch, later] = [1, 2, 3].map(|nanos| {
-            let started = BootInstant::from_nanos(nanos);
-            let waiter = Arc::new(Waiter::new(key.clone().into(), options, Telemetry::DISABLED, started).0);
-            drop(queue.push(Arc::clone(&waiter)));
-            waiter
-        });
-        let now = BootInstant::from_nanos(4);
+        let ((mut queue, waiters), now) = (queue_of(3), BootInstant::from_nanos(3));
         queue.record_busy(None, now);
-        assert_eq!(queue.begin_batch(&first, 1).len(), 1);
-        assert!(queue.request_last_reply(&in_batch, now).is_some());
-        assert!(queue.request_last_reply(&later, now).is_none());
+        assert_eq!(queue.begin_batch(&waiters[0], 1).len(), 1);
+        assert!(queue.request_last_reply(&waiters[1], now).is_some());
+        assert!(queue.request_last_reply(&waiters[2], now).is_none());
+    }
+
+    #[test]
+    fn after_a_refusal_a_batch_is_twice_what_the_last_one_admitted() {
+        let (mut queue, waiters) = queue_of(1_001);
+        for (size, admitted) in [
+            (1_000, 100),
+            (200, 0),
+            (128, 128),
+            (256, 256),
+            (512, 512),
+            (1_000, 1_000),
+        ] {
+            assert_eq!(queue.begin_batch(&waiters[0], 1_000).len(), size);
+            queue.end_batch(admitted, (admitted < size).then_some(Duration::ZERO));
+        }
+        assert_eq!(queue.batch_limit, None);
     }
 }

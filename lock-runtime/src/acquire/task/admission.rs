@@ -9,7 +9,6 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::{AcquireTask, Acquisition};
 use crate::acquire::attempt::{Attempt, Granted, NotGranted, new_claim};
-use crate::acquire::wait_queue::WaitQueue;
 use crate::acquire::waiter::Waiter;
 use crate::acquire::waiters::{FENCES_PER_GRANT, hand_off_budget};
 use crate::backend::{AcquireRequest, Claim};
@@ -73,7 +72,12 @@ impl Acquisition<'_> {
             },
             Grant::InBatch,
         );
+        let (mut admitted, mut refused_after) = (0, None);
         while let Some((waiter, claim, reply)) = replies.next().await {
+            admitted += usize::from(reply.is_ok());
+            if let Err(NotGranted::Busy(_)) = reply {
+                refused_after.get_or_insert_with(|| task.now().since(granted.granted_at));
+            }
             // After a refusal or a failure the waiter stays in the queue, and the next request finds the reason.
             if let Ok(granted) = reply
                 && !task.grant_to(waiter, &claim, granted, Grant::InBatch)
@@ -81,7 +85,7 @@ impl Acquisition<'_> {
                 task.acquirer.give_up(claim, granted.ttl);
             }
         }
-        task.with_queue(WaitQueue::end_batch);
+        task.with_queue(|queue| queue.end_batch(admitted, refused_after));
         if !self.is_shared() && batch.len() == room {
             // The batch has taken the last permit. In a crowd every request is granted, so overdue waiters get no other last reply.
             let (now, holder) = (task.now(), task.with_queue(|queue| queue.holder(task.now())));

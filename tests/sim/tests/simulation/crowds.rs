@@ -18,6 +18,8 @@ const RTT: Duration = ms(40);
 thread_local! {
     /// How many commands the server of this test has got.
     static COMMANDS: Cell<usize> = const { Cell::new(0) };
+    /// How long that server takes for each word of a script that serves several acquires.
+    static TIME_PER_WORD: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
 const fn ms(count: u64) -> Duration {
@@ -62,6 +64,9 @@ impl Remote {
         let execute = async {
             while let Some((at, command)) = commands.recv().await {
                 sleep_until(at).await;
+                if command.iter().any(|word| word == b"merged") {
+                    sleep(TIME_PER_WORD.get() * command.len() as u32).await;
+                }
                 let mut server = self.server.lock().unwrap();
                 server.handle(session, &command, self.started.elapsed());
                 server.done.clear();
@@ -214,6 +219,34 @@ async fn a_crowd_sends_no_more_first_requests_than_there_are_permits() {
     assert!(refused.into_iter().all(|call| call.unwrap_err().is_conflict()));
     let commands = COMMANDS.get() - before;
     assert!(commands <= 10, "{commands}");
+}
+
+/// The requests of a batch reach the server late, so they seem to have waited less than the writer behind them.
+#[tokio::test(start_paused = true)]
+async fn readers_between_writers_are_admitted_together_also_by_a_busy_server() {
+    const WRITERS: u32 = 4;
+    let [locks, other] = managers(RTT).await;
+    let call = async |number: u32| {
+        let request = |locks| job(locks).wait(ms(60_000));
+        sleep(RTT * 5 + ms(u64::from(number) * 2)).await;
+        if number % 30 == 29 {
+            hold(request(&other), RTT * 3).await
+        } else {
+            hold(request(&locks).shared(), RTT * 5).await
+        }
+    };
+    let first = async {
+        let held = job(&other).run(async {
+            sleep(ms(1_000)).await;
+            TIME_PER_WORD.set(Duration::from_micros(150));
+            Instant::now()
+        });
+        held.await.unwrap()
+    };
+    let (released, holds) = join(first, join_all((0..WRITERS * 30).map(call))).await;
+    let took = holds.into_iter().max().unwrap().1 - released;
+    // The bodies take eight round trips for each writer.
+    assert!(took <= RTT * 18 * WRITERS, "{took:?}");
 }
 
 #[tokio::test(start_paused = true)]
