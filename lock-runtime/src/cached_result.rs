@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use serde_json::json;
 use serde_json::value::RawValue;
 use tokio_util::sync::CancellationToken;
 
@@ -80,7 +81,7 @@ impl ResultSpec {
         ];
         let labels = labels
             .into_iter()
-            .filter_map(|(name, text)| Some((name, serde_json::to_string(text?).ok()?)));
+            .filter_map(|(name, text)| Some((name, json!(text?).to_string())));
         object(labels.chain(value.ok().map(|value| ("value", value.to_string()))))
     }
 
