@@ -50,6 +50,90 @@ async fn an_uncontended_call_takes_the_short_procedure() {
 }
 
 #[tokio::test]
+async fn a_large_batch_has_the_effect_of_its_requests_one_by_one_and_reads_no_whole_table() {
+    let database = TestDatabase::new();
+    let (locks, other) = (connect(&database.url()).await, connect(&database.url()).await);
+    let mut guards = Vec::new();
+    for key in ["plain", "kept", "tied", "awaited", "job", "passed on", "taken"] {
+        guards.push(hold(&locks, key).await);
+    }
+    let transaction = session(&database.url(), "BEGIN").await;
+    tie(&transaction, guards[2].lease()).await.unwrap();
+    spawn(other.lock("awaited").wait(LONG).acquire());
+    until_waiting(&locks, "awaited", 1).await;
+    let release = |key: &str, keep_ms: u32| {
+        let token = database.sql(&format!(
+            "SELECT token FROM distributed_lock.holder WHERE name = 'lock:{key}'"
+        ));
+        format!(
+            r#"{{"do": "release", "names": ["lock:{key}"], "token": "{token}", "keep_ms": {keep_ms}, "namespace": "lock:"}}"#
+        )
+    };
+    let acquire = |names: &str, mode: &str| {
+        let (token, max_holders) = (
+            database.sql("SELECT gen_random_uuid()"),
+            if mode == "exclusive" { 1 } else { 3 },
+        );
+        format!(
+            r#"{{"do": "acquire", "names": [{names}], "token": "{token}", "value": "v", "mode": "{mode}",
+                "max_holders": {max_holders}, "ttl_ms": 600000}}"#
+        )
+    };
+    let requests = [
+        acquire(r#""lock:passed on""#, "exclusive"),
+        release("plain", 0),
+        release("kept", 600_000),
+        release("tied", 0),
+        release("awaited", 0),
+        release("job", 0),
+        release("passed on", 0),
+        acquire(r#""lock:taken""#, "exclusive"),
+        acquire(r#""lock:free""#, "exclusive"),
+        acquire(r#""lock:read""#, "shared"),
+        acquire(r#""lock:pool""#, "permits"),
+        acquire(r#""lock:from", "lock:to""#, "exclusive"),
+        acquire(r#""lock:to""#, "exclusive"),
+    ];
+    // Plans are made while the tables are nearly empty, and are used when they are not.
+    let client = session(&database.url(), "").await;
+    let effect = async |batches: &[String]| {
+        client
+            .batch_execute("BEGIN; SET LOCAL synchronous_commit = off")
+            .await
+            .unwrap();
+        let mut replies = Vec::new();
+        for batch in batches {
+            let apply = "SELECT regexp_replace(reply::text, '[0-9]{4,}', 'N', 'g') FROM jsonb_array_elements(distributed_lock.apply($1::text::jsonb)) reply";
+            let rows = client.query(apply, &[&format!("[{batch}]")]).await.unwrap();
+            replies.extend(rows.iter().map(|row| row.get::<_, String>(0)));
+        }
+        let read = "SELECT sum(pg_stat_get_xact_tuples_returned(oid))::bigint, current_setting('synchronous_commit') \
+            FROM pg_class WHERE relnamespace = 'distributed_lock'::regnamespace";
+        let read = client.query_one(read, &[]).await.unwrap();
+        let state = "SELECT concat(current_setting('distributed_lock.messages', true), \
+            ARRAY(SELECT (name, token, mode, is_released) FROM distributed_lock.holder WHERE name LIKE 'lock:%' ORDER BY 1))";
+        replies.push(client.query_one(state, &[]).await.unwrap().get(0));
+        client.batch_execute("ROLLBACK").await.unwrap();
+        (replies, read.get::<_, i64>(0), read.get::<_, String>(1))
+    };
+    let together = [requests.join(",")];
+    effect(&together).await;
+    database.sql(
+        "INSERT INTO distributed_lock.job (id, namespace, key, job_group, position, payload, state_at, stored_at, due_at, delay_ms, attempts) \
+         SELECT gen_random_uuid(), 'lock:', 'a', CASE WHEN n = 1 THEN '5 lock:job' ELSE n::text END, n, '', now(), now(), now(), 0, 1 \
+         FROM generate_series(1, 5000) n; \
+         INSERT INTO distributed_lock.holder SELECT n, gen_random_uuid(), '', 'exclusive', 1, 1, false, 'infinity' FROM generate_series(1, 5000) n",
+    );
+    let (replies, rows_read, _) = effect(&together).await;
+    assert!((1..1_000).contains(&rows_read), "{rows_read}");
+    assert_eq!(replies, effect(&requests).await.0);
+    // Only grants wait for the disk.
+    let grants: Vec<_> = (0..8).map(|id| acquire(&format!(r#""{id}a""#), "exclusive")).collect();
+    assert_eq!(effect(&[grants.join(",")]).await.2, "on");
+    assert_eq!(effect(&[vec![release("plain", 0); 8].join(",")]).await.2, "off");
+}
+
+#[tokio::test]
 async fn far_from_the_server_a_statement_does_not_wait_for_the_reply_to_the_last_one() {
     let database = TestDatabase::new();
     let proxy = Proxy::with_rtt(database.port(), Duration::from_millis(20));

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{try_join, try_join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -141,7 +141,8 @@ impl Connection {
     pub(super) async fn prepare(&self) -> Result<(), Failure> {
         if !self.is_pooled {
             let prepared = STATEMENTS.map(|(text, types)| self.client.prepare_typed(text, types));
-            let statements = try_join_all(prepared).await.map_err(classify)?;
+            let configured = self.client.batch_execute("SELECT distributed_lock.configure(false)");
+            let (statements, ()) = try_join(try_join_all(prepared), configured).await.map_err(classify)?;
             self.prepared.get_or_init(|| statements);
         }
         Ok(())

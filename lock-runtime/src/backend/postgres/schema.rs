@@ -17,7 +17,7 @@ pub const SCHEMA: &str = concat!(
 );
 
 /// The version that `sql/tables.sql` stores.
-const VERSION: i32 = 5;
+const VERSION: i32 = 6;
 
 /// The beginning of the failure if somebody else has to run [`SCHEMA`].
 pub(super) const NOT_INSTALLED: &str = "the schema `distributed_lock` is missing or too old";
@@ -35,8 +35,8 @@ pub(super) async fn is_current(connection: &Connection) -> Result<bool, Failure>
 }
 
 pub(super) async fn install(connection: &Connection) -> Result<(), Failure> {
-    // The statements of one message are one transaction.
-    let script = format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {SCHEMA}");
+    // The statements of one message are one transaction. The session may have the settings for requests already.
+    let script = format!("RESET ALL; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {SCHEMA}");
     let Err(error) = connection.client.batch_execute(&script).await else {
         return Ok(());
     };

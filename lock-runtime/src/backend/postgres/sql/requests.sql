@@ -19,55 +19,98 @@ BEGIN
   END IF;
 END $$;
 
+-- Gives the session, or the transaction, the settings that `apply` has. A client with a server process of its own calls it once.
+CREATE OR REPLACE FUNCTION distributed_lock.configure(is_local boolean) RETURNS text LANGUAGE sql AS $$
+  SELECT concat(set_config('search_path', 'distributed_lock, pg_temp', is_local), set_config('plan_cache_mode', 'force_generic_plan', is_local),
+    set_config('enable_seqscan', 'off', is_local), set_config('enable_bitmapscan', 'off', is_local), set_config('jit', 'off', is_local),
+    set_config('distributed_lock.is_configured', 'on', is_local))
+$$;
+
 -- As `run`, for a batch that releases one lock, or acquires it exclusively, or does both in this order. The other parameters repeat what
--- `batch` says. PL/pgSQL prepares each expression anew in each transaction, so `run` takes a fifth longer for such a batch.
+-- `batch` says. It leaves all to `run` unless the case is the simplest: no waiter, no job, no tie, no other holder.
+-- PL/pgSQL prepares each expression anew in each transaction, so this has few of them.
 CREATE OR REPLACE PROCEDURE distributed_lock.run_one_lock(
   INOUT batch text, lock_name text, released uuid, lock_namespace text, acquirer uuid, acquirer_value text, lease_ms bigint)
 LANGUAGE plpgsql AS $$
 DECLARE
-  replies text := distributed_lock.apply_uncontended(lock_name, released, lock_namespace, acquirer, acquirer_value, lease_ms);
+  ignored text := concat(
+    CASE WHEN current_setting('distributed_lock.is_configured', true) IS DISTINCT FROM 'on' THEN distributed_lock.configure(true) END,
+    set_config('lock_timeout', '1s', true));
+  replies text;
 BEGIN
-  IF replies IS NULL THEN
-    CALL distributed_lock.run(batch);
-  ELSE
+  IF (CASE WHEN current_setting('transaction_isolation') = 'read committed' THEN pg_try_advisory_xact_lock(1819239275, hashtext(lock_name)) END) THEN
+    IF released IS NOT NULL THEN
+      DELETE FROM holder WHERE ctid = (
+        SELECT ctid FROM holder WHERE name = lock_name AND token = released AND until > clock_timestamp() FOR UPDATE SKIP LOCKED)
+        AND (acquirer IS NULL OR mode = 'exclusive')
+        AND NOT EXISTS (SELECT FROM waiters(lock_name)) AND NOT EXISTS (SELECT FROM job WHERE job_group = group_name(lock_namespace, lock_name))
+      RETURNING '[["done"]]', CASE WHEN acquirer IS NULL THEN set_config('synchronous_commit', 'off', true) END INTO replies, ignored;
+    END IF;
+    IF acquirer IS NOT NULL AND (released IS NULL OR FOUND) THEN
+      INSERT INTO holder
+      SELECT lock_name, acquirer, acquirer_value, 'exclusive', next_fence(low), lease_ms, false, clock_timestamp() + from_ms(lease_ms)
+      FROM (SELECT clock_timestamp() AS started,
+        coalesce((SELECT number FROM horizon WHERE name = lock_name ORDER BY number DESC LIMIT 1), 0) AS low OFFSET 0) h
+      WHERE CASE WHEN released IS NOT NULL THEN true
+        WHEN EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, low)) THEN false
+        WHEN EXISTS (SELECT FROM waiter WHERE is_of(name, number, lock_name, low)) THEN false
+        -- After a slow search, `acquire` moves the horizon.
+        ELSE NOT is_slow_search(started) END
+      RETURNING CASE WHEN released IS NULL THEN '[[' ELSE '[["done",' END || '{"fence":' || fence || '}]]', flush_commit() INTO replies, ignored;
+    END IF;
+  END IF;
+  IF FOUND THEN
     batch := replies;
+  ELSE
+    CALL distributed_lock.run(batch);
   END IF;
 END $$;
 
--- Returns what `run` would. Returns NULL and changes nothing unless the case is the simplest: no waiter, no job, no tie, no other holder.
-CREATE OR REPLACE FUNCTION distributed_lock.apply_uncontended(
-  lock_name text, released uuid, lock_namespace text, acquirer uuid, acquirer_value text, lease_ms bigint)
-RETURNS text LANGUAGE plpgsql
-SET search_path = distributed_lock, pg_temp SET lock_timeout = '1s' SET plan_cache_mode = force_generic_plan
-SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+-- Runs those requests of a large batch that are as simple, in one statement for all releases and two for all acquires. Returns their
+-- replies at their positions. No other request of the batch has their locks, so the order does not matter.
+-- With OFFSET 0, the planner searches an index for each request, and cannot read a whole table to hash it.
+CREATE OR REPLACE FUNCTION distributed_lock.apply_simple(requests jsonb, clock timestamptz) RETURNS jsonb[] LANGUAGE plpgsql
+SET enable_hashjoin = off SET enable_mergejoin = off AS $$
 DECLARE
-  ignored text;
-  started timestamptz;
-  replies text;
+  repeated text[] := ARRAY(SELECT name #>> '{}' FROM jsonb_path_query(requests, '$[*].names[*]') name GROUP BY 1 HAVING count(*) > 1);
+  replies jsonb[] := array_fill(NULL::jsonb, ARRAY[jsonb_array_length(requests)]);
+  place integer;
+  places integer[];
+  highest_horizon bigint;
+  new_fence bigint;
 BEGIN
-  IF current_setting('transaction_isolation') <> 'read committed' THEN
-    RETURN NULL;
+  FOR place IN
+    DELETE FROM holder USING (
+      SELECT r.place, (SELECT ctid FROM holder WHERE name = lock_name AND token = (request->>'token')::uuid AND until > clock
+        FOR UPDATE SKIP LOCKED) AS held
+      FROM (SELECT ordinality AS place, value AS request, value->'names'->>0 AS lock_name
+        FROM jsonb_array_elements(requests) WITH ORDINALITY WHERE value->>'do' = 'release' AND value->'keep_ms' = '0' OFFSET 0) r
+      WHERE lock_name <> ALL (repeated) AND NOT EXISTS (SELECT FROM waiters(lock_name) OFFSET 0)
+        AND NOT EXISTS (SELECT FROM job WHERE job_group = group_name(request->>'namespace', lock_name) OFFSET 0)
+      OFFSET 0) releases
+    WHERE holder.ctid = held RETURNING releases.place
+  LOOP
+    replies[place] := '"done"';
+  END LOOP;
+  SELECT array_agg(a.place), max(low) INTO places, highest_horizon
+  FROM (SELECT ordinality AS place, value->'names'->>0 AS lock_name, clock_timestamp() AS started,
+      coalesce((SELECT number FROM horizon WHERE name = value->'names'->>0 ORDER BY number DESC LIMIT 1), 0) AS low
+    FROM jsonb_array_elements(requests) WITH ORDINALITY
+    WHERE value->>'do' = 'acquire' AND value->>'mode' <> 'permits' AND value->'names'->1 IS NULL AND value->'names'->>0 <> ALL (repeated)
+    OFFSET 0) a
+  WHERE CASE WHEN EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, low) OFFSET 0) THEN false
+    WHEN EXISTS (SELECT FROM waiter WHERE is_of(name, number, lock_name, low) OFFSET 0) THEN false
+    ELSE NOT is_slow_search(started) END;
+  IF places IS NOT NULL THEN
+    new_fence := next_fence(highest_horizon);
+    INSERT INTO holder
+    SELECT request->'names'->>0, (request->>'token')::uuid, request->>'value', request->>'mode', new_fence, (request->'ttl_ms')::bigint, false,
+      clock_timestamp() + from_ms((request->'ttl_ms')::bigint)
+    FROM (SELECT requests->(each_place - 1) AS request FROM unnest(places) each_place OFFSET 0) granted;
+    FOREACH place IN ARRAY places LOOP
+      replies[place] := jsonb_build_object('fence', new_fence);
+    END LOOP;
   END IF;
-  ignored := pg_advisory_xact_lock(1819239275, hashtext(lock_name));
-  IF released IS NOT NULL THEN
-    DELETE FROM holder WHERE ctid = (
-      SELECT ctid FROM holder WHERE name = lock_name AND token = released AND until > clock_timestamp() FOR UPDATE SKIP LOCKED)
-      AND (acquirer IS NULL OR mode = 'exclusive')
-      AND NOT EXISTS (SELECT FROM waiters(lock_name)) AND NOT EXISTS (SELECT FROM job WHERE job_group = group_name(lock_namespace, lock_name));
-    IF acquirer IS NULL OR NOT FOUND THEN
-      RETURN CASE WHEN FOUND AND set_config('synchronous_commit', 'off', true) IS NOT NULL THEN '[["done"]]' END;
-    END IF;
-  END IF;
-  started := clock_timestamp();
-  INSERT INTO holder
-  SELECT lock_name, acquirer, acquirer_value, 'exclusive', next_fence(low), lease_ms, false, clock_timestamp() + from_ms(lease_ms)
-  FROM (SELECT coalesce((SELECT number FROM horizon WHERE name = lock_name ORDER BY number DESC LIMIT 1), 0) AS low OFFSET 0) h
-  WHERE CASE WHEN released IS NOT NULL THEN true
-    WHEN EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, low)) THEN false
-    WHEN EXISTS (SELECT FROM waiter WHERE is_of(name, number, lock_name, low)) THEN false
-    -- After a slow search, `acquire` moves the horizon.
-    ELSE NOT is_slow_search(started) END
-  RETURNING CASE WHEN released IS NULL THEN '[[' ELSE '[["done",' END || '{"fence":' || fence || '}]]', flush_commit() INTO replies, ignored;
   RETURN replies;
 END $$;
 
@@ -97,8 +140,13 @@ BEGIN
     PERFORM pg_advisory_xact_lock(1819239275, hash)
     FROM (SELECT hashtext(name #>> '{}') AS hash FROM jsonb_path_query(requests, '$[*].names[*]') name ORDER BY 1) hashes;
   END IF;
-  FOR i IN 0 .. jsonb_array_length(requests) - 1 LOOP
-    request := requests->i;
+  IF requests->7 IS NOT NULL THEN
+    replies := apply_simple(requests, clock_timestamp());
+    must_flush := to_jsonb(replies) @? '$[*].fence';
+  END IF;
+  FOR i IN 1 .. jsonb_array_length(requests) LOOP
+    CONTINUE WHEN replies[i] IS NOT NULL;
+    request := requests->(i - 1);
     -- Read after the wait, or a lease could be expired when it is granted.
     clock := clock_timestamp();
     -- If a crash loses a release, the lease expires. If it loses a waiter, that one asks again. Neither waits for the disk.
@@ -124,7 +172,7 @@ BEGIN
         ELSE apply_to_jobs(request, clock)
       END;
     END CASE;
-    replies := array_append(replies, reply);
+    replies[i] := reply;
   END LOOP;
   ignored := CASE WHEN must_flush THEN flush_commit() ELSE set_config('synchronous_commit', 'off', true) END;
   RETURN to_jsonb(replies);

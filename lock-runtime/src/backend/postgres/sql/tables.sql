@@ -1,4 +1,4 @@
--- The schema of lock-runtime, version 5. Run all of it in one transaction. You can run it again, also while locks are held.
+-- The schema of lock-runtime, version 6. Run all of it in one transaction. You can run it again, also while locks are held.
 DO $$
 BEGIN
   -- Replicas that start at the same time run this one after the other.
@@ -8,7 +8,7 @@ BEGIN
   END IF;
   -- One row. A program works with this schema if its own version is between `oldest_client` and `version`.
   CREATE TABLE IF NOT EXISTS distributed_lock.version (version integer PRIMARY KEY, oldest_client integer NOT NULL);
-  IF EXISTS (SELECT FROM distributed_lock.version WHERE version > 5) THEN
+  IF EXISTS (SELECT FROM distributed_lock.version WHERE version > 6) THEN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
 
@@ -110,6 +110,6 @@ BEGIN
   END IF;
 
   DELETE FROM distributed_lock.version;
-  INSERT INTO distributed_lock.version VALUES (5, 2);
+  INSERT INTO distributed_lock.version VALUES (6, 2);
 END $$;
 
