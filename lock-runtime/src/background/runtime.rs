@@ -20,6 +20,8 @@ use crate::background::latency::Latency;
 use crate::background::thread::BackgroundThread;
 use crate::background::timer::{DriverGuard, Timer, TimerKey};
 
+// Each call changes the reference count, which must not share a cache line with fields that other threads read.
+#[repr(align(64))]
 pub(crate) struct BackgroundRuntime {
     pub(crate) clock: Clock,
     /// That of the manager's backend.

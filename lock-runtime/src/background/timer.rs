@@ -12,6 +12,8 @@ use crate::mutex::Mutex;
 
 /// An empty timer with room for more entries frees its memory.
 const KEPT_CAPACITY: usize = 1_024;
+/// New entries are sorted after so many, unless the driver wakes before.
+const MAX_UNSORTED: usize = 1_024;
 
 /// `T` is what the driver needs for an entry that is due: a lease, or the waker of a task.
 pub(crate) struct Timer<T> {
@@ -26,6 +28,8 @@ struct TimerState<T> {
     entries: Slab<Entry<T>>,
     /// The times of the entries that have one, in their order.
     times: BTreeSet<(BootInstant, TimerKey)>,
+    /// The last entries, which are not in `times` yet. Under load most are removed before they are sorted.
+    unsorted: Vec<TimerKey>,
     last_id: u64,
     /// The time at which the driver wakes by itself. Removing the first entry does not change it, so that short-lived
     /// entries never wake the driver.
@@ -38,6 +42,7 @@ struct Entry<T> {
     id: u64,
     /// `NEVER`: the entry was due, and waits for its next time.
     at: BootInstant,
+    is_sorted: bool,
     value: T,
 }
 
@@ -54,6 +59,7 @@ impl<T> Default for Timer<T> {
             state: Mutex::new(TimerState {
                 entries: Slab::new(),
                 times: BTreeSet::new(),
+                unsorted: Vec::new(),
                 last_id: 0,
                 next_wake: BootInstant::NEVER,
                 has_driver: false,
@@ -81,8 +87,16 @@ impl<T: Clone> Timer<T> {
             index: state.entries.vacant_key(),
         };
         let value = make(key);
-        state.entries.insert(Entry { id: key.id, at, value });
-        state.times.insert((at, key));
+        state.entries.insert(Entry {
+            id: key.id,
+            at,
+            is_sorted: false,
+            value,
+        });
+        if state.unsorted.len() == MAX_UNSORTED {
+            state.sort();
+        }
+        state.unsorted.push(key);
         self.wake_if_earlier(&mut state, at);
         (key, !std::mem::replace(&mut state.has_driver, true))
     }
@@ -114,7 +128,9 @@ impl<T: Clone> Timer<T> {
         let mut state = self.state();
         state.entry(key)?;
         let entry = state.entries.try_remove(key.index)?;
-        state.times.remove(&(entry.at, key));
+        if entry.is_sorted {
+            state.times.remove(&(entry.at, key));
+        }
         if state.entries.is_empty() && state.entries.capacity() > KEPT_CAPACITY {
             state.entries = Slab::new();
         }
@@ -138,6 +154,7 @@ impl<T: Clone> Timer<T> {
     /// [`update`](Self::update).
     pub(crate) fn take_due(&self, now: BootInstant) -> Vec<T> {
         let mut state = self.state();
+        state.sort();
         let mut due = Vec::new();
         while let Some(&(at, key)) = state.times.first()
             && at <= now
@@ -154,6 +171,7 @@ impl<T: Clone> Timer<T> {
     /// Returns when the driver must wake next, if nothing changes. `now`: when it woke last.
     pub(crate) fn next_wake(&self, now: BootInstant) -> BootInstant {
         let mut state = self.state();
+        state.sort();
         let first = state.times.first().map_or(BootInstant::NEVER, |(at, _)| *at);
         state.next_wake = if state.next_wake > now {
             first.min(state.next_wake)
@@ -188,8 +206,18 @@ impl<T: Clone> Timer<T> {
 }
 
 impl<T> TimerState<T> {
+    fn sort(&mut self) {
+        while let Some(key) = self.unsorted.pop() {
+            if let Some(at) = self.entry(key).map(|entry| entry.at) {
+                self.move_to(key, at);
+            }
+        }
+    }
+
     fn move_to(&mut self, key: TimerKey, at: BootInstant) -> Option<&mut Entry<T>> {
-        let before = std::mem::replace(&mut self.entry(key)?.at, at);
+        let entry = self.entry(key)?;
+        entry.is_sorted = true;
+        let before = std::mem::replace(&mut entry.at, at);
         self.times.remove(&(before, key));
         if at != BootInstant::NEVER {
             self.times.insert((at, key));
@@ -308,7 +336,8 @@ mod tests {
     #[test]
     fn entries_are_due_in_the_order_of_their_times() {
         let timer = Timer::default();
-        for seconds in [3, 1, 2, 4] {
+        // The first of them are sorted by an insert, and the last ones by `take_due`.
+        for seconds in [3, 1].into_iter().chain([4; MAX_UNSORTED]).chain([2, 4]) {
             insert(&timer, seconds);
         }
         assert_eq!(timer.take_due(at(3)), [1, 2, 3]);

@@ -24,6 +24,8 @@ use crate::telemetry;
 const CANCELLED_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Shared by all clones of a manager, and by its leases.
+// Each call changes the reference count, which must not share a cache line with fields that other threads read.
+#[repr(align(64))]
 pub(crate) struct Shared {
     pub(crate) backend: Arc<dyn Backend>,
     /// The prefix of every key.

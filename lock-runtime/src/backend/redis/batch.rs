@@ -495,7 +495,7 @@ fn add_acquires(commands: &mut Pipeline, acquires: &mut Vec<Cmd>) {
 
 /// A command with room for common lengths.
 pub(super) fn command(words: impl redis::ToRedisArgs) -> Cmd {
-    let mut command = Cmd::with_capacity(10, 256);
+    let mut command = Cmd::with_capacity(7, 256);
     command.arg(words);
     command
 }

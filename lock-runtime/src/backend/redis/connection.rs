@@ -32,6 +32,8 @@ pub(in crate::backend) struct Connection {
     pub(super) state: Arc<ConnectionState>,
 }
 
+// Each call changes the reference count, which must not share a cache line with fields that other threads read.
+#[repr(align(64))]
 pub(super) struct ConnectionState {
     multiplexed: MultiplexedConnection,
     batcher: Batcher,
