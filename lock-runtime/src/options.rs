@@ -292,6 +292,8 @@ pub(crate) struct ResolvedOptions {
     pub(crate) caller: Caller,
     /// The call has `once`, and needs no lock if another one stores a result.
     pub(crate) awaits_result: bool,
+    /// The time that the call has spent behind a limit on requests. It counts towards its wait.
+    pub(crate) delay: Duration,
 }
 
 /// How long a call waits.
@@ -439,6 +441,7 @@ impl ResolvedOptions {
             mode,
             caller: Caller::Outside,
             awaits_result: false,
+            delay: Duration::ZERO,
         })
     }
 }

@@ -34,6 +34,9 @@ pub(crate) const AT_ONCE: Duration = Duration::ZERO;
 pub(crate) struct Scripted {
     acquires: Mutex<VecDeque<Reply<Acquired>>>,
     releases: Mutex<VecDeque<Reply<Released>>>,
+    /// The replies to reads of a result.
+    #[cfg(feature = "queue")]
+    pub(crate) recalls: Mutex<VecDeque<Reply<Option<String>>>>,
     /// With their times.
     requests: Mutex<Vec<(Instant, Request)>>,
     /// The number of leases and the timeout of each renewal. Every lease is extended.
@@ -207,7 +210,7 @@ impl Backend for Scripted {
     fn acquire<'a>(
         &'a self,
         claim: &'a Claim,
-        _request: AcquireRequest,
+        _request: &'a AcquireRequest,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Acquired, Failure>> {
         self.record(Request::Acquire(claim.value.text()));
@@ -260,6 +263,12 @@ impl Backend for Scripted {
 
     fn released_by<'a>(&'a self, _claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
         Box::pin(std::future::ready(None))
+    }
+
+    #[cfg(feature = "queue")]
+    fn recall<'a>(&'a self, _name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<Option<String>, Failure>> {
+        let scripted = self.recalls.lock().unwrap().pop_front();
+        Box::pin(reply(scripted, timeout))
     }
 
     fn data_loss_epoch(&self) -> Option<watch::Receiver<u64>> {

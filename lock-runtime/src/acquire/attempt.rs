@@ -127,7 +127,7 @@ impl<'a> Attempt<'a> {
     pub(crate) async fn request(
         &mut self,
         claim: &Claim,
-        request: AcquireRequest,
+        request: &AcquireRequest,
         until: BootInstant,
     ) -> Result<Granted, NotGranted> {
         let (shared, clock) = (self.acquirer.shared(), self.acquirer.clock());
@@ -142,7 +142,7 @@ impl<'a> Attempt<'a> {
             Box::pin(several::acquire(
                 self.acquirer,
                 claim,
-                request,
+                *request,
                 self.busy_key,
                 &self.reserves,
                 &timeout,
@@ -209,7 +209,10 @@ impl<'a> Attempt<'a> {
     /// Counts this acquire as failing, until it gets a reply or is dropped.
     fn record_failure(&mut self, key: &Key, sent: BootInstant, failure: &Failure) {
         // A conflict is no outage, and a permanent failure is reported to the caller.
-        if matches!(failure.kind, FailureKind::Transient | FailureKind::Unconfirmed) {
+        if matches!(
+            failure.kind,
+            FailureKind::Transient | FailureKind::Releasing | FailureKind::Unconfirmed
+        ) {
             let (shared, now) = (self.acquirer.shared(), self.acquirer.clock().now());
             let (since, _) = self
                 .failing

@@ -1,8 +1,8 @@
 //! Acquires a lease: at once, or as a [waiter](waiters) until the lock is free or the wait is over.
 
 pub(crate) mod attempt;
+mod limits;
 pub(crate) mod position;
-mod readers;
 mod reservation;
 mod several;
 pub(crate) mod task;
@@ -26,10 +26,10 @@ use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::runtime::BackgroundRuntime;
 use crate::error::LockError;
-use crate::key::Keys;
+use crate::key::{Key, Keys};
 use crate::lease::keeper::{HandOff, LeaseKeeper};
 use crate::lease::lease_owner::LeaseOwner;
-use crate::options::{LockMode, ResolvedOptions};
+use crate::options::{LockMode, ResolvedOptions, WaitLimits};
 use crate::shared::Shared;
 use crate::telemetry::Telemetry;
 
@@ -85,7 +85,7 @@ impl Acquirer {
             });
         }
         let telemetry = || Telemetry::capture(shared.redact_keys);
-        let started = self.clock().now();
+        let started = self.clock().now().minus(options.delay);
         // The first requests of a crowd would delay those of the call whose turn it is. Other modes may find room.
         let may_skip =
             keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
@@ -99,11 +99,11 @@ impl Acquirer {
         };
         let reader_limit = (options.mode == LockMode::Shared).then(|| {
             self.waiters
-                .readers
-                .semaphore(keys.first().name(), shared.pending_acquires.len())
+                .limits
+                .readers(keys.first().name(), shared.pending_acquires.len())
         });
         let first_request = match reader_limit.flatten() {
-            Some(limit) => Some(Box::pin(self.pass_reader_limit(limit, keys, options, started)).await?),
+            Some(limit) => Some(Box::pin(self.pass_limit(limit, keys.first(), options.wait, started)).await?),
             None => None,
         };
         // A call that may wait gets its queue position before its first request, so that later callers queue behind it.
@@ -141,22 +141,22 @@ impl Acquirer {
         }
     }
 
-    /// Waits for a permit for a reader's first requests. They keep a quarter of the call's time for their replies.
-    async fn pass_reader_limit(
+    /// Waits for a permit for the first requests of a call. They keep a quarter of its time for their replies.
+    pub(crate) async fn pass_limit(
         &self,
         limit: Arc<Semaphore>,
-        keys: &Keys,
-        options: &ResolvedOptions,
+        key: &Key,
+        wait: WaitLimits,
         started: BootInstant,
     ) -> Result<OwnedSemaphorePermit, LockError> {
-        let time = options.wait.backend.map_or(NO_WAIT_TIMEOUT, |wait| wait + REPLY_GRACE);
+        let time = wait.backend.map_or(NO_WAIT_TIMEOUT, |wait| wait + REPLY_GRACE);
         // A shutdown ends the calls before this one, and so this wait.
         let permit = self
             .background()
             .timeout_at(started.plus(time - time / 4), limit.acquire_owned());
         match permit.await {
             Ok(Ok(permit)) => Ok(permit),
-            _ => Err(overloaded().into_lock_error(keys.first())),
+            _ => Err(overloaded().into_lock_error(key)),
         }
     }
 
@@ -215,13 +215,19 @@ impl Acquirer {
         loop {
             // The backend releases the claim of a request that failed, which must not hit the next one.
             let claim = new_claim(self.shared(), keys.clone(), options, false);
-            let not_granted = match attempt.request(&claim, request, replies_until).await {
+            let not_granted = match attempt.request(&claim, &request, replies_until).await {
                 Ok(granted) => {
                     let waited = || granted.granted_at.since(started);
                     let telemetry = telemetry.granted(keys.first(), &self.shared().owner, granted.fences.first, waited);
                     let lease = granted.lease(claim, &options.lease);
                     return LeaseOwner::start(&self.keeper, lease, options.lease, options.caller, telemetry)
                         .ok_or(NotGranted::ShutDown);
+                }
+                // A call that waits can queue behind that claim as behind any other holder.
+                Err(NotGranted::Failed(failure))
+                    if failure.kind == FailureKind::Releasing && options.wait.holder > Some(Duration::ZERO) =>
+                {
+                    NotGranted::Busy(None)
                 }
                 Err(not_granted) => not_granted,
             };

@@ -65,7 +65,7 @@ pub(super) async fn acquire(
     }
     let steps = backend.steps(claim);
     if steps.len() < 2 {
-        return backend.acquire(claim, whole, timeout()).await;
+        return backend.acquire(claim, &whole, timeout()).await;
     }
     in_steps(acquirer, claim, whole, (steps, Refusal::KeepsNone), busy_key, timeout).await
 }
@@ -174,7 +174,7 @@ async fn acquire_each(
     timeout: Duration,
 ) -> Vec<Result<Acquired, Failure>> {
     let backend = &acquirer.shared().backend;
-    join_all(steps.iter().map(|step| backend.acquire(step, request, timeout))).await
+    join_all(steps.iter().map(|step| backend.acquire(step, &request, timeout))).await
 }
 
 /// Returns the index of the reply that counts for the whole claim. `None`: all are grants.

@@ -350,7 +350,7 @@ impl<'a> Acquisition<'a> {
         self.reservation.order().clone_into(&mut self.attempt.reserves);
         let reply = self
             .attempt
-            .request(&self.claim.claim, request, BootInstant::NEVER)
+            .request(&self.claim.claim, &request, BootInstant::NEVER)
             .await;
         self.claim.is_stored = matches!(reply, Ok(_) | Err(NotGranted::Queued(_)));
         match &reply {

@@ -286,7 +286,7 @@ async fn readers(manager: &Arc<ManagerInner>, count: usize) -> Vec<Result<(), Lo
 
 #[tokio::test(start_paused = true)]
 async fn a_crowd_of_readers_sends_its_first_requests_in_waves_and_delays_no_other_key() {
-    const CROWD: usize = 3 * readers::MAX_FIRST_REQUESTS;
+    const CROWD: usize = 3 * limits::MAX_READER_REQUESTS;
     let replies = (0..=CROWD).map(|_| (ms(100), Ok(granted())));
     let (backend, manager) = Scripted::default().acquires(replies).manager();
     let began = Instant::now();
@@ -306,15 +306,70 @@ async fn a_crowd_of_readers_sends_its_first_requests_in_waves_and_delays_no_othe
     assert!(results.iter().all(Result::is_ok));
     assert_eq!(other, ms(150));
     let at_once = backend.acquired(began).into_iter().filter(|sent| *sent == 0).count();
-    assert_eq!(at_once, 2 * readers::MAX_FIRST_REQUESTS);
+    assert_eq!(at_once, 2 * limits::MAX_READER_REQUESTS);
 }
 
 #[tokio::test(start_paused = true)]
 async fn readers_behind_a_full_limit_notice_a_hanging_backend_in_time() {
     let (backend, manager) = Scripted::default().manager();
     let began = Instant::now();
-    let results = readers(&manager, 2 * readers::MAX_FIRST_REQUESTS + 10).await;
+    let results = readers(&manager, 2 * limits::MAX_READER_REQUESTS + 10).await;
     assert!(results.into_iter().all(|result| result.unwrap_err().is_unavailable()));
     assert_eq!(began.elapsed(), NO_WAIT_TIMEOUT);
-    assert_eq!(backend.acquired(began).len(), 2 * readers::MAX_FIRST_REQUESTS);
+    assert_eq!(backend.acquired(began).len(), 2 * limits::MAX_READER_REQUESTS);
+}
+
+/// Starts so many calls with `once` at once. Returns the result of each, and when it came.
+#[cfg(feature = "queue")]
+async fn once_calls(manager: Arc<ManagerInner>, count: usize) -> Vec<(Result<u8, LockError>, Duration)> {
+    let (locks, began) = (crate::LockManager(manager), Instant::now());
+    let call = async |id: usize| {
+        let output = locks
+            .lock(id.to_string())
+            .wait(ms(3_000))
+            .run_once(LONG, async { Ok::<u8, ()>(0) })
+            .await;
+        (output.map(Result::unwrap), began.elapsed())
+    };
+    futures_util::future::join_all((0..count).map(call)).await
+}
+
+#[cfg(feature = "queue")]
+#[tokio::test(start_paused = true)]
+async fn a_crowd_of_calls_with_once_reads_its_results_in_waves() {
+    const CROWD: usize = 3 * limits::MAX_RESULT_READS;
+    let (backend, manager) = Scripted::default().manager();
+    let cached = (0..CROWD).map(|_| (ms(150), Ok(Some(r#"{"value":7}"#.to_owned()))));
+    backend.recalls.lock().unwrap().extend(cached);
+    for (index, (output, took)) in once_calls(manager, CROWD).await.into_iter().enumerate() {
+        let wave = 1 + index / limits::MAX_RESULT_READS;
+        assert_eq!((output.unwrap(), took), (7, ms(150 * wave as u64)));
+    }
+    assert_eq!(backend.requests(), []);
+}
+
+#[cfg(feature = "queue")]
+#[tokio::test(start_paused = true)]
+async fn the_time_behind_the_limit_on_reads_counts_towards_the_timeout_of_a_call() {
+    let (backend, manager) = Scripted::default().manager();
+    let slow = (0..limits::MAX_RESULT_READS).map(|_| (ms(2_000), Ok(None)));
+    backend.recalls.lock().unwrap().extend(slow);
+    for (output, took) in once_calls(manager, 3 * limits::MAX_RESULT_READS).await {
+        assert!(output.unwrap_err().is_unavailable());
+        assert!(took < ms(4_000), "{took:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pending_release_of_this_process_is_a_conflict_only_for_a_call_that_waits() {
+    let releasing =
+        || Scripted::default().acquires((0..1_000).map(|_| (ms(5), failed(FailureKind::Releasing, Applied::No))));
+    assert!(call(releasing(), &waiting(ms(1))).await.0.unwrap_err().is_conflict());
+    assert!(
+        call(releasing(), &CallOptions::skip())
+            .await
+            .0
+            .unwrap_err()
+            .is_unavailable()
+    );
 }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::acquire::readers::ReaderLimits;
+use crate::acquire::limits::FirstRequestLimits;
 use crate::acquire::turns::Turns;
 use crate::acquire::wait_queue::{WaitQueue, Wake};
 use crate::acquire::waiter::Waiter;
@@ -39,7 +39,7 @@ pub(crate) struct Waiters {
     /// Sorted, because that costs less than a hash while there are few, and so that a simulated run can be repeated.
     by_name: Mutex<BTreeMap<String, WaitQueue>>,
     pub(super) turns: Turns,
-    pub(super) readers: ReaderLimits,
+    pub(crate) limits: FirstRequestLimits,
 }
 
 /// Names the queue of a call. Calls wait in one queue if they want the same locks in the same mode. For most, this is the name of
@@ -136,11 +136,11 @@ fn check_open(waiter: &Waiter, shared: &Shared) -> Result<(), LockError> {
 }
 
 impl HandOff for Waiters {
-    fn hand_off(self: Arc<Self>, lease: &LeaseInner, keeper: &Arc<LeaseKeeper>, loss: Option<LostReason>) -> bool {
+    fn hand_off(&self, lease: &LeaseInner, keeper: &Arc<LeaseKeeper>, loss: Option<LostReason>) -> bool {
         let HandOffBudget { left, until, .. } = lease.hand_offs;
-        let now = lease.clock.now();
-        let may_hand_off = left > 0
-            && loss.is_none()
+        // Most leases have no waiters, and need no look at the clock.
+        let now = if left > 0 { lease.clock.now() } else { until };
+        let may_hand_off = loss.is_none()
             && now < until
             && lease.options.hold_at_least.is_none()
             && !lease.shared.is_closed_to(Caller::Outside);

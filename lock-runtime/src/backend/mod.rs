@@ -282,6 +282,12 @@ impl Failure {
         Self::new(FailureKind::Transient, Applied::No, reason)
     }
 
+    /// The lock is taken by a claim under which no body runs, so a call with `"skip"` must not take that for a conflict.
+    fn releasing() -> Self {
+        let reason = "an earlier request of this process has locked the key, and its release has no reply yet";
+        Self::new(FailureKind::Releasing, Applied::No, reason)
+    }
+
     /// Nothing was applied, and nothing will be until somebody changes the settings.
     pub(crate) fn permanent(reason: impl Into<String>) -> Self {
         Self::new(FailureKind::Permanent, Applied::No, reason)
@@ -311,13 +317,15 @@ impl Failure {
     pub(crate) fn into_lock_error(self, key: &Key) -> LockError {
         match self.kind {
             FailureKind::WrongType => LockError::WrongType { key: key.clone() },
-            FailureKind::Transient | FailureKind::Split | FailureKind::Unconfirmed | FailureKind::Permanent => {
-                LockError::Unavailable {
-                    key: Some(key.clone()),
-                    reason: self.reason,
-                    source: self.source,
-                }
-            }
+            FailureKind::Transient
+            | FailureKind::Releasing
+            | FailureKind::Split
+            | FailureKind::Unconfirmed
+            | FailureKind::Permanent => LockError::Unavailable {
+                key: Some(key.clone()),
+                reason: self.reason,
+                source: self.source,
+            },
         }
     }
 }
@@ -326,6 +334,8 @@ impl Failure {
 pub(crate) enum FailureKind {
     /// The backend cannot be reached, or refuses at present. Another attempt may succeed.
     Transient,
+    /// A claim that this manager has given up still has the lock. Its release is on its way, so another attempt may succeed.
+    Releasing,
     /// The servers' votes were split between several claims. Another attempt may succeed.
     Split,
     /// Too few replicas confirmed the lease in time, and it was released. Another attempt may succeed; it takes as
@@ -488,7 +498,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
     fn acquire<'a>(
         &'a self,
         claim: &'a Claim,
-        request: AcquireRequest,
+        request: &'a AcquireRequest,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Acquired, Failure>>;
 

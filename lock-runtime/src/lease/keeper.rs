@@ -14,6 +14,8 @@ use crate::lease::timer::LeaseTimer;
 use crate::metrics::HoldEnd;
 use crate::shared::Shared;
 
+// Each call changes the reference count, which must not share a cache line with fields that other threads read.
+#[repr(align(64))]
 pub(crate) struct LeaseKeeper {
     pub(crate) shared: Arc<Shared>,
     pub(crate) background: Arc<BackgroundRuntime>,
@@ -25,7 +27,7 @@ pub(crate) struct LeaseKeeper {
 pub(crate) trait HandOff: Send + Sync {
     /// Hands the lease to the next waiter. False: the caller must release it. `loss`: why the lease must not be handed
     /// off.
-    fn hand_off(self: Arc<Self>, lease: &LeaseInner, keeper: &Arc<LeaseKeeper>, loss: Option<LostReason>) -> bool;
+    fn hand_off(&self, lease: &LeaseInner, keeper: &Arc<LeaseKeeper>, loss: Option<LostReason>) -> bool;
 }
 
 impl Drop for LeaseKeeper {
@@ -95,7 +97,7 @@ impl LeaseKeeper {
         let loss = lost.or_else(|| self.leases.may_be_lost(lease).then_some(LostReason::Missing));
         let pending = if let Some(storing) = release::start_with_result(lease, &self.background, lost) {
             storing
-        } else if Arc::clone(&self.next_holder).hand_off(lease, self, loss) {
+        } else if self.next_holder.hand_off(lease, self, loss) {
             PendingRelease::Done(ReleaseOutcome::Released)
         } else {
             release::start(lease, &self.background, lost)

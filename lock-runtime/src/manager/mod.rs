@@ -56,6 +56,8 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(4);
 pub struct LockManager(pub(crate) Arc<ManagerInner>);
 
 /// Shared by all clones of a manager, but not by its leases.
+// Each call changes the reference count, which must not share a cache line with fields that other threads read.
+#[repr(align(64))]
 pub(crate) struct ManagerInner {
     pub(crate) shared: Arc<Shared>,
     clock_source: ClockSource,
@@ -233,14 +235,16 @@ impl LockManager {
 
     /// Starts to acquire a lock. A re-entrant call joins the surrounding lease. Call it in the caller's first poll.
     pub(crate) fn acquire(&self, keys: impl Into<Keys>, options: &CallOptions) -> PendingAcquire {
-        self.acquire_unless(keys.into(), options, None::<Pending<LockError>>)
+        self.acquire_unless(keys.into(), options, Duration::ZERO, None::<Pending<LockError>>)
     }
 
-    /// As [`acquire`](Self::acquire), but gives up when `result` ends, and returns its output as the error.
+    /// As [`acquire`](Self::acquire), but gives up when `result` ends, and returns its output as the error. `delay`: how much of
+    /// its time the call has spent already.
     fn acquire_unless<E: From<LockError> + Send + 'static>(
         &self,
         mut keys: Keys,
         options: &CallOptions,
+        delay: Duration,
         result: Option<impl Future<Output = E> + Send + 'static>,
     ) -> BoxFuture<'static, Result<LeaseOwner, E>> {
         let shared = &self.0.shared;
@@ -264,7 +268,7 @@ impl LockManager {
             };
             return Box::pin(ready(joined.map_err(E::from)));
         }
-        (resolved.caller, resolved.awaits_result) = (caller, result.is_some());
+        (resolved.caller, resolved.awaits_result, resolved.delay) = (caller, result.is_some(), delay);
         let manager = Arc::clone(&self.0);
         let (lock, on_conflict) = (resolved.lease.metrics, options.on_conflict);
         // Unconstrained, because tokio's channels may never become ready when another executor polls this inside one

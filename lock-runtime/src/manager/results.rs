@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use serde_json::value::RawValue;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::unconstrained;
 
 use crate::backend::retry::retry;
@@ -20,7 +21,7 @@ use crate::lease::lease_owner::LeaseOwner;
 use crate::lease::run::{run_while_held, wait_released};
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
 use crate::metrics::LockMetrics;
-use crate::options::{CallOptions, Caller, MAX_DURATION};
+use crate::options::{CallOptions, Caller, MAX_DURATION, WaitLimits};
 
 /// The time that a call waits for its first read of the result before it asks for the lock, too.
 const FIRST_LOOK_TIMEOUT: Duration = Duration::from_millis(200);
@@ -118,6 +119,19 @@ impl LockManager {
         Ok(outcome)
     }
 
+    /// Returns a permit for the first read of a result, and how long the call has waited for it.
+    async fn permit_to_read(&self, key: &Key, wait: WaitLimits) -> Result<(OwnedSemaphorePermit, Duration), LockError> {
+        let acquirer = self.0.acquirer(key)?;
+        let limit = || Arc::clone(&acquirer.waiters.limits.result_reads);
+        if let Ok(permit) = limit().try_acquire_owned() {
+            return Ok((permit, Duration::ZERO));
+        }
+        let clock = acquirer.keeper.background.clock;
+        let started = clock.now();
+        let permit = unconstrained(acquirer.pass_limit(limit(), key, wait, started)).await?;
+        Ok((permit, clock.now().since(started)))
+    }
+
     async fn find_or_acquire(
         &self,
         key: &Key,
@@ -127,12 +141,14 @@ impl LockManager {
         let wait = self.0.shared.resolve_options(options, key)?.wait;
         let (shared, mut named) = (&self.0.shared, key.clone());
         shared.add_namespace(&mut named)?;
+        let (permit, mut delay) = self.permit_to_read(&named, wait).await?;
         let waiter = shared.result_waiters.subscribe(named.name());
         if shared.is_closed_to(Caller::InBody) {
             return Err(LockError::ShutDown { key: Some(key.clone()) });
         }
         let (backend, name) = (Arc::clone(&shared.backend), named.name().to_owned());
         let mut first_look = Box::pin(unconstrained(async move {
+            let _permit = permit;
             backend.recall(&name, REPLY_TIMEOUT).await.ok().flatten()
         }));
         let patience = Deadline::after(background, background.latency.at_least(FIRST_LOOK_TIMEOUT));
@@ -141,7 +157,10 @@ impl LockManager {
             Ok(None) => None,
             Err(_) => Some(first_look),
         };
-        let deadline = Deadline::after(background, wait.backend.unwrap_or(INSPECT_TIMEOUT));
+        let deadline = Deadline::after(
+            background,
+            wait.backend.unwrap_or(INSPECT_TIMEOUT).saturating_sub(delay),
+        );
         let timeout = || {
             deadline
                 .left()
@@ -159,7 +178,8 @@ impl LockManager {
                     record = announced => NotAcquired::Record(record),
                 }
             };
-            let mut owner = match self.acquire_unless(key.clone().into(), &options, Some(found)).await {
+            let acquire = self.acquire_unless(key.clone().into(), &options, std::mem::take(&mut delay), Some(found));
+            let mut owner = match acquire.await {
                 Ok(owner) => owner,
                 Err(NotAcquired::Record(record)) => return Ok(Found::Record(record)),
                 Err(NotAcquired::Error(error)) if error.is_conflict() => {

@@ -176,9 +176,11 @@ impl JobStoreClient {
                 "a key of the queue, `{}:…`, holds a value of another type; it was left alone",
                 self.store.channel()
             ),
-            FailureKind::Transient | FailureKind::Split | FailureKind::Unconfirmed | FailureKind::Permanent => {
-                failure.reason
-            }
+            FailureKind::Transient
+            | FailureKind::Releasing
+            | FailureKind::Split
+            | FailureKind::Unconfirmed
+            | FailureKind::Permanent => failure.reason,
         };
         LockError::Unavailable {
             key,

@@ -140,7 +140,7 @@ impl AcquireTask {
             ..AcquireRequest::new(waiter.options.lease.ttl)
         };
         let mut attempt = Attempt::new(&self.acquirer, Caller::InBody);
-        let reply = attempt.request(&claim, request, BootInstant::NEVER).await;
+        let reply = attempt.request(&claim, &request, BootInstant::NEVER).await;
         (waiter, claim, reply)
     }
 

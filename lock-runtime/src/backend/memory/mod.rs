@@ -106,11 +106,11 @@ impl Backend for MemoryBackend {
     fn acquire<'a>(
         &'a self,
         claim: &'a Claim,
-        request: AcquireRequest,
+        request: &'a AcquireRequest,
         _timeout: Duration,
     ) -> BoxFuture<'a, Result<Acquired, Failure>> {
         let now = Clock::for_caller().now();
-        ready(Ok(self.store.acquire(claim, request, now)))
+        ready(Ok(self.store.acquire(claim, *request, now)))
     }
 
     fn renew<'a>(

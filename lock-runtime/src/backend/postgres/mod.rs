@@ -275,10 +275,9 @@ impl AcquireGuard<'_> {
             .and_then(|reply| read_acquired(&reply, self.claim, self.request).ok_or_else(error::unreadable_reply))
             .inspect_err(|failure| self.give_up(failure.applied))?;
         match &acquired {
-            // No body runs under that claim, so a call with `"skip"` must not take this for a conflict.
-            Acquired::Busy(Some(holder)) if self.backend.database.releases.is_released(holder.value.as_bytes()) => Err(
-                Failure::transient("a request without a reply has locked the key, and its release is on its way"),
-            ),
+            Acquired::Busy(Some(holder)) if self.backend.database.releases.is_released(holder.value.as_bytes()) => {
+                Err(Failure::releasing())
+            }
             _ => Ok(acquired),
         }
     }
@@ -356,14 +355,14 @@ impl Backend for PostgresBackend {
     fn acquire<'a>(
         &'a self,
         claim: &'a Claim,
-        request: AcquireRequest,
+        request: &'a AcquireRequest,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Acquired, Failure>> {
         self.database.sweep_if_due();
         let mut guard = AcquireGuard {
             backend: self,
             claim,
-            request,
+            request: *request,
             pending: None,
         };
         Box::pin(async move { guard.send(timeout).await })

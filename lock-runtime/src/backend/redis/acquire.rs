@@ -80,9 +80,8 @@ impl RedisBackend {
             Ok(_) | Err(_) => *in_flight = InFlight::Nothing,
         }
         match reply {
-            // Another attempt will succeed soon.
             Ok(Acquired::Busy(Some(holder))) if self.0.releases.is_released(holder.value.as_bytes()) => {
-                Err(Failure::transient("the last release of this lock has no reply yet"))
+                Err(Failure::releasing())
             }
             reply => reply,
         }
@@ -115,14 +114,17 @@ impl RedisBackend {
                     reply => Some(reply?),
                 }
             }
-            None => match self.connection(claim.name(), deadline).await? {
-                Some(connection) if connection.has_plain_commands() => {
-                    *in_flight = InFlight::On(connection.clone());
-                    self.acquire_by_commands(&connection, claim, request.ttl, deadline, &mut may_hold_lock)
-                        .await?
+            None => {
+                let connection = self.connection(claim.name(), deadline).await?;
+                match connection.filter(Connection::has_plain_commands) {
+                    Some(connection) => {
+                        *in_flight = InFlight::On(connection.clone());
+                        self.acquire_by_commands(&connection, claim, request.ttl, deadline, &mut may_hold_lock)
+                            .await?
+                    }
+                    None => None,
                 }
-                _ => None,
-            },
+            }
         };
         if let Some(acquired) = decided {
             return Ok(acquired);

@@ -332,10 +332,10 @@ impl Backend for RedisBackend {
     fn acquire<'a>(
         &'a self,
         claim: &'a Claim,
-        request: AcquireRequest,
+        request: &'a AcquireRequest,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Acquired, Failure>> {
-        Box::pin(async move { self.acquire(claim, &request, timeout).await })
+        Box::pin(self.acquire(claim, request, timeout))
     }
 
     fn renew<'a>(

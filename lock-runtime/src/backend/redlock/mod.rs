@@ -181,7 +181,7 @@ impl Backend for RedlockBackend {
     fn acquire<'a>(
         &'a self,
         claim: &'a Claim,
-        request: AcquireRequest,
+        request: &'a AcquireRequest,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Acquired, Failure>> {
         Box::pin(self.0.acquire(claim, request.ttl, timeout))

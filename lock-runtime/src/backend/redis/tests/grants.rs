@@ -106,7 +106,7 @@ async fn blocks_of_fences_never_overlap() {
     let plain = Backend::acquire(
         &third.backend,
         &third.claim,
-        AcquireRequest {
+        &AcquireRequest {
             queue,
             ..AcquireRequest::new(ttl)
         },

@@ -122,7 +122,7 @@ async fn acquire(backend: &RedisBackend, claim: &Claim, queue: QueueRequest) -> 
     Backend::acquire(
         backend,
         claim,
-        AcquireRequest {
+        &AcquireRequest {
             queue,
             ..AcquireRequest::new(ttl)
         },

@@ -194,7 +194,7 @@ async fn a_lock_of_another_type_is_an_error_for_waiters_too() {
     let reply = Backend::acquire(
         &process.backend,
         &process.claim,
-        AcquireRequest {
+        &AcquireRequest {
             queue,
             ..AcquireRequest::new(ttl)
         },
