@@ -4,24 +4,106 @@
 //! others need. A call that waits here has made nothing yet.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::backend::Failure;
+use crate::backend::backlog::overloaded;
+use crate::background::clock::BootInstant;
+use crate::background::runtime::BackgroundRuntime;
 use crate::mutex::Mutex;
 
 /// For each lock. More than a connection has in flight, so that a single burst is no slower for it. The unit tests need no crowd of that
 /// size.
 pub(super) const MAX_READER_REQUESTS: usize = if cfg!(test) { 256 } else { 8_192 };
-/// For all locks. As many as a connection has acquires in flight: more reads would only add to its backlog.
+/// For all locks. That allows 25,000 calls a second at a round-trip time of 80 ms, about what two cores can make.
 #[cfg(feature = "queue")]
-pub(super) const MAX_RESULT_READS: usize = MAX_READER_REQUESTS / 2;
+pub(super) const MAX_RESULT_READS: usize = MAX_READER_REQUESTS / 4;
+
+/// If no call passes a limit for so long, the cause is not overload: the server is away, or the calls with the permits are not polled.
+const STUCK_AFTER: Duration = Duration::from_millis(500);
+
+pub(crate) struct Limit {
+    capacity: usize,
+    /// Closed and replaced when the limit is stuck.
+    permits: Mutex<Arc<Semaphore>>,
+    /// Counts the calls that have waited for a permit and got it.
+    passed: AtomicU64,
+    /// A task runs [`watch`](Self::watch).
+    is_watched: AtomicBool,
+}
+
+/// Keeps the limit of a lock alive, too.
+pub(crate) struct Permit {
+    _permit: OwnedSemaphorePermit,
+    _limit: Arc<Limit>,
+}
+
+impl Limit {
+    fn new(capacity: usize) -> Arc<Self> {
+        Arc::new(Self {
+            capacity,
+            permits: Mutex::new(Arc::new(Semaphore::new(capacity))),
+            passed: AtomicU64::new(0),
+            is_watched: AtomicBool::new(false),
+        })
+    }
+
+    fn permits(&self) -> Arc<Semaphore> {
+        Arc::clone(&self.permits.lock())
+    }
+
+    pub(crate) fn try_pass(self: &Arc<Self>) -> Option<Permit> {
+        Some(Permit {
+            _permit: self.permits().try_acquire_owned().ok()?,
+            _limit: Arc::clone(self),
+        })
+    }
+
+    /// Waits for a permit, and sheds the call at `until`. `None`: the limit was stuck, and the call goes on without one.
+    pub(super) async fn pass(
+        self: Arc<Self>,
+        background: &BackgroundRuntime,
+        until: BootInstant,
+    ) -> Result<Option<Permit>, Failure> {
+        if let Some(permit) = self.try_pass() {
+            return Ok(Some(permit));
+        }
+        if !self.is_watched.swap(true, Ordering::AcqRel) {
+            background.spawn(Arc::clone(&self).watch(background.latency.at_least(STUCK_AFTER)));
+        }
+        let permit = background.timeout_at(until, self.permits().acquire_owned()).await;
+        self.passed.fetch_add(u64::from(permit.is_ok()), Ordering::Relaxed);
+        Ok(permit.map_err(|_| overloaded())?.ok().map(|permit| Permit {
+            _permit: permit,
+            _limit: self,
+        }))
+    }
+
+    /// Lets all calls through when none has passed for one `interval`. That also happens when none waits any more.
+    async fn watch(self: Arc<Self>, interval: Duration) {
+        loop {
+            let before = self.passed.load(Ordering::Relaxed);
+            tokio::time::sleep(interval).await;
+            if self.passed.load(Ordering::Relaxed) == before {
+                break;
+            }
+        }
+        // First, so that a call which waits for the new semaphore starts another task.
+        self.is_watched.store(false, Ordering::Release);
+        let stuck = std::mem::replace(&mut *self.permits.lock(), Arc::new(Semaphore::new(self.capacity)));
+        stuck.close();
+    }
+}
 
 pub(crate) struct FirstRequestLimits {
-    readers: Mutex<HashMap<String, Weak<Semaphore>>>,
+    readers: Mutex<HashMap<String, Weak<Limit>>>,
     /// A call with `once` has a permit during its first read of the result, and never while it waits for a lock.
     #[cfg(feature = "queue")]
-    pub(crate) result_reads: Arc<Semaphore>,
+    pub(crate) result_reads: Arc<Limit>,
 }
 
 impl Default for FirstRequestLimits {
@@ -29,29 +111,29 @@ impl Default for FirstRequestLimits {
         Self {
             readers: Mutex::default(),
             #[cfg(feature = "queue")]
-            result_reads: Arc::new(Semaphore::new(MAX_RESULT_READS)),
+            result_reads: Limit::new(MAX_RESULT_READS),
         }
     }
 }
 
 impl FirstRequestLimits {
-    /// Returns the semaphore that a reader must pass. `None`: the whole manager has few acquires pending.
-    pub(super) fn readers(&self, name: &str, pending_acquires: usize) -> Option<Arc<Semaphore>> {
+    /// Returns the limit that a reader must pass. `None`: the whole manager has few acquires pending.
+    pub(super) fn readers(&self, name: &str, pending_acquires: usize) -> Option<Arc<Limit>> {
         if pending_acquires < MAX_READER_REQUESTS {
             return None;
         }
         let mut by_name = self.readers.lock();
-        if let Some(semaphore) = by_name.get(name).and_then(Weak::upgrade) {
-            return Some(semaphore);
+        if let Some(limit) = by_name.get(name).and_then(Weak::upgrade) {
+            return Some(limit);
         }
         // Before the map grows, so the cost for each call is constant.
         if by_name.len() == by_name.capacity() {
-            by_name.retain(|_, semaphore| semaphore.strong_count() > 0);
+            by_name.retain(|_, limit| limit.strong_count() > 0);
             let len = by_name.len();
             by_name.reserve(len);
         }
-        let semaphore = Arc::new(Semaphore::new(MAX_READER_REQUESTS));
-        by_name.insert(name.to_owned(), Arc::downgrade(&semaphore));
-        Some(semaphore)
+        let limit = Limit::new(MAX_READER_REQUESTS);
+        by_name.insert(name.to_owned(), Arc::downgrade(&limit));
+        Some(limit)
     }
 }

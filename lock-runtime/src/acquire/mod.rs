@@ -1,7 +1,7 @@
 //! Acquires a lease: at once, or as a [waiter](waiters) until the lock is free or the wait is over.
 
 pub(crate) mod attempt;
-mod limits;
+pub(crate) mod limits;
 pub(crate) mod position;
 mod reservation;
 mod several;
@@ -14,13 +14,13 @@ pub(crate) mod waiters;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 
 use crate::acquire::attempt::{Attempt, NotGranted, new_claim};
+use crate::acquire::limits::{Limit, Permit};
 use crate::acquire::position::{QueuePosition, REPLY_GRACE};
 use crate::acquire::waiter::Waiter;
 use crate::acquire::waiters::Waiters;
-use crate::backend::backlog::overloaded;
 use crate::backend::{AcquireRequest, BoxFuture, FailureKind};
 use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::{BootInstant, Clock};
@@ -103,7 +103,7 @@ impl Acquirer {
                 .readers(keys.first().name(), shared.pending_acquires.len())
         });
         let first_request = match reader_limit.flatten() {
-            Some(limit) => Some(Box::pin(self.pass_limit(limit, keys.first(), options.wait, started)).await?),
+            Some(limit) => Box::pin(self.pass_limit(limit, keys.first(), options.wait, started)).await?,
             None => None,
         };
         // A call that may wait gets its queue position before its first request, so that later callers queue behind it.
@@ -141,23 +141,19 @@ impl Acquirer {
         }
     }
 
-    /// Waits for a permit for the first requests of a call. They keep a quarter of its time for their replies.
+    /// Waits for a permit for the first requests of a call. They keep some of its time for their replies, but none of its `wait`.
     pub(crate) async fn pass_limit(
         &self,
-        limit: Arc<Semaphore>,
+        limit: Arc<Limit>,
         key: &Key,
         wait: WaitLimits,
         started: BootInstant,
-    ) -> Result<OwnedSemaphorePermit, LockError> {
+    ) -> Result<Option<Permit>, LockError> {
         let time = wait.backend.map_or(NO_WAIT_TIMEOUT, |wait| wait + REPLY_GRACE);
         // A shutdown ends the calls before this one, and so this wait.
-        let permit = self
-            .background()
-            .timeout_at(started.plus(time - time / 4), limit.acquire_owned());
-        match permit.await {
-            Ok(Ok(permit)) => Ok(permit),
-            _ => Err(overloaded().into_lock_error(key)),
-        }
+        let until = started.plus(time - REPLY_GRACE.min(time / 4));
+        let passed = limit.pass(self.background(), until).await;
+        passed.map_err(|failure| failure.into_lock_error(key))
     }
 
     /// Waits while too many calls of this process wait for one of `keys`. Keep the permit for the rest of the wait.

@@ -316,7 +316,7 @@ async fn readers_behind_a_full_limit_notice_a_hanging_backend_in_time() {
     let results = readers(&manager, 2 * limits::MAX_READER_REQUESTS + 10).await;
     assert!(results.into_iter().all(|result| result.unwrap_err().is_unavailable()));
     assert_eq!(began.elapsed(), NO_WAIT_TIMEOUT);
-    assert_eq!(backend.acquired(began).len(), 2 * limits::MAX_READER_REQUESTS);
+    assert_eq!(backend.acquired(began).len(), 2 * limits::MAX_READER_REQUESTS + 10);
 }
 
 /// Starts so many calls with `once` at once. Returns the result of each, and when it came.
@@ -352,11 +352,36 @@ async fn a_crowd_of_calls_with_once_reads_its_results_in_waves() {
 #[tokio::test(start_paused = true)]
 async fn the_time_behind_the_limit_on_reads_counts_towards_the_timeout_of_a_call() {
     let (backend, manager) = Scripted::default().manager();
-    let slow = (0..limits::MAX_RESULT_READS).map(|_| (ms(2_000), Ok(None)));
+    let slow = (0..10 * limits::MAX_RESULT_READS).map(|_| (ms(400), Ok(None)));
     backend.recalls.lock().unwrap().extend(slow);
-    for (output, took) in once_calls(manager, 3 * limits::MAX_RESULT_READS).await {
+    for (output, took) in once_calls(manager, 10 * limits::MAX_RESULT_READS).await {
         assert!(output.unwrap_err().is_unavailable());
-        assert!(took < ms(4_000), "{took:?}");
+        assert!((ms(3_000)..ms(4_000)).contains(&took), "{took:?}");
+    }
+}
+
+#[cfg(feature = "queue")]
+#[tokio::test(start_paused = true)]
+async fn neither_a_crowd_on_one_key_nor_calls_that_are_not_polled_block_a_call_with_once() {
+    const CROWD: usize = 3 * limits::MAX_RESULT_READS;
+    for (keys, expected) in [(1, ms(10)), (CROWD, ms(510))] {
+        let (backend, manager) = Scripted::default().manager();
+        let cached = (0..=CROWD).map(|_| (ms(10), Ok(Some(r#"{"value":7}"#.to_owned()))));
+        backend.recalls.lock().unwrap().extend(cached);
+        let locks = crate::LockManager(Arc::clone(&manager));
+        let call = |id| {
+            Box::pin(
+                locks
+                    .lock(format!("crowd:{}", id % keys))
+                    .run_once(LONG, async { Ok::<u8, ()>(0) }),
+            )
+        };
+        let mut crowd: Vec<_> = (0..CROWD).map(call).collect();
+        for call in &mut crowd {
+            assert!(futures_util::poll!(call).is_pending());
+        }
+        let (output, took) = once_calls(manager, 1).await.remove(0);
+        assert_eq!((output.unwrap(), took), (7, expected));
     }
 }
 

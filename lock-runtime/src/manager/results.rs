@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use serde_json::value::RawValue;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::unconstrained;
 
+use crate::acquire::limits::Permit;
 use crate::backend::retry::retry;
 use crate::backend::{Backend, Capability, Failure, REPLY_TIMEOUT};
 use crate::background::runtime::{BackgroundRuntime, Deadline};
@@ -120,15 +120,25 @@ impl LockManager {
     }
 
     /// Returns a permit for the first read of a result, and how long the call has waited for it.
-    async fn permit_to_read(&self, key: &Key, wait: WaitLimits) -> Result<(OwnedSemaphorePermit, Duration), LockError> {
+    async fn permit_to_read(&self, key: &Key, wait: WaitLimits) -> Result<(Option<Permit>, Duration), LockError> {
+        // The limit counts locks, not calls, so that a crowd delays no other key.
+        if self.0.shared.result_waiters.has_subscribers(key.name()) {
+            return Ok((None, Duration::ZERO));
+        }
         let acquirer = self.0.acquirer(key)?;
-        let limit = || Arc::clone(&acquirer.waiters.limits.result_reads);
-        if let Ok(permit) = limit().try_acquire_owned() {
-            return Ok((permit, Duration::ZERO));
+        let limit = &acquirer.waiters.limits.result_reads;
+        if let Some(permit) = limit.try_pass() {
+            return Ok((Some(permit), Duration::ZERO));
         }
         let clock = acquirer.keeper.background.clock;
         let started = clock.now();
-        let permit = unconstrained(acquirer.pass_limit(limit(), key, wait, started)).await?;
+        let permit = Box::pin(unconstrained(acquirer.pass_limit(
+            Arc::clone(limit),
+            key,
+            wait,
+            started,
+        )))
+        .await?;
         Ok((permit, clock.now().since(started)))
     }
 

@@ -58,6 +58,10 @@ impl ResultWaiters {
         }
     }
 
+    pub(crate) fn has_subscribers(&self, name: &str) -> bool {
+        self.state.lock().by_name.contains_key(name)
+    }
+
     /// Call it before a result is read.
     pub(crate) fn begin_read(&self) -> Read {
         Read(self.state.lock().subscriptions)
