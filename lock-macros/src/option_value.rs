@@ -373,7 +373,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stored_calls_and_results_need_the_feature_queue() {
+    fn jobs_and_results_need_the_feature_queue() {
         for what in ["\"queue\"", "once"] {
             let refused = needs_queue(what, false).unwrap_err();
             assert!(

@@ -44,7 +44,7 @@ pub struct LockManagerBuilder {
     address: Option<BackendAddress>,
     settings: BackendSettings,
     redact_keys: bool,
-    hand_over: bool,
+    hand_off: bool,
     owner: Option<String>,
     default_wait: Option<Duration>,
     #[cfg(feature = "queue")]
@@ -57,7 +57,7 @@ impl Default for LockManagerBuilder {
             address: None,
             settings: BackendSettings::default(),
             redact_keys: false,
-            hand_over: true,
+            hand_off: true,
             owner: None,
             default_wait: None,
             #[cfg(feature = "queue")]
@@ -181,8 +181,8 @@ impl LockManagerBuilder {
     ///
     /// Set this to false if each caller needs its own token, or if processes must get the lock in the order in which they
     /// came.
-    pub fn hand_over(mut self, hand_over: bool) -> Self {
-        self.hand_over = hand_over;
+    pub fn hand_off(mut self, hand_off: bool) -> Self {
+        self.hand_off = hand_off;
         self
     }
 
@@ -338,7 +338,7 @@ impl LockManagerBuilder {
             self.default_wait,
             self.redact_keys,
         );
-        shared.hand_over = self.hand_over;
+        shared.hand_off = self.hand_off;
         #[cfg(feature = "queue")]
         {
             shared.queue = self.queue;

@@ -17,7 +17,7 @@
 //! | feature | default | what it adds |
 //! | --- | --- | --- |
 //! | `macros` | yes | the attribute [`distributed_lock`] |
-//! | `queue` | yes | `once`, and `on_conflict = "queue"` with [`Queue`] and [`Worker`]: [`guide::stored_calls`] |
+//! | `queue` | yes | `once`, and `on_conflict = "queue"` with [`Queue`] and [`Worker`]: [`guide::jobs`] |
 //! | `tower` | no | `ShieldLayer`, for axum and tonic: [`guide::cancellation`] |
 //! | `metrics` | no | metrics through the crate `metrics`: [`guide::operating`] |
 //! | `postgres` | no | URLs with `postgres://`, and transactions that are tied to a lease: [`guide::postgres`] |
@@ -104,8 +104,8 @@ pub use manager::LockManager;
 pub use manager::holders::Holders;
 #[cfg(feature = "queue")]
 pub use queue::{
-    CallEnd, CallState, Cancellation, DeathCause, InvalidTicket, Outcome, Queue, QueueCounts, Queued, QueuedCall,
-    Ticket, Worker,
+    Cancellation, FailureReason, InvalidTicket, Job, JobOutcome, JobState, Outcome, Queue, QueueCounts, Queued, Ticket,
+    Worker,
 };
 #[cfg(feature = "queue")]
 pub use queue_settings::TracePropagation;

@@ -5,4 +5,4 @@
 
 pub use crate::backend::postgres::schema::SCHEMA;
 pub use crate::lease::tie::Tie;
-pub use crate::queue::prepared_call::PreparedCall;
+pub use crate::queue::prepared_job::PreparedJob;

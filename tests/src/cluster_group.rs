@@ -202,7 +202,7 @@ impl ClusterGroup {
     ///
     /// # Panics
     /// When that does not happen.
-    pub fn hand_over_to(&self, replica: usize) {
+    pub fn hand_off_to(&self, replica: usize) {
         until_in_sync(&self.nodes[replica]);
         let id = self.id(replica);
         let mut asked: Option<Instant> = None;

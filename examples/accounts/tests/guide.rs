@@ -2,7 +2,7 @@
 
 use diesel::sql_types::{BigInt, Text};
 use diesel_async::{AsyncConnection, AsyncPgConnection, RunQueryDsl, SimpleAsyncConnection};
-use lock_runtime::postgres::{PreparedCall, Tie};
+use lock_runtime::postgres::{PreparedJob, Tie};
 use lock_runtime::{LockManager, distributed_lock};
 use lock_test_postgres::PostgresServer;
 
@@ -89,8 +89,8 @@ async fn place_order(pool: &sqlx::PgPool, id: i64) -> Result<(), Error> {
         .execute(&mut *tx)
         .await?;
 
-    let call = PreparedCall::new(send_mail(id))?;
-    sqlx::query(PreparedCall::SQL)
+    let call = PreparedJob::new(send_mail(id))?;
+    sqlx::query(PreparedJob::SQL)
         .bind(call.value())
         .execute(&mut *tx)
         .await?;

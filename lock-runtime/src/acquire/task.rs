@@ -326,7 +326,7 @@ impl<'a> Acquisition<'a> {
     fn queue_request(&self, calls: u64, check_delay: Duration) -> QueueRequest {
         let latency = self.task.acquirer.background().latency.get();
         // A hand-off to another call that shares the lock would pass over those who want it alone.
-        let hands_off = self.task.acquirer.shared().hand_over && self.waiter.options.mode != LockMode::Shared;
+        let hands_off = self.task.acquirer.shared().hand_off && self.waiter.options.mode != LockMode::Shared;
         QueueRequest {
             request_number: self.claim.requests + 1,
             fences: if hands_off { FENCES_PER_GRANT } else { 1 },

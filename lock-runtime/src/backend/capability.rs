@@ -27,7 +27,7 @@ impl Capability {
             #[cfg(feature = "queue")]
             Self::Jobs => ("`on_conflict = \"queue\"`", ALL_BUT_REDLOCK),
             Self::Transactions => (
-                "`Tie` and `PreparedCall`",
+                "`Tie` and `PreparedJob`",
                 "the `postgres://` URL of the database that runs the transaction",
             ),
         };

@@ -9,7 +9,7 @@ use super::output::{Output, age, duration, printable};
 use super::server::Server;
 use super::{CliError, Outcome, QueueChange};
 use crate::backend::job_store::{Cancellation, QueueCounts};
-use crate::queue::QueuedCall;
+use crate::queue::Job;
 
 /// The latest dead letters are listed, at most so many.
 const DEAD_LETTERS: u32 = 100;
@@ -71,8 +71,8 @@ pub(super) async fn change(server: &Server, change: QueueChange, output: &mut Ou
         let changed = match &change {
             QueueChange::Retry {
                 ticket: Some(ticket), ..
-            } => u64::from(queue.send_back(*ticket).await?),
-            QueueChange::Retry { ticket: None, .. } => queue.send_back_all().await?,
+            } => u64::from(queue.retry(*ticket).await?),
+            QueueChange::Retry { ticket: None, .. } => queue.retry_all().await?,
             // For some minutes, a call that was cancelled can be cancelled again.
             QueueChange::Cancel { ticket } if queue.get(*ticket).await?.is_none() => 0,
             QueueChange::Cancel { ticket } => match queue.cancel(*ticket).await? {
@@ -133,7 +133,7 @@ fn counts_row(namespace: &str, counts: &QueueCounts) -> [String; 7] {
     ]
 }
 
-pub(super) fn dead_letter_json(namespace: &str, call: &QueuedCall) -> Value {
+pub(super) fn dead_letter_json(namespace: &str, call: &Job) -> Value {
     json!({
         "namespace": namespace,
         "ticket": call.ticket().to_string(),
@@ -142,11 +142,11 @@ pub(super) fn dead_letter_json(namespace: &str, call: &QueuedCall) -> Value {
         "key": call.key().as_str(),
         "cause": call.cause().map(|cause| cause.to_string()),
         "error": call.last_error(),
-        "tried": call.tried(),
+        "attempts_made": call.attempts_made(),
     })
 }
 
-fn dead_letter_row(call: &QueuedCall) -> [String; 6] {
+fn dead_letter_row(call: &Job) -> [String; 6] {
     [
         call.ticket().to_string(),
         duration(dead_for(call)),
@@ -157,6 +157,6 @@ fn dead_letter_row(call: &QueuedCall) -> [String; 6] {
     ]
 }
 
-fn dead_for(call: &QueuedCall) -> Duration {
+fn dead_for(call: &Job) -> Duration {
     call.died_at().map(age).unwrap_or_default()
 }

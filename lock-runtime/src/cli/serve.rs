@@ -258,15 +258,15 @@ async fn retry(State(site): State<Arc<Site>>, Json(shown): Json<Value>) -> Respo
         return (StatusCode::BAD_REQUEST, "this is no ticket\n").into_response();
     };
     let queue = locks.queue();
-    let sent_back = async {
-        let sent_back = queue.send_back(ticket).await?;
-        if sent_back {
+    let retried = async {
+        let retried = queue.retry(ticket).await?;
+        if retried {
             queue.announce("1 sent back").await?;
         }
-        Ok::<_, LockError>(sent_back)
+        Ok::<_, LockError>(retried)
     };
-    match sent_back.await {
-        Ok(sent_back) => site.changed(sent_back),
+    match retried.await {
+        Ok(retried) => site.changed(retried),
         Err(error) => failed(&error.into()),
     }
 }

@@ -10,7 +10,7 @@
 //! | [`cancellation`] | clients that hang up, and timeouts: `shield` and `ShieldLayer` |
 //! | [`transactions`] | database transactions inside a locked function |
 //! | [`reentrancy`] | a locked function that calls another one with the same lock |
-//! | [`stored_calls`] | calls that a worker runs later |
+//! | [`jobs`] | calls that a worker runs later |
 //! | [`without_attribute`] | guards and requests |
 //! | [`servers`] | URLs, TLS, passwords, the rights of the Redis user |
 //! | [`postgres`] | locks in PostgreSQL: poolers, permissions, the schema |
@@ -55,8 +55,8 @@ pub mod transactions {}
 #[doc = include_str!("reentrancy.md")]
 pub mod reentrancy {}
 
-#[doc = include_str!("stored_calls.md")]
-pub mod stored_calls {}
+#[doc = include_str!("jobs.md")]
+pub mod jobs {}
 
 #[doc = include_str!("without_attribute.md")]
 pub mod without_attribute {}

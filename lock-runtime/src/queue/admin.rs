@@ -7,10 +7,10 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::Ticket;
-use super::status::{CallEnd, DeathCause, QueuedCall};
+use super::status::{FailureReason, Job, JobOutcome};
 use super::store_client::{JobStoreClient, RetryLimits, StoreRequest};
 use crate::backend::SubscribeTo;
-use crate::backend::job_store::{CallState, Cancellation, DeadJobAction, FindReply, QueueCounts};
+use crate::backend::job_store::{Cancellation, DeadJobAction, FindReply, JobState, QueueCounts};
 use crate::error::LockError;
 use crate::manager::LockManager;
 
@@ -33,14 +33,14 @@ const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// - [`LockError::ShutDown`], if the manager is shut down.
 ///
 /// ```
-/// # use lock_runtime::{CallState, LockError, LockManager};
+/// # use lock_runtime::{JobState, LockError, LockManager};
 /// # async fn look(locks: LockManager) -> Result<(), LockError> {
 /// let queue = locks.queue();
 /// let counts = queue.counts().await?;
 /// println!("{} due, for up to {:?}", counts.due, counts.oldest_due);
-/// for dead in queue.list(CallState::Dead, 0, 10).await? {
+/// for dead in queue.list(JobState::Dead, 0, 10).await? {
 ///     println!("{}: {}", dead.ticket(), dead.last_error().unwrap_or("no error"));
-///     queue.send_back(dead.ticket()).await?;
+///     queue.retry(dead.ticket()).await?;
 /// }
 /// # Ok(())
 /// # }
@@ -87,21 +87,21 @@ impl Queue {
     /// # Errors
     ///
     /// See [`Queue`].
-    pub async fn list(&self, state: CallState, offset: u64, limit: u32) -> Result<Vec<QueuedCall>, LockError> {
+    pub async fn list(&self, state: JobState, offset: u64, limit: u32) -> Result<Vec<Job>, LockError> {
         let limit = limit.min(MAX_LISTED);
         let page = self
             .request(move |store, timeout| Box::pin(async move { store.list(state, offset, limit, timeout).await }))
             .await?;
-        Ok(page.into_iter().map(QueuedCall::new).collect())
+        Ok(page.into_iter().map(Job::new).collect())
     }
 
-    /// Returns one page of the dead letters. The same as [`list`](Self::list) with [`CallState::Dead`].
+    /// Returns one page of the dead letters. The same as [`list`](Self::list) with [`JobState::Dead`].
     ///
     /// # Errors
     ///
     /// See [`Queue`].
-    pub async fn dead_letters(&self, offset: u64, limit: u32) -> Result<Vec<QueuedCall>, LockError> {
-        self.list(CallState::Dead, offset, limit).await
+    pub async fn dead_letters(&self, offset: u64, limit: u32) -> Result<Vec<Job>, LockError> {
+        self.list(JobState::Dead, offset, limit).await
     }
 
     /// Returns the call with this ticket, or `None` if it has ended or was never stored.
@@ -109,9 +109,9 @@ impl Queue {
     /// # Errors
     ///
     /// See [`Queue`].
-    pub async fn get(&self, ticket: Ticket) -> Result<Option<QueuedCall>, LockError> {
+    pub async fn get(&self, ticket: Ticket) -> Result<Option<Job>, LockError> {
         Ok(match self.find(ticket).await? {
-            FindReply::Call(record) => Some(QueuedCall::new(*record)),
+            FindReply::Job(record) => Some(Job::new(*record)),
             FindReply::Done | FindReply::Cancelled | FindReply::Nothing => None,
         })
     }
@@ -131,7 +131,7 @@ impl Queue {
     /// # Cancel safety
     ///
     /// Cancel safe. The stored call is not affected.
-    pub async fn wait(&self, ticket: Ticket) -> Result<CallEnd, LockError> {
+    pub async fn wait(&self, ticket: Ticket) -> Result<JobOutcome, LockError> {
         let client = JobStoreClient::new(&self.manager, None)?;
         let channel = client.store().end_channel(ticket.0);
         let mut subscription = client.backend().subscribe(SubscribeTo::Jobs(&channel));
@@ -140,16 +140,16 @@ impl Queue {
         let _subscribed = unconstrained(timeout(WAIT_POLL_INTERVAL / 4, subscription.ready())).await;
         loop {
             match self.find(ticket).await? {
-                FindReply::Call(record) if record.state == CallState::Dead => {
-                    return Ok(CallEnd::Dead {
-                        cause: DeathCause::of(record.cause.as_deref().unwrap_or_default()),
+                FindReply::Job(record) if record.state == JobState::Dead => {
+                    return Ok(JobOutcome::Dead {
+                        cause: FailureReason::of(record.cause.as_deref().unwrap_or_default()),
                         error: record.error.unwrap_or_default(),
                     });
                 }
-                FindReply::Call(_) => {}
-                FindReply::Done => return Ok(CallEnd::Done),
-                FindReply::Cancelled => return Ok(CallEnd::Cancelled),
-                FindReply::Nothing => return Ok(CallEnd::Unknown),
+                FindReply::Job(_) => {}
+                FindReply::Done => return Ok(JobOutcome::Done),
+                FindReply::Cancelled => return Ok(JobOutcome::Cancelled),
+                FindReply::Nothing => return Ok(JobOutcome::Unknown),
             }
             let _woken = unconstrained(timeout(WAIT_POLL_INTERVAL, subscription.notified())).await;
         }
@@ -175,7 +175,7 @@ impl Queue {
     /// # Errors
     ///
     /// See [`Queue`].
-    pub async fn send_back(&self, ticket: Ticket) -> Result<bool, LockError> {
+    pub async fn retry(&self, ticket: Ticket) -> Result<bool, LockError> {
         let request = Uuid::new_v4();
         self.request(move |store, timeout| Box::pin(async move { store.retry(ticket.0, request, timeout).await }))
             .await
@@ -186,8 +186,8 @@ impl Queue {
     /// # Errors
     ///
     /// See [`Queue`]. Some dead letters may have been moved before the error.
-    pub async fn send_back_all(&self) -> Result<u64, LockError> {
-        self.sweep_dead(DeadJobAction::SendBack, Duration::ZERO).await
+    pub async fn retry_all(&self) -> Result<u64, LockError> {
+        self.sweep_dead(DeadJobAction::Retry, Duration::ZERO).await
     }
 
     /// Deletes the dead letters that died longer ago than `older_than`. Returns their number.

@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
 use super::function::{Input, StateType, missing_state_text};
-use super::status::DeathCause;
+use super::status::FailureReason;
 use crate::encoding::{self, EncodingError, Fields};
 
 /// A type of a parameter that can be stored. The same as `Serialize + DeserializeOwned`; the trait exists for the compiler's
@@ -132,7 +132,7 @@ impl Stored {
 /// The reason why this worker cannot run a stored call.
 #[derive(Debug)]
 pub struct Unreadable {
-    pub(super) cause: DeathCause,
+    pub(super) cause: FailureReason,
     pub(super) reason: String,
 }
 
@@ -140,7 +140,7 @@ impl Unreadable {
     /// For an argument that this version of the function cannot read.
     fn argument(reason: String) -> Self {
         Self {
-            cause: DeathCause::Unreadable,
+            cause: FailureReason::Unreadable,
             reason,
         }
     }
@@ -148,7 +148,7 @@ impl Unreadable {
     /// For a `#[state]` parameter of the function at `path` without a value.
     pub(super) fn state(path: &str, state: &str) -> Self {
         Self {
-            cause: DeathCause::MissingState,
+            cause: FailureReason::MissingState,
             reason: missing_state_text(path, state),
         }
     }

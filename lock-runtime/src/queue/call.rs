@@ -9,7 +9,7 @@ use super::enqueue;
 use super::function::Function;
 use super::job_run::{JobRun, RunReport};
 #[cfg(feature = "postgres")]
-use super::prepared_call::{self, PreparedCall};
+use super::prepared_job::{self, PreparedJob};
 use super::return_type::QueueReturns;
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
@@ -108,7 +108,7 @@ impl<R> Call<R> {
 
     async fn try_enter(&mut self) -> Result<Entered<R>, LockError> {
         #[cfg(feature = "postgres")]
-        if prepared_call::is_wanted() {
+        if prepared_job::is_wanted() {
             return Ok(Entered::Taken);
         }
         self.check_delay()?;
@@ -166,7 +166,7 @@ impl<R> Call<R> {
 
     /// Converts the call into one that a transaction of the user stores.
     #[cfg(feature = "postgres")]
-    fn prepare(&mut self, arguments: Arguments) -> Result<PreparedCall, LockError> {
+    fn prepare(&mut self, arguments: Arguments) -> Result<PreparedJob, LockError> {
         self.check_delay()?;
         let (mut key, manager) = self.inner.take_key()?;
         manager.0.shared.add_namespace(&mut key)?;
@@ -175,7 +175,7 @@ impl<R> Call<R> {
             .shared
             .require(crate::backend::Capability::Transactions, &key)?;
         let job = enqueue::new_job(&manager, &key, self.function, self.delay, arguments)?;
-        Ok(PreparedCall::of_job(key.namespace(), &job))
+        Ok(PreparedJob::of_job(key.namespace(), &job))
     }
 
     /// Returns the key of a direct call that must be stored although its lock may be free: it would pass earlier calls.
@@ -205,8 +205,8 @@ impl<R> Call<R> {
     /// Stores the call. Returns the outcome with the ticket.
     pub async fn store(&mut self, arguments: Arguments) -> BodyOutcome<R> {
         #[cfg(feature = "postgres")]
-        if prepared_call::is_wanted() {
-            let ticket = prepared_call::finish(self.prepare(arguments));
+        if prepared_job::is_wanted() {
+            let ticket = prepared_job::finish(self.prepare(arguments));
             return BodyOutcome::Refused((self.returns.queued)(ticket));
         }
         let manager = self.manager.take().or_else(LockManager::installed);

@@ -156,7 +156,7 @@ pub(super) fn new_job(
         payload,
         // Backends count whole milliseconds, and a delay of zero would stay zero when it is doubled.
         delay: delay.unwrap_or(function.delay).max(Duration::from_millis(1)),
-        attempts: function.attempts,
+        max_attempts: function.attempts,
         limit: *longest_queue,
     })
 }

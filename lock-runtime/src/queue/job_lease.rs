@@ -11,7 +11,7 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use uuid::Uuid;
 
 use super::Ticket;
-use super::status::DeathCause;
+use super::status::FailureReason;
 use super::store_client::{JobStoreClient, RetryLimits};
 use crate::backend::Failure;
 use crate::backend::job_store::{JobResult, LeasedJob, SettleReply, retry_delay};
@@ -192,7 +192,7 @@ pub(super) struct JobLease {
     token: Uuid,
     /// For `drop`, if the library's code or a tracing subscriber panics.
     delay: Duration,
-    tried: u32,
+    attempts_made: u32,
     /// The job was leased before its planned time, because its lock may be free.
     pub(super) is_early: bool,
     has_succeeded: AtomicBool,
@@ -212,7 +212,7 @@ impl JobLease {
             id: job.id,
             token,
             delay: job.delay,
-            tried: job.tried,
+            attempts_made: job.attempts_made,
             is_early: !job.early.is_zero(),
             has_succeeded: AtomicBool::new(false),
             has_left_slot: AtomicBool::new(false),
@@ -274,9 +274,9 @@ impl Drop for JobLease {
             JobResult::Done
         } else if std::thread::panicking() {
             JobResult::Retry {
-                delay: retry_delay(self.delay, self.tried),
+                delay: retry_delay(self.delay, self.attempts_made),
                 for_lock: false,
-                cause: DeathCause::Exhausted.name().to_owned(),
+                cause: FailureReason::Exhausted.name().to_owned(),
                 error: "the worker panicked outside of the body".to_owned(),
             }
         } else {

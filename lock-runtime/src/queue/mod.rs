@@ -13,7 +13,7 @@ mod job_lease;
 mod job_run;
 mod payload;
 #[cfg(feature = "postgres")]
-pub(crate) mod prepared_call;
+pub(crate) mod prepared_job;
 mod return_type;
 mod status;
 mod store_client;
@@ -28,10 +28,10 @@ mod tests;
 pub use self::admin::Queue;
 pub use self::return_type::{Outcome, Queued};
 
-pub use self::status::{CallEnd, DeathCause, QueuedCall};
+pub use self::status::{FailureReason, Job, JobOutcome};
 pub use self::ticket::{InvalidTicket, Ticket};
 pub use self::worker::Worker;
-pub use crate::backend::job_store::{CallState, Cancellation, QueueCounts};
+pub use crate::backend::job_store::{Cancellation, JobState, QueueCounts};
 
 /// The items that the expansion of `on_conflict = "queue"` uses.
 #[doc(hidden)]

@@ -5,13 +5,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::Ticket;
 use super::payload::Payload;
-use crate::backend::job_store::{CallState, JobRecord};
+use crate::backend::job_store::{JobRecord, JobState};
 use crate::key::Key;
 
 /// How a stored call ended.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum CallEnd {
+pub enum JobOutcome {
     /// The body returned `Ok`, or the compensation did.
     Done,
     /// [`Queue::cancel`](crate::Queue::cancel) or [`Queue::purge`](crate::Queue::purge) deleted the call.
@@ -19,7 +19,7 @@ pub enum CallEnd {
     /// The call is a dead letter.
     Dead {
         /// The reason, for programs.
-        cause: DeathCause,
+        cause: FailureReason,
         /// The error of the last attempt, for people.
         error: String,
     },
@@ -30,7 +30,7 @@ pub enum CallEnd {
 /// The reason why a call became a dead letter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum DeathCause {
+pub enum FailureReason {
     /// In the last attempt, the body or the compensation returned an error.
     Failed,
     /// In the last attempt, the body panicked.
@@ -50,7 +50,7 @@ pub enum DeathCause {
     Unknown,
 }
 
-impl DeathCause {
+impl FailureReason {
     const KNOWN: [Self; 7] = [
         Self::Failed,
         Self::Panicked,
@@ -81,7 +81,7 @@ impl DeathCause {
     }
 }
 
-impl fmt::Display for DeathCause {
+impl fmt::Display for FailureReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
@@ -89,14 +89,14 @@ impl fmt::Display for DeathCause {
 
 /// A stored call at the time of the request. All times are by the clock of the backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct QueuedCall {
+pub struct Job {
     record: JobRecord,
     key: Key,
     function: Option<String>,
     arguments: String,
 }
 
-impl QueuedCall {
+impl Job {
     pub(super) fn new(record: JobRecord) -> Self {
         let key = Key::from(record.group.as_str());
         match Payload::decode(&record.payload) {
@@ -123,7 +123,7 @@ impl QueuedCall {
 
     /// Returns the state of the call.
     #[must_use]
-    pub fn state(&self) -> CallState {
+    pub fn state(&self) -> JobState {
         self.record.state
     }
 
@@ -154,56 +154,56 @@ impl QueuedCall {
 
     /// Returns the planned time of the next attempt. A release of the lock can start it earlier.
     ///
-    /// `None` unless the state is [`CallState::Due`] or [`CallState::Delayed`].
+    /// `None` unless the state is [`JobState::Due`] or [`JobState::Delayed`].
     #[must_use]
     pub fn next_attempt_at(&self) -> Option<SystemTime> {
-        self.time_in_state(&[CallState::Due, CallState::Delayed])
+        self.time_in_state(&[JobState::Due, JobState::Delayed])
     }
 
     /// Returns the time at which other workers may take over the call. Its worker moves this time on while it runs the call.
     ///
-    /// `None` unless the state is [`CallState::Running`].
+    /// `None` unless the state is [`JobState::Running`].
     #[must_use]
-    pub fn claimed_until(&self) -> Option<SystemTime> {
-        self.time_in_state(&[CallState::Running])
+    pub fn lease_expires_at(&self) -> Option<SystemTime> {
+        self.time_in_state(&[JobState::Running])
     }
 
     /// Returns the time at which the first worker found that it cannot run the call. An hour later, the call becomes a dead
     /// letter.
     ///
-    /// `None` unless the state is [`CallState::Unsupported`].
+    /// `None` unless the state is [`JobState::Unsupported`].
     #[must_use]
     pub fn unsupported_since(&self) -> Option<SystemTime> {
-        self.time_in_state(&[CallState::Unsupported])
+        self.time_in_state(&[JobState::Unsupported])
     }
 
     /// Returns the time at which the call became a dead letter.
     ///
-    /// `None` unless the state is [`CallState::Dead`].
+    /// `None` unless the state is [`JobState::Dead`].
     #[must_use]
     pub fn died_at(&self) -> Option<SystemTime> {
-        self.time_in_state(&[CallState::Dead])
+        self.time_in_state(&[JobState::Dead])
     }
 
-    fn time_in_state(&self, states: &[CallState]) -> Option<SystemTime> {
+    fn time_in_state(&self, states: &[JobState]) -> Option<SystemTime> {
         states.contains(&self.record.state).then(|| system_time(self.record.at))
     }
 
     /// Returns the number of attempts that have ended.
     #[must_use]
-    pub fn tried(&self) -> u32 {
-        self.record.tried
+    pub fn attempts_made(&self) -> u32 {
+        self.record.attempts_made
     }
 
     /// Returns the option `attempts` of the attribute. After so many attempts, the call becomes a dead letter.
     ///
     /// If the last attempt ended because its worker was killed, there are at least three.
     #[must_use]
-    pub fn attempts(&self) -> u32 {
-        self.record.attempts
+    pub fn max_attempts(&self) -> u32 {
+        self.record.max_attempts
     }
 
-    /// Returns the owner label of the worker's manager. `None` unless the state is [`CallState::Running`].
+    /// Returns the owner label of the worker's manager. `None` unless the state is [`JobState::Running`].
     #[must_use]
     pub fn worker(&self) -> Option<&str> {
         self.record.worker.as_deref()
@@ -211,8 +211,8 @@ impl QueuedCall {
 
     /// Returns the reason why the call is a dead letter. For an unsupported call: the reason why it will become one.
     #[must_use]
-    pub fn cause(&self) -> Option<DeathCause> {
-        self.record.cause.as_deref().map(DeathCause::of)
+    pub fn cause(&self) -> Option<FailureReason> {
+        self.record.cause.as_deref().map(FailureReason::of)
     }
 
     /// Returns the error of the last attempt. For an unsupported call: the reason why the worker could not run it.

@@ -26,7 +26,7 @@ pub(super) fn run_span(manager: &LockManager, payload: &Payload, job: &LeasedJob
         key = %shown(&key, manager.0.shared.redact_keys),
         function = payload.function,
         ticket = %job.id,
-        attempt = job.tried + 1,
+        attempt = job.attempts_made + 1,
         age_ms = millis(job.age),
         outcome = tracing::field::Empty,
     );
@@ -56,7 +56,7 @@ pub(super) fn run_settled(run: Option<&Span>, job: &LeasedJob, result: &JobResul
             "done"
         }
         (SettleReply::NotLeased, result) if !matches!(result, JobResult::Postponed { .. }) => {
-            warn!(%ticket, "the `claim_lease` of a call expired while the call ran; another worker may run it, too");
+            warn!(%ticket, "the `job_ttl` of a call expired while the call ran; another worker may run it, too");
             "superseded"
         }
         (_, JobResult::Done) => {
@@ -80,7 +80,7 @@ pub(super) fn run_settled(run: Option<&Span>, job: &LeasedJob, result: &JobResul
             "dead"
         }
         (SettleReply::Exhausted, JobResult::Retry { cause, error, .. }) => {
-            error!(%ticket, cause, error = shown_error(error), attempts = job.attempts, "call became a dead letter; see `distributed-lock queue`");
+            error!(%ticket, cause, error = shown_error(error), attempts = job.max_attempts, "call became a dead letter; see `distributed-lock queue`");
             "dead"
         }
         (_, JobResult::Retry { delay, error, .. }) => {
@@ -98,7 +98,7 @@ pub(super) fn not_withdrawn(ticket: Ticket, reason: &str) {
 }
 
 pub(super) fn not_settled(job: &LeasedJob, reason: &str) {
-    warn!(ticket = %job.id, reason, "the result of a call could not be stored; the call runs again when its `claim_lease` has expired");
+    warn!(ticket = %job.id, reason, "the result of a call could not be stored; the call runs again when its `job_ttl` has expired");
 }
 
 /// Logs dead letters that the backend found: the worker of their last attempt stopped, or no worker could run them.

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use super::private::{
     Arguments, Call, Entered, Function, JobRun, Parameter, Running, State, parameter, returns_or_queues, state,
 };
-use super::{CallEnd, CallState, DeathCause, Outcome};
+use super::{FailureReason, JobOutcome, JobState, Outcome};
 use crate::error::LockError;
 use crate::key::Key;
 use crate::manager::LockManager;
@@ -79,17 +79,17 @@ async fn calls_that_meet_a_taken_lock_run_later_in_their_order() {
     let (stop, stopped) = oneshot::channel::<()>();
     let worker = tokio::spawn(locks.worker().state(log.clone()).concurrency(2).run_until(stopped));
     guard.release().await.unwrap();
-    assert_eq!(queue.wait(tickets[3]).await.unwrap(), CallEnd::Done);
+    assert_eq!(queue.wait(tickets[3]).await.unwrap(), JobOutcome::Done);
     // The call that panics has three attempts, and nobody overtakes it.
     assert_eq!(*log.0.lock().unwrap(), [0, 1, 2, 13, 13, 13, 3]);
     assert_eq!(
         queue.wait(tickets[2]).await.unwrap(),
-        CallEnd::Dead {
-            cause: DeathCause::Panicked,
+        JobOutcome::Dead {
+            cause: FailureReason::Panicked,
             error: "thirteen".to_owned()
         }
     );
-    assert_eq!(queue.list(CallState::Dead, 0, 9).await.unwrap().len(), 1);
+    assert_eq!(queue.list(JobState::Dead, 0, 9).await.unwrap().len(), 1);
     stop.send(()).unwrap();
     worker.await.unwrap().unwrap();
 }
@@ -109,7 +109,7 @@ async fn a_worker_does_not_poll_for_a_lock_that_stays_taken() {
     tokio::time::sleep(Duration::from_secs(10)).await;
     let job = locks.queue().get(ticket).await.unwrap().unwrap();
     assert!(job.last_error().unwrap().starts_with("lock `order` is held"), "{job:?}");
-    assert_eq!((job.tried(), job.attempts()), (0, 3));
+    assert_eq!((job.attempts_made(), job.max_attempts()), (0, 3));
     assert!(log.0.lock().unwrap().is_empty());
     assert!(POLLS.load(Ordering::Relaxed) < 100, "it polls");
     worker.abort();

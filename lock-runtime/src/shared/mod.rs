@@ -38,7 +38,7 @@ pub(crate) struct Shared {
     /// Spans and events have a hash in place of the key.
     pub(crate) redact_keys: bool,
     /// Leases are handed to the next waiter of this process, without a request to the backend.
-    pub(crate) hand_over: bool,
+    pub(crate) hand_off: bool,
     #[cfg(feature = "queue")]
     pub(crate) queue: crate::queue_settings::QueueSettings,
     /// Set by the first use of stored calls. `None` inside: the backend cannot store calls.
@@ -80,7 +80,7 @@ impl Shared {
     ) -> Self {
         Self {
             redact_keys,
-            hand_over: true,
+            hand_off: true,
             #[cfg(feature = "queue")]
             queue: crate::queue_settings::QueueSettings::default(),
             #[cfg(feature = "queue")]

@@ -50,7 +50,7 @@ pub(crate) enum Kind {
     /// The attribute.
     Ours,
     /// The attribute, without handing a lock over inside the process.
-    OursWithoutHandOver,
+    OursWithoutHandOff,
     /// `manager.lock(key).acquire()` and `release()`.
     OursByHand,
     /// The same with `permits(4)`.

@@ -83,7 +83,7 @@ pub(crate) enum Fault {
     /// The master is killed, a replica takes over, the old master becomes its replica.
     FailOver,
     /// A replica takes over in good order.
-    HandOver,
+    HandOff,
     /// A slot moves to another master, key by key.
     Migrate,
 }
@@ -100,7 +100,7 @@ const FAULTS: [(Fault, &str); 13] = [
     (Fault::LoseReplies, "lose-replies"),
     (Fault::Delay, "delay"),
     (Fault::FailOver, "fail-over"),
-    (Fault::HandOver, "hand-over"),
+    (Fault::HandOff, "hand-off"),
     (Fault::Migrate, "migrate"),
 ];
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use lock_runtime::{CallEnd, LockError, LockManager, Outcome, distributed_lock};
+use lock_runtime::{JobOutcome, LockError, LockManager, Outcome, distributed_lock};
 use lock_tests::eventually;
 use tokio::time::{Instant, sleep};
 
@@ -222,8 +222,8 @@ async fn a_stored_call_outlives_a_worker_whose_setting_cannot_work() {
     let mistaken = locks.worker().state(replica(Duration::ZERO));
     let tried = eventually("it was tried", Duration::from_secs(30), was_tried);
     mistaken.run_until(tried).await.unwrap();
-    assert_eq!(queue.get(ticket).await.unwrap().unwrap().tried(), 0);
+    assert_eq!(queue.get(ticket).await.unwrap().unwrap().attempts_made(), 0);
     let worker = locks.worker().state(replica(HOUR));
-    let ended = async { assert_eq!(queue.wait(ticket).await.unwrap(), CallEnd::Done) };
+    let ended = async { assert_eq!(queue.wait(ticket).await.unwrap(), JobOutcome::Done) };
     worker.run_until(ended).await.unwrap();
 }

@@ -51,8 +51,8 @@ async fn body(room: &Room) {
 #[tokio::test]
 async fn a_call_that_does_not_wait_returns_at_once_however_many_wait() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
-            let locks = manager(&fixture, hand_over).await;
+        for hand_off in [true, false] {
+            let locks = manager(&fixture, hand_off).await;
             let guard = hold(fixture.another_manager()).await;
             let waiting: Vec<_> = (0..200).map(|_| ask(job(&locks))).collect();
             until_they_wait(&fixture, 1).await;
@@ -80,8 +80,8 @@ async fn a_call_that_does_not_wait_returns_at_once_however_many_wait() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_policies_side_by_side_run_one_body_at_a_time() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
-            let managers = [manager(&fixture, hand_over).await, manager(&fixture, hand_over).await];
+        for hand_off in [true, false] {
+            let managers = [manager(&fixture, hand_off).await, manager(&fixture, hand_off).await];
             let (room, end) = (Room::default(), Arc::new(AtomicBool::new(false)));
             let mut tasks = tokio::task::JoinSet::new();
             for number in 0..24 {
@@ -120,11 +120,11 @@ async fn all_policies_side_by_side_run_one_body_at_a_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stored_calls_run_beside_waiters_and_never_with_them() {
+async fn jobs_run_beside_waiters_and_never_with_them() {
     const CALLS: u32 = 15;
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
-            let locks = manager(&fixture, hand_over).await;
+        for hand_off in [true, false] {
+            let locks = manager(&fixture, hand_off).await;
             let room = Room::default();
             let stage = Stage {
                 locks: locks.clone(),

@@ -8,17 +8,17 @@ use crate::support::{Room, Waiting, ask, ask_all, hold, job, manager, served, un
 const PROCESSES: usize = 4;
 
 /// All holds of four processes with eight tasks each, from when all were there to when the first stopped.
-async fn together(hand_over: bool) -> Vec<Hold> {
+async fn together(hand_off: bool) -> Vec<Hold> {
     let server = RedisServer::start();
     let mut neighbours = Vec::new();
     for _ in 0..PROCESSES {
-        neighbours.push(Neighbour::start(&server.url(), hand_over).await);
+        neighbours.push(Neighbour::start(&server.url(), hand_off).await);
     }
     for neighbour in &mut neighbours {
         neighbour.tell("loop job 8 1");
         neighbour.until_more_holds(1).await;
     }
-    neighbours[0].until_more_holds(if hand_over { 500 } else { 150 }).await;
+    neighbours[0].until_more_holds(if hand_off { 500 } else { 150 }).await;
     let holds = holds(&mut neighbours.iter_mut().collect::<Vec<_>>()).await;
     let first = |process| holds.iter().find(|hold| hold.process == process).map(|hold| hold.began);
     let last = |process| {
@@ -45,7 +45,7 @@ fn spread(counts: &[usize]) -> usize {
 }
 
 #[tokio::test]
-async fn without_hand_over_processes_take_turns() {
+async fn without_hand_off_processes_take_turns() {
     let holds = together(false).await;
     let (counts, spread) = (counts(&holds), spread(&counts(&holds)));
     let rows = holds.chunk_by(|one, next| one.process == next.process);
@@ -61,7 +61,7 @@ async fn without_hand_over_processes_take_turns() {
 }
 
 #[tokio::test]
-async fn with_hand_over_processes_get_the_lock_equally_often() {
+async fn with_hand_off_processes_get_the_lock_equally_often() {
     let mut turns = together(true).await;
     // How many holds fit into a turn depends on the processor time that its process gets.
     turns.dedup_by_key(|hold| hold.process);
@@ -70,10 +70,10 @@ async fn with_hand_over_processes_get_the_lock_equally_often() {
 }
 
 /// Calls of these managers, which come one after the other, are served in this order.
-async fn served_as(fixture: &Fixture, hand_over: bool, arrivals: &[usize], expected: &[usize]) {
+async fn served_as(fixture: &Fixture, hand_off: bool, arrivals: &[usize], expected: &[usize]) {
     let mut managers = Vec::new();
     for _ in 0..=*arrivals.iter().max().unwrap() {
-        managers.push(manager(fixture, hand_over).await);
+        managers.push(manager(fixture, hand_off).await);
     }
     let guard = hold(fixture.manager()).await;
     let mut waiting: Vec<Waiting> = Vec::new();
@@ -87,28 +87,28 @@ async fn served_as(fixture: &Fixture, hand_over: bool, arrivals: &[usize], expec
     let order = served(waiting, &Room::default()).await;
     assert_eq!(
         order, expected,
-        "they came from the processes {arrivals:?}, hand-over: {hand_over}"
+        "they came from the processes {arrivals:?}, hand-off: {hand_off}"
     );
 }
 
 #[tokio::test]
 async fn one_waiter_of_each_process_is_served_in_the_order_in_which_they_came() {
     let fixture = Fixture::redis().await;
-    for hand_over in [true, false] {
+    for hand_off in [true, false] {
         for arrivals in [[0, 1, 2, 3], [3, 1, 0, 2]] {
-            served_as(&fixture, hand_over, &arrivals, &[0, 1, 2, 3]).await;
+            served_as(&fixture, hand_off, &arrivals, &[0, 1, 2, 3]).await;
         }
     }
 }
 
 #[tokio::test]
-async fn without_hand_over_processes_take_turns_and_each_serves_its_callers_as_they_came() {
+async fn without_hand_off_processes_take_turns_and_each_serves_its_callers_as_they_came() {
     // One waiter of each process is in the queue on the server, for all callers of that process.
     served_as(&Fixture::redis().await, false, &[0, 0, 1, 0, 1, 1], &[0, 2, 1, 4, 3, 5]).await;
 }
 
 #[tokio::test]
-async fn with_hand_over_the_waiters_of_a_process_may_go_together_and_the_next_process_follows() {
+async fn with_hand_off_the_waiters_of_a_process_may_go_together_and_the_next_process_follows() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
     let (one, two) = (manager(&fixture, true).await, manager(&fixture, true).await);

@@ -27,8 +27,8 @@ async fn in_vain(request: LockRequest, wait: Duration) {
 #[tokio::test]
 async fn each_call_waits_for_its_own_time_and_no_longer() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
-            let locks = manager(&fixture, hand_over).await;
+        for hand_off in [true, false] {
+            let locks = manager(&fixture, hand_off).await;
             let _guard = hold(fixture.another_manager()).await;
             let calls = (0..30).map(|number| {
                 let wait = ms([1500, 100, 700, 300, 0, 1000][number % 6]);
@@ -90,8 +90,8 @@ async fn a_thousand_that_are_dropped_at_once_leave_nothing_behind() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn those_dropped_in_the_moment_when_they_are_served_leave_the_lock_free() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
-            let locks = manager(&fixture, hand_over).await;
+        for hand_off in [true, false] {
+            let locks = manager(&fixture, hand_off).await;
             for round in 0..60_u64 {
                 let guard = hold([fixture.another_manager(), &locks][usize::from(round % 3 == 0)]).await;
                 let waiting: Vec<_> = (0..3).map(|_| ask(job(&locks))).collect();

@@ -120,8 +120,8 @@ async fn a_process_killed_in_the_moment_when_it_is_given_the_lock_costs_the_othe
 #[tokio::test]
 async fn when_the_caller_that_came_first_gives_up_the_others_go_on() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
-            let locks = manager(&fixture, hand_over).await;
+        for hand_off in [true, false] {
+            let locks = manager(&fixture, hand_off).await;
             let guard = hold(fixture.another_manager()).await;
             let mut waiting: Vec<_> = (0..6).map(|_| ask(job(&locks))).collect();
             until_they_wait(&fixture, 1).await;
@@ -139,8 +139,8 @@ async fn when_the_caller_that_came_first_gives_up_the_others_go_on() {
 #[tokio::test]
 async fn when_the_task_of_the_caller_that_came_first_is_aborted_the_others_go_on() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
-            let locks = manager(&fixture, hand_over).await;
+        for hand_off in [true, false] {
+            let locks = manager(&fixture, hand_off).await;
             for round in 0..20 {
                 let guard = hold(fixture.another_manager()).await;
                 let first = ask(job(&locks));

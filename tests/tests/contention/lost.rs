@@ -26,9 +26,9 @@ struct Scene {
     waiting: Vec<Waiting>,
 }
 
-async fn scene(fixture: Fixture, hand_over: bool) -> Scene {
-    println!("on {}, hand-over: {hand_over}", fixture.name());
-    let (one, two) = (manager(&fixture, hand_over).await, manager(&fixture, hand_over).await);
+async fn scene(fixture: Fixture, hand_off: bool) -> Scene {
+    println!("on {}, hand-off: {hand_off}", fixture.name());
+    let (one, two) = (manager(&fixture, hand_off).await, manager(&fixture, hand_off).await);
     // The holder got the lock while its neighbours waited already, so that it may hand it on.
     let before = fixture.manager().lock("job").ttl(LONG).acquire().await.unwrap();
     let first = ask(watched(&one));
@@ -69,8 +69,8 @@ impl Scene {
 const GONE: &[LostReason] = &[LostReason::Missing, LostReason::Taken];
 
 /// The lease is lost by this command, and the others go on.
-async fn lost_by(command: &[&str], hand_over: bool, holder_ends: bool) {
-    let scene = scene(Fixture::redis().await, hand_over).await;
+async fn lost_by(command: &[&str], hand_off: bool, holder_ends: bool) {
+    let scene = scene(Fixture::redis().await, hand_off).await;
     scene.fixture.server().unwrap().cli(command);
     scene.goes_on(GONE, holder_ends).await;
 }
@@ -99,14 +99,14 @@ async fn the_others_go_on_after_the_token_was_overwritten_and_the_thief_has_gone
 }
 
 #[tokio::test]
-async fn with_hand_over_the_others_go_on_also_while_the_holder_of_a_lost_lease_goes_on() {
+async fn with_hand_off_the_others_go_on_also_while_the_holder_of_a_lost_lease_goes_on() {
     lost_by(FLUSH, true, false).await;
     lost_by(DELETE, true, false).await;
     lost_by(STEAL, true, false).await;
 }
 
 #[tokio::test]
-async fn without_hand_over_the_others_go_on_also_while_the_holder_of_a_lost_lease_goes_on() {
+async fn without_hand_off_the_others_go_on_also_while_the_holder_of_a_lost_lease_goes_on() {
     lost_by(FLUSH, false, false).await;
     lost_by(DELETE, false, false).await;
     lost_by(STEAL, false, false).await;
@@ -166,18 +166,18 @@ async fn no_waiter_gets_the_lock_while_a_foreign_client_that_replaced_the_holder
 
 #[tokio::test]
 async fn the_others_go_on_after_an_operator_freed_the_lock() {
-    for hand_over in [true, false] {
-        let scene = scene(Fixture::redis().await, hand_over).await;
+    for hand_off in [true, false] {
+        let scene = scene(Fixture::redis().await, hand_off).await;
         assert!(scene.fixture.another_manager().force_release("job").await.unwrap());
-        scene.goes_on(GONE, hand_over).await;
+        scene.goes_on(GONE, hand_off).await;
     }
 }
 
 #[tokio::test]
 async fn the_others_go_on_when_the_server_comes_back_empty() {
-    for hand_over in [true, false] {
+    for hand_off in [true, false] {
         let mut server = RedisServer::start();
-        let connect = || LockManager::builder().url(server.url()).hand_over(hand_over).connect();
+        let connect = || LockManager::builder().url(server.url()).hand_off(hand_off).connect();
         let (one, two) = (connect().await.unwrap(), connect().await.unwrap());
         let guard = watched(&one).acquire().await.unwrap();
         let mut waiting: Vec<_> = (0..5).map(|_| ask(watched(&one))).collect();

@@ -18,7 +18,7 @@ mod crowds;
 mod fairness;
 mod foreign;
 mod giving_up;
-mod handed_over;
+mod handed_off;
 #[cfg(target_os = "linux")] // only its kernel tells how often each thread woke
 mod idle;
 mod killed;

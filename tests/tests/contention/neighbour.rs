@@ -21,9 +21,9 @@ pub(crate) struct Hold {
 
 impl Neighbour {
     /// A process with a manager on `url`.
-    pub(crate) async fn start(url: &str, hand_over: bool) -> Neighbour {
+    pub(crate) async fn start(url: &str, hand_off: bool) -> Neighbour {
         let mut command = process::command(env!("CARGO_BIN_EXE_test-child"));
-        command.args(["contend", url, if hand_over { "true" } else { "false" }]);
+        command.args(["contend", url, if hand_off { "true" } else { "false" }]);
         let neighbour = Neighbour(Piped::spawn(command));
         neighbour.says("ready").await;
         neighbour

@@ -50,9 +50,9 @@ async fn one_after_the_other(
 #[tokio::test]
 async fn the_remaining_time_is_right_from_the_first_moment() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
-            println!("on {}, hand-over: {hand_over}", fixture.name());
-            let locks = manager(&fixture, hand_over).await;
+        for hand_off in [true, false] {
+            println!("on {}, hand-off: {hand_off}", fixture.name());
+            let locks = manager(&fixture, hand_off).await;
             one_after_the_other(&fixture, &locks, |number, guard, _| {
                 let (ttl, left) = (WISHES[number].1, guard.lease().remaining());
                 assert!(guard.lease().is_held());
@@ -70,8 +70,8 @@ async fn the_remaining_time_is_right_from_the_first_moment() {
 #[tokio::test]
 async fn a_waiters_lease_has_its_own_ttl_soon_after_it_began() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
-            let locks = manager(&fixture, hand_over).await;
+        for hand_off in [true, false] {
+            let locks = manager(&fixture, hand_off).await;
             let guard = hold(fixture.another_manager()).await;
             let ttl = Duration::from_secs(60);
             let requests = [60, 60, 20, 60].map(|ttl| job(&locks).ttl(Duration::from_secs(ttl)));
@@ -94,9 +94,9 @@ async fn a_waiters_lease_has_its_own_ttl_soon_after_it_began() {
 #[tokio::test]
 async fn a_lease_that_is_never_renewed_begins_when_the_one_before_it_ended() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
-            println!("on {}, hand-over: {hand_over}", fixture.name());
-            let locks = manager(&fixture, hand_over).await;
+        for hand_off in [true, false] {
+            println!("on {}, hand-off: {hand_off}", fixture.name());
+            let locks = manager(&fixture, hand_off).await;
             one_after_the_other(&fixture, &locks, |number, guard, ended| {
                 let (ttl, left) = (WISHES[number].1, guard.lease().remaining());
                 if [1, 2, 7, 8].contains(&number) {
@@ -118,11 +118,11 @@ async fn a_lease_that_is_never_renewed_begins_when_the_one_before_it_ended() {
 #[tokio::test]
 async fn a_lease_that_is_never_renewed_has_its_whole_ttl_however_long_its_caller_waited() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
+        for hand_off in [true, false] {
             let ttl = ms(1000);
-            let locks = manager(&fixture, hand_over).await;
+            let locks = manager(&fixture, hand_off).await;
             for holder in [&locks, fixture.another_manager()] {
-                println!("on {}, hand-over: {hand_over}", fixture.name());
+                println!("on {}, hand-off: {hand_off}", fixture.name());
                 let guard = hold(holder).await;
                 let waiting = ask(job(&locks).ttl(ttl).never_renew());
                 until_they_wait(&fixture, 1).await;
@@ -144,8 +144,8 @@ async fn a_lease_that_is_never_renewed_has_its_whole_ttl_however_long_its_caller
 async fn the_server_knows_the_ttl_of_the_present_holder() {
     let fixture = Fixture::redis().await;
     let server = fixture.server().unwrap();
-    for hand_over in [true, false] {
-        let locks = manager(&fixture, hand_over).await;
+    for hand_off in [true, false] {
+        let locks = manager(&fixture, hand_off).await;
         one_after_the_other(&fixture, &locks, |number, guard, _| {
             let (ttl, left) = (WISHES[number].1, guard.lease().remaining());
             let on_server = server.ttl("lock:job").expect("a held lock has a ttl");
@@ -239,10 +239,10 @@ async fn no_max_hold_is_taken_over_from_the_hold_before() {
 #[tokio::test]
 async fn hold_at_least_keeps_the_lock_from_waiters_of_the_same_process_too() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
+        for hand_off in [true, false] {
             let least = ms(900);
-            println!("on {}, hand-over: {hand_over}", fixture.name());
-            let locks = manager(&fixture, hand_over).await;
+            println!("on {}, hand-off: {hand_off}", fixture.name());
+            let locks = manager(&fixture, hand_off).await;
             let guard = hold(fixture.another_manager()).await;
             let before = ask(job(&locks));
             until_they_wait(&fixture, 1).await;

@@ -21,8 +21,8 @@ async fn kept(fixture: &Fixture, locks: &LockManager, holder: &LockManager) {
 #[tokio::test]
 async fn waiters_are_served_in_the_order_in_which_they_came_when_another_process_releases() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
-            let locks = manager(&fixture, hand_over).await;
+        for hand_off in [true, false] {
+            let locks = manager(&fixture, hand_off).await;
             kept(&fixture, &locks, fixture.another_manager()).await;
         }
     })
@@ -32,8 +32,8 @@ async fn waiters_are_served_in_the_order_in_which_they_came_when_another_process
 #[tokio::test]
 async fn waiters_are_served_in_the_order_in_which_they_came_when_their_own_process_releases() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
-            let locks = manager(&fixture, hand_over).await;
+        for hand_off in [true, false] {
+            let locks = manager(&fixture, hand_off).await;
             kept(&fixture, &locks, &locks).await;
         }
     })
@@ -71,8 +71,8 @@ async fn a_released_lock_is_reserved_for_a_waiter_that_takes_it_itself() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_order_is_kept_when_several_threads_run_the_waiters() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
-            let locks = manager(&fixture, hand_over).await;
+        for hand_off in [true, false] {
+            let locks = manager(&fixture, hand_off).await;
             kept(&fixture, &locks, &locks).await;
         }
     })
@@ -82,8 +82,8 @@ async fn the_order_is_kept_when_several_threads_run_the_waiters() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn callers_that_come_while_one_waits_keep_their_order() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
-            let locks = manager(&fixture, hand_over).await;
+        for hand_off in [true, false] {
+            let locks = manager(&fixture, hand_off).await;
             let guard = hold(fixture.another_manager()).await;
             let waiting = ask_all(&fixture, (0..WAITERS).map(|_| job(&locks))).await;
             let room = Room::default();
@@ -99,8 +99,8 @@ async fn callers_that_come_while_one_waits_keep_their_order() {
 #[tokio::test]
 async fn a_caller_that_releases_and_acquires_again_comes_after_the_waiters() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
-            let locks = manager(&fixture, hand_over).await;
+        for hand_off in [true, false] {
+            let locks = manager(&fixture, hand_off).await;
             let guard = hold(&locks).await;
             let mut waiting: Vec<_> = (0..WAITERS).map(|_| ask(job(&locks))).collect();
             until_they_wait(&fixture, 1).await;
@@ -117,8 +117,8 @@ async fn a_caller_that_releases_and_acquires_again_comes_after_the_waiters() {
 #[tokio::test]
 async fn a_call_that_does_not_wait_gets_no_lock_while_others_wait() {
     let fixture = Fixture::redis().await;
-    for hand_over in [true, false] {
-        let locks = manager(&fixture, hand_over).await;
+    for hand_off in [true, false] {
+        let locks = manager(&fixture, hand_off).await;
         let guard = hold(&locks).await;
         let waiting = ask(job(&locks));
         until_they_wait(&fixture, 1).await;
@@ -135,8 +135,8 @@ async fn a_call_that_does_not_wait_gets_no_lock_while_others_wait() {
 #[tokio::test]
 async fn the_order_is_kept_when_some_in_the_middle_give_up() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
-            let locks = manager(&fixture, hand_over).await;
+        for hand_off in [true, false] {
+            let locks = manager(&fixture, hand_off).await;
             let guard = hold(fixture.another_manager()).await;
             let mut waiting: Vec<_> = (0..WAITERS).map(|who| (who, ask(job(&locks)))).collect();
             until_they_wait(&fixture, 1).await;

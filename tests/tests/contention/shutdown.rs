@@ -25,8 +25,8 @@ async fn all_are_refused(waiting: Vec<Waiting>) {
 #[tokio::test]
 async fn all_waiters_are_refused_at_once_and_nothing_is_left_behind() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
-            let locks = manager(&fixture, hand_over).await;
+        for hand_off in [true, false] {
+            let locks = manager(&fixture, hand_off).await;
             let helpers = match fixture.server() {
                 Some(server) => helper_keys(server, &locks).await,
                 None => Vec::new(),
@@ -117,10 +117,10 @@ async fn waiters_of_other_processes_are_served_when_one_shuts_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shutdown_in_the_middle_of_hand_overs_leaves_the_lock_free() {
+async fn a_shutdown_in_the_middle_of_hand_offs_leaves_the_lock_free() {
     each_backend(async |fixture: Fixture| {
-        for hand_over in [true, false] {
-            let locks = manager(&fixture, hand_over).await;
+        for hand_off in [true, false] {
+            let locks = manager(&fixture, hand_off).await;
             let room = Room::default();
             let tasks: Vec<_> = (0..32)
                 .map(|who| {

@@ -105,8 +105,8 @@ pub(crate) async fn ask_all(fixture: &Fixture, requests: impl IntoIterator<Item 
 }
 
 /// A manager on the same locks that hands leases on, or does not.
-pub(crate) async fn manager(fixture: &Fixture, hand_over: bool) -> LockManager {
-    fixture.builder().hand_over(hand_over).connect().await.unwrap()
+pub(crate) async fn manager(fixture: &Fixture, hand_off: bool) -> LockManager {
+    fixture.builder().hand_off(hand_off).connect().await.unwrap()
 }
 
 /// Uses the lock once and says which keys that leaves: the fence counter.

@@ -80,13 +80,13 @@ async fn waiters_that_give_up_one_after_the_other_do_not_all_ask_the_server() {
 async fn an_acquire_costs_no_more_commands_when_more_wait() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
-    for hand_over in [false, true] {
-        let locks = if hand_over {
+    for hand_off in [false, true] {
+        let locks = if hand_off {
             locks.clone()
         } else {
             LockManager::builder()
                 .url(server.url())
-                .hand_over(false)
+                .hand_off(false)
                 .connect()
                 .await
                 .unwrap()
@@ -95,12 +95,9 @@ async fn an_acquire_costs_no_more_commands_when_more_wait() {
         let calls = (0..400).map(|_| async { locks.lock("job").ttl(LONG).wait(LONG).run(async {}).await.unwrap() });
         futures_util::future::join_all(calls).await;
         let scripts = scripts(&server);
-        println!("{scripts} scripts for 400 turns, hand-over: {hand_over}");
-        let most = if hand_over { 200 } else { 400 * 4 };
-        assert!(
-            scripts <= most,
-            "{scripts} scripts for 400 turns, hand-over: {hand_over}"
-        );
+        println!("{scripts} scripts for 400 turns, hand-off: {hand_off}");
+        let most = if hand_off { 200 } else { 400 * 4 };
+        assert!(scripts <= most, "{scripts} scripts for 400 turns, hand-off: {hand_off}");
     }
 }
 

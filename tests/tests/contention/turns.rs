@@ -47,12 +47,12 @@ async fn everybody_gets_turns(managers: &[LockManager]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_hand_over_each_task_of_a_process_holds_the_lock_alone() {
+async fn with_hand_off_each_task_of_a_process_holds_the_lock_alone() {
     each_backend(async |fixture: Fixture| everybody_gets_turns(&[manager(&fixture, true).await]).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_hand_over_each_task_of_a_process_holds_the_lock_alone() {
+async fn without_hand_off_each_task_of_a_process_holds_the_lock_alone() {
     each_backend(async |fixture: Fixture| everybody_gets_turns(&[manager(&fixture, false).await]).await).await;
 }
 
@@ -69,7 +69,7 @@ async fn without_runtime_connections_each_task_holds_the_lock_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn managers_with_and_without_hand_over_share_a_lock() {
+async fn managers_with_and_without_hand_off_share_a_lock() {
     each_backend(async |fixture: Fixture| {
         let mut managers = Vec::new();
         for number in 0..4 {

@@ -443,7 +443,7 @@ async fn watch_draws_the_oldest_locks_again_and_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn queue_counts_and_changes_stored_calls() {
+async fn queue_counts_and_changes_jobs() {
     let server = RedisServer::start();
     let (url, locks) = (server.url(), LockManager::connect(server.url()).await.unwrap());
     let tickets = [

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::process::Command;
 use std::time::Duration;
 
-use lock_runtime::{CallState, LockManager, Outcome, Ticket, distributed_lock};
+use lock_runtime::{JobState, LockManager, Outcome, Ticket, distributed_lock};
 use lock_tests::{RedisServer, eventually, process, spawn, within};
 
 /// The longest that something may take, on a machine with other work.
@@ -69,7 +69,7 @@ pub(crate) async fn dead_letter(locks: &LockManager, id: u32) -> Ticket {
     let worker = spawn(locks.worker().state(locks.clone()).run_until(stopped));
     eventually("the call is a dead letter", SOON, async || {
         let call = locks.queue().get(ticket).await.unwrap();
-        call.is_some_and(|call| call.state() == CallState::Dead)
+        call.is_some_and(|call| call.state() == JobState::Dead)
     })
     .await;
     drop(stop);

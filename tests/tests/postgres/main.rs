@@ -10,7 +10,7 @@
 mod connecting;
 mod load;
 mod outages;
-mod prepared_calls;
+mod prepared_jobs;
 mod schema;
 mod support;
 mod tie;

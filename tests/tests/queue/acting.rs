@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{CallEnd, Cancellation, DeathCause, Ticket};
+use lock_runtime::{Cancellation, FailureReason, JobOutcome, Ticket};
 use lock_tests::{Fixture, each_backend, eventually};
 
 use crate::functions::ship_hastily;
@@ -20,7 +20,7 @@ async fn a_cancelled_call_never_runs() {
         assert_eq!(queue.cancel(ticket).await.unwrap(), Cancellation::Cancelled);
         assert_eq!(queue.get(ticket).await.unwrap(), None);
         assert_eq!(waiting(fixture.manager()).await, 2);
-        assert_eq!(end(fixture.manager(), ticket).await, CallEnd::Cancelled);
+        assert_eq!(end(fixture.manager(), ticket).await, JobOutcome::Cancelled);
         let worker = shop.work(fixture.manager());
         guard.release().await.unwrap();
         done(fixture.manager(), last).await;
@@ -73,7 +73,7 @@ async fn cancelling_a_call_that_has_ended_finds_nothing_and_cancelling_twice_say
         let ticket = shop.store_free(7, "call", Act::Note).await;
         done(fixture.manager(), ticket).await;
         assert_eq!(queue.cancel(ticket).await.unwrap(), Cancellation::NotFound);
-        assert_eq!(end(fixture.manager(), ticket).await, CallEnd::Done);
+        assert_eq!(end(fixture.manager(), ticket).await, JobOutcome::Done);
 
         let _held = hold(fixture.another_manager(), 8).await;
         let ticket = shop.store(8, "call", Act::Note).await;
@@ -97,7 +97,7 @@ async fn a_dead_letter_that_is_cancelled_is_forgotten() {
         assert_eq!(queue.cancel(ticket).await.unwrap(), Cancellation::Cancelled);
         assert_eq!(counts(fixture.manager()).await, [0; 4]);
         assert_eq!(queue.get(ticket).await.unwrap(), None);
-        assert_eq!(end(fixture.manager(), ticket).await, CallEnd::Cancelled);
+        assert_eq!(end(fixture.manager(), ticket).await, JobOutcome::Cancelled);
         worker.stop().await;
     })
     .await;
@@ -115,9 +115,9 @@ async fn a_dead_letter_that_is_sent_back_runs_again_after_the_calls_of_its_key()
 
         let guard = hold(fixture.another_manager(), 7).await;
         shop.store(7, "meanwhile", Act::Note).await;
-        assert!(queue.send_back(ticket).await.unwrap());
+        assert!(queue.retry(ticket).await.unwrap());
         let call = stored(fixture.manager(), ticket).await;
-        assert_eq!((call.cause(), call.tried()), (None, 0), "{call:?}");
+        assert_eq!((call.cause(), call.attempts_made()), (None, 0), "{call:?}");
         assert_eq!(counts(fixture.manager()).await[3], 0);
         let last = shop.store(7, "last", Act::Note).await;
         guard.release().await.unwrap();
@@ -138,7 +138,7 @@ async fn a_call_that_is_sent_back_runs_soon_where_its_lock_is_free() {
         let worker = shop.work(fixture.manager());
         let ticket = shop.store_free(7, "bad", Act::Fail("no stock".into())).await;
         dead(fixture.manager(), ticket).await;
-        assert!(fixture.another_manager().queue().send_back(ticket).await.unwrap());
+        assert!(fixture.another_manager().queue().retry(ticket).await.unwrap());
         let twice = async || shop.runs("bad") == 2;
         eventually("it runs again", SOON, twice).await;
         dead(fixture.manager(), ticket).await;
@@ -158,9 +158,12 @@ async fn a_call_that_is_sent_back_has_all_its_attempts_again() {
         let worker = shop.work(fixture.manager());
         dead(fixture.manager(), ticket).await;
         assert_eq!(shop.runs("slow"), 3);
-        assert!(fixture.manager().queue().send_back(ticket).await.unwrap());
+        assert!(fixture.manager().queue().retry(ticket).await.unwrap());
         let call = dead(fixture.manager(), ticket).await;
-        assert_eq!((call.cause(), call.tried()), (Some(DeathCause::Exhausted), 3));
+        assert_eq!(
+            (call.cause(), call.attempts_made()),
+            (Some(FailureReason::Exhausted), 3)
+        );
         assert_eq!(shop.runs("slow"), 6);
         no_violation(&shop);
         worker.stop().await;
@@ -181,9 +184,9 @@ async fn only_dead_letters_are_sent_back() {
         let _held = hold(fixture.another_manager(), 3).await;
         let waits = shop.store(3, "waits", Act::Note).await;
         for ticket in [gone, runs, waits] {
-            assert!(!queue.send_back(ticket).await.unwrap());
+            assert!(!queue.retry(ticket).await.unwrap());
         }
-        assert_eq!(queue.send_back_all().await.unwrap(), 0);
+        assert_eq!(queue.retry_all().await.unwrap(), 0);
         shop.open(1);
         done(fixture.manager(), runs).await;
         assert_eq!(shop.begun(), ["done", "runs"]);
@@ -213,7 +216,7 @@ async fn all_dead_letters_are_sent_back_at_once() {
         let shop = Shop::on(fixture.manager());
         let tickets = dead_letters(&fixture, &shop, 12).await;
         let queue = fixture.manager().queue();
-        assert_eq!(queue.send_back_all().await.unwrap(), 12);
+        assert_eq!(queue.retry_all().await.unwrap(), 12);
         assert_eq!(counts(fixture.manager()).await[3], 0);
         assert_eq!(waiting(fixture.manager()).await, 12);
         let worker = shop.work(fixture.manager());
@@ -243,7 +246,7 @@ async fn dead_letters_older_than_that_are_forgotten() {
         assert_eq!(queue.purge(between.elapsed().unwrap()).await.unwrap(), 3);
         for ticket in old {
             assert_eq!(queue.get(ticket).await.unwrap(), None);
-            assert_eq!(end(fixture.manager(), ticket).await, CallEnd::Cancelled);
+            assert_eq!(end(fixture.manager(), ticket).await, JobOutcome::Cancelled);
         }
         assert_eq!(queue.dead_letters(0, 10).await.unwrap()[0].ticket(), fresh);
         assert_eq!(queue.purge(Duration::ZERO).await.unwrap(), 1);

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{CallEnd, CallState, DeathCause, LockManager, Outcome, QueuedCall, Ticket, distributed_lock};
+use lock_runtime::{FailureReason, Job, JobOutcome, JobState, LockManager, Outcome, Ticket, distributed_lock};
 use lock_tests::{Fixture, RedisServer, Topology, each_backend};
 use tokio::time::Instant;
 
@@ -14,11 +14,11 @@ use crate::support::{Act, SOON, Shop, ShopError, Working, counts, done, hold, ho
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// The moments (since now, in virtual time) at which the call was seen to have been tried once more, until it is dead.
-async fn tries(locks: &LockManager, ticket: Ticket) -> (Vec<Duration>, QueuedCall) {
+async fn tries(locks: &LockManager, ticket: Ticket) -> (Vec<Duration>, Job) {
     let (begun, mut moments) = (Instant::now(), Vec::new());
     loop {
         let call = stored(locks, ticket).await;
-        while moments.len() < usize::try_from(call.tried()).unwrap() {
+        while moments.len() < usize::try_from(call.attempts_made()).unwrap() {
             moments.push(begun.elapsed());
         }
         if call.cause().is_some() {
@@ -44,7 +44,7 @@ async fn a_call_whose_lock_stays_taken_for_an_hour_runs_when_it_is_released() {
     let (ticket, worker) = (outcome.ticket().unwrap(), shop.work(&locks));
     tokio::time::sleep(HOUR).await;
     let call = stored(&locks, ticket).await;
-    assert_eq!((call.cause(), call.tried()), (None, 0));
+    assert_eq!((call.cause(), call.attempts_made()), (None, 0));
 
     guard.release().await.unwrap();
     tokio::time::sleep(ms(100)).await;
@@ -55,8 +55,8 @@ async fn a_call_whose_lock_stays_taken_for_an_hour_runs_when_it_is_released() {
 #[tokio::test(start_paused = true)]
 async fn a_call_whose_body_fails_is_tried_as_often_as_it_says_with_growing_pauses() {
     for (act, cause) in [
-        (Act::Fail("no stock".into()), DeathCause::Failed),
-        (Act::Panic("no stock".into()), DeathCause::Panicked),
+        (Act::Fail("no stock".into()), FailureReason::Failed),
+        (Act::Panic("no stock".into()), FailureReason::Panicked),
     ] {
         let locks = LockManager::in_memory();
         let shop = Shop::on(&locks);
@@ -68,7 +68,7 @@ async fn a_call_whose_body_fails_is_tried_as_often_as_it_says_with_growing_pause
         let pauses: Vec<Duration> = moments.windows(2).map(|pair| pair[1] - pair[0]).collect();
         assert!(pauses.iter().all(|pause| *pause >= ms(450)), "{pauses:?}");
         assert!(pauses[4] + pauses[5] > (pauses[0] + pauses[1]) * 2, "{pauses:?}");
-        assert_eq!((call.tried(), shop.runs("bad")), (7, 7));
+        assert_eq!((call.attempts_made(), shop.runs("bad")), (7, 7));
         assert_eq!(call.cause(), Some(cause));
         assert!(call.last_error().unwrap().contains("no stock"), "{call:?}");
         worker.stop().await;
@@ -133,7 +133,7 @@ async fn the_pauses_between_attempts_have_a_cap() {
     }
     assert!(begun.elapsed() < 24 * HOUR, "{:?}", begun.elapsed());
     let call = queue.dead_letters(0, 1).await.unwrap().remove(0);
-    assert_eq!((call.cause(), call.tried()), (Some(DeathCause::Failed), 20));
+    assert_eq!((call.cause(), call.attempts_made()), (Some(FailureReason::Failed), 20));
     worker.stop().await;
 }
 
@@ -169,11 +169,11 @@ async fn a_taken_lock_does_not_use_the_only_attempt() {
         let worker = shop.work(locks);
         let has_met_holder = async || {
             let call = stored(locks, ticket).await;
-            call.last_error().is_some_and(|error| error.contains("order:7")) && call.tried() == 0
+            call.last_error().is_some_and(|error| error.contains("order:7")) && call.attempts_made() == 0
         };
         lock_tests::eventually("it has met the holder", SOON, has_met_holder).await;
         guard.release().await.unwrap();
-        assert_eq!(locks.queue().wait(ticket).await.unwrap(), CallEnd::Done);
+        assert_eq!(locks.queue().wait(ticket).await.unwrap(), JobOutcome::Done);
         worker.stop().await;
     })
     .await;
@@ -188,8 +188,8 @@ async fn a_worker_that_is_cut_off_before_the_body_uses_no_attempt() {
         let locks = &LockManager::builder().url(url).owner("near").connect().await.unwrap();
         let (shop, guard) = (Shop::on(locks), hold(locks, 7).await);
         let ticket = ship_once_soon(&shop, 7).await.unwrap().ticket().unwrap();
-        let cut_off = Working::start(shop.worker(fixture.manager()).claim_lease(ms(500)));
-        let is_leased = async || stored(locks, ticket).await.state() == CallState::Running;
+        let cut_off = Working::start(shop.worker(fixture.manager()).job_ttl(ms(500)));
+        let is_leased = async || stored(locks, ticket).await.state() == JobState::Running;
         lock_tests::eventually("it has the lease when it is cut off", SOON, async || {
             fixture.proxies()[0].freeze();
             tokio::time::sleep(ms(50)).await;
@@ -203,7 +203,7 @@ async fn a_worker_that_is_cut_off_before_the_body_uses_no_attempt() {
         let worker = shop.work(locks);
         let has_changed = async || stored(locks, ticket).await.worker() == Some("near");
         lock_tests::eventually("the other worker has the call", SOON, has_changed).await;
-        assert_eq!(stored(locks, ticket).await.tried(), 0);
+        assert_eq!(stored(locks, ticket).await.attempts_made(), 0);
         guard.release().await.unwrap();
         done(locks, ticket).await;
         fixture.proxies()[0].thaw();
@@ -227,7 +227,7 @@ async fn a_call_is_dead_after_an_hour_if_all_workers_have_an_invalid_option() {
     let ticket = ship_slowly(&shop, 7).await.unwrap().ticket().unwrap();
     guard.release().await.unwrap();
     let worker = shop.work(&wrong);
-    for (minutes, cause) in [(59, None), (2, Some(DeathCause::Refused))] {
+    for (minutes, cause) in [(59, None), (2, Some(FailureReason::Refused))] {
         tokio::time::sleep(HOUR / 60 * minutes).await;
         let call = stored(locks, ticket).await;
         assert_eq!(call.cause(), cause);
@@ -253,7 +253,7 @@ async fn being_woken_too_early_costs_no_attempt() {
             guard = hold(fixture.another_manager(), 7).await;
         }
         if shop.begun().is_empty() {
-            assert_eq!(stored(fixture.manager(), ticket).await.tried(), 0);
+            assert_eq!(stored(fixture.manager(), ticket).await.attempts_made(), 0);
         }
         guard.release().await.unwrap();
         done(fixture.manager(), ticket).await;

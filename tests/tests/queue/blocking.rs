@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::CallState;
+use lock_runtime::JobState;
 use lock_tests::{Fixture, each_backend};
 
 use crate::support::{Act, Shop, Working, done, ms, no_violation};
@@ -11,17 +11,17 @@ use crate::support::{Act, Shop, Working, done, ms, no_violation};
 const LEASE: Duration = ms(3_000);
 
 #[tokio::test]
-async fn a_body_that_takes_longer_than_the_claim_lease_runs_once() {
+async fn a_body_that_takes_longer_than_the_job_ttl_runs_once() {
     each_backend(async |fixture: Fixture| {
         let shop = Shop::on(fixture.manager());
         let ticket = shop.store_free(7, "slow", Act::Linger { ms: 4_000 }).await;
-        let one = Working::start(shop.worker(fixture.manager()).claim_lease(LEASE));
+        let one = Working::start(shop.worker(fixture.manager()).job_ttl(LEASE));
         shop.until_inside(1).await;
-        let two = Working::start(shop.worker(fixture.another_manager()).claim_lease(LEASE));
+        let two = Working::start(shop.worker(fixture.another_manager()).job_ttl(LEASE));
         let queue = fixture.manager().queue();
         while let Some(call) = queue.get(ticket).await.unwrap() {
-            let stands = (call.state(), call.worker(), call.tried());
-            assert_eq!(stands, (CallState::Running, Some("one"), 0));
+            let stands = (call.state(), call.worker(), call.attempts_made());
+            assert_eq!(stands, (JobState::Running, Some("one"), 0));
             tokio::time::sleep(ms(20)).await;
         }
         done(fixture.manager(), ticket).await;
@@ -38,8 +38,8 @@ async fn a_body_that_keeps_one_of_two_threads_busy_keeps_its_claim() {
     each_backend(async |fixture: Fixture| {
         let shop = Shop::on(fixture.manager());
         let ticket = shop.store_free(7, "busy", Act::Block { ms: 4_000 }).await;
-        let one = Working::start(shop.worker(fixture.manager()).claim_lease(LEASE));
-        let two = Working::start(shop.worker(fixture.another_manager()).claim_lease(LEASE));
+        let one = Working::start(shop.worker(fixture.manager()).job_ttl(LEASE));
+        let two = Working::start(shop.worker(fixture.another_manager()).job_ttl(LEASE));
         done(fixture.manager(), ticket).await;
         assert_eq!(shop.runs("busy"), 1);
         no_violation(&shop);
@@ -54,7 +54,7 @@ async fn a_body_that_keeps_the_only_thread_busy_keeps_its_claim_on_redis() {
     let fixture = Fixture::redis().await;
     let shop = Shop::on(fixture.manager());
     let ticket = shop.store_free(7, "busy", Act::Block { ms: 4_000 }).await;
-    let busy = shop.worker(fixture.another_manager()).claim_lease(LEASE);
+    let busy = shop.worker(fixture.another_manager()).job_ttl(LEASE);
     // On a runtime of its own, of one thread.
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let thread = std::thread::spawn(move || {
@@ -62,7 +62,7 @@ async fn a_body_that_keeps_the_only_thread_busy_keeps_its_claim_on_redis() {
         runtime.unwrap().block_on(busy.run_until(stopped))
     });
     shop.until_begun(1).await;
-    let other = Working::start(shop.worker(fixture.manager()).claim_lease(LEASE));
+    let other = Working::start(shop.worker(fixture.manager()).job_ttl(LEASE));
     done(fixture.manager(), ticket).await;
     assert_eq!(shop.runs("busy"), 1);
     no_violation(&shop);

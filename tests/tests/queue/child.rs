@@ -118,7 +118,7 @@ pub(crate) fn written(server: &RedisServer, namespace: &str, line: &str) -> usiz
 }
 
 /// How many calls are stored: waiting, running or dead.
-pub(crate) fn stored_calls(server: &RedisServer, namespace: &str) -> usize {
+pub(crate) fn jobs(server: &RedisServer, namespace: &str) -> usize {
     let payloads = format!("{namespace}distributed-lock:{{queue:{namespace}}}:payloads");
     server.cli(&["HLEN", &payloads]).parse().unwrap()
 }

@@ -45,7 +45,7 @@ async fn no_client_sends_a_time_of_its_own() {
     let proxy = Proxy::to(&server);
     let locks = LockManager::connect(&proxy.url()).await.unwrap();
     let shop = Shop::on(&locks);
-    let worker = Working::start(shop.worker(&locks).claim_lease(ms(500)));
+    let worker = Working::start(shop.worker(&locks).job_ttl(ms(500)));
     // Stored, woken, claimed, kept for longer than its lease, settled; tried in vain, exhausted, sent back, cancelled.
     let good = shop.store_free(1, "good", Act::Linger { ms: 900 }).await;
     done(&locks, good).await;
@@ -59,7 +59,7 @@ async fn no_client_sends_a_time_of_its_own() {
     until_postponed(&locks, hopeless).await;
     guard.release().await.unwrap();
     dead(&locks, hopeless).await;
-    assert!(locks.queue().send_back(hopeless).await.unwrap());
+    assert!(locks.queue().retry(hopeless).await.unwrap());
     locks.queue().counts().await.unwrap();
     worker.stop().await;
 

@@ -1,7 +1,7 @@
 //! A call that another version of the program stored: arguments added, removed and renamed, functions that are gone or
 //! have another name. What the other version would have stored is written into Redis as an operator would.
 
-use lock_runtime::{CallState, DeathCause, LockManager, Ticket};
+use lock_runtime::{FailureReason, JobState, LockManager, Ticket};
 use lock_tests::{Fixture, eventually};
 use serde_json::{Value, json};
 
@@ -41,7 +41,7 @@ async fn ran_as(change: impl FnOnce(&mut Value)) -> String {
 
 /// Why the call of another version waits for a worker that knows it: the cause, and the error. That costs no attempt, and a
 /// later call for its key waits behind it until it is mended.
-async fn left_because(change: impl FnOnce(&mut Value)) -> (DeathCause, String) {
+async fn left_because(change: impl FnOnce(&mut Value)) -> (FailureReason, String) {
     let fixture = Fixture::redis().await;
     let (locks, shop) = (fixture.manager(), Shop::on(fixture.manager()));
     let mut original = Value::Null;
@@ -54,8 +54,11 @@ async fn left_because(change: impl FnOnce(&mut Value)) -> (DeathCause, String) {
     let worker = shop.work(locks);
     unsupported(locks, ticket).await;
     let call = stored(locks, ticket).await;
-    assert_eq!(call.tried(), 0);
-    assert_eq!((shop.begun(), stored(locks, later).await.tried()), (Vec::new(), 0));
+    assert_eq!(call.attempts_made(), 0);
+    assert_eq!(
+        (shop.begun(), stored(locks, later).await.attempts_made()),
+        (Vec::new(), 0)
+    );
     // A worker of the version that stored it.
     let payload = original.to_string();
     let server = fixture.server().unwrap();
@@ -70,7 +73,7 @@ async fn left_because(change: impl FnOnce(&mut Value)) -> (DeathCause, String) {
 
 async fn unsupported(locks: &LockManager, ticket: Ticket) {
     eventually("a worker has left it to others", SOON, async || {
-        stored(locks, ticket).await.state() == CallState::Unsupported
+        stored(locks, ticket).await.state() == JobState::Unsupported
     })
     .await;
 }
@@ -125,7 +128,7 @@ async fn a_call_with_an_argument_of_another_name_is_left_to_a_worker_that_knows_
         arguments(payload).insert("where_to".into(), address);
     })
     .await;
-    assert_eq!(cause, DeathCause::Unreadable);
+    assert_eq!(cause, FailureReason::Unreadable);
     assert!(error.contains("address"), "{error}");
 }
 
@@ -135,21 +138,21 @@ async fn a_call_with_an_argument_of_another_type_is_left_to_a_worker_that_knows_
         arguments(payload).insert("parcels".into(), json!("a few"));
     })
     .await;
-    assert_eq!(cause, DeathCause::Unreadable);
+    assert_eq!(cause, FailureReason::Unreadable);
     assert!(error.contains("parcels"), "{error}");
 }
 
 #[tokio::test]
 async fn a_call_of_an_unknown_function_is_left_to_a_worker_that_knows_it() {
     let (cause, error) = left_because(|payload| payload["function"] = json!("shop::old::ship")).await;
-    assert_eq!(cause, DeathCause::UnknownFunction);
+    assert_eq!(cause, FailureReason::UnknownFunction);
     assert!(error.contains("shop::old::ship"), "{error}");
 }
 
 #[tokio::test]
 async fn a_call_in_a_format_to_come_is_left_to_a_worker_that_knows_it() {
     let (cause, error) = left_because(|payload| payload["version"] = json!(999)).await;
-    assert_eq!(cause, DeathCause::Unreadable);
+    assert_eq!(cause, FailureReason::Unreadable);
     assert!(error.contains("999"), "{error}");
 }
 
@@ -162,7 +165,7 @@ async fn a_payload_that_is_no_json_is_a_dead_letter_that_can_be_looked_at() {
     server.cli(&["HSET", PAYLOADS, &ticket.to_string(), "not { json"]);
     let worker = shop.work(fixture.manager());
     let call = dead(fixture.manager(), ticket).await;
-    assert_eq!(call.cause(), Some(DeathCause::Unreadable));
+    assert_eq!(call.cause(), Some(FailureReason::Unreadable));
     assert_eq!((call.function(), call.arguments()), (None, "not { json"));
     later_calls_for_its_key_run(fixture.manager(), &shop).await;
     worker.stop().await;
@@ -182,7 +185,7 @@ async fn a_dead_letter_that_was_mended_runs_when_it_is_sent_back() {
     dead(fixture.manager(), ticket).await;
     let server = fixture.server().unwrap();
     server.cli(&["HSET", PAYLOADS, &ticket.to_string(), &mended.to_string()]);
-    assert!(fixture.manager().queue().send_back(ticket).await.unwrap());
+    assert!(fixture.manager().queue().retry(ticket).await.unwrap());
     done(fixture.manager(), ticket).await;
     assert_eq!(shop.ended(), ["2 parcels to there, with a note"]);
     worker.stop().await;

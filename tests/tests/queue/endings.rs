@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use lock_runtime::{CallEnd, CallState, DeathCause, Outcome};
+use lock_runtime::{FailureReason, JobOutcome, JobState, Outcome};
 use lock_tests::{Fixture, each_backend};
 
 use crate::functions::{ship_hastily, ship_or_apologize, ship_soon};
@@ -36,14 +36,17 @@ async fn an_error_of_the_body_in_its_last_attempt_is_a_dead_letter_with_its_text
         let ticket = shop.store_free(7, "bad", Act::Fail("no stock".into())).await;
         let worker = shop.work(fixture.manager());
         let call = dead(fixture.manager(), ticket).await;
-        assert_eq!(call.state(), CallState::Dead);
-        assert_eq!(call.cause(), Some(DeathCause::Failed));
+        assert_eq!(call.state(), JobState::Dead);
+        assert_eq!(call.cause(), Some(FailureReason::Failed));
         let error = call.last_error().unwrap();
         assert!(error.contains("the shop cannot: no stock"), "{error}");
-        let CallEnd::Dead { cause, error, .. } = end(fixture.manager(), ticket).await else {
+        let JobOutcome::Dead { cause, error, .. } = end(fixture.manager(), ticket).await else {
             panic!("it is dead");
         };
-        assert_eq!((cause, Some(error.as_str())), (DeathCause::Failed, call.last_error()));
+        assert_eq!(
+            (cause, Some(error.as_str())),
+            (FailureReason::Failed, call.last_error())
+        );
         assert_eq!(call.key().as_str(), key(7));
         assert!(call.function().unwrap().ends_with("::ship_once"));
         assert!(call.arguments().contains("no stock"), "{}", call.arguments());
@@ -53,7 +56,7 @@ async fn an_error_of_the_body_in_its_last_attempt_is_a_dead_letter_with_its_text
             .unwrap_or_default();
         assert!(age < crate::support::SOON, "it died {age:?} ago");
         assert!(call.stored_at() <= call.died_at().unwrap());
-        assert_eq!((call.next_attempt_at(), call.claimed_until()), (None, None));
+        assert_eq!((call.next_attempt_at(), call.lease_expires_at()), (None, None));
         // A later call for the key is done after any further run of this one.
         let next = shop.store_free(7, "next", Act::Note).await;
         done(fixture.manager(), next).await;
@@ -70,7 +73,7 @@ async fn a_panic_of_the_body_in_its_last_attempt_is_a_dead_letter_and_the_worker
         let ticket = shop.store_free(7, "panics", Act::Panic("no sense in it".into())).await;
         let worker = shop.work(fixture.manager());
         let call = dead(fixture.manager(), ticket).await;
-        assert_eq!(call.cause(), Some(DeathCause::Panicked));
+        assert_eq!(call.cause(), Some(FailureReason::Panicked));
         let error = call.last_error().unwrap();
         assert!(error.contains("no sense in it"), "{error}");
         assert!(worker.works());
@@ -125,8 +128,8 @@ async fn a_lease_that_is_lost_each_time_exhausts_the_call() {
         guard.release().await.unwrap();
         let worker = shop.work(fixture.manager());
         let call = dead(fixture.manager(), ticket).await;
-        assert_eq!(call.cause(), Some(DeathCause::Exhausted));
-        assert_eq!(call.tried(), 3);
+        assert_eq!(call.cause(), Some(FailureReason::Exhausted));
+        assert_eq!(call.attempts_made(), 3);
         let error = call.last_error().unwrap();
         assert!(error.contains("max_hold"), "{error}");
         assert_eq!(shop.runs("slow"), 3);
@@ -176,7 +179,7 @@ async fn a_compensation_that_fails_lets_the_call_be_tried_again_until_it_is_a_de
         guard.release().await.unwrap();
         let worker = shop.work(fixture.manager());
         let call = dead(fixture.manager(), ticket).await;
-        assert_eq!(call.cause(), Some(DeathCause::Failed));
+        assert_eq!(call.cause(), Some(FailureReason::Failed));
         let error = call.last_error().unwrap();
         assert!(error.contains("no apology was accepted"), "{error}");
         assert_eq!(shop.runs("slow"), 3);
@@ -195,7 +198,7 @@ async fn a_lock_that_can_never_be_had_makes_the_call_a_dead_letter() {
     fixture.server().unwrap().cli(&["LPUSH", "lock:order:7", "a", "list"]);
     let worker = shop.work(fixture.manager());
     let call = dead(fixture.manager(), ticket).await;
-    assert_eq!(call.cause(), Some(DeathCause::Refused));
+    assert_eq!(call.cause(), Some(FailureReason::Refused));
     let error = call.last_error().unwrap();
     assert!(error.contains("order:7"), "{error}");
     assert_eq!(shop.begun(), [""; 0]);
@@ -214,11 +217,11 @@ async fn a_running_call_says_who_runs_it_and_since_which_attempt() {
         let worker = shop.work(fixture.another_manager());
         shop.until_inside(1).await;
         let call = stored(fixture.manager(), ticket).await;
-        assert_eq!(call.state(), CallState::Running);
+        assert_eq!(call.state(), JobState::Running);
         assert_eq!(call.worker(), Some("two"));
         assert_eq!(call.cause(), None);
         // The claim's end is ahead.
-        assert!(call.claimed_until().unwrap() > SystemTime::now() - ms(100));
+        assert!(call.lease_expires_at().unwrap() > SystemTime::now() - ms(100));
         assert_eq!((call.next_attempt_at(), call.died_at()), (None, None));
         shop.open(1);
         done(fixture.manager(), ticket).await;

@@ -1,6 +1,6 @@
 //! Redis with `allkeys-*` evicts single keys of the queue.
 
-use lock_runtime::{CallEnd, CallState};
+use lock_runtime::{JobOutcome, JobState};
 use lock_tests::traces::Traces;
 use lock_tests::{Fixture, eventually};
 
@@ -44,8 +44,8 @@ async fn evict(keys: &[&str]) -> usize {
     let mut died = 0;
     for ticket in tickets.into_iter().skip(1) {
         match end(locks, ticket).await {
-            CallEnd::Done => {}
-            CallEnd::Dead { error, .. } if error.contains("evicted") => died += 1,
+            JobOutcome::Done => {}
+            JobOutcome::Dead { error, .. } if error.contains("evicted") => died += 1,
             other => panic!("{other:?}"),
         }
     }
@@ -61,10 +61,7 @@ async fn evict(keys: &[&str]) -> usize {
         counts(locks).await == [0, 0, 0, died as u64 + 1]
     })
     .await;
-    assert_eq!(
-        locks.queue().list(CallState::Dead, 0, 10).await.unwrap().len(),
-        died + 1
-    );
+    assert_eq!(locks.queue().list(JobState::Dead, 0, 10).await.unwrap().len(), died + 1);
     no_violation(&shop);
     working.stop().await;
     died

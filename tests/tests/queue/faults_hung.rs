@@ -2,10 +2,10 @@
 
 use std::time::Instant;
 
-use lock_runtime::{CallEnd, LockManager};
+use lock_runtime::{JobOutcome, LockManager};
 use lock_tests::{Fixture, Proxy, RedisServer, eventually};
 
-use crate::child::{Child, record, stored, stored_calls};
+use crate::child::{Child, jobs, record, stored};
 use crate::support::{Act, LATE, SOON, Shop, Working, counts, ms, no_violation};
 
 #[tokio::test]
@@ -47,7 +47,7 @@ async fn a_server_that_hangs_for_longer_than_every_lease_lets_no_two_bodies_run_
         guard.release().await.unwrap();
     }
     let workers = [&one, &two].map(|locks| {
-        let worker = shop.worker(locks).claim_lease(ms(500));
+        let worker = shop.worker(locks).job_ttl(ms(500));
         Working::start(worker)
     });
     shop.until_begun(2).await;
@@ -59,7 +59,7 @@ async fn a_server_that_hangs_for_longer_than_every_lease_lets_no_two_bodies_run_
     for ticket in tickets {
         let ended = async || {
             let end = queue.wait(ticket).await;
-            matches!(end, Ok(CallEnd::Done | CallEnd::Dead { .. }))
+            matches!(end, Ok(JobOutcome::Done | JobOutcome::Dead { .. }))
         };
         eventually("the call has ended", LATE, ended).await;
     }
@@ -80,7 +80,7 @@ fn a_worker_that_slept_for_longer_than_its_claim_neither_ends_nor_repeats_what_a
     assert_eq!(sleeper.line(), "begins call");
     sleeper.pause();
     let survivor = Child::work(&server.url(), &server, namespace);
-    lock_tests::eventually_blocking("another one did it", LATE, || stored_calls(&server, namespace) == 0);
+    lock_tests::eventually_blocking("another one did it", LATE, || jobs(&server, namespace) == 0);
     assert_eq!(
         record(&server, namespace),
         ["begins call", "begins call", "ends call", "begins next", "ends next"]
@@ -94,7 +94,7 @@ fn a_worker_that_slept_for_longer_than_its_claim_neither_ends_nor_repeats_what_a
     sleeper.let_go();
     lock_tests::eventually_blocking("the sleeper works on", LATE, || {
         sleeper.let_go();
-        stored_calls(&server, namespace) == 0
+        jobs(&server, namespace) == 0
     });
     let record = record(&server, namespace);
     let begun = |name: &str| record.iter().filter(|line| **line == format!("begins {name}")).count();
@@ -113,10 +113,10 @@ async fn a_worker_that_was_cut_off_before_the_body_does_not_run_what_another_one
     eventually("its time has come", SOON, async || counts(&direct).await[0] == 1).await;
     // It claims the call, and asks for the lock; that does not arrive until it has lost its claim.
     proxy.freeze_before_the(1, "lock:order:7");
-    let late = Working::start(shop.worker(&cut_off).claim_lease(ms(500)));
+    let late = Working::start(shop.worker(&cut_off).job_ttl(ms(500)));
     eventually("it asks for the lock", SOON, async || proxy.is_frozen()).await;
     let claimed = direct.queue().get(ticket).await.unwrap().unwrap();
-    assert!(claimed.claimed_until().is_some(), "{claimed:?}");
+    assert!(claimed.lease_expires_at().is_some(), "{claimed:?}");
     let other = shop.work(&direct);
     crate::support::done(&direct, ticket).await;
     other.stop().await;

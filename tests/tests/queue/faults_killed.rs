@@ -4,17 +4,17 @@
 use std::thread;
 use std::time::Instant;
 
-use lock_runtime::{CallEnd, LockManager, Ticket};
+use lock_runtime::{JobOutcome, LockManager, Ticket};
 use lock_tests::{Proxy, RedisServer, eventually_blocking};
 
-use crate::child::{Child, give_back, record, stored, stored_calls, take, written};
+use crate::child::{Child, give_back, jobs, record, stored, take, written};
 use crate::support::{LATE, SOON};
 
 /// How many lives are lived side by side.
 const LIVES: usize = 6;
 
 /// How the call ended, as anybody can ask.
-fn end(server: &RedisServer, namespace: &str, ticket: Ticket) -> CallEnd {
+fn end(server: &RedisServer, namespace: &str, ticket: Ticket) -> JobOutcome {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -63,7 +63,7 @@ fn a_worker_that_is_killed_at_any_request_loses_no_call() {
         let (namespace, proxy) = ("calm:", Proxy::to(&server));
         let ticket = stored(&server, namespace, 1, &["call"])[0];
         let worker = Child::work(&proxy.url(), &server, namespace);
-        assert_eq!(end(&server, namespace, ticket), CallEnd::Done);
+        assert_eq!(end(&server, namespace, ticket), JobOutcome::Done);
         assert_eq!(record(&server, namespace), ["begins call", "ends call"]);
         worker.finish();
         proxy.requests_with(namespace)
@@ -76,11 +76,11 @@ fn a_worker_that_is_killed_at_any_request_loses_no_call() {
         aim(&proxy, &namespace, *moment);
         let mut victim = Child::work(&proxy.url(), &server, &namespace);
         eventually_blocking("the victim is where it is to be killed, or has done it", LATE, || {
-            proxy.is_frozen() || stored_calls(&server, &namespace) == 0
+            proxy.is_frozen() || jobs(&server, &namespace) == 0
         });
         victim.kill();
         let survivor = Child::work(&server.url(), &server, &namespace);
-        assert_eq!(end(&server, &namespace, ticket), CallEnd::Done, "{namespace}");
+        assert_eq!(end(&server, &namespace, ticket), JobOutcome::Done, "{namespace}");
         survivor.finish();
         let (begun, ended) = (
             written(&server, &namespace, "begins call"),
@@ -90,7 +90,7 @@ fn a_worker_that_is_killed_at_any_request_loses_no_call() {
             (1..=2).contains(&begun) && (1..=begun).contains(&ended),
             "{namespace}: {begun}, {ended}"
         );
-        assert_eq!(stored_calls(&server, &namespace), 0, "{namespace}");
+        assert_eq!(jobs(&server, &namespace), 0, "{namespace}");
     });
 }
 
@@ -117,12 +117,10 @@ fn a_caller_that_is_killed_at_any_request_has_stored_its_call_once_or_not_at_all
         });
         victim.kill();
         give_back(&server, &namespace, 1);
-        let calls = stored_calls(&server, &namespace);
+        let calls = jobs(&server, &namespace);
         assert!(calls <= 1, "{namespace}: {calls} calls");
         let survivor = Child::work(&server.url(), &server, &namespace);
-        eventually_blocking("what is stored has run", LATE, || {
-            stored_calls(&server, &namespace) == 0
-        });
+        eventually_blocking("what is stored has run", LATE, || jobs(&server, &namespace) == 0);
         assert_eq!(written(&server, &namespace, "ends call"), calls, "{namespace}");
         survivor.finish();
     });
@@ -138,7 +136,7 @@ fn in_the_body(server: &RedisServer, namespace: &str) -> (Ticket, Proxy, Child) 
 }
 
 /// When the claim of the only call that runs is over, in the server's milliseconds.
-fn claimed_until(server: &RedisServer, namespace: &str) -> f64 {
+fn lease_expires_at(server: &RedisServer, namespace: &str) -> f64 {
     let running = format!("{namespace}distributed-lock:{{queue:{namespace}}}:running");
     let answer = server.cli(&["ZRANGE", &running, "0", "0", "WITHSCORES"]);
     let score = answer.lines().next_back().expect("a call runs");
@@ -151,14 +149,14 @@ fn a_call_whose_worker_was_killed_in_its_body_runs_again_when_its_claim_and_its_
     let (ticket, _proxy, mut victim) = in_the_body(&server, "body:");
     let survivor = Child::work(&server.url(), &server, "body:");
     // While the first keeps its claim, for several leases, nobody else runs it.
-    let first = claimed_until(&server, "body:");
+    let first = lease_expires_at(&server, "body:");
     eventually_blocking("the claim is kept again and again", LATE, || {
-        claimed_until(&server, "body:") > first + 1_500.0
+        lease_expires_at(&server, "body:") > first + 1_500.0
     });
     assert_eq!(record(&server, "body:"), ["begins call"]);
     victim.kill();
     let killed = Instant::now();
-    assert_eq!(end(&server, "body:", ticket), CallEnd::Done);
+    assert_eq!(end(&server, "body:", ticket), JobOutcome::Done);
     assert!(killed.elapsed() < SOON, "it took {:?}", killed.elapsed());
     assert_eq!(record(&server, "body:"), ["begins call", "begins call", "ends call"]);
     survivor.finish();
@@ -173,7 +171,7 @@ fn a_call_whose_worker_was_killed_between_its_body_and_the_acknowledgement_runs_
     assert_eq!(victim.line(), "ends call");
     victim.kill();
     let survivor = Child::work(&server.url(), &server, "after:");
-    assert_eq!(end(&server, "after:", ticket), CallEnd::Done);
+    assert_eq!(end(&server, "after:", ticket), JobOutcome::Done);
     assert_eq!(
         record(&server, "after:"),
         ["begins call", "ends call", "begins call", "ends call"]
@@ -186,11 +184,11 @@ fn a_call_whose_worker_was_killed_after_the_acknowledgement_runs_once() {
     let server = RedisServer::start();
     let (ticket, _proxy, mut victim) = in_the_body(&server, "acknowledged:");
     victim.let_go();
-    assert_eq!(end(&server, "acknowledged:", ticket), CallEnd::Done);
+    assert_eq!(end(&server, "acknowledged:", ticket), JobOutcome::Done);
     victim.kill();
     let survivor = Child::work(&server.url(), &server, "acknowledged:");
     let next = stored(&server, "acknowledged:", 1, &["next"])[0];
-    assert_eq!(end(&server, "acknowledged:", next), CallEnd::Done);
+    assert_eq!(end(&server, "acknowledged:", next), JobOutcome::Done);
     assert_eq!(
         record(&server, "acknowledged:"),
         ["begins call", "ends call", "begins next", "ends next"]
@@ -214,7 +212,7 @@ fn the_calls_of_a_key_keep_their_order_when_their_worker_is_killed() {
         victim.kill();
     }
     let survivor = Child::work(&server.url(), &server, "order:");
-    assert_eq!(end(&server, "order:", *tickets.last().unwrap()), CallEnd::Done);
+    assert_eq!(end(&server, "order:", *tickets.last().unwrap()), JobOutcome::Done);
     survivor.finish();
     let record = record(&server, "order:");
     let begun: Vec<_> = record.iter().filter_map(|line| line.strip_prefix("begins ")).collect();
@@ -242,7 +240,7 @@ fn two_live_workers_take_over_from_a_killed_one_and_run_each_call_once_more_at_m
     let survivors = [(); 2].map(|()| Child::work(&server.url(), &server, "three:"));
     victim.kill();
     for ticket in tickets {
-        assert_eq!(end(&server, "three:", ticket), CallEnd::Done);
+        assert_eq!(end(&server, "three:", ticket), JobOutcome::Done);
     }
     for order in 1..=6 {
         assert_eq!(written(&server, "three:", &format!("begins call {order}")), 2);

@@ -1,6 +1,6 @@
 //! A server that answers, and refuses: storing is unavailable, and what runs can still be settled.
 
-use lock_runtime::{CallEnd, LockManager};
+use lock_runtime::{JobOutcome, LockManager};
 use lock_tests::server::unused_port;
 use lock_tests::{Fixture, RedisServer, Stopwatch, eventually};
 
@@ -83,7 +83,7 @@ async fn a_call_that_runs_can_be_settled_when_the_server_is_out_of_memory() {
         counts(fixture.another_manager()).await == [0; 4]
     })
     .await;
-    assert_eq!(end(fixture.another_manager(), ticket).await, CallEnd::Done);
+    assert_eq!(end(fixture.another_manager(), ticket).await, JobOutcome::Done);
     assert_eq!(shop.runs("call"), 1);
     memory_again(server);
     worker.stop().await;
@@ -96,14 +96,14 @@ async fn a_call_that_runs_keeps_its_claim_when_the_server_is_out_of_memory() {
     let ticket = shop.store_stubborn_free(7, "slow", Act::Gate).await;
     // It is kept also on a machine that stands still for a second.
     let lease = ms(1_500);
-    let one = Working::start(shop.worker(fixture.manager()).claim_lease(lease));
+    let one = Working::start(shop.worker(fixture.manager()).job_ttl(lease));
     shop.until_inside(1).await;
     out_of_memory(server);
-    let two = Working::start(shop.worker(fixture.another_manager()).claim_lease(lease));
+    let two = Working::start(shop.worker(fixture.another_manager()).job_ttl(lease));
     let claimed = async || {
         let call = fixture.manager().queue().get(ticket).await.unwrap().unwrap();
-        assert_eq!((call.worker(), call.tried()), (Some("one"), 0));
-        call.claimed_until().unwrap()
+        assert_eq!((call.worker(), call.attempts_made()), (Some("one"), 0));
+        call.lease_expires_at().unwrap()
     };
     // Kept for longer than one lease.
     let end = claimed().await + 2 * lease;
@@ -134,7 +134,7 @@ async fn waiting_calls_run_when_the_server_has_memory_again() {
     // The outage has not used its only attempt.
     assert_eq!(
         dead(fixture.manager(), bad).await.cause(),
-        Some(lock_runtime::DeathCause::Failed)
+        Some(lock_runtime::FailureReason::Failed)
     );
     worker.stop().await;
 }

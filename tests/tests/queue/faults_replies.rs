@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use lock_runtime::{CallEnd, CallState, Cancellation, LockManager, Ticket};
+use lock_runtime::{Cancellation, JobOutcome, JobState, LockManager, Ticket};
 use lock_tests::{Proxy, RedisServer, Stopwatch, spawn};
 
 use crate::functions::{ship, ship_soon, ship_stubbornly};
@@ -42,9 +42,9 @@ impl Ways {
         );
         assert!(queue.get(nobody).await.unwrap().is_none());
         assert_eq!(queue.cancel(nobody).await.unwrap(), Cancellation::NotFound);
-        assert!(!queue.send_back(nobody).await.unwrap());
+        assert!(!queue.retry(nobody).await.unwrap());
         assert_eq!(queue.purge(Duration::from_secs(3600)).await.unwrap(), 0);
-        queue.list(CallState::Dead, 0, 1).await.unwrap();
+        queue.list(JobState::Dead, 0, 1).await.unwrap();
     }
 }
 
@@ -79,9 +79,9 @@ async fn life(server: &RedisServer, number: usize, act: Act, good: bool) -> usiz
     guard.release().await.unwrap();
     let end = end(&ways.direct, ticket).await;
     if good {
-        assert_eq!(end, CallEnd::Done, "{namespace}");
+        assert_eq!(end, JobOutcome::Done, "{namespace}");
     } else {
-        assert!(matches!(end, CallEnd::Dead { .. }), "{namespace}: {end:?}");
+        assert!(matches!(end, JobOutcome::Dead { .. }), "{namespace}: {end:?}");
     }
     // Nobody was killed. One that fails has three attempts.
     assert_eq!(shop.runs("call"), if good { 1 } else { 3 }, "{namespace}");
@@ -126,7 +126,7 @@ async fn a_call_is_handed_back_when_the_reply_to_that_is_lost() {
     worker.stop().await;
     assert_eq!(ways.proxy.lost_replies(), 1);
     let worker = shop.work(&ways.direct);
-    assert_eq!(end(&ways.direct, ticket).await, CallEnd::Done);
+    assert_eq!(end(&ways.direct, ticket).await, JobOutcome::Done);
     worker.stop().await;
 }
 
@@ -165,7 +165,7 @@ async fn sending_back_says_what_it_did_when_its_reply_is_lost() {
     let server = RedisServer::start();
     let (ways, shop, tickets) = with_dead_letters(&server).await;
     ways.proxy.lose_reply_to("{queue:");
-    let sent = ways.watched.queue().send_back(tickets[0]).await;
+    let sent = ways.watched.queue().retry(tickets[0]).await;
     assert_eq!(ways.proxy.lost_replies(), 1);
     assert!(sent.unwrap(), "it was sent back, and says that it was not");
     assert_eq!(counts(&ways.direct).await[3], 2);
@@ -185,7 +185,7 @@ async fn a_call_that_has_died_once_more_is_not_sent_back_by_the_same_request() {
     // What is sent again cannot arrive yet.
     ways.proxy.refuse(true);
     let (queue, ticket) = (ways.watched.queue(), tickets[0]);
-    let sending = spawn(async move { queue.send_back(ticket).await });
+    let sending = spawn(async move { queue.retry(ticket).await });
     let again = async || shop.begun().len() == 4 && counts(&ways.direct).await == [0, 0, 0, 3];
     lock_tests::eventually("it has run and died again", SOON, again).await;
     ways.proxy.refuse(false);
@@ -204,7 +204,7 @@ async fn sending_all_back_and_forgetting_them_is_complete_when_a_reply_is_lost()
     for number in 1..=3 {
         let (ways, shop, _) = with_dead_letters(&server).await;
         ways.proxy.lose_reply_to_the(number, "{queue:");
-        ways.watched.queue().send_back_all().await.unwrap();
+        ways.watched.queue().retry_all().await.unwrap();
         let [due, delayed, running, dead] = counts(&ways.direct).await;
         assert_eq!((due + delayed, running, dead), (3, 0, 0));
         let worker = shop.work(&ways.direct);
@@ -228,11 +228,11 @@ async fn looking_answers_when_a_reply_is_lost() {
     ways.proxy.lose_reply_to("{queue:");
     assert_eq!(queue.counts().await.unwrap().dead, 3);
     ways.proxy.lose_reply_to("{queue:");
-    assert_eq!(queue.list(CallState::Dead, 0, 10).await.unwrap().len(), 3);
+    assert_eq!(queue.list(JobState::Dead, 0, 10).await.unwrap().len(), 3);
     ways.proxy.lose_reply_to("{queue:");
     assert!(queue.get(tickets[0]).await.unwrap().is_some());
     ways.proxy.lose_reply_to("{queue:");
-    assert!(matches!(queue.wait(tickets[0]).await.unwrap(), CallEnd::Dead { .. }));
+    assert!(matches!(queue.wait(tickets[0]).await.unwrap(), JobOutcome::Dead { .. }));
     assert_eq!(ways.proxy.lost_replies(), 4);
 }
 
@@ -274,7 +274,7 @@ async fn a_settlement_that_cannot_be_sent_for_a_while_is_made_up_for_and_the_cal
     lock_tests::eventually("it could not be told", SOON, async || ways.proxy.refused() > refused).await;
     assert_eq!(counts(&ways.direct).await, [0, 0, 1, 0]);
     ways.proxy.refuse(false);
-    assert_eq!(end(&ways.direct, ticket).await, CallEnd::Done);
+    assert_eq!(end(&ways.direct, ticket).await, JobOutcome::Done);
     assert_eq!(shop.runs("call"), 1);
     worker.stop().await;
 }

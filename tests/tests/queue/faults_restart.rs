@@ -1,6 +1,6 @@
 //! A server that is killed and comes back, with everything (an append-only file) or with nothing.
 
-use lock_runtime::{CallEnd, DeathCause, LockManager, Ticket};
+use lock_runtime::{FailureReason, JobOutcome, LockManager, Ticket};
 use lock_tests::{RedisServer, eventually};
 
 use crate::support::{Act, LATE, Shop, counts, dead, done, hold, key, no_violation};
@@ -17,7 +17,7 @@ async fn done_some_time(locks: &LockManager, ticket: Ticket) {
     let queue = locks.queue();
     let what = format!("the call {ticket} is done");
     eventually(&what, LATE, async || {
-        queue.wait(ticket).await.is_ok_and(|end| end == CallEnd::Done)
+        queue.wait(ticket).await.is_ok_and(|end| end == JobOutcome::Done)
     })
     .await;
 }
@@ -52,7 +52,7 @@ async fn nothing_stored_is_lost_by_a_restart_with_an_append_only_file() {
     assert_eq!((due + delayed, running, dead), (32, 0, 1));
     assert_eq!(stored(&locks, &tickets).await, before);
     let letter = locks.queue().get(bad).await.unwrap().unwrap();
-    assert_eq!(letter.cause(), Some(DeathCause::Failed));
+    assert_eq!(letter.cause(), Some(FailureReason::Failed));
     let worker = shop.work(&locks);
     for ticket in tickets {
         done(&locks, ticket).await;
@@ -138,7 +138,7 @@ async fn a_worker_goes_on_with_what_comes_when_the_server_has_forgotten_everythi
     let lost = shop.store(1, "lost", Act::Note).await;
     server.restart();
     connected(&locks).await;
-    assert_eq!(locks.queue().wait(lost).await.unwrap(), CallEnd::Unknown);
+    assert_eq!(locks.queue().wait(lost).await.unwrap(), JobOutcome::Unknown);
     let ticket = shop.store_stubborn_free(7, "comes", Act::Note).await;
     done_some_time(&locks, ticket).await;
     assert_eq!(shop.begun(), ["comes"]);

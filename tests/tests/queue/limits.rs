@@ -76,7 +76,7 @@ async fn the_size_limit_is_one_mebibyte_unless_set() {
 }
 
 #[tokio::test]
-async fn the_size_limit_is_for_stored_calls_only() {
+async fn the_size_limit_is_for_jobs_only() {
     each_backend(async |fixture: Fixture| {
         let locks = fixture.builder().max_call_size(100).connect().await.unwrap();
         let shop = Shop::on(&locks);

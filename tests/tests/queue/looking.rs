@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
 
-use lock_runtime::{CallEnd, CallState, Cancellation, DeathCause, LockManager, Ticket};
+use lock_runtime::{Cancellation, FailureReason, JobOutcome, JobState, LockManager, Ticket};
 use lock_tests::{Fixture, Stopwatch, each_backend, eventually, spawn};
 
 use crate::functions::ship_soon;
@@ -51,10 +51,10 @@ async fn a_call_whose_time_has_come_is_due_and_its_age_is_known() {
         shop.store(8, "in an hour", Act::Note).await;
         eventually("its time has come", SOON, async || counts(locks).await == [1, 1, 0, 0]).await;
         let queue = locks.queue();
-        let page = queue.list(CallState::Due, 0, 10).await.unwrap();
+        let page = queue.list(JobState::Due, 0, 10).await.unwrap();
         assert_eq!(page.len(), 1);
         assert_eq!(Some(page[0].ticket()), outcome.ticket());
-        assert_eq!(page[0].state(), CallState::Due);
+        assert_eq!(page[0].state(), JobState::Due);
         let age = queue.counts().await.unwrap().oldest_due.unwrap();
         assert!(age < SOON, "{age:?}");
         eventually("it gets older", SOON, async || {
@@ -75,14 +75,14 @@ async fn calls_are_listed_by_state_with_what_they_are() {
         let before = SystemTime::now() - ms(1_000);
         let ticket = shop.store(7, "call", Act::Note).await;
         let queue = locks.queue();
-        let page = queue.list(CallState::Delayed, 0, 10).await.unwrap();
+        let page = queue.list(JobState::Delayed, 0, 10).await.unwrap();
         assert_eq!(page.len(), 1);
         let call = &page[0];
-        assert_eq!((call.claimed_until(), call.died_at()), (None, None));
+        assert_eq!((call.lease_expires_at(), call.died_at()), (None, None));
         assert_eq!(Some(call), queue.get(ticket).await.unwrap().as_ref());
         assert_eq!(call.ticket(), ticket);
         assert_eq!(call.key().as_str(), key(7));
-        assert_eq!((call.tried(), call.attempts()), (0, 20));
+        assert_eq!((call.attempts_made(), call.max_attempts()), (0, 20));
         assert!(call.stored_at() >= before && call.stored_at() <= SystemTime::now() + ms(1_000));
         let delay = call
             .next_attempt_at()
@@ -91,7 +91,7 @@ async fn calls_are_listed_by_state_with_what_they_are() {
             .unwrap();
         let hour = Duration::from_secs(3600);
         assert!(delay > hour / 2 && delay <= hour + hour / 2, "{delay:?}");
-        for other in [CallState::Due, CallState::Running, CallState::Dead] {
+        for other in [JobState::Due, JobState::Running, JobState::Dead] {
             assert_eq!(queue.list(other, 0, 10).await.unwrap(), []);
         }
         assert_eq!(queue.dead_letters(0, 10).await.unwrap(), []);
@@ -113,7 +113,7 @@ async fn pages_cover_all_calls_of_a_state_once_the_earliest_first() {
         let queue = locks.queue();
         let mut seen = Vec::new();
         for offset in [0, 10, 20, 30] {
-            let page = queue.list(CallState::Delayed, offset, 10).await.unwrap();
+            let page = queue.list(JobState::Delayed, offset, 10).await.unwrap();
             assert_eq!(
                 page.len(),
                 if offset < 20 {
@@ -124,15 +124,13 @@ async fn pages_cover_all_calls_of_a_state_once_the_earliest_first() {
             );
             seen.extend(page);
         }
-        assert!(seen.is_sorted_by_key(lock_runtime::QueuedCall::next_attempt_at));
+        assert!(seen.is_sorted_by_key(lock_runtime::Job::next_attempt_at));
         assert_eq!(
-            seen.iter()
-                .map(lock_runtime::QueuedCall::ticket)
-                .collect::<HashSet<_>>(),
+            seen.iter().map(lock_runtime::Job::ticket).collect::<HashSet<_>>(),
             tickets
         );
-        assert_eq!(queue.list(CallState::Delayed, 0, 0).await.unwrap(), []);
-        assert_eq!(queue.list(CallState::Delayed, 0, u32::MAX).await.unwrap().len(), 25);
+        assert_eq!(queue.list(JobState::Delayed, 0, 0).await.unwrap(), []);
+        assert_eq!(queue.list(JobState::Delayed, 0, u32::MAX).await.unwrap().len(), 25);
     })
     .await;
 }
@@ -164,15 +162,15 @@ async fn a_ticket_that_never_was_is_unknown_to_everybody() {
     each_backend(async |fixture: Fixture| {
         let (queue, ticket) = (fixture.manager().queue(), a_strangers_ticket());
         assert_eq!(queue.get(ticket).await.unwrap(), None);
-        assert_eq!(end(fixture.manager(), ticket).await, CallEnd::Unknown);
+        assert_eq!(end(fixture.manager(), ticket).await, JobOutcome::Unknown);
         assert_eq!(queue.cancel(ticket).await.unwrap(), Cancellation::NotFound);
-        assert!(!queue.send_back(ticket).await.unwrap());
+        assert!(!queue.retry(ticket).await.unwrap());
     })
     .await;
 }
 
 /// Waits for the end of a call from the moment it is stored, while `act` brings it about.
-async fn waited_for(locks: &LockManager, ticket: Ticket, act: impl Future<Output = ()>) -> CallEnd {
+async fn waited_for(locks: &LockManager, ticket: Ticket, act: impl Future<Output = ()>) -> JobOutcome {
     let queue = locks.queue();
     let mut wait = Box::pin(queue.wait(ticket));
     let early = tokio::time::timeout(ms(200), wait.as_mut()).await;
@@ -191,9 +189,9 @@ async fn waiting_for_a_call_returns_that_it_is_done() {
         let end = waited_for(fixture.another_manager(), ticket, async {
             guard.release().await.unwrap();
         });
-        assert_eq!(end.await, CallEnd::Done);
+        assert_eq!(end.await, JobOutcome::Done);
         // And so does who comes later.
-        assert_eq!(crate::support::end(fixture.manager(), ticket).await, CallEnd::Done);
+        assert_eq!(crate::support::end(fixture.manager(), ticket).await, JobOutcome::Done);
         worker.stop().await;
     })
     .await;
@@ -209,10 +207,10 @@ async fn waiting_for_a_call_returns_that_it_is_dead_and_why() {
         let end = waited_for(fixture.another_manager(), ticket, async {
             guard.release().await.unwrap();
         });
-        let CallEnd::Dead { cause, error, .. } = end.await else {
+        let JobOutcome::Dead { cause, error, .. } = end.await else {
             panic!("it is dead");
         };
-        assert_eq!(cause, DeathCause::Failed);
+        assert_eq!(cause, FailureReason::Failed);
         assert!(error.contains("no stock"), "{error}");
         worker.stop().await;
     })
@@ -228,8 +226,11 @@ async fn waiting_for_a_call_returns_that_it_was_cancelled() {
         let end = waited_for(fixture.another_manager(), ticket, async {
             fixture.manager().queue().cancel(ticket).await.unwrap();
         });
-        assert_eq!(end.await, CallEnd::Cancelled);
-        assert_eq!(crate::support::end(fixture.manager(), ticket).await, CallEnd::Cancelled);
+        assert_eq!(end.await, JobOutcome::Cancelled);
+        assert_eq!(
+            crate::support::end(fixture.manager(), ticket).await,
+            JobOutcome::Cancelled
+        );
     })
     .await;
 }
@@ -249,7 +250,7 @@ async fn waiting_for_a_call_returns_at_once_when_it_ends() {
                 released = Stopwatch::start();
                 guard.release().await.unwrap();
             });
-            assert_eq!(end.await, CallEnd::Done);
+            assert_eq!(end.await, JobOutcome::Done);
             waited += released.elapsed();
         }
         // Looking now and then would take longer.
@@ -291,7 +292,10 @@ async fn many_wait_for_one_call() {
         let worker = shop.work(fixture.manager());
         guard.release().await.unwrap();
         for waiter in waiters {
-            assert_eq!(soon("the wait is over", waiter).await.unwrap().unwrap(), CallEnd::Done);
+            assert_eq!(
+                soon("the wait is over", waiter).await.unwrap().unwrap(),
+                JobOutcome::Done
+            );
         }
         worker.stop().await;
     })

@@ -1,6 +1,6 @@
 //! A Redis user with no more permissions than the guide asks for.
 
-use lock_runtime::{CallState, Cancellation, LockManager};
+use lock_runtime::{Cancellation, JobState, LockManager};
 use lock_tests::RedisServer;
 
 use crate::functions::ship_soon;
@@ -34,11 +34,11 @@ async fn least(server: &RedisServer) -> LockManager {
 }
 
 #[tokio::test]
-async fn a_user_with_the_permissions_of_the_guide_may_do_everything_with_stored_calls() {
+async fn a_user_with_the_permissions_of_the_guide_may_do_everything_with_jobs() {
     let server = RedisServer::start();
     let locks = least(&server).await;
     let (shop, queue) = (Shop::on(&locks), locks.queue());
-    let worker = Working::start(shop.worker(&locks).claim_lease(ms(500)));
+    let worker = Working::start(shop.worker(&locks).job_ttl(ms(500)));
     // Stored, claimed, kept for longer than its claim, done.
     let slow = shop.store_free(1, "slow", Act::Linger { ms: 900 }).await;
     done(&locks, slow).await;
@@ -49,7 +49,7 @@ async fn a_user_with_the_permissions_of_the_guide_may_do_everything_with_stored_
     crate::support::until_postponed(&locks, late).await;
     let waits = shop.store(2, "waits", Act::Note).await;
     assert_eq!(queue.cancel(waits).await.unwrap(), Cancellation::Cancelled);
-    for state in [CallState::Due, CallState::Delayed, CallState::Running, CallState::Dead] {
+    for state in [JobState::Due, JobState::Delayed, JobState::Running, JobState::Dead] {
         queue.list(state, 0, 10).await.unwrap();
     }
     guard.release().await.unwrap();
@@ -57,10 +57,10 @@ async fn a_user_with_the_permissions_of_the_guide_may_do_everything_with_stored_
     // Dead, sent back with all, forgotten.
     let bad = shop.store_free(3, "bad", Act::Fail("no stock".into())).await;
     dead(&locks, bad).await;
-    assert!(queue.send_back(bad).await.unwrap());
+    assert!(queue.retry(bad).await.unwrap());
     dead(&locks, bad).await;
     worker.stop().await;
-    assert_eq!(queue.send_back_all().await.unwrap(), 1);
+    assert_eq!(queue.retry_all().await.unwrap(), 1);
     assert_eq!(waiting(&locks).await, 1);
     let worker = shop.work(&locks);
     dead(&locks, bad).await;

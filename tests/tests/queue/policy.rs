@@ -1,6 +1,6 @@
 //! Section 4: a call that meets a taken lock is stored, and no other call is.
 
-use lock_runtime::{CallState, LockManager, Outcome};
+use lock_runtime::{JobState, LockManager, Outcome};
 use lock_tests::{Fixture, RedisServer, Stopwatch, each_backend, eventually};
 
 use crate::functions::{Receipt, ship, ship_by_default, ship_soon, ship_unspeakable, ship_with_receipt, ship_within};
@@ -50,7 +50,7 @@ async fn a_taken_lock_stores_the_call_at_once_and_the_body_does_not_run() {
         assert_eq!(counts(fixture.manager()).await, [0, 1, 0, 0]);
         let call = stored(fixture.another_manager(), ticket).await;
         assert_eq!(call.ticket(), ticket);
-        assert_eq!(call.state(), CallState::Delayed);
+        assert_eq!(call.state(), JobState::Delayed);
         assert_eq!(call.key().as_str(), key(7));
         let function = call.function().unwrap();
         assert!(function.ends_with("::functions::ship"), "{function}");
@@ -66,11 +66,11 @@ async fn without_options_a_call_is_tried_twenty_times_and_first_after_a_second()
         let _held = hold(fixture.another_manager(), 7).await;
         ship_by_default(&shop, 7).await.unwrap();
         let queue = fixture.manager().queue();
-        let mut calls = queue.list(CallState::Delayed, 0, 10).await.unwrap();
+        let mut calls = queue.list(JobState::Delayed, 0, 10).await.unwrap();
         // On a machine that stood still meanwhile, its second is over.
-        calls.append(&mut queue.list(CallState::Due, 0, 10).await.unwrap());
+        calls.append(&mut queue.list(JobState::Due, 0, 10).await.unwrap());
         assert_eq!(calls.len(), 1, "{calls:?}");
-        assert_eq!(calls[0].attempts(), 20);
+        assert_eq!(calls[0].max_attempts(), 20);
         let delay = calls[0]
             .next_attempt_at()
             .unwrap()

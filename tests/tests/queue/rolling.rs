@@ -4,7 +4,7 @@
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
-use lock_runtime::{CallEnd, CallState, DeathCause, LockManager, Ticket, Worker};
+use lock_runtime::{FailureReason, JobOutcome, JobState, LockManager, Ticket, Worker};
 use lock_tests::{Fixture, Proxy, RedisServer, each_backend, eventually};
 
 use crate::child::{self, Child};
@@ -44,11 +44,11 @@ async fn an_old_worker_leaves_new_calls_to_a_new_one_which_has_them_at_once() {
         let second = shop.store_free(7, "second", Act::Note).await;
 
         // An operator sees what it waits for.
-        let [call] = &locks.queue().list(CallState::Unsupported, 0, 10).await.unwrap()[..] else {
+        let [call] = &locks.queue().list(JobState::Unsupported, 0, 10).await.unwrap()[..] else {
             panic!("one call is listed");
         };
-        assert_eq!((call.ticket(), call.tried()), (first, 0));
-        assert_eq!(call.cause(), Some(DeathCause::MissingState));
+        assert_eq!((call.ticket(), call.attempts_made()), (first, 0));
+        assert_eq!(call.cause(), Some(FailureReason::MissingState));
         assert!(call.last_error().unwrap().contains("queue::functions::ship"));
         let age = SystemTime::now().duration_since(call.unsupported_since().unwrap());
         let age = age.unwrap_or_default();
@@ -143,7 +143,7 @@ async fn two_programs_that_share_a_namespace_run_their_own_calls() {
     let theirs = child::stored(&server, "shared:", 1, &["one", "two", "three"]);
     until_unsupported(&locks, 1).await;
     let call = stored(&locks, theirs[0]).await;
-    assert_eq!(call.cause(), Some(DeathCause::UnknownFunction));
+    assert_eq!(call.cause(), Some(FailureReason::UnknownFunction));
     assert!(call.last_error().unwrap().contains("test_child::queue::deliver"));
     let worker = Child::work(&server.url(), &server, "shared:");
     for ticket in theirs {
@@ -165,16 +165,16 @@ async fn a_call_that_nobody_has_known_for_an_hour_is_a_dead_letter_and_lets_the_
     let old = Working::start(old_worker(&shop, &locks));
     until_unsupported(&locks, 1).await;
     tokio::time::sleep(59 * MINUTE).await;
-    assert_eq!(stored(&locks, ticket).await.state(), CallState::Unsupported);
+    assert_eq!(stored(&locks, ticket).await.state(), JobState::Unsupported);
     tokio::time::sleep(2 * MINUTE).await;
     let call = stored(&locks, ticket).await;
-    assert_eq!((call.state(), call.tried()), (CallState::Dead, 0));
-    assert_eq!(call.cause(), Some(DeathCause::MissingState));
+    assert_eq!((call.state(), call.attempts_made()), (JobState::Dead, 0));
+    assert_eq!(call.cause(), Some(FailureReason::MissingState));
     let error = call.last_error().unwrap();
     assert!(error.contains("an hour") && error.contains("::ship"), "{error}");
 
     let new = shop.work(&locks);
-    assert!(locks.queue().send_back(ticket).await.unwrap());
+    assert!(locks.queue().retry(ticket).await.unwrap());
     done(&locks, ticket).await;
     old.stop().await;
     new.stop().await;
@@ -191,10 +191,10 @@ async fn a_call_whose_worker_had_no_room_for_an_hour_is_no_dead_letter() {
     let old = Working::start(old_worker(&shop, &locks));
     until_unsupported(&locks, 1).await;
     tokio::time::sleep(180 * MINUTE).await;
-    assert_eq!(stored(&locks, ticket).await.state(), CallState::Unsupported);
+    assert_eq!(stored(&locks, ticket).await.state(), JobState::Unsupported);
     shop.open(1);
     let end = soon("it runs", locks.queue().wait(ticket)).await.unwrap();
-    assert_eq!(end, CallEnd::Done);
+    assert_eq!(end, JobOutcome::Done);
     old.stop().await;
     busy.stop().await;
 }

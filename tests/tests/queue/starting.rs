@@ -2,7 +2,7 @@
 
 use std::future::{pending, ready};
 
-use lock_runtime::{DeathCause, LockError, Worker};
+use lock_runtime::{FailureReason, LockError, Worker};
 use lock_tests::{Fixture, each_backend, eventually};
 
 use crate::functions::{ship_by_default, ship_soon, ship_stubbornly, ship_with_receipt};
@@ -56,7 +56,7 @@ async fn a_call_whose_state_a_worker_lacks_is_left_to_one_that_has_it() {
             async || {
                 let call = queue.get(ticket).await.unwrap().expect("it is not over");
                 let error = call.last_error().unwrap_or_default();
-                call.cause() == Some(DeathCause::MissingState) && error.contains("Shop") && error.contains(".state(")
+                call.cause() == Some(FailureReason::MissingState) && error.contains("Shop") && error.contains(".state(")
             },
         )
         .await;
@@ -99,10 +99,10 @@ async fn a_worker_with_a_concurrency_of_zero_refuses_to_start() {
 }
 
 #[tokio::test]
-async fn a_worker_with_too_short_a_claim_lease_refuses_to_start() {
+async fn a_worker_with_too_short_a_job_ttl_refuses_to_start() {
     each_backend(async |fixture: Fixture| {
         let shop = Shop::on(fixture.manager());
-        let error = refusal(shop.worker(fixture.manager()).claim_lease(ms(499))).await;
+        let error = refusal(shop.worker(fixture.manager()).job_ttl(ms(499))).await;
         assert!(error.contains("499ms") && error.contains("500ms"), "{error}");
     })
     .await;

@@ -1,6 +1,6 @@
 //! How a worker ends: told to stop, dropped, or with its manager. What runs ends or is handed back, nothing is lost.
 
-use lock_runtime::{CallEnd, LockManager, Outcome, Ticket, distributed_lock};
+use lock_runtime::{JobOutcome, LockManager, Outcome, Ticket, distributed_lock};
 use lock_tests::{Fixture, Topology, each_backend, eventually};
 
 use crate::functions::ship;
@@ -12,7 +12,11 @@ use crate::support::{
 async fn handed_back(locks: &LockManager, ticket: Ticket) {
     eventually("the call is handed back", SOON, async || waiting(locks).await == 1).await;
     let call = stored(locks, ticket).await;
-    assert_eq!((call.tried(), call.cause(), call.worker()), (0, None, None), "{call:?}");
+    assert_eq!(
+        (call.attempts_made(), call.cause(), call.worker()),
+        (0, None, None),
+        "{call:?}"
+    );
     let free = async || locks.inspect(key(7)).await.unwrap().is_none();
     eventually("its lock is free", SOON, free).await;
 }
@@ -33,7 +37,7 @@ async fn a_worker_that_stops_lets_the_bodies_end_that_run() {
         // Settled before the worker had ended.
         assert_eq!(
             fixture.another_manager().queue().wait(ticket).await.unwrap(),
-            CallEnd::Done
+            JobOutcome::Done
         );
         assert_eq!(counts(fixture.manager()).await, [0; 4]);
     })

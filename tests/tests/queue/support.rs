@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lock_runtime::{CallEnd, LockError, LockGuard, LockManager, Outcome, QueuedCall, Ticket, Worker};
+use lock_runtime::{Job, JobOutcome, LockError, LockGuard, LockManager, Outcome, Ticket, Worker};
 use lock_tests::{eventually, spawn, within};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, oneshot};
@@ -349,7 +349,7 @@ pub(crate) async fn hold_key(locks: &LockManager, key: &str) -> LockGuard {
 }
 
 /// How the call ends, which it must soon.
-pub(crate) async fn end(locks: &LockManager, ticket: Ticket) -> CallEnd {
+pub(crate) async fn end(locks: &LockManager, ticket: Ticket) -> JobOutcome {
     let queue = locks.queue();
     let what = format!("the call {ticket} ends");
     soon(&what, queue.wait(ticket)).await.unwrap()
@@ -357,18 +357,18 @@ pub(crate) async fn end(locks: &LockManager, ticket: Ticket) -> CallEnd {
 
 /// The call must be done soon.
 pub(crate) async fn done(locks: &LockManager, ticket: Ticket) {
-    assert_eq!(end(locks, ticket).await, CallEnd::Done);
+    assert_eq!(end(locks, ticket).await, JobOutcome::Done);
 }
 
 /// The call must be a dead letter soon.
-pub(crate) async fn dead(locks: &LockManager, ticket: Ticket) -> QueuedCall {
+pub(crate) async fn dead(locks: &LockManager, ticket: Ticket) -> Job {
     let end = end(locks, ticket).await;
-    assert!(matches!(end, CallEnd::Dead { .. }), "{end:?}");
+    assert!(matches!(end, JobOutcome::Dead { .. }), "{end:?}");
     stored(locks, ticket).await
 }
 
 /// The call as it is stored now.
-pub(crate) async fn stored(locks: &LockManager, ticket: Ticket) -> QueuedCall {
+pub(crate) async fn stored(locks: &LockManager, ticket: Ticket) -> Job {
     let call = locks.queue().get(ticket).await.unwrap();
     call.unwrap_or_else(|| panic!("the call {ticket} is not stored"))
 }

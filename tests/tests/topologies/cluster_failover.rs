@@ -60,7 +60,7 @@ async fn a_failover_in_good_order_disturbs_nobody() {
     let old = cluster.node_of(LOCK);
     let guard = watched(&one, "job").await;
     until_replicated(&cluster, old).await;
-    cluster.hand_over_to(old + 3);
+    cluster.hand_off_to(old + 3);
     until_renewed(guard.lease()).await;
     conflicts_again(&two, "job").await;
     within(ANSWER, "release", guard.release()).await.unwrap();

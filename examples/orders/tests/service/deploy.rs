@@ -6,7 +6,7 @@ use std::sync::{Mutex, RwLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lock_runtime::{CallState, LockManager};
+use lock_runtime::{JobState, LockManager};
 use lock_tests::{RedisServer, eventually, eventually_blocking};
 use orders::DRAIN;
 
@@ -166,7 +166,7 @@ async fn three_replicas_survive_a_rolling_deploy_under_load() {
         counts.due + counts.delayed + counts.running + counts.unsupported == 0
     })
     .await;
-    let dead = queue.list(CallState::Dead, 0, 10).await.unwrap();
+    let dead = queue.list(JobState::Dead, 0, 10).await.unwrap();
     assert!(dead.is_empty(), "{dead:#?}");
     for replica in new {
         let (status, output) = replica.stop();

@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use lock_examples::Replica;
-use lock_runtime::{CallEnd, Outcome, Ticket};
+use lock_runtime::{JobOutcome, Outcome, Ticket};
 use tokio::time::{sleep, timeout};
 
 use crate::orders::{Change, TABLE, change};
@@ -88,8 +88,8 @@ async fn run() -> Result<(), Failure> {
     println!("\n4. What became of each:");
     for (change, ticket, end) in &ends {
         match end {
-            CallEnd::Done => println!("   {ticket}  done               {change}"),
-            CallEnd::Dead { cause, error } => {
+            JobOutcome::Done => println!("   {ticket}  done               {change}"),
+            JobOutcome::Dead { cause, error } => {
                 println!("   {ticket}  is a dead letter   {change}: {cause}: {error}");
             }
             other => return Err(format!("{change} ended as {other:?}").into()),
@@ -102,7 +102,7 @@ async fn run() -> Result<(), Failure> {
     queue.cancel(letter.ticket()).await?;
     println!("   An operator has read the dead letter, and put it away.");
 
-    let done = ends.iter().filter(|(_, _, end)| *end == CallEnd::Done).count();
+    let done = ends.iter().filter(|(_, _, end)| *end == JobOutcome::Done).count();
     let left = queue.counts().await?;
     if (done, left.due + left.delayed + left.running + left.dead) == (3, 0) {
         println!("\nAll as it should be.");

@@ -128,10 +128,5 @@ pub(crate) async fn run((name, run): (String, u32)) -> Result<(), Failure> {
 /// What every worker does, until `stopped`.
 async fn work(replica: Replica, stopped: oneshot::Receiver<()>) -> Result<(), LockError> {
     let locks = replica.locks.clone();
-    locks
-        .worker()
-        .state(replica)
-        .claim_lease(LEASE)
-        .run_until(stopped)
-        .await
+    locks.worker().state(replica).job_ttl(LEASE).run_until(stopped).await
 }

@@ -105,10 +105,10 @@ async fn a_lease_is_handed_to_those_only_who_waited_at_its_grant() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_hand_over_each_lease_needs_its_own_request() {
+async fn without_hand_off_each_lease_needs_its_own_request() {
     let locks = LockManager::builder()
         .url("memory://")
-        .hand_over(false)
+        .hand_off(false)
         .connect()
         .await
         .unwrap();

@@ -59,7 +59,7 @@ pub(crate) struct NewJob {
     /// The delay before the first attempt. It is doubled after each attempt.
     pub(crate) delay: Duration,
     /// The job is dead after so many attempts.
-    pub(crate) attempts: u32,
+    pub(crate) max_attempts: u32,
     /// The job is refused if the store has so many jobs. Dead ones are not counted.
     pub(crate) limit: u64,
 }
@@ -130,8 +130,8 @@ pub(crate) struct LeasedJob {
     pub(crate) group: String,
     pub(crate) payload: String,
     /// The number of earlier attempts.
-    pub(crate) tried: u32,
-    pub(crate) attempts: u32,
+    pub(crate) attempts_made: u32,
+    pub(crate) max_attempts: u32,
     pub(crate) delay: Duration,
     /// The time until the planned attempt, if the job was leased early because its lock may be free. Zero if it was due.
     pub(crate) early: Duration,
@@ -197,7 +197,7 @@ pub(crate) enum SettleReply {
 /// The state of a stored call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum CallState {
+pub enum JobState {
     /// The time of the next attempt has come. The call waits for a free worker, or for an earlier call for the same lock.
     Due,
     /// The time of the next attempt has not come. If the call waits for its lock, the release of the lock starts it
@@ -208,9 +208,9 @@ pub enum CallState {
     /// No worker so far can run the call, because another version of the program, or another program, stored it.
     ///
     /// The call waits for a worker that has its function and can read its arguments. This uses up no attempts. After an
-    /// hour the call becomes a dead letter. [`QueuedCall::cause`](crate::QueuedCall::cause) says why no worker can run it.
+    /// hour the call becomes a dead letter. [`Job::cause`](crate::Job::cause) says why no worker can run it.
     Unsupported,
-    /// A dead letter: the call failed, and no worker tries it again unless [`Queue::send_back`](crate::Queue::send_back)
+    /// A dead letter: the call failed, and no worker tries it again unless [`Queue::retry`](crate::Queue::retry)
     /// is called.
     Dead,
 }
@@ -219,15 +219,15 @@ pub enum CallState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueueCounts {
-    /// Calls in [`CallState::Due`].
+    /// Calls in [`JobState::Due`].
     pub due: u64,
-    /// Calls in [`CallState::Delayed`].
+    /// Calls in [`JobState::Delayed`].
     pub delayed: u64,
-    /// Calls in [`CallState::Running`].
+    /// Calls in [`JobState::Running`].
     pub running: u64,
-    /// Calls in [`CallState::Unsupported`].
+    /// Calls in [`JobState::Unsupported`].
     pub unsupported: u64,
-    /// Dead letters: calls in [`CallState::Dead`].
+    /// Dead letters: calls in [`JobState::Dead`].
     pub dead: u64,
     /// The time since the oldest due call became due; `None` if no call is due. If it keeps growing, there are too few
     /// workers.
@@ -246,17 +246,17 @@ pub(crate) struct JobCounts {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct JobRecord {
     pub(crate) id: Uuid,
-    pub(crate) state: CallState,
+    pub(crate) state: JobState,
     pub(crate) group: String,
     pub(crate) payload: String,
     pub(crate) stored: u64,
     /// The time that belongs to the state: due at, lease expires at, unsupported since, or died at.
     pub(crate) at: u64,
-    pub(crate) tried: u32,
-    pub(crate) attempts: u32,
+    pub(crate) attempts_made: u32,
+    pub(crate) max_attempts: u32,
     /// The owner label of the worker that runs the job.
     pub(crate) worker: Option<String>,
-    /// The name of the `DeathCause`, if the job is unsupported or dead.
+    /// The name of the `FailureReason`, if the job is unsupported or dead.
     pub(crate) cause: Option<String>,
     /// The error of the last attempt.
     pub(crate) error: Option<String>,
@@ -265,7 +265,7 @@ pub(crate) struct JobRecord {
 /// The reply to [`JobStore::find`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum FindReply {
-    Call(Box<JobRecord>),
+    Job(Box<JobRecord>),
     Done,
     Cancelled,
     /// The job was never stored, or it ended longer ago than [`ENDED_JOB_MEMORY`].
@@ -287,7 +287,7 @@ pub enum Cancellation {
 /// The action of [`JobStore::sweep_dead`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeadJobAction {
-    SendBack,
+    Retry,
     Forget,
 }
 
@@ -360,7 +360,7 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// than `limit` if the payloads are large.
     fn list(
         &self,
-        state: CallState,
+        state: JobState,
         offset: u64,
         limit: u32,
         timeout: Duration,
@@ -391,9 +391,9 @@ pub(crate) trait JobStore: Send + Sync + 'static {
 }
 
 /// Returns the delay after `tried` failed attempts, without jitter: `delay`, doubled each time, up to [`MAX_RETRY_DELAY`].
-pub(crate) fn retry_delay(delay: Duration, tried: u32) -> Duration {
+pub(crate) fn retry_delay(delay: Duration, attempts_made: u32) -> Duration {
     let cap = MAX_RETRY_DELAY.max(delay);
     delay
-        .saturating_mul(1_u32.checked_shl(tried).unwrap_or(u32::MAX))
+        .saturating_mul(1_u32.checked_shl(attempts_made).unwrap_or(u32::MAX))
         .min(cap)
 }

@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::Database;
 use super::json::{array, duration, millis, optional, text};
 use crate::backend::job_store::{
-    CallState, Cancellation, DeadJobAction, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobStore,
+    Cancellation, DeadJobAction, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState, JobStore,
     LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_STALLS, MAX_WORKER_DEATHS, NewJob,
     QueueCounts, SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob,
 };
@@ -20,12 +20,12 @@ const MAX_REPLY_BYTES: u32 = 4 * 1024 * 1024;
 /// Larger than every offset, and small enough for the server to add a limit.
 const MAX_OFFSET: u64 = 1 << 62;
 
-const STATES: [(CallState, &str); 5] = [
-    (CallState::Due, "due"),
-    (CallState::Delayed, "delayed"),
-    (CallState::Running, "running"),
-    (CallState::Unsupported, "unsupported"),
-    (CallState::Dead, "dead"),
+const STATES: [(JobState, &str); 5] = [
+    (JobState::Due, "due"),
+    (JobState::Delayed, "delayed"),
+    (JobState::Running, "running"),
+    (JobState::Unsupported, "unsupported"),
+    (JobState::Dead, "dead"),
 ];
 
 type Reply<T> = BoxFuture<'static, Result<T, Failure>>;
@@ -64,7 +64,7 @@ impl PostgresJobStore {
 pub(crate) fn enqueue_request(namespace: &str, job: &NewJob) -> Value {
     json!({
         "do": "enqueue", "namespace": namespace, "id": job.id.to_string(), "key": job.group, "payload": job.payload,
-        "delay_ms": millis(job.delay), "attempts": job.attempts, "limit": job.limit,
+        "delay_ms": millis(job.delay), "attempts": job.max_attempts, "limit": job.limit,
     })
 }
 
@@ -181,7 +181,7 @@ impl JobStore for PostgresJobStore {
         })
     }
 
-    fn list(&self, state: CallState, offset: u64, limit: u32, timeout: Duration) -> Reply<Vec<JobRecord>> {
+    fn list(&self, state: JobState, offset: u64, limit: u32, timeout: Duration) -> Reply<Vec<JobRecord>> {
         let state = STATES.iter().find(|(known, _)| *known == state).map(|(_, name)| name);
         let request = json!({
             "do": "list_jobs", "state": state, "offset": offset.min(MAX_OFFSET), "limit": limit,
@@ -196,7 +196,7 @@ impl JobStore for PostgresJobStore {
                 Some("done") => FindReply::Done,
                 Some("cancelled") => FindReply::Cancelled,
                 _ if reply.is_null() => FindReply::Nothing,
-                _ => FindReply::Call(Box::new(read_record(reply)?)),
+                _ => FindReply::Job(Box::new(read_record(reply)?)),
             })
         })
     }
@@ -224,8 +224,8 @@ impl JobStore for PostgresJobStore {
     }
 
     fn sweep_dead(&self, until: u64, limit: u32, action: DeadJobAction, timeout: Duration) -> Reply<u64> {
-        let send_back = action == DeadJobAction::SendBack;
-        let request = json!({"do": "sweep_dead", "until_ms": until, "limit": limit, "send_back": send_back});
+        let is_retry = action == DeadJobAction::Retry;
+        let request = json!({"do": "sweep_dead", "until_ms": until, "limit": limit, "send_back": is_retry});
         self.change(request, timeout, Value::as_u64)
     }
 }
@@ -242,8 +242,8 @@ fn read_record(job: &Value) -> Option<JobRecord> {
         payload: text(&job["payload"])?,
         stored: job["stored_us"].as_u64()? / 1_000,
         at: job["state_us"].as_u64()? / 1_000,
-        tried: job["tried"].as_u64()?.try_into().ok()?,
-        attempts: job["attempts"].as_u64()?.try_into().ok()?,
+        attempts_made: job["tried"].as_u64()?.try_into().ok()?,
+        max_attempts: job["attempts"].as_u64()?.try_into().ok()?,
         worker: text(&job["worker"]),
         cause: text(&job["cause"]),
         error: text(&job["error"]),
@@ -258,8 +258,8 @@ fn read_leased(reply: &Value) -> Option<LeasedJobs> {
             token: read_id(&job["token"])?,
             group: record.group,
             payload: record.payload,
-            tried: record.tried,
-            attempts: record.attempts,
+            attempts_made: record.attempts_made,
+            max_attempts: record.max_attempts,
             delay: duration(&job["delay_ms"])?,
             early: duration(&job["early_ms"])?,
             age: duration(&job["age_ms"])?,

@@ -12,7 +12,7 @@ use super::super::function::Functions;
 use super::super::job_lease::JobLease;
 use super::super::job_run::{JobRun, RunReport};
 use super::super::payload::{Payload, Undecodable};
-use super::super::status::DeathCause;
+use super::super::status::FailureReason;
 use super::super::telemetry;
 use super::WorkerState;
 use super::free_lock_watch::LockWatches;
@@ -66,8 +66,8 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
         Ok(payload) => payload,
         Err(undecodable) => {
             let after = match undecodable {
-                Undecodable::Newer(reason) => AfterRun::unsupported(DeathCause::Unreadable, &reason),
-                Undecodable::Broken(reason) => AfterRun::dead(DeathCause::Unreadable, &reason),
+                Undecodable::Newer(reason) => AfterRun::unsupported(FailureReason::Unreadable, &reason),
+                Undecodable::Broken(reason) => AfterRun::dead(FailureReason::Unreadable, &reason),
             };
             return finish(&context, &lease, &job, None, after).await;
         }
@@ -81,7 +81,7 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
                 payload.function
             );
             context.report_unsupported(&payload.function, &reason);
-            let after = AfterRun::unsupported(DeathCause::UnknownFunction, &reason);
+            let after = AfterRun::unsupported(FailureReason::UnknownFunction, &reason);
             return finish(&context, &lease, &job, Some(&run), after).await;
         };
         let job_run = JobRun::new(
@@ -107,7 +107,7 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
             },
             Err(panic) => {
                 let text = telemetry::panic_text(&*panic);
-                AfterRun::again_because(DeathCause::Panicked, &job, &text)
+                AfterRun::again_because(FailureReason::Panicked, &job, &text)
             }
         };
         finish(&context, job_run.lease(), &job, Some(&run), after).await;
@@ -126,7 +126,7 @@ struct AfterRun {
 }
 
 impl AfterRun {
-    fn dead(cause: DeathCause, error: &str) -> Self {
+    fn dead(cause: FailureReason, error: &str) -> Self {
         Self::settled(JobResult::Dead {
             cause: cause.name().to_owned(),
             error: truncate(error),
@@ -134,7 +134,7 @@ impl AfterRun {
     }
 
     /// For a call that other workers may be able to run.
-    fn unsupported(cause: DeathCause, error: &str) -> Self {
+    fn unsupported(cause: FailureReason, error: &str) -> Self {
         Self::settled(JobResult::Unsupported {
             cause: cause.name().to_owned(),
             error: truncate(error),
@@ -150,12 +150,12 @@ impl AfterRun {
 
     /// For a run whose body did not end.
     fn again(job: &LeasedJob, error: &str) -> Self {
-        Self::again_because(DeathCause::Exhausted, job, error)
+        Self::again_because(FailureReason::Exhausted, job, error)
     }
 
     /// For a call whose body did not begin. It uses no attempt.
     fn postponed(job: &LeasedJob, error: &LockError) -> Self {
-        let mut delay = retry_delay(job.delay, job.tried);
+        let mut delay = retry_delay(job.delay, job.attempts_made);
         // Another version of the program may have stored the call, with another key. The lock of that key is not watched.
         let for_lock = error.is_conflict() && error.key().is_some_and(|key| key.as_str() == job.group);
         if for_lock {
@@ -175,9 +175,9 @@ impl AfterRun {
     }
 
     /// `cause` applies if that was the last attempt.
-    fn again_because(cause: DeathCause, job: &LeasedJob, error: &str) -> Self {
+    fn again_because(cause: FailureReason, job: &LeasedJob, error: &str) -> Self {
         Self::settled(JobResult::Retry {
-            delay: with_jitter(retry_delay(job.delay, job.tried)),
+            delay: with_jitter(retry_delay(job.delay, job.attempts_made)),
             for_lock: false,
             cause: cause.name().to_owned(),
             error: truncate(error),
@@ -187,19 +187,19 @@ impl AfterRun {
     fn of(report: Option<RunReport>, job: &LeasedJob) -> Self {
         match report {
             Some(RunReport::Ended(Ok(()))) => Self::settled(JobResult::Done),
-            Some(RunReport::Ended(Err(error))) => Self::again_because(DeathCause::Failed, job, &error),
+            Some(RunReport::Ended(Err(error))) => Self::again_because(FailureReason::Failed, job, &error),
             Some(RunReport::Unreadable(unreadable)) => Self::unsupported(unreadable.cause, &unreadable.reason),
             // Another worker has the job now, or has ended it.
             Some(RunReport::Superseded) => Self::settled(JobResult::Postponed {
                 delay: job.delay,
                 for_lock: true,
-                error: "the worker's `claim_lease` expired before the body began".to_owned(),
+                error: "the worker's `job_ttl` expired before the body began".to_owned(),
             }),
             Some(RunReport::Refused(error)) => Self::refused(&error, job),
             // A shutdown of the manager is no failure of the call.
             Some(RunReport::Lost(LostReason::Shutdown)) => Self::settled(JobResult::HandedBack),
             Some(RunReport::Lost(reason)) => Self::again(job, &format!("the lease was lost: {reason}")),
-            None => Self::again_because(DeathCause::Failed, job, "the function did not return"),
+            None => Self::again_because(FailureReason::Failed, job, "the function did not return"),
         }
     }
 
@@ -219,7 +219,7 @@ impl AfterRun {
             error if error.is_conflict() || error.is_unavailable() || error.is_lost() => Self::postponed(job, error),
             // An option of this worker is wrong. The next worker may have a correct one. The call waits as long as an unsupported one.
             LockError::InvalidOption { .. } if job.age < MAX_UNSUPPORTED_TIME => Self::postponed(job, error),
-            error => Self::dead(DeathCause::Refused, &error.to_string()),
+            error => Self::dead(FailureReason::Refused, &error.to_string()),
         }
     }
 }

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
 use super::super::store_client::{JobStoreClient, RetryLimits};
-use crate::backend::job_store::{CallState, FindReply};
+use crate::backend::job_store::{FindReply, JobState};
 use crate::backend::{Failure, FailureKind, REPLY_TIMEOUT, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
@@ -167,7 +167,7 @@ async fn is_waiting(client: &JobStoreClient, id: Uuid) -> Result<bool, Failure> 
         )
         .await?;
     Ok(match found {
-        FindReply::Call(record) => matches!(record.state, CallState::Due | CallState::Delayed),
+        FindReply::Job(record) => matches!(record.state, JobState::Due | JobState::Delayed),
         FindReply::Done | FindReply::Cancelled | FindReply::Nothing => false,
     })
 }

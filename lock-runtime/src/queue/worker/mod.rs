@@ -32,7 +32,7 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 ///
 /// Workers of different programs, or of different versions of a program, can run at the same time. A worker leaves a call to the
 /// others if it does not have the function, cannot read the arguments, or has no value for a `#[state]` parameter. This uses up
-/// no attempts; see [`CallState::Unsupported`](crate::CallState::Unsupported). If a value for a `#[state]` parameter is missing,
+/// no attempts; see [`JobState::Unsupported`](crate::JobState::Unsupported). If a value for a `#[state]` parameter is missing,
 /// the worker logs a warning when it starts.
 ///
 /// A worker starts a call as soon as its lock is released. It watches at most 1,000 locks for this. Calls for other locks start
@@ -92,7 +92,7 @@ impl Worker {
     /// minimum 500 ms.
     ///
     /// This does not limit how long a call runs: a living worker keeps its calls.
-    pub fn claim_lease(mut self, lease: Duration) -> Self {
+    pub fn job_ttl(mut self, lease: Duration) -> Self {
         self.lease = lease;
         self
     }
@@ -137,7 +137,7 @@ impl Worker {
         }
         if self.lease < MIN_JOB_LEASE || self.lease > MAX_DURATION {
             return invalid(format!(
-                "`claim_lease` is {:?}, which is out of bounds; write at least {MIN_JOB_LEASE:?} and at most 100 years",
+                "`job_ttl` is {:?}, which is out of bounds; write at least {MIN_JOB_LEASE:?} and at most 100 years",
                 self.lease
             ));
         }

@@ -106,7 +106,7 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
         );
         if timeout(LAST_REQUEST_TIMEOUT, running.shutdown()).await.is_err() {
             tracing::warn!(
-                "a body blocks its thread and cannot be dropped; its call runs again when its `claim_lease` has expired"
+                "a body blocks its thread and cannot be dropped; its call runs again when its `job_ttl` has expired"
             );
         }
     }

@@ -41,20 +41,20 @@ fn url(servers: &[String]) -> String {
     }
 }
 
-/// With and without hand-over: the one place that knows how it is switched off.
-pub(crate) async fn manager(servers: &[String], hand_over: bool) -> Result<LockManager> {
+/// With and without hand-off: the one place that knows how it is switched off.
+pub(crate) async fn manager(servers: &[String], hand_off: bool) -> Result<LockManager> {
     // Without a namespace, so that keys are on the server as every other library has them.
     // No other client polls, so the lock need not be left free.
     let builder = LockManager::builder()
         .url(url(servers))
         .namespace("")
         .turns_for_pollers(false);
-    Ok(builder.hand_over(hand_over).connect().await?)
+    Ok(builder.hand_off(hand_off).connect().await?)
 }
 
 impl Ours {
-    pub(crate) async fn open(servers: &[String], hand_over: bool) -> Result<Ours> {
-        manager(servers, hand_over).await?.install()?;
+    pub(crate) async fn open(servers: &[String], hand_off: bool) -> Result<Ours> {
+        manager(servers, hand_off).await?.install()?;
         Ok(Ours)
     }
 }

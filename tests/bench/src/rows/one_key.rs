@@ -16,13 +16,13 @@ const RAW: &str = "raw redis, polls each 10 ms";
 const RSLOCK: &str = "rslock, polls each 0 to 10 ms";
 const OURS: &str = "ours";
 const PERMITS: &str = "ours, `permits(4)`";
-const WITHOUT: &str = "ours, without hand-over";
+const WITHOUT: &str = "ours, without hand-off";
 const VARIANTS: [(&str, Kind); 5] = [
     (RAW, Kind::Raw),
     (RSLOCK, Kind::RslockTuned),
     ("prototype: queue and direct grant", Kind::Grant),
     (OURS, Kind::Ours),
-    (WITHOUT, Kind::OursWithoutHandOver),
+    (WITHOUT, Kind::OursWithoutHandOff),
 ];
 /// Time for all processes to hear when to begin.
 const AHEAD: Duration = Duration::from_millis(30);

@@ -57,7 +57,7 @@ async fn dispatch(job: Job) -> Result<Outcome> {
         Kind::Raw if servers.len() > 1 => run(RawMajority::open(servers, job.rtt).await?, &job).await,
         Kind::Raw => run(Raw::open(&first, job.rtt).await?, &job).await,
         Kind::Ours => run(Ours::open(servers, true).await?, &job).await,
-        Kind::OursWithoutHandOver => run(Ours::open(servers, false).await?, &job).await,
+        Kind::OursWithoutHandOff => run(Ours::open(servers, false).await?, &job).await,
         Kind::OursByHand => run(ByHand::open(servers).await?, &job).await,
         kind @ (Kind::OursWithPermits | Kind::OursSharedKeys | Kind::OursSharedKey) => {
             run(Together::open(servers, kind).await?, &job).await

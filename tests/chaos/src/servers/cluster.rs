@@ -135,7 +135,7 @@ impl Servers for Cluster {
     fn faults(&self) -> &'static [Fault] {
         &[
             Fault::FailOver,
-            Fault::HandOver,
+            Fault::HandOff,
             Fault::Migrate,
             Fault::Migrate,
             Fault::Restart,
@@ -153,7 +153,7 @@ impl Servers for Cluster {
         // A pause too: the master may be replaced meanwhile.
         &[
             Fault::FailOver,
-            Fault::HandOver,
+            Fault::HandOff,
             Fault::Restart,
             Fault::Pause,
             Fault::Flush,
@@ -174,9 +174,9 @@ impl Servers for Cluster {
                 self.revive(number)?;
                 what = format!("{what}, to {new}");
             }
-            Fault::HandOver => {
+            Fault::HandOff => {
                 let replica = self.a_replica(random)?;
-                self.group.hand_over_to(replica);
+                self.group.hand_off_to(replica);
                 what = format!("{} to node {replica}", fault.name());
             }
             Fault::Migrate => what = format!("{}: {}", fault.name(), self.migrate(length, random)?),

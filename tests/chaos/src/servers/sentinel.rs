@@ -55,7 +55,7 @@ impl Sentinel {
         })
     }
 
-    fn hand_over(&self) -> Result<()> {
+    fn hand_off(&self) -> Result<()> {
         let old = self.group.master();
         let mut asked = false;
         until("another master", || {
@@ -78,7 +78,7 @@ impl Servers for Sentinel {
         &[
             Fault::FailOver,
             Fault::FailOver,
-            Fault::HandOver,
+            Fault::HandOff,
             Fault::Restart,
             Fault::Pause,
             Fault::Pause,
@@ -93,7 +93,7 @@ impl Servers for Sentinel {
         // A pause too, and a delay on a busy machine: the master may be replaced meanwhile.
         &[
             Fault::FailOver,
-            Fault::HandOver,
+            Fault::HandOff,
             Fault::Restart,
             Fault::Pause,
             Fault::Delay,
@@ -111,7 +111,7 @@ impl Servers for Sentinel {
                 self.group.restart_as_replica(number);
                 what = format!("{}, to {new}", what);
             }
-            Fault::HandOver => self.hand_over()?,
+            Fault::HandOff => self.hand_off()?,
             Fault::Restart => self.group.servers[number].restart_with(|config| {
                 // What it was when the group was started may be another's replica.
                 config.set("replicaof", "no one");

@@ -192,7 +192,7 @@ async fn dead(locks: &LockManager) -> Result<HashSet<Ticket>> {
     loop {
         let page = locks.queue().dead_letters(dead.len() as u64, PAGE).await?;
         let ended = page.len() < PAGE as usize;
-        dead.extend(page.iter().map(lock_runtime::QueuedCall::ticket));
+        dead.extend(page.iter().map(lock_runtime::Job::ticket));
         if ended {
             return Ok(dead);
         }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use futures_util::future::try_join_all;
-use lock_runtime::{CallState, LockError, LockManager, Outcome, distributed_lock};
+use lock_runtime::{JobState, LockError, LockManager, Outcome, distributed_lock};
 use lock_tests::RedisServer;
 use tokio::sync::oneshot;
 
@@ -116,10 +116,10 @@ impl Place {
         let counts = queue.counts().await?;
         timed(2, start);
         let start = Instant::now();
-        queue.list(CallState::Delayed, 0, 20).await?;
+        queue.list(JobState::Delayed, 0, 20).await?;
         timed(3, start);
         let start = Instant::now();
-        queue.list(CallState::Delayed, counts.delayed / 2, 20).await?;
+        queue.list(JobState::Delayed, counts.delayed / 2, 20).await?;
         timed(4, start);
         let start = Instant::now();
         queue.get(ticket).await?;

@@ -27,7 +27,7 @@ pub(crate) async fn run(work: &Work) -> Result<()> {
         let _ = std::io::stdin().read_to_end(&mut rest);
         end.send(())
     });
-    let worker = locks.worker().state(log).claim_lease(LEASE);
+    let worker = locks.worker().state(log).job_ttl(LEASE);
     worker.run_until(ended).await.context("the worker")?;
     locks.shutdown(Duration::from_secs(1)).await;
     Ok(())

@@ -78,7 +78,7 @@ pub struct World {
     /// In the last step, somebody came to hold before a claim that had waited longer to be alone.
     pub passed_over: bool,
     /// In the last step, a waiter was given the lock.
-    pub handed_over: bool,
+    pub handed_off: bool,
 }
 
 /// One claim on its way.

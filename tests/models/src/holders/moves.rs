@@ -40,7 +40,7 @@ impl Model for Holders {
 
     fn next_state(&self, world: &World, step: Move) -> Option<World> {
         let mut next = world.clone();
-        (next.passed_over, next.handed_over) = (false, false);
+        (next.passed_over, next.handed_off) = (false, false);
         match step {
             Move::Tick => {
                 next.locks.iter_mut().for_each(Lock::tick);
@@ -150,7 +150,7 @@ impl Holders {
         world.claims[next].is_told = true;
         if self.is_alone(next) && self.claims[next].1.len() == 1 {
             self.grant(world, lock, next);
-            world.handed_over = true;
+            world.handed_off = true;
         }
     }
 

@@ -50,7 +50,7 @@ pub(super) fn all() -> Vec<Property<Holders>> {
         Property::sometimes("a claim has two keys", |_, world: &World| {
             world.claims.iter().any(|claim| claim.taken > 1)
         }),
-        Property::sometimes("a waiter is given the lock", |_, world: &World| world.handed_over),
+        Property::sometimes("a waiter is given the lock", |_, world: &World| world.handed_off),
     ]
 }
 

@@ -69,7 +69,7 @@ pub struct Seen {
     /// The highest fence that somebody came to hold.
     pub highest: Option<u8>,
     /// Somebody came to hold after somebody else.
-    pub handed_over: bool,
+    pub handed_off: bool,
     /// Somebody came to hold with a fence that was not above all earlier ones.
     pub fence_not_above: bool,
     /// A claim was refused because of its own key.
@@ -80,7 +80,7 @@ pub struct Seen {
 
 impl Seen {
     fn entered(&mut self, fence: u8) {
-        self.handed_over = self.highest.is_some();
+        self.handed_off = self.highest.is_some();
         self.fence_not_above = self.highest.is_some_and(|highest| fence <= highest);
         self.highest = self.highest.max(Some(fence));
     }

@@ -44,7 +44,7 @@ pub(super) fn all() -> Vec<Property<Lease>> {
         // Or the model would not get to what it is about.
         Property::sometimes("somebody holds", |_, world: &World| world.holders() == 1),
         Property::sometimes("a renewal moves a deadline", |_, world: &World| world.seen.renewed),
-        Property::sometimes("one holds after the other", |_, world: &World| world.seen.handed_over),
+        Property::sometimes("one holds after the other", |_, world: &World| world.seen.handed_off),
         Property::sometimes(
             "a key expires under a lease that has not noticed",
             |_, world: &World| {

@@ -100,7 +100,7 @@ pub struct Seen {
     /// The highest fence that somebody came to hold.
     pub highest: Option<u8>,
     /// Somebody came to hold after somebody else.
-    pub handed_over: bool,
+    pub handed_off: bool,
     /// Somebody came to hold with a fence that was not above all earlier ones.
     pub fence_not_above: bool,
     /// A confirmed renewal has moved a deadline.

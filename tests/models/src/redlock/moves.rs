@@ -284,7 +284,7 @@ impl Redlock {
         let highest = world.seen.highest;
         world.seen = Seen {
             highest: highest.max(Some(fence)),
-            handed_over: highest.is_some(),
+            handed_off: highest.is_some(),
             fence_not_above: highest.is_some_and(|highest| fence <= highest),
             ..Seen::default()
         };

@@ -45,7 +45,7 @@ pub(super) fn all(model: &Redlock) -> Vec<Property<Redlock>> {
     ];
     if model.has_fences {
         all.push(Property::sometimes("one holds after the other", |_, world: &World| {
-            world.seen.handed_over
+            world.seen.handed_off
         }));
     }
     if model.renewals > 0 {

@@ -30,10 +30,10 @@ struct Child {
 
 #[tokio::main]
 pub(crate) async fn run(arguments: &[&str]) {
-    let [url, hand_over] = *arguments else {
+    let [url, hand_off] = *arguments else {
         panic!("usage: URL HAND_OVER");
     };
-    let builder = LockManager::builder().url(url).hand_over(hand_over.parse().unwrap());
+    let builder = LockManager::builder().url(url).hand_off(hand_off.parse().unwrap());
     let mut child = Child {
         manager: builder.connect().await.unwrap(),
         end: Arc::default(),

@@ -103,7 +103,7 @@ async fn work(desk: Desk, lease: Duration) {
         }
         let _ = end.send(());
     });
-    let worker = locks.worker().state(desk).claim_lease(lease);
+    let worker = locks.worker().state(desk).job_ttl(lease);
     worker.run_until(ended).await.unwrap();
     println!("stopped");
 }

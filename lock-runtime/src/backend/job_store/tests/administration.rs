@@ -8,7 +8,7 @@ impl StoreFixture {
         self.store.cancel(id, TIMEOUT).await.unwrap()
     }
 
-    async fn send_back(&self, id: Uuid) -> bool {
+    async fn retry(&self, id: Uuid) -> bool {
         self.store.retry(id, Uuid::new_v4(), TIMEOUT).await.unwrap()
     }
 
@@ -75,7 +75,7 @@ pub(in crate::backend) async fn a_call_whose_lease_has_expired_is_cancelled(fixt
 pub(in crate::backend) async fn a_dead_call_that_is_sent_back_is_the_last_of_its_group(fixture: StoreFixture) {
     let first = fixture.dead("a").await;
     let second = fixture.due("a").await;
-    assert!(fixture.send_back(first).await);
+    assert!(fixture.retry(first).await);
     let job = fixture.lease_due(5).await;
     assert_eq!(leased_ids(&job), [second]);
     fixture.settle(&job[0], JobResult::Done).await;
@@ -83,10 +83,10 @@ pub(in crate::backend) async fn a_dead_call_that_is_sent_back_is_the_last_of_its
 }
 
 pub(in crate::backend) async fn a_dead_call_that_is_sent_back_has_all_its_attempts(fixture: StoreFixture) {
-    let (attempts, delay) = (2, Duration::from_millis(1));
+    let (max_attempts, delay) = (2, Duration::from_millis(1));
     let id = fixture
         .stored(NewJob {
-            attempts,
+            max_attempts,
             delay,
             ..call("a")
         })
@@ -96,24 +96,27 @@ pub(in crate::backend) async fn a_dead_call_that_is_sent_back_has_all_its_attemp
         assert_eq!(fixture.settle(&job, again(Duration::ZERO, true)).await, settled);
     }
     let stored = fixture.record(id).await.stored;
-    assert!(fixture.send_back(id).await);
+    assert!(fixture.retry(id).await);
     let record = fixture.record(id).await;
-    assert_eq!((record.state, record.tried, record.attempts), (CallState::Due, 0, 2));
+    assert_eq!(
+        (record.state, record.attempts_made, record.max_attempts),
+        (JobState::Due, 0, 2)
+    );
     assert_eq!((record.cause, record.error, record.worker), (None, None, None));
     assert_eq!(record.stored, stored);
     let job = fixture.lease_one().await;
-    assert_eq!((job.id, job.tried, job.early), (id, 0, Duration::ZERO));
+    assert_eq!((job.id, job.attempts_made, job.early), (id, 0, Duration::ZERO));
     assert_eq!(job.payload, "a call for a");
     assert_eq!(fixture.counts().await, [0, 0, 1, 0]);
 }
 
 pub(in crate::backend) async fn only_a_dead_call_is_sent_back(fixture: StoreFixture) {
     let dead = fixture.dead("a").await;
-    assert!(fixture.send_back(dead).await);
-    assert!(!fixture.send_back(dead).await, "it waits");
+    assert!(fixture.retry(dead).await);
+    assert!(!fixture.retry(dead).await, "it waits");
     fixture.lease_one().await;
-    assert!(!fixture.send_back(dead).await, "it runs");
-    assert!(!fixture.send_back(Uuid::new_v4()).await);
+    assert!(!fixture.retry(dead).await, "it runs");
+    assert!(!fixture.retry(Uuid::new_v4()).await);
     assert_eq!(fixture.counts().await, [0, 0, 1, 0]);
 }
 
@@ -122,9 +125,9 @@ pub(in crate::backend) async fn dead_calls_are_sent_back_in_the_order_in_which_t
     for _ in 0..5 {
         dead.push(fixture.dead("a").await);
     }
-    assert_eq!(fixture.sweep(3, DeadJobAction::SendBack).await, 3);
-    assert_eq!(fixture.sweep(3, DeadJobAction::SendBack).await, 2);
-    assert_eq!(fixture.sweep(3, DeadJobAction::SendBack).await, 0);
+    assert_eq!(fixture.sweep(3, DeadJobAction::Retry).await, 3);
+    assert_eq!(fixture.sweep(3, DeadJobAction::Retry).await, 2);
+    assert_eq!(fixture.sweep(3, DeadJobAction::Retry).await, 0);
     for id in dead {
         let job = fixture.lease_one().await;
         assert_eq!(job.id, id);
@@ -150,7 +153,7 @@ pub(in crate::backend) async fn at_most_the_requested_number_of_dead_calls_is_sw
         fixture.after(Duration::from_millis(1)).await;
     }
     assert_eq!(fixture.sweep(2, DeadJobAction::Forget).await, 2);
-    assert_eq!(fixture.ids(CallState::Dead).await, dead[2..]);
+    assert_eq!(fixture.ids(JobState::Dead).await, dead[2..]);
 }
 
 pub(in crate::backend) async fn calls_that_died_later_are_not_swept(fixture: StoreFixture) {
@@ -158,11 +161,11 @@ pub(in crate::backend) async fn calls_that_died_later_are_not_swept(fixture: Sto
     let until = fixture.count().await.now;
     fixture.after(Duration::from_millis(1)).await;
     let late = fixture.dead("b").await;
-    for sweep in [DeadJobAction::SendBack, DeadJobAction::Forget] {
+    for sweep in [DeadJobAction::Retry, DeadJobAction::Forget] {
         fixture.store.sweep_dead(until, 10, sweep, TIMEOUT).await.unwrap();
     }
-    assert_eq!(fixture.ids(CallState::Dead).await, [late]);
-    assert_eq!(fixture.record(early).await.state, CallState::Due);
+    assert_eq!(fixture.ids(JobState::Dead).await, [late]);
+    assert_eq!(fixture.record(early).await.state, JobState::Due);
     assert_eq!(
         fixture
             .store

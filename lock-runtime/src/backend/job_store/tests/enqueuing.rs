@@ -7,7 +7,7 @@ pub(in crate::backend) async fn a_leased_call_equals_the_stored_one(fixture: Sto
         group: "order:42".to_owned(),
         payload: "{\"a\":\"\u{0}\u{7f}ä🦀 \\\" \n</>{}\"}".to_owned(),
         delay: Duration::from_millis(7),
-        attempts: 3,
+        max_attempts: 3,
         ..call("")
     };
     fixture.store(&new).await;
@@ -16,7 +16,7 @@ pub(in crate::backend) async fn a_leased_call_equals_the_stored_one(fixture: Sto
     assert_eq!(job.group, new.group);
     assert_eq!(job.payload, new.payload);
     assert_eq!(job.delay, new.delay);
-    assert_eq!((job.tried, job.attempts), (0, 3));
+    assert_eq!((job.attempts_made, job.max_attempts), (0, 3));
     assert_eq!(job.early, Duration::ZERO);
     assert!(job.age >= new.delay && job.age < LONG, "{:?}", job.age);
 }
@@ -106,7 +106,7 @@ pub(in crate::backend) async fn a_payload_of_a_megabyte_is_stored(fixture: Store
     assert_eq!(fixture.lease_one().await.payload, payload);
     assert!(
         fixture
-            .list(CallState::Due, 0, 2)
+            .list(JobState::Due, 0, 2)
             .await
             .iter()
             .all(|record| record.payload == payload)

@@ -59,13 +59,13 @@ pub(in crate::backend) async fn an_expired_lease_counts_as_an_attempt(fixture: S
     let leases = fixture.lease(&request(1, LONG)).await;
     assert_eq!((leases.leased, leases.dead), (Vec::new(), Vec::new()));
     let record = fixture.record(id).await;
-    assert_eq!((record.tried, record.worker), (1, None));
+    assert_eq!((record.attempts_made, record.worker), (1, None));
     assert!(record.error.unwrap().contains("worker stopped"));
     let delay = u64::try_from(retry_delay(delay, 0).as_millis()).unwrap();
     let latest = fixture.count().await.now + delay;
     assert!((before + delay..=latest).contains(&record.at), "{before} {}", record.at);
     let job = fixture.lease_soon().await;
-    assert_eq!((job.id, job.tried), (id, 1));
+    assert_eq!((job.id, job.attempts_made), (id, 1));
 }
 
 pub(in crate::backend) async fn a_lease_that_expires_before_the_start_uses_no_attempt(fixture: StoreFixture) {
@@ -73,7 +73,7 @@ pub(in crate::backend) async fn a_lease_that_expires_before_the_start_uses_no_at
     let mut former = fixture.abandon(id).await;
     for _ in 0..MAX_STALLS {
         let job = fixture.lease(&request(1, SHORT)).await.leased.pop().unwrap();
-        assert_eq!(job.tried, 1, "only the first lease was started");
+        assert_eq!(job.attempts_made, 1, "only the first lease was started");
         assert!(!fixture.start(&former, LONG).await);
         former = job;
         fixture.after(SHORT).await;
@@ -84,7 +84,7 @@ pub(in crate::backend) async fn a_lease_that_expires_before_the_start_uses_no_at
         for_lock: true,
         error: "late".to_owned(),
     };
-    assert_eq!(fixture.record(id).await.tried, 1);
+    assert_eq!(fixture.record(id).await.attempts_made, 1);
 
     assert!(fixture.store.retry(id, Uuid::new_v4(), TIMEOUT).await.unwrap());
     fixture.abandon(id).await;
@@ -92,7 +92,11 @@ pub(in crate::backend) async fn a_lease_that_expires_before_the_start_uses_no_at
     fixture.after(SHORT).await;
     fixture.lease_one().await;
     fixture.settle(&stalled, postponed).await;
-    assert_eq!(fixture.record(id).await.tried, 1, "it had no attempt to give back");
+    assert_eq!(
+        fixture.record(id).await.attempts_made,
+        1,
+        "it had no attempt to give back"
+    );
 }
 
 pub(in crate::backend) async fn an_extended_lease_does_not_expire(fixture: StoreFixture) {
@@ -103,7 +107,7 @@ pub(in crate::backend) async fn an_extended_lease_does_not_expire(fixture: Store
     fixture.after(lease).await;
     assert_eq!(fixture.lease_due(1).await, []);
     assert!(fixture.extend(&job, LONG).await);
-    assert_eq!(fixture.record(id).await.state, CallState::Running);
+    assert_eq!(fixture.record(id).await.state, JobState::Running);
 }
 
 pub(in crate::backend) async fn an_ended_lease_is_not_extended(fixture: StoreFixture) {
@@ -129,12 +133,17 @@ pub(in crate::backend) async fn an_ended_lease_is_not_extended(fixture: StoreFix
 
 pub(in crate::backend) async fn a_call_whose_workers_stop_each_time_dies(fixture: StoreFixture) {
     // There are at least `MAX_WORKER_DEATHS` attempts, because the body may never have begun.
-    for (attempts, tried) in [(1, MAX_WORKER_DEATHS), (MAX_WORKER_DEATHS + 1, MAX_WORKER_DEATHS + 1)] {
-        let id = fixture.stored(NewJob { attempts, ..call("a") }).await;
+    for (max_attempts, attempts_made) in [(1, MAX_WORKER_DEATHS), (MAX_WORKER_DEATHS + 1, MAX_WORKER_DEATHS + 1)] {
+        let id = fixture
+            .stored(NewJob {
+                max_attempts,
+                ..call("a")
+            })
+            .await;
         let last = fixture.abandon_for_good(id).await;
-        assert_eq!(last.tried, tried - 1);
+        assert_eq!(last.attempts_made, attempts_made - 1);
         let record = fixture.record(id).await;
-        assert_eq!((record.state, record.tried), (CallState::Dead, tried));
+        assert_eq!((record.state, record.attempts_made), (JobState::Dead, attempts_made));
         assert_eq!(record.cause.as_deref(), Some("exhausted"));
         assert!(record.error.unwrap().contains("worker stopped"));
     }

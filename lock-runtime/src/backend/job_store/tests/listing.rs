@@ -9,13 +9,13 @@ pub(in crate::backend) async fn a_call_is_found_in_every_state(fixture: StoreFix
     assert!((before..=fixture.count().await.now).contains(&record.stored));
     let expected = JobRecord {
         id: delayed,
-        state: CallState::Delayed,
+        state: JobState::Delayed,
         group: "b:\u{0}ä".to_owned(),
         payload: "a call for b:\u{0}ä".to_owned(),
         stored: record.stored,
         at: record.stored + u64::try_from(LONG.as_millis()).unwrap(),
-        tried: 0,
-        attempts: 5,
+        attempts_made: 0,
+        max_attempts: 5,
         worker: None,
         cause: None,
         error: None,
@@ -24,16 +24,16 @@ pub(in crate::backend) async fn a_call_is_found_in_every_state(fixture: StoreFix
 
     let id = fixture.due("a").await;
     let due = fixture.record(id).await;
-    assert_eq!((due.state, due.at), (CallState::Due, due.stored));
+    assert_eq!((due.state, due.at), (JobState::Due, due.stored));
 
     let job = fixture.lease_one().await;
     let running = fixture.record(id).await;
-    assert_eq!(running.state, CallState::Running);
+    assert_eq!(running.state, JobState::Running);
     assert_eq!(running.worker.as_deref(), Some("worker-1"));
     assert!(running.at > before + u64::try_from(LONG.as_millis()).unwrap() / 2);
 
     fixture.settle(&job, dead("failed", "no luck")).await;
-    assert_eq!(fixture.record(id).await.state, CallState::Dead);
+    assert_eq!(fixture.record(id).await.state, JobState::Dead);
     assert_eq!(fixture.find(Uuid::new_v4()).await, FindReply::Nothing);
 }
 
@@ -93,9 +93,9 @@ pub(in crate::backend) async fn waiting_calls_are_listed_by_their_time(fixture: 
         due.push(fixture.due(group).await);
         fixture.after(Duration::from_millis(1)).await;
     }
-    assert_eq!(fixture.ids(CallState::Delayed).await, [first, middle, last]);
-    assert_eq!(fixture.ids(CallState::Due).await, due);
-    let page = fixture.list(CallState::Due, 0, 10).await;
+    assert_eq!(fixture.ids(JobState::Delayed).await, [first, middle, last]);
+    assert_eq!(fixture.ids(JobState::Due).await, due);
+    let page = fixture.list(JobState::Due, 0, 10).await;
     for record in &page {
         assert_eq!(record, &fixture.record(record.id).await);
     }
@@ -108,7 +108,7 @@ pub(in crate::backend) async fn running_calls_are_listed_with_their_workers(fixt
     fixture.after(Duration::from_millis(1)).await;
     let later = fixture.lease(&later).await.leased[0].id;
     fixture.lease_one().await;
-    let page = fixture.list(CallState::Running, 0, 10).await;
+    let page = fixture.list(JobState::Running, 0, 10).await;
     let workers: Vec<_> = page.iter().map(|record| record.worker.as_deref().unwrap()).collect();
     assert_eq!(workers, ["worker-1", "worker-2"]);
     assert_eq!(page[1].id, later);
@@ -125,38 +125,38 @@ pub(in crate::backend) async fn dead_calls_are_listed_the_latest_first(fixture: 
         fixture.after(Duration::from_millis(1)).await;
     }
     dead.reverse();
-    assert_eq!(fixture.ids(CallState::Dead).await, dead);
-    assert_eq!(ids(&fixture.list(CallState::Dead, 1, 2).await), dead[1..3]);
-    assert_eq!(ids(&fixture.list(CallState::Dead, 3, 2).await), dead[3..]);
-    for record in &fixture.list(CallState::Dead, 0, 10).await {
+    assert_eq!(fixture.ids(JobState::Dead).await, dead);
+    assert_eq!(ids(&fixture.list(JobState::Dead, 1, 2).await), dead[1..3]);
+    assert_eq!(ids(&fixture.list(JobState::Dead, 3, 2).await), dead[3..]);
+    for record in &fixture.list(JobState::Dead, 0, 10).await {
         assert_eq!(record, &fixture.record(record.id).await);
     }
 }
 
 /// Stores many calls in `state`. Returns their number.
-async fn many(fixture: &StoreFixture, state: CallState) -> usize {
+async fn many(fixture: &StoreFixture, state: JobState) -> usize {
     for group in 0..25 {
         let group = &format!("{state:?} {group}");
         match state {
-            CallState::Due => drop(fixture.due(group).await),
-            CallState::Delayed => drop(fixture.delayed(group).await),
-            CallState::Dead => drop(fixture.dead(group).await),
-            CallState::Running => {
+            JobState::Due => drop(fixture.due(group).await),
+            JobState::Delayed => drop(fixture.delayed(group).await),
+            JobState::Dead => drop(fixture.dead(group).await),
+            JobState::Running => {
                 fixture.due(group).await;
                 fixture.lease_one().await;
             }
-            CallState::Unsupported => drop(fixture.unsupported(group).await),
+            JobState::Unsupported => drop(fixture.unsupported(group).await),
         }
     }
     25
 }
 
-const STANDINGS: [CallState; 5] = [
-    CallState::Running,
-    CallState::Unsupported,
-    CallState::Dead,
-    CallState::Delayed,
-    CallState::Due,
+const STANDINGS: [JobState; 5] = [
+    JobState::Running,
+    JobState::Unsupported,
+    JobState::Dead,
+    JobState::Delayed,
+    JobState::Due,
 ];
 
 pub(in crate::backend) async fn a_page_has_at_most_the_requested_length(fixture: StoreFixture) {

@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use super::super::Backend;
 use super::{
-    CallState, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobStore, LeaseJobsRequest, LeasedJob,
+    EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState, JobStore, LeaseJobsRequest, LeasedJob,
     LeasedJobs, LookAhead, MAX_WORKER_DEATHS, NewJob, SettleReply,
 };
 
@@ -183,16 +183,16 @@ impl StoreFixture {
 
     async fn record(&self, id: Uuid) -> JobRecord {
         match self.find(id).await {
-            FindReply::Call(record) => *record,
+            FindReply::Job(record) => *record,
             other => panic!("the call is not stored: {other:?}"),
         }
     }
 
-    async fn list(&self, state: CallState, offset: u64, limit: u32) -> Vec<JobRecord> {
+    async fn list(&self, state: JobState, offset: u64, limit: u32) -> Vec<JobRecord> {
         self.store.list(state, offset, limit, TIMEOUT).await.unwrap()
     }
 
-    async fn ids(&self, state: CallState) -> Vec<Uuid> {
+    async fn ids(&self, state: JobState) -> Vec<Uuid> {
         ids(&self.list(state, 0, 1_000).await)
     }
 }
@@ -203,7 +203,7 @@ pub(in crate::backend) fn call(group: &str) -> NewJob {
         group: group.to_owned(),
         payload: format!("a call for {group}"),
         delay: Duration::ZERO,
-        attempts: 5,
+        max_attempts: 5,
         limit: 1_000,
     }
 }

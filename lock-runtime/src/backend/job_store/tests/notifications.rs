@@ -105,8 +105,13 @@ pub(in crate::backend) async fn a_cancellation_is_announced(fixture: StoreFixtur
 }
 
 pub(in crate::backend) async fn the_death_after_the_last_expired_lease_is_announced(fixture: StoreFixture) {
-    let attempts = 1;
-    let id = fixture.stored(NewJob { attempts, ..call("a") }).await;
+    let max_attempts = 1;
+    let id = fixture
+        .stored(NewJob {
+            max_attempts,
+            ..call("a")
+        })
+        .await;
     let subscription = fixture.subscribe_end(id).await;
     fixture.abandon_for_good(id).await;
     expect_message(subscription).await;

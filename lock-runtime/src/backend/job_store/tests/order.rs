@@ -54,7 +54,7 @@ pub(in crate::backend) async fn a_group_waits_for_the_next_attempt_of_its_first_
     fixture.due("a").await;
     fixture.settle(&fixture.lease_one().await, again(LONG, false)).await;
     assert_eq!(fixture.lease_due(10).await, []);
-    assert_eq!(fixture.record(first).await.state, CallState::Delayed);
+    assert_eq!(fixture.record(first).await.state, JobState::Delayed);
 }
 
 pub(in crate::backend) async fn a_call_stays_the_first_of_its_group_until_it_has_ended(fixture: StoreFixture) {
@@ -169,8 +169,13 @@ pub(in crate::backend) async fn the_next_call_can_be_leased_when_the_one_before_
 pub(in crate::backend) async fn the_next_call_can_be_leased_when_the_one_before_has_no_attempt_left(
     fixture: StoreFixture,
 ) {
-    let attempts = 1;
-    let first = fixture.stored(NewJob { attempts, ..call("a") }).await;
+    let max_attempts = 1;
+    let first = fixture
+        .stored(NewJob {
+            max_attempts,
+            ..call("a")
+        })
+        .await;
     let second = fixture.delayed("a").await;
     let job = fixture.lease_one().await;
     assert_eq!(job.id, first);
@@ -203,7 +208,7 @@ pub(in crate::backend) async fn cancelling_a_call_in_the_middle_does_not_start_t
     fixture.due("a").await;
     fixture.store.cancel(second, TIMEOUT).await.unwrap();
     assert_eq!(fixture.lease_due(10).await, []);
-    assert_eq!(fixture.record(first).await.state, CallState::Delayed);
+    assert_eq!(fixture.record(first).await.state, JobState::Delayed);
 }
 
 pub(in crate::backend) async fn a_group_keeps_its_order_when_calls_end_at_random(fixture: StoreFixture) {

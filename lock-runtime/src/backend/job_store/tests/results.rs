@@ -43,8 +43,13 @@ pub(in crate::backend) async fn done_by_a_former_worker_counts_while_another_wor
 }
 
 pub(in crate::backend) async fn done_by_a_former_worker_counts_when_the_call_is_dead(fixture: StoreFixture) {
-    let attempts = 1;
-    let id = fixture.stored(NewJob { attempts, ..call("a") }).await;
+    let max_attempts = 1;
+    let id = fixture
+        .stored(NewJob {
+            max_attempts,
+            ..call("a")
+        })
+        .await;
     let former = fixture.abandon_for_good(id).await;
     assert_eq!(fixture.settle(&former, JobResult::Done).await, SettleReply::Settled);
     assert_eq!(fixture.find(id).await, FindReply::Done);
@@ -58,7 +63,7 @@ pub(in crate::backend) async fn a_former_worker_whose_body_did_not_begin_gives_i
         .await;
     let former = fixture.abandon(id).await;
     let present = fixture.lease_soon().await;
-    assert_eq!(present.tried, 2);
+    assert_eq!(present.attempts_made, 2);
     // The second is a repeated request.
     for _ in 0..2 {
         let postponed = JobResult::Postponed {
@@ -67,7 +72,7 @@ pub(in crate::backend) async fn a_former_worker_whose_body_did_not_begin_gives_i
             error: "the backend was away".to_owned(),
         };
         assert_eq!(fixture.settle(&former, postponed).await, SettleReply::NotLeased);
-        assert_eq!(fixture.record(id).await.tried, 1);
+        assert_eq!(fixture.record(id).await.attempts_made, 1);
     }
     assert!(fixture.extend(&present, LONG).await);
 }
@@ -115,16 +120,21 @@ pub(in crate::backend) async fn the_next_attempt_comes_after_its_delay(fixture: 
     assert_eq!(fixture.settle(&job, again(delay, false)).await, SettleReply::Settled);
     assert_eq!(fixture.lease_due(1).await, []);
     let record = fixture.record(id).await;
-    assert_eq!((record.state, record.tried), (CallState::Delayed, 1));
+    assert_eq!((record.state, record.attempts_made), (JobState::Delayed, 1));
     assert_eq!((record.error.as_deref(), record.cause), (Some("not yet"), None));
     assert!(record.at >= before + 200, "{before} {}", record.at);
     let job = fixture.lease_soon().await;
-    assert_eq!((job.id, job.tried, job.early), (id, 1, Duration::ZERO));
+    assert_eq!((job.id, job.attempts_made, job.early), (id, 1, Duration::ZERO));
 }
 
 pub(in crate::backend) async fn a_call_is_dead_after_its_last_attempt(fixture: StoreFixture) {
-    let attempts = 2;
-    let id = fixture.stored(NewJob { attempts, ..call("a") }).await;
+    let max_attempts = 2;
+    let id = fixture
+        .stored(NewJob {
+            max_attempts,
+            ..call("a")
+        })
+        .await;
     let first = fixture.lease_one().await;
     assert_eq!(
         fixture.settle(&first, again(Duration::ZERO, true)).await,
@@ -136,7 +146,10 @@ pub(in crate::backend) async fn a_call_is_dead_after_its_last_attempt(fixture: S
         SettleReply::Exhausted
     );
     let record = fixture.record(id).await;
-    assert_eq!((record.state, record.tried, record.attempts), (CallState::Dead, 2, 2));
+    assert_eq!(
+        (record.state, record.attempts_made, record.max_attempts),
+        (JobState::Dead, 2, 2)
+    );
     assert_eq!(record.cause.as_deref(), Some("exhausted"));
     assert_eq!(record.error.as_deref(), Some("not yet"));
     assert_eq!(fixture.lease(&request(1, LONG)).await, LeasedJobs::default());
@@ -154,7 +167,7 @@ pub(in crate::backend) async fn a_call_that_is_handed_back_keeps_its_time_and_it
     assert_eq!(fixture.counts().await, [1, 1, 0, 0]);
     let job = fixture.lease_due(2).await;
     assert_eq!(leased_ids(&job), [due]);
-    assert_eq!(job[0].tried, 0);
+    assert_eq!(job[0].attempts_made, 0);
 }
 
 pub(in crate::backend) async fn a_dead_call_has_a_cause_and_an_error(fixture: StoreFixture) {
@@ -164,7 +177,10 @@ pub(in crate::backend) async fn a_dead_call_has_a_cause_and_an_error(fixture: St
     let result = dead("failed", "no lück\u{0}");
     assert_eq!(fixture.settle(&job, result).await, SettleReply::Settled);
     let record = fixture.record(id).await;
-    assert_eq!((record.state, record.tried, record.worker), (CallState::Dead, 1, None));
+    assert_eq!(
+        (record.state, record.attempts_made, record.worker),
+        (JobState::Dead, 1, None)
+    );
     assert_eq!(record.cause.as_deref(), Some("failed"));
     assert_eq!(record.error.as_deref(), Some("no lück\u{0}"));
     assert!((before..=fixture.count().await.now).contains(&record.at));
@@ -183,19 +199,19 @@ pub(in crate::backend) async fn a_repeated_result_counts_once(fixture: StoreFixt
         found
     };
     let again = match twice(again(LONG, true)).await {
-        FindReply::Call(record) => (record.state, record.tried),
+        FindReply::Job(record) => (record.state, record.attempts_made),
         other => panic!("{other:?}"),
     };
-    assert_eq!(again, (CallState::Delayed, 1));
+    assert_eq!(again, (JobState::Delayed, 1));
     let dead = match twice(dead("failed", "no luck")).await {
-        FindReply::Call(record) => (record.state, record.tried),
+        FindReply::Job(record) => (record.state, record.attempts_made),
         other => panic!("{other:?}"),
     };
-    assert_eq!(dead, (CallState::Dead, 1));
+    assert_eq!(dead, (JobState::Dead, 1));
     let back = match twice(JobResult::HandedBack).await {
-        FindReply::Call(record) => (record.state, record.tried),
+        FindReply::Job(record) => (record.state, record.attempts_made),
         other => panic!("{other:?}"),
     };
-    assert_eq!(back, (CallState::Due, 0));
+    assert_eq!(back, (JobState::Due, 0));
     assert_eq!(twice(JobResult::Done).await, FindReply::Done);
 }

@@ -13,7 +13,7 @@ pub(in crate::backend) async fn an_unsupported_call_is_shown_to_other_workers_an
     let id = fixture.unsupported("a").await;
     let before = fixture.count().await.now;
     let record = fixture.record(id).await;
-    assert_eq!(record.state, CallState::Unsupported);
+    assert_eq!(record.state, JobState::Unsupported);
     assert!(record.at <= before && record.at + 10_000 > before, "{record:?}");
     assert_eq!(record.cause.as_deref(), Some("unknown function"));
     assert_eq!(record.error.as_deref(), Some("never heard of it"));
@@ -35,9 +35,12 @@ pub(in crate::backend) async fn an_unsupported_call_is_shown_to_other_workers_an
         })
         .await;
     assert_eq!(leased_ids(&leases.leased), [id]);
-    assert_eq!((leases.leased[0].tried, leases.leased[0].group.as_str()), (0, "a"));
+    assert_eq!(
+        (leases.leased[0].attempts_made, leases.leased[0].group.as_str()),
+        (0, "a")
+    );
     let record = fixture.record(id).await;
-    assert_eq!((record.state, record.cause), (CallState::Running, None));
+    assert_eq!((record.state, record.cause), (JobState::Running, None));
     // Another worker asks for the same call.
     let supported = vec![id];
     let late = fixture
@@ -67,7 +70,7 @@ pub(in crate::backend) async fn an_unsupported_call_stays_first_and_keeps_its_at
             SettleReply::Exhausted
         );
     }
-    assert_eq!(fixture.record(first).await.tried, 0);
+    assert_eq!(fixture.record(first).await.attempts_made, 0);
     assert_eq!(fixture.lease_due(2).await, [], "a later call overtakes it");
     let supported = vec![first];
     let leases = fixture
@@ -132,7 +135,7 @@ pub(in crate::backend) async fn a_call_that_is_unsupported_for_too_long_is_dead_
     assert!(fixture.lease(&busy).await.dead.is_empty(), "it has an hour");
     assert_eq!(fixture.lease(&old).await.dead, [id]);
     let record = fixture.record(id).await;
-    assert_eq!((record.state, record.tried), (CallState::Dead, 0));
+    assert_eq!((record.state, record.attempts_made), (JobState::Dead, 0));
     assert_eq!(record.cause.as_deref(), Some("unknown function"));
     assert_eq!(record.error, Some(format!("{UNSUPPORTED_ERROR}never heard of it")));
     assert_eq!(fixture.lease_soon().await.id, next);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::super::super::job_store::{CallState, FindReply, JobCounts, JobRecord, QueueCounts};
+use super::super::super::job_store::{FindReply, JobCounts, JobRecord, JobState, QueueCounts};
 use super::table::{JobPhase, JobTable, Order};
 
 impl JobTable {
@@ -33,24 +33,24 @@ impl JobTable {
         }
     }
 
-    pub(super) fn list(&mut self, state: CallState, offset: u64, limit: u32, now: u64) -> Vec<JobRecord> {
+    pub(super) fn list(&mut self, state: JobState, offset: u64, limit: u32, now: u64) -> Vec<JobRecord> {
         self.update_due(now);
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let in_order = |order: &Order| order.iter().skip(offset).take(limit).map(|(_, id)| *id).collect();
         let ids: Vec<Uuid> = match state {
-            CallState::Due => in_order(&self.due),
-            CallState::Delayed => in_order(&self.delayed),
-            CallState::Running => in_order(&self.running),
-            CallState::Unsupported => self.unsupported.values().skip(offset).take(limit).copied().collect(),
-            CallState::Dead => self.dead.values().rev().skip(offset).take(limit).copied().collect(),
+            JobState::Due => in_order(&self.due),
+            JobState::Delayed => in_order(&self.delayed),
+            JobState::Running => in_order(&self.running),
+            JobState::Unsupported => self.unsupported.values().skip(offset).take(limit).copied().collect(),
+            JobState::Dead => self.dead.values().rev().skip(offset).take(limit).copied().collect(),
         };
         ids.into_iter().filter_map(|id| self.record(id, now)).collect()
     }
 
     pub(super) fn find(&self, id: Uuid, now: u64) -> FindReply {
         match (self.record(id, now), self.ended.get(&id)) {
-            (Some(record), _) => FindReply::Call(Box::new(record)),
+            (Some(record), _) => FindReply::Job(Box::new(record)),
             (None, Some(end)) => end.clone(),
             (None, None) => FindReply::Nothing,
         }
@@ -59,11 +59,11 @@ impl JobTable {
     fn record(&self, id: Uuid, now: u64) -> Option<JobRecord> {
         let job = self.jobs.get(&id)?;
         let (state, at, worker) = match &job.phase {
-            JobPhase::Waiting { .. } if job.due <= now => (CallState::Due, job.due, None),
-            JobPhase::Waiting { .. } => (CallState::Delayed, job.due, None),
-            JobPhase::Running { until, worker, .. } => (CallState::Running, *until, Some(worker.clone())),
-            JobPhase::Unsupported { position } => (CallState::Unsupported, *position / 1_000, None),
-            JobPhase::Dead { since: (since, _) } => (CallState::Dead, *since, None),
+            JobPhase::Waiting { .. } if job.due <= now => (JobState::Due, job.due, None),
+            JobPhase::Waiting { .. } => (JobState::Delayed, job.due, None),
+            JobPhase::Running { until, worker, .. } => (JobState::Running, *until, Some(worker.clone())),
+            JobPhase::Unsupported { position } => (JobState::Unsupported, *position / 1_000, None),
+            JobPhase::Dead { since: (since, _) } => (JobState::Dead, *since, None),
         };
         Some(JobRecord {
             id,
@@ -72,8 +72,8 @@ impl JobTable {
             payload: job.payload.clone(),
             stored: job.stored,
             at,
-            tried: job.tried,
-            attempts: job.attempts,
+            attempts_made: job.attempts_made,
+            max_attempts: job.max_attempts,
             worker,
             cause: job.cause.clone(),
             error: job.error.clone(),

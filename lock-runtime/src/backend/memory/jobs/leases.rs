@@ -16,7 +16,7 @@ const WORKER_MEMORY_MS: u64 = 60_000;
 /// The cause of death for a job whose worker stopped in its last attempt.
 const EXHAUSTED: &str = "exhausted";
 const WORKER_STOPPED: &str =
-    "the worker stopped without a result: it was killed, or had no connection for longer than its `claim_lease`";
+    "the worker stopped without a result: it was killed, or had no connection for longer than its `job_ttl`";
 
 impl JobTable {
     pub(super) fn lease(
@@ -130,7 +130,7 @@ impl JobTable {
             let is_dead = if matches!(job.phase, JobPhase::Running { token, .. } if job.started == Some(token)) {
                 job.expired = job.started;
                 let result = JobResult::Retry {
-                    delay: retry_delay(job.delay, job.tried),
+                    delay: retry_delay(job.delay, job.attempts_made),
                     for_lock: false,
                     cause,
                     error,
@@ -175,8 +175,8 @@ impl JobTable {
             token,
             group: job.group.clone(),
             payload: job.payload.clone(),
-            tried: job.tried,
-            attempts: job.attempts,
+            attempts_made: job.attempts_made,
+            max_attempts: job.max_attempts,
             delay: job.delay,
             early: Duration::from_millis(job.due.saturating_sub(now)),
             age: Duration::from_millis(now.saturating_sub(job.stored)),
@@ -230,7 +230,7 @@ impl JobTable {
             JobPhase::Dead { .. } => SettleReply::NotLeased,
             _ => {
                 if matches!(result, JobResult::Postponed { .. }) && job.expired == Some(lease_token) {
-                    (job.expired, job.tried) = (None, job.tried.saturating_sub(1));
+                    (job.expired, job.attempts_made) = (None, job.attempts_made.saturating_sub(1));
                 }
                 SettleReply::NotLeased
             }
@@ -257,11 +257,11 @@ impl JobTable {
                 cause,
                 error,
             } => {
-                job.tried += 1;
+                job.attempts_made += 1;
                 job.error = Some(error.clone());
                 job.for_lock = *for_lock;
                 job.due = now.saturating_add(millis(*delay));
-                if job.tried >= job.attempts.max(min_attempts) {
+                if job.attempts_made >= job.max_attempts.max(min_attempts) {
                     (Some(cause.as_str()), SettleReply::Exhausted)
                 } else {
                     (None, SettleReply::Settled)
@@ -274,7 +274,7 @@ impl JobTable {
                 (None, SettleReply::Settled)
             }
             JobResult::Dead { cause, error } => {
-                job.tried += 1;
+                job.attempts_made += 1;
                 job.error = Some(error.clone());
                 (Some(cause.as_str()), SettleReply::Settled)
             }

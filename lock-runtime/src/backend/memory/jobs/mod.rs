@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use self::table::{JobTable, Notifications};
 use super::super::job_store::{
-    CallState, Cancellation, DeadJobAction, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobStore,
+    Cancellation, DeadJobAction, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState, JobStore,
     LeaseJobsRequest, LeasedJobs, NewJob, SettleReply,
 };
 use super::super::{BoxFuture, Failure};
@@ -181,7 +181,7 @@ impl JobStore for MemoryJobStore {
 
     fn list(
         &self,
-        state: CallState,
+        state: JobState,
         offset: u64,
         limit: u32,
         _timeout: Duration,
@@ -221,7 +221,7 @@ impl JobStore for MemoryJobStore {
             let swept = table.dead_until(until, limit);
             for id in &swept {
                 match action {
-                    DeadJobAction::SendBack => drop(table.retry(*id, now, notifications)),
+                    DeadJobAction::Retry => drop(table.retry(*id, now, notifications)),
                     DeadJobAction::Forget => drop(table.cancel(*id, now, notifications)),
                 }
             }

@@ -55,8 +55,8 @@ pub(super) struct StoredJob {
     pub(super) stored: u64,
     pub(super) due: u64,
     pub(super) delay: Duration,
-    pub(super) attempts: u32,
-    pub(super) tried: u32,
+    pub(super) max_attempts: u32,
+    pub(super) attempts_made: u32,
     /// The number of leases that expired before the body was started.
     pub(super) stalls: u32,
     /// The token of the last lease whose body was started.
@@ -106,8 +106,8 @@ impl JobTable {
             stored: now,
             due: now.saturating_add(millis(new.delay)),
             delay: new.delay,
-            attempts: new.attempts,
-            tried: 0,
+            max_attempts: new.max_attempts,
+            attempts_made: 0,
             stalls: 0,
             started: None,
             expired: None,
@@ -295,7 +295,7 @@ impl JobTable {
         };
         let again = StoredJob {
             due: now,
-            tried: 0,
+            attempts_made: 0,
             stalls: 0,
             started: None,
             expired: None,

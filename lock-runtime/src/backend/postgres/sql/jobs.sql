@@ -15,9 +15,9 @@ END $$;
 
 -- Stores a call in the caller's transaction. It locks no other row and sends no message, so transactions do not wait for each
 -- other. A worker finds the call at its next request.
-CREATE OR REPLACE FUNCTION distributed_lock.store_call(prepared_call text) RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.store_call(prepared_job text) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
-  request jsonb := prepared_call;
+  request jsonb := prepared_job;
   clock timestamptz := clock_timestamp();
   due timestamptz := clock + distributed_lock.from_ms((request->'delay_ms')::bigint);
 BEGIN
@@ -92,7 +92,7 @@ BEGIN
 END $$;
 
 -- Moves a dead job to the end of its group.
-CREATE OR REPLACE FUNCTION distributed_lock.send_back(job_id uuid, clock timestamptz) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.retry(job_id uuid, clock timestamptz) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   UPDATE job SET state = 'waiting', state_at = clock, due_at = clock, job_group = group_name(namespace, namespace || key),
     position = next_position(), tried = 0, stalls = 0, waits_for_lock = true, cause = NULL, error = NULL WHERE id = job_id;
@@ -116,7 +116,7 @@ DECLARE
   checked bigint;
 BEGIN
   FOR j IN SELECT * FROM job WHERE namespace = queue AND state = 'running' AND state_at <= clock ORDER BY state_at LIMIT 32 LOOP
-    j.error := 'the worker stopped without a result: it was killed, or had no connection for longer than its `claim_lease` ('
+    j.error := 'the worker stopped without a result: it was killed, or had no connection for longer than its `job_ttl` ('
       || j.worker || ')';
     IF j.is_started THEN
       j.due_at := clock + from_ms(
@@ -371,14 +371,14 @@ BEGIN
   WHEN 'retry' THEN
     -- After a repeated request, the job may have died again.
     IF j.state = 'dead' AND get_memo('job retry', request->>'request') IS NULL THEN
-      PERFORM send_back(j.id, clock), set_memo('job retry', request->>'request', '', '1 minute');
+      PERFORM retry(j.id, clock), set_memo('job retry', request->>'request', '', '1 minute');
     END IF;
     RETURN to_jsonb(get_memo('job retry', request->>'request') IS NOT NULL);
   WHEN 'sweep_dead' THEN
     FOR j IN SELECT * FROM job WHERE namespace = queue AND state = 'dead' ORDER BY state_at LIMIT (request->'limit')::bigint LOOP
       EXIT WHEN epoch_us(j.state_at) / 1000 > (request->'until_ms')::numeric;
       IF (request->'send_back')::boolean THEN
-        PERFORM send_back(j.id, clock);
+        PERFORM retry(j.id, clock);
       ELSE
         PERFORM end_job(j, 'cancelled');
       END IF;

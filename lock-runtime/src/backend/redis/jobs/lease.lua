@@ -24,7 +24,7 @@ local dead = {}
 local must_notify = false
 for _, id in ipairs(redis.call('ZRANGEBYSCORE', RUNNING, '-inf', now, 'LIMIT', 0, 32)) do
   local record = read(id)
-  record.error = 'the worker stopped without a result: it was killed, or had no connection for longer than its `claim_lease` ('
+  record.error = 'the worker stopped without a result: it was killed, or had no connection for longer than its `job_ttl` ('
     .. record.worker .. ')'
   if record.started then
     record.due = now + math.min(record.delay * 2 ^ math.min(record.tried, 40), math.max(record.delay, max_delay))

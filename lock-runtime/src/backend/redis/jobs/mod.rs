@@ -21,7 +21,7 @@ use self::scripts::{
     SWEEP_DEAD,
 };
 use super::super::job_store::{
-    CallState, Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult,
+    Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState,
     JobStore, LeaseJobsRequest, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_STALLS, MAX_WORKER_DEATHS, NewJob,
     SettleReply, UNSUPPORTED_ERROR,
 };
@@ -140,7 +140,7 @@ impl JobStore for RedisJobStore {
 
     fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> BoxFuture<'a, Result<EnqueueReply, Failure>> {
         let call = (job.id.to_string(), &job.group, &job.payload);
-        let limits = (millis(job.delay), job.attempts, job.limit.min(MAX_COUNT));
+        let limits = (millis(job.delay), job.max_attempts, job.limit.min(MAX_COUNT));
         let script = self.call(&ENQUEUE).arg(call).arg(limits);
         Box::pin(self.request("enqueue", script, timeout, reply::enqueued))
     }
@@ -263,7 +263,7 @@ impl JobStore for RedisJobStore {
 
     fn list(
         &self,
-        state: CallState,
+        state: JobState,
         offset: u64,
         limit: u32,
         timeout: Duration,
@@ -303,7 +303,7 @@ impl JobStore for RedisJobStore {
         let options = (
             until.min(MAX_COUNT),
             limit.min(MAX_SWEPT),
-            flag(action == DeadJobAction::SendBack),
+            flag(action == DeadJobAction::Retry),
         );
         let script = self.call(&SWEEP_DEAD).arg(options);
         Box::pin(self.request("sweep_dead", script, timeout, reply::number))

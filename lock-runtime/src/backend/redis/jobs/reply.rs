@@ -6,7 +6,7 @@ use redis::Value;
 use uuid::Uuid;
 
 use super::super::super::job_store::{
-    CallState, Cancellation, EnqueueReply, FindReply, JobCounts, JobRecord, LeasedJob, LeasedJobs, QueueCounts,
+    Cancellation, EnqueueReply, FindReply, JobCounts, JobRecord, JobState, LeasedJob, LeasedJobs, QueueCounts,
     SettleReply, UnsupportedJob, UpcomingJob,
 };
 use super::super::super::{Applied, Failure, FailureKind};
@@ -66,7 +66,18 @@ pub(super) fn leased_jobs(reply: &Value) -> Option<LeasedJobs> {
 }
 
 fn leased_job(reply: &Value) -> Option<LeasedJob> {
-    let [id, token, group, payload, tried, attempts, delay, early, age] = array(reply)? else {
+    let [
+        id,
+        token,
+        group,
+        payload,
+        attempts_made,
+        max_attempts,
+        delay,
+        early,
+        age,
+    ] = array(reply)?
+    else {
         return None;
     };
     Some(LeasedJob {
@@ -74,8 +85,8 @@ fn leased_job(reply: &Value) -> Option<LeasedJob> {
         token: uuid(token)?,
         group: text(group)?,
         payload: text(payload)?,
-        tried: count(tried)?,
-        attempts: count(attempts)?,
+        attempts_made: count(attempts_made)?,
+        max_attempts: count(max_attempts)?,
         delay: duration(delay)?,
         early: duration(early)?,
         age: duration(age)?,
@@ -112,7 +123,7 @@ pub(super) fn counts(reply: &Value) -> Option<JobCounts> {
     Some(JobCounts { counts, now })
 }
 
-pub(super) fn listed(reply: &Value, state: CallState) -> Option<Vec<JobRecord>> {
+pub(super) fn listed(reply: &Value, state: JobState) -> Option<Vec<JobRecord>> {
     list(reply, |reply| match array(reply)? {
         [id, at, text, payload] => record(uuid(id)?, state, at, text, payload),
         _ => None,
@@ -127,7 +138,7 @@ pub(super) fn found(reply: &Value, id: Uuid) -> Option<FindReply> {
         _ => match array(reply)? {
             [state, at, text, payload] => {
                 let state = self::state(&self::text(state)?)?;
-                Some(FindReply::Call(Box::new(record(id, state, at, text, payload)?)))
+                Some(FindReply::Job(Box::new(record(id, state, at, text, payload)?)))
             }
             _ => None,
         },
@@ -159,30 +170,30 @@ pub(super) fn number(reply: &Value) -> Option<u64> {
 }
 
 /// Returns the name of the state in the scripts.
-pub(super) fn state_name(state: CallState) -> &'static str {
+pub(super) fn state_name(state: JobState) -> &'static str {
     match state {
-        CallState::Due => "due",
-        CallState::Delayed => "delayed",
-        CallState::Running => "running",
-        CallState::Unsupported => "unsupported",
-        CallState::Dead => "dead",
+        JobState::Due => "due",
+        JobState::Delayed => "delayed",
+        JobState::Running => "running",
+        JobState::Unsupported => "unsupported",
+        JobState::Dead => "dead",
     }
 }
 
-fn state(name: &str) -> Option<CallState> {
+fn state(name: &str) -> Option<JobState> {
     [
-        CallState::Due,
-        CallState::Delayed,
-        CallState::Running,
-        CallState::Unsupported,
-        CallState::Dead,
+        JobState::Due,
+        JobState::Delayed,
+        JobState::Running,
+        JobState::Unsupported,
+        JobState::Dead,
     ]
     .into_iter()
     .find(|state| self::state_name(*state) == name)
 }
 
 /// Converts a stored job. `record` is JSON; the payload is stored apart from it.
-fn record(id: Uuid, state: CallState, at: &Value, record: &Value, payload: &Value) -> Option<JobRecord> {
+fn record(id: Uuid, state: JobState, at: &Value, record: &Value, payload: &Value) -> Option<JobRecord> {
     let Value::BulkString(record) = record else {
         return None;
     };
@@ -196,8 +207,8 @@ fn record(id: Uuid, state: CallState, at: &Value, record: &Value, payload: &Valu
         payload: self::text(payload)?,
         stored: record["stored"].as_u64()?,
         at: number(at)?,
-        tried: count("tried")?,
-        attempts: count("attempts")?,
+        attempts_made: count("tried")?,
+        max_attempts: count("attempts")?,
         worker: text("worker"),
         cause: text("cause").or_else(|| text("unsupported")),
         error: text("error"),

@@ -36,7 +36,7 @@ fn call(group: &str) -> NewJob {
         group: group.to_owned(),
         payload: "{}".to_owned(),
         delay: Duration::ZERO,
-        attempts: 2,
+        max_attempts: 2,
         limit: 1_000,
     }
 }
@@ -262,8 +262,8 @@ async fn a_reply_has_little_more_than_eight_megabytes() {
         };
         store.enqueue(&new, TIMEOUT).await.unwrap();
     }
-    let page = store.list(CallState::Due, 0, 12, TIMEOUT).await.unwrap();
-    let rest = store.list(CallState::Due, 8, 12, TIMEOUT).await.unwrap();
+    let page = store.list(JobState::Due, 0, 12, TIMEOUT).await.unwrap();
+    let rest = store.list(JobState::Due, 8, 12, TIMEOUT).await.unwrap();
     assert_eq!((page.len(), rest.len()), (8, 4));
     let tokens: Vec<Uuid> = (0..12).map(|_| Uuid::new_v4()).collect();
     let leases = store.lease(&request(&tokens), TIMEOUT).await.unwrap();
@@ -337,12 +337,12 @@ async fn use_every_operation(missing: Option<&str>) -> Result<(), Failure> {
     store.make_due(new.id, TIMEOUT).await?;
     store.lease(&request(&[Uuid::nil()]), TIMEOUT).await?;
     store.settle(new.id, Uuid::nil(), &again(LONG), true, TIMEOUT).await?;
-    for state in [CallState::Due, CallState::Delayed, CallState::Running, CallState::Dead] {
+    for state in [JobState::Due, JobState::Delayed, JobState::Running, JobState::Dead] {
         store.list(state, 0, 10, TIMEOUT).await?;
     }
     let now = store.count(TIMEOUT).await?.now;
     store.find(new.id, TIMEOUT).await?;
-    store.sweep_dead(now, 10, DeadJobAction::SendBack, TIMEOUT).await?;
+    store.sweep_dead(now, 10, DeadJobAction::Retry, TIMEOUT).await?;
     store.retry(new.id, Uuid::new_v4(), TIMEOUT).await?;
     store.cancel(new.id, TIMEOUT).await.map(drop)
 }
@@ -448,7 +448,7 @@ async fn many_jobs_without_a_record_are_sent_back_in_their_order_also_without_th
     assert_eq!(reply.lost_to_eviction, Some(1_200));
     assert_eq!(server.run::<u8>(&["DEL", &queue_key("dead")]), 1);
     while store
-        .sweep_dead(u64::MAX, 200, DeadJobAction::SendBack, TIMEOUT)
+        .sweep_dead(u64::MAX, 200, DeadJobAction::Retry, TIMEOUT)
         .await
         .unwrap()
         > 0

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use lock_runtime::{CallEnd, LockError, LockManager, Outcome, Ticket, distributed_lock};
+use lock_runtime::{JobOutcome, LockError, LockManager, Outcome, Ticket, distributed_lock};
 use lock_tests::{ClusterGroup, SentinelGroup, eventually, spawn, within};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -59,7 +59,7 @@ impl Shop {
                     }
                 }
             };
-            assert_eq!(within(LATE * 2, "a stored call's end", end).await, CallEnd::Done);
+            assert_eq!(within(LATE * 2, "a stored call's end", end).await, JobOutcome::Done);
         }
     }
 
@@ -93,7 +93,7 @@ async fn calls_are_stored_in_one_slot_of_a_cluster_and_run_in_their_order() {
 }
 
 #[tokio::test]
-async fn stored_calls_move_with_their_slot() {
+async fn jobs_move_with_their_slot() {
     let cluster = ClusterGroup::start();
     let shop = Shop::at(&cluster.url()).await;
     let tickets = shop.store("a", 5).await;
@@ -108,7 +108,7 @@ async fn stored_calls_move_with_their_slot() {
 }
 
 #[tokio::test]
-async fn stored_calls_that_were_replicated_outlive_the_death_of_their_master() {
+async fn jobs_that_were_replicated_outlive_the_death_of_their_master() {
     let mut group = SentinelGroup::start();
     let shop = Shop::at(&group.url()).await;
     let tickets = shop.store("a", 5).await;

@@ -13,9 +13,9 @@ use crate::support::{
 
 /// The token that the server has for each hold, hold by hold, when so many wait at once for a lock that another process
 /// gives free, each with a body as long as this.
-async fn tokens(hand_over: bool, waiters: usize, body: Duration) -> Vec<String> {
+async fn tokens(hand_off: bool, waiters: usize, body: Duration) -> Vec<String> {
     let fixture = Fixture::redis().await;
-    let locks = manager(&fixture, hand_over).await;
+    let locks = manager(&fixture, hand_off).await;
     let server = fixture.server().unwrap();
     let guard = hold(fixture.another_manager()).await;
     let (room, tokens): (Room, Mutex<Vec<String>>) = (Room::default(), Mutex::default());
@@ -75,7 +75,7 @@ async fn a_lease_is_handed_on_for_at_most_a_tenth_of_a_second() {
 }
 
 #[tokio::test]
-async fn without_hand_over_each_hold_has_a_token_of_its_own() {
+async fn without_hand_off_each_hold_has_a_token_of_its_own() {
     let tokens = tokens(false, 50, Duration::ZERO).await;
     no_token_comes_back(&tokens);
     assert_eq!(runs(&tokens), [1; 50]);
@@ -203,7 +203,7 @@ async fn the_present_holder_learns_of_its_loss_when_the_key_goes_after_hand_offs
 }
 
 #[tokio::test]
-async fn a_lease_is_renewed_for_whoever_has_it_after_hand_overs() {
+async fn a_lease_is_renewed_for_whoever_has_it_after_hand_offs() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let ttl = ms(1500);

@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use lock_runtime::postgres::PreparedCall;
-use lock_runtime::{CallEnd, Cancellation, LockError, LockManager, Ticket, distributed_lock};
+use lock_runtime::postgres::PreparedJob;
+use lock_runtime::{Cancellation, JobOutcome, LockError, LockManager, Ticket, distributed_lock};
 use lock_tests::{Fixture, within};
 use tokio_postgres::Client;
 use tokio_postgres::types::Type;
@@ -20,9 +20,9 @@ async fn send(#[state] locks: &LockManager, #[state] sent: &Sent, id: u32, text:
 
 async fn store(fixture: &Fixture, sent: &Sent, text: &str) -> (Client, Ticket) {
     let transaction = session(fixture.url(), "BEGIN ISOLATION LEVEL SERIALIZABLE").await;
-    let call = PreparedCall::new(send(fixture.manager(), sent, 1, text.to_owned())).unwrap();
+    let call = PreparedJob::new(send(fixture.manager(), sent, 1, text.to_owned())).unwrap();
     transaction
-        .query_typed(PreparedCall::SQL, &[(&call.value(), Type::TEXT)])
+        .query_typed(PreparedJob::SQL, &[(&call.value(), Type::TEXT)])
         .await
         .unwrap();
     (transaction, call.ticket())
@@ -41,7 +41,7 @@ async fn a_call_runs_after_the_commit_and_an_open_transaction_delays_no_other() 
                     within(5 * SECOND, "the call", locks.queue().wait(ticket))
                         .await
                         .unwrap(),
-                    CallEnd::Done
+                    JobOutcome::Done
                 );
             }
             open.batch_execute("ROLLBACK").await.unwrap();
@@ -86,12 +86,12 @@ async fn committed_calls_keep_their_order_with_others_and_can_be_cancelled() {
 
 #[test]
 fn a_call_that_no_transaction_can_store_says_why() {
-    let prepare = |locks| PreparedCall::new(send(&locks, &Sent::default(), 1, String::new())).unwrap_err();
+    let prepare = |locks| PreparedJob::new(send(&locks, &Sent::default(), 1, String::new())).unwrap_err();
     assert_says(&prepare(LockManager::in_memory()), "postgres://");
     let small = LockManager::builder().url("postgres://127.0.0.1:1").max_call_size(5);
     assert_says(&prepare(small.connect_lazy().unwrap()), "max_call_size");
     assert_says(
-        &PreparedCall::new(async { Ok::<(), ()>(()) }).unwrap_err(),
+        &PreparedJob::new(async { Ok::<(), ()>(()) }).unwrap_err(),
         "on_conflict = \"queue\"",
     );
 }
@@ -104,7 +104,7 @@ fn a_future_that_does_more_than_one_call_is_refused() {
     );
     let call = |id| send(&locks, &sent, id, String::new());
     let waits = async { call(1).await.and(std::future::pending::<Result<(), _>>().await) };
-    assert_says(&PreparedCall::new(waits).unwrap_err(), "one direct call");
+    assert_says(&PreparedJob::new(waits).unwrap_err(), "one direct call");
     let both = async { call(1).await.and(call(2).await) };
-    assert_says(&PreparedCall::new(both).unwrap_err(), "one direct call");
+    assert_says(&PreparedJob::new(both).unwrap_err(), "one direct call");
 }

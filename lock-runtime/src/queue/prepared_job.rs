@@ -1,4 +1,4 @@
-//! `PreparedCall`: a call that a PostgreSQL transaction of the user stores.
+//! `PreparedJob`: a call that a PostgreSQL transaction of the user stores.
 
 use std::cell::Cell;
 use std::fmt;
@@ -11,26 +11,26 @@ use crate::backend::postgres::{jobs, json};
 use crate::error::LockError;
 
 tokio::task_local! {
-    /// Exists while `PreparedCall::new` polls a call, which leaves its result here.
-    static PREPARED: Cell<Option<Result<PreparedCall, LockError>>>;
+    /// Exists while `PreparedJob::new` polls a call, which leaves its result here.
+    static PREPARED: Cell<Option<Result<PreparedJob, LockError>>>;
 }
 
 /// A call of a function with `on_conflict = "queue"`, ready to be stored by your own transaction.
 ///
-/// Run [`PreparedCall::SQL`] inside the transaction. If it commits, a worker runs the call; otherwise the call never existed.
+/// Run [`PreparedJob::SQL`] inside the transaction. If it commits, a worker runs the call; otherwise the call never existed.
 /// [`guide::transactions`](crate::guide::transactions) has an example.
 #[derive(Clone)]
-#[must_use = "the call is not stored before `PreparedCall::SQL` runs in a transaction"]
-pub struct PreparedCall {
+#[must_use = "the call is not stored before `PreparedJob::SQL` runs in a transaction"]
+pub struct PreparedJob {
     value: String,
     ticket: Ticket,
 }
 
-impl PreparedCall {
+impl PreparedJob {
     /// The statement. `$1` is [`value`](Self::value) (`text`).
     pub const SQL: &str = "SELECT distributed_lock.store_call($1)";
 
-    /// Takes the key and the arguments of a call that was not awaited: `PreparedCall::new(send_mail(id))`. The body does not run,
+    /// Takes the key and the arguments of a call that was not awaited: `PreparedJob::new(send_mail(id))`. The body does not run,
     /// and nothing is sent.
     ///
     /// Pass the annotated function itself. Any other code in `call` runs at once, up to its first wait.
@@ -70,24 +70,22 @@ impl PreparedCall {
 }
 
 // Not derived: the arguments may be secret.
-impl fmt::Debug for PreparedCall {
+impl fmt::Debug for PreparedJob {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PreparedCall")
+        f.debug_struct("PreparedJob")
             .field("ticket", &self.ticket)
             .finish_non_exhaustive()
     }
 }
 
-/// Returns true if [`PreparedCall::new`] polls the caller.
+/// Returns true if [`PreparedJob::new`] polls the caller.
 pub(super) fn is_wanted() -> bool {
     PREPARED.try_with(|_| ()).is_ok()
 }
 
-/// Passes the result to [`PreparedCall::new`]. Returns the ticket for the output of the call, which `new` drops. Call it only if [`is_wanted`].
-pub(super) fn finish(prepared: Result<PreparedCall, LockError>) -> Ticket {
-    let ticket = prepared
-        .as_ref()
-        .map_or_else(|_| Ticket::random(), PreparedCall::ticket);
+/// Passes the result to [`PreparedJob::new`]. Returns the ticket for the output of the call, which `new` drops. Call it only if [`is_wanted`].
+pub(super) fn finish(prepared: Result<PreparedJob, LockError>) -> Ticket {
+    let ticket = prepared.as_ref().map_or_else(|_| Ticket::random(), PreparedJob::ticket);
     PREPARED.with(|slot| slot.set(Some(slot.take().map_or(prepared, |_| Err(not_one_call())))));
     ticket
 }
@@ -96,6 +94,6 @@ fn not_one_call() -> LockError {
     LockError::InvalidOption {
         key: None,
         option: "on_conflict",
-        reason: "`PreparedCall::new` takes one direct call of a function with `on_conflict = \"queue\"`".to_owned(),
+        reason: "`PreparedJob::new` takes one direct call of a function with `on_conflict = \"queue\"`".to_owned(),
     }
 }
