@@ -182,13 +182,13 @@ fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
     }
 }
 
-/// Output: `Call::run_once(&mut __call, remembers::<Ret, _>(), Once { ttl: Duration::new(86400, 0), .. }, __body)`
+/// Output: `Call::run_once(&mut __call, result_codec::<Ret, _>(), Once { ttl: Duration::new(86400, 0), .. }, __body)`
 ///
 /// If the value of the return type cannot be stored, the compiler reports this at the type.
 fn run_once(private: &Private<'_>, once: &OncePlan, item: &Item, [call, body]: [&TokenStream; 2]) -> TokenStream {
     let ty = erased_return_type::erased(item);
     let span = item.body.output.as_ref().map_or_else(mixed_site, located);
-    let remembers = quote_spanned!(span=> #private::remembers::<#ty, _>());
+    let result_codec = quote_spanned!(span=> #private::result_codec::<#ty, _>());
     // `set_durations` and `hash_fingerprint` evaluate the expressions, before the body takes the parameters.
     let ttl = once.ttl.constant().map_or_else(|| mixed("__once"), constant);
     let fingerprint = match once.fingerprint {
@@ -207,7 +207,7 @@ fn run_once(private: &Private<'_>, once: &OncePlan, item: &Item, [call, body]: [
             fingerprint: ::core::option::Option::#fingerprint,
         }
     };
-    quote_spanned!(mixed_site()=> #private::Call::run_once(&mut #call, #remembers, #once, #body))
+    quote_spanned!(mixed_site()=> #private::Call::run_once(&mut #call, #result_codec, #once, #body))
 }
 
 /// Output: `let __fingerprint = fingerprint(&(request.body));`

@@ -17,7 +17,7 @@ use crate::error::LockError;
 use crate::key::Key;
 use crate::manager::{LockManager, ManagerInner};
 use crate::options::{MAX_DURATION, check_ttl};
-use crate::shared::{Shared, default_owner};
+use crate::shared::{ManagerContext, default_owner};
 
 /// How long [`LockManagerBuilder::connect`] waits for the backend; its documentation promises an answer within 5 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -330,7 +330,7 @@ impl LockManagerBuilder {
         let (backend, clock_source) = open_url::open(&address, &self.settings)?;
         // Here, because the thread that creates the manager is mostly the main thread; the first call may come from another.
         crate::background::exit::wait_at_thread_exit();
-        let mut shared = Shared::new(
+        let mut context = ManagerContext::new(
             backend,
             self.settings.namespace,
             owner,
@@ -338,12 +338,12 @@ impl LockManagerBuilder {
             self.default_wait,
             self.redact_keys,
         );
-        shared.hand_off = self.hand_off;
+        context.hand_off = self.hand_off;
         #[cfg(feature = "queue")]
         {
-            shared.queue = self.queue;
+            context.queue = self.queue;
         }
-        Ok(LockManager(Arc::new(ManagerInner::new(shared, clock_source))))
+        Ok(LockManager(Arc::new(ManagerInner::new(context, clock_source))))
     }
 
     /// Checks the settings and connects.
@@ -358,7 +358,7 @@ impl LockManagerBuilder {
     /// Cancel safe: if the future is dropped, the connection is closed.
     pub async fn connect(self) -> Result<LockManager, LockError> {
         let manager = self.connect_lazy()?;
-        let backend = Arc::clone(&manager.0.shared.backend);
+        let backend = Arc::clone(&manager.0.context.backend);
         let background = manager.0.background(&Key::from(""))?;
         // In a task, so that a connection that is being opened is kept. The caller's subscriber gets the warnings of the check.
         let check = async move { backend.check(CONNECT_TIMEOUT).await };

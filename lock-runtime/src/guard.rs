@@ -5,7 +5,7 @@ use std::fmt;
 use crate::error::LockError;
 use crate::fence::Fence;
 use crate::lease::Lease;
-use crate::lease::lease_owner::LeaseOwner;
+use crate::lease::lease_owner::LeaseHandle;
 use crate::lease::release::{PendingRelease, ReleaseOutcome};
 
 /// Holds a lock until it is released or dropped. The lease is renewed in the background meanwhile.
@@ -19,19 +19,19 @@ use crate::lease::release::{PendingRelease, ReleaseOutcome};
 /// [`max_hold`](crate::LockRequest::max_hold) is set.
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {
-    owner: LeaseOwner,
+    handle: LeaseHandle,
 }
 
 impl LockGuard {
-    pub(crate) fn new(owner: LeaseOwner) -> Self {
-        owner.inner().mark_used();
-        Self { owner }
+    pub(crate) fn new(handle: LeaseHandle) -> Self {
+        handle.inner().mark_used();
+        Self { handle }
     }
 
     /// The lease: key, fence, remaining time. Bodies get the same from [`current()`](crate::current).
     #[must_use]
     pub fn lease(&self) -> &Lease {
-        self.owner.lease()
+        self.handle.lease()
     }
 
     /// The fence of this lease.
@@ -56,8 +56,8 @@ impl LockGuard {
     ///
     /// Cancel safe: if the future is dropped, the release goes on in the background.
     pub async fn release(mut self) -> Result<(), LockError> {
-        let pending = self.owner.release();
-        let lease = self.owner.inner();
+        let pending = self.handle.release();
+        let lease = self.handle.inner();
         let lost = |reason| LockError::Lost {
             key: lease.key().clone(),
             reason,
@@ -81,7 +81,7 @@ impl Drop for LockGuard {
     fn drop(&mut self) {
         if !std::thread::panicking() {
             // A guard has no body that a drop could interrupt.
-            drop(self.owner.release());
+            drop(self.handle.release());
         }
     }
 }

@@ -129,13 +129,13 @@ pub mod __private {
     pub use crate::macro_support::call::{BodyOutcome, Call, Complete, call, call_or_skip};
     pub use crate::macro_support::key_template::{IntoKey, KeyValue, ManagerRef, Template, key};
     #[cfg(feature = "queue")]
-    pub use crate::macro_support::once::{Memorable, Once, remembers};
+    pub use crate::macro_support::once::{Cacheable, Once, result_codec};
     pub use crate::macro_support::return_type::{
         CarriesLockError, Fallible, FallibleOrSkipped, Lockable, Returns, Skippable, convert, failed, never, returns,
         returns_by, returns_or_skips, returns_or_skips_by,
     };
     #[cfg(feature = "queue")]
-    pub use crate::manager::results::Remembers;
+    pub use crate::manager::results::ResultCodec;
     pub use crate::options::CallOptions;
     #[cfg(feature = "queue")]
     pub use crate::queue::private as queue;

@@ -16,7 +16,7 @@ use crate::guard::LockGuard;
 use crate::key::{Key, Keys};
 use crate::lease::{Lease, run};
 #[cfg(feature = "queue")]
-use crate::macro_support::once::remembers;
+use crate::macro_support::once::result_codec;
 use crate::manager::LockManager;
 use crate::options::{CallOptions, Caller};
 use crate::shared::outage_log::LogThrottle;
@@ -226,8 +226,8 @@ impl LockRequest {
     /// Cancel safe: if the future is dropped, a lock that it has acquired, or may have acquired, is released.
     pub async fn acquire(self) -> Result<LockGuard, LockError> {
         let (manager, keys, options) = self.without_result()?;
-        let owner = manager.acquire(keys, &options).await?;
-        Ok(LockGuard::new(owner))
+        let handle = manager.acquire(keys, &options).await?;
+        Ok(LockGuard::new(handle))
     }
 
     /// Acquires the lock if it is free. Returns `None` if somebody else holds it.
@@ -261,11 +261,11 @@ impl LockRequest {
     /// goes on.
     pub async fn run<F: Future>(self, body: F) -> Result<F::Output, LockError> {
         let (manager, keys, options) = self.without_result()?;
-        let owner = manager.acquire(keys, &options).await?;
-        run::run(owner, options.on_lost, body).await
+        let handle = manager.acquire(keys, &options).await?;
+        run::run(handle, options.on_lost, body).await
     }
 
-    /// Runs `body` as [`run`](Self::run) does, unless an earlier call for this key has succeeded in the last `remember_for`. Then it
+    /// Runs `body` as [`run`](Self::run) does, unless an earlier call for this key has succeeded in the last `result_ttl`. Then it
     /// returns the result of that call, and does not run.
     ///
     /// The key, or the [`fingerprint`](Self::fingerprint), must contain everything that the result depends on. The first call that returns `Ok` is remembered,
@@ -303,7 +303,7 @@ impl LockRequest {
     #[cfg(feature = "queue")]
     pub async fn run_once<T, E>(
         self,
-        remember_for: Duration,
+        result_ttl: Duration,
         body: impl Future<Output = Result<T, E>>,
     ) -> Result<Result<T, E>, LockError>
     where
@@ -331,19 +331,19 @@ impl LockRequest {
                 ),
             });
         }
-        let remembers = remembers::<Result<T, E>, T>();
+        let result_codec = result_codec::<Result<T, E>, T>();
         let spec = ResultSpec {
             function: None,
             fingerprint,
-            ttl: remember_for,
-            read_back: remembers.read_back,
+            ttl: result_ttl,
+            read_back: result_codec.read_back,
         };
         // Declared before the body, so that the body is dropped before the lock is released.
-        let mut owner = None;
+        let mut handle = None;
         let outcome = manager
-            .run_once(key, &options, (spec, remembers), &mut owner, pin!(body))
+            .run_once(key, &options, (spec, result_codec), &mut handle, pin!(body))
             .await;
-        run::end(owner, outcome?).await
+        run::end(handle, outcome?).await
     }
 
     /// Runs `work` on one replica at a time, for as long as the replicas live: a projection, a scheduler, or a loop that polls a
@@ -383,28 +383,28 @@ impl LockRequest {
     pub async fn lead<F: Future>(self, mut work: impl FnMut(Lease) -> F) -> Result<F::Output, LockError> {
         let (manager, keys, options) = self.without_result()?;
         let options = options.lead(keys.first())?;
-        let shutdown = pin!(unconstrained(manager.0.shared.closed_to(Caller::Outside)));
+        let shutdown = pin!(unconstrained(manager.0.context.closed_to(Caller::Outside)));
         let leading = pin!(async {
             let (mut refusals, mut delays) = (
                 LogThrottle::default(),
                 JitteredBackoff::new(REFUSED_BACKOFF.0, REFUSED_BACKOFF.1),
             );
             loop {
-                let owner = match manager.acquire(keys.clone(), &options).await {
-                    Ok(owner) => owner,
+                let handle = match manager.acquire(keys.clone(), &options).await {
+                    Ok(handle) => handle,
                     // A refused login or a missing permission. Nobody would start a standby again when that is over.
                     Err(LockError::Unavailable { reason, .. }) => {
-                        let (shared, background) = (&manager.0.shared, manager.0.background(keys.first())?);
+                        let (context, background) = (&manager.0.context, manager.0.background(keys.first())?);
                         if refusals.is_due(background.clock.now()) {
-                            telemetry::campaign_refused(keys.first(), shared.redact_keys, &reason);
+                            telemetry::campaign_refused(keys.first(), context.redact_keys, &reason);
                         }
                         background.sleep(delays.next()).await;
                         continue;
                     }
                     Err(error) => return Err(error),
                 };
-                let lease = owner.lease().clone();
-                match run::run(owner, options.on_lost, async { work(lease).await }).await {
+                let lease = handle.lease().clone();
+                match run::run(handle, options.on_lost, async { work(lease).await }).await {
                     Err(LockError::Lost { .. }) => {}
                     ended => return ended,
                 }

@@ -10,33 +10,33 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, Applied, Backend, BoxFuture, Claim, Failure, FailureKind, Notification,
-    OwnerToken, Released, Renewed, SubscribeTo, Subscription,
+    AcquireRequest, Acquired, AfterRelease, Applied, Backend, BackendError, BackendErrorKind, BoxFuture, Claim,
+    Notification, OwnerToken, Released, Renewed, SubscribeTo, Subscription,
 };
 use crate::background::clock::ClockSource;
 use crate::fence::Fence;
 use crate::holder::HeldLock;
 use crate::key::Key;
-use crate::lease::keeper::LeaseKeeper;
+use crate::lease::keeper::ActiveLeases;
 use crate::lease::state::{HandOffBudget, LeaseInner, NewLease, deadline, next_renewal};
 use crate::manager::ManagerInner;
 use crate::options::{CallOptions, DEFAULT_TTL, ResolvedOptions};
-use crate::shared::Shared;
+use crate::shared::ManagerContext;
 use crate::telemetry::Telemetry;
 
 /// The delay of a reply, and the reply.
-pub(crate) type Reply<T> = (Duration, Result<T, Failure>);
+pub(crate) type Reply<T> = (Duration, Result<T, BackendError>);
 
 pub(crate) const AT_ONCE: Duration = Duration::ZERO;
 
 /// Requests without a scripted reply time out.
 #[derive(Default)]
-pub(crate) struct Scripted {
+pub(crate) struct MockBackend {
     acquires: Mutex<VecDeque<Reply<Acquired>>>,
     releases: Mutex<VecDeque<Reply<Released>>>,
     /// The replies to reads of a result.
     #[cfg(feature = "queue")]
-    pub(crate) recalls: Mutex<VecDeque<Reply<Option<String>>>>,
+    pub(crate) results: Mutex<VecDeque<Reply<Option<String>>>>,
     /// With their times.
     requests: Mutex<Vec<(Instant, Request)>>,
     /// The number of leases and the timeout of each renewal. Every lease is extended.
@@ -58,8 +58,8 @@ pub(crate) enum Request {
     Release(AfterRelease),
 }
 
-pub(crate) fn failed<T>(kind: FailureKind, applied: Applied) -> Result<T, Failure> {
-    Err(Failure {
+pub(crate) fn failed<T>(kind: BackendErrorKind, applied: Applied) -> Result<T, BackendError> {
+    Err(BackendError {
         kind,
         applied,
         reason: "as scripted".to_owned(),
@@ -68,20 +68,20 @@ pub(crate) fn failed<T>(kind: FailureKind, applied: Applied) -> Result<T, Failur
 }
 
 /// A request that did not reach the server.
-pub(crate) fn unsent<T>() -> Result<T, Failure> {
-    failed(FailureKind::Transient, Applied::No)
+pub(crate) fn unsent<T>() -> Result<T, BackendError> {
+    failed(BackendErrorKind::Transient, Applied::No)
 }
 
 /// A request whose reply was lost.
-pub(crate) fn unknown<T>() -> Result<T, Failure> {
-    failed(FailureKind::Transient, Applied::Unknown)
+pub(crate) fn unknown<T>() -> Result<T, BackendError> {
+    failed(BackendErrorKind::Transient, Applied::Unknown)
 }
 
 pub(crate) const fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
 }
 
-impl Scripted {
+impl MockBackend {
     pub(crate) fn acquires(self, replies: impl IntoIterator<Item = Reply<Acquired>>) -> Self {
         self.acquires.lock().unwrap().extend(replies);
         self
@@ -98,7 +98,7 @@ impl Scripted {
         fastrand::seed(7);
         let backend = Arc::new(self);
         let owner = "owner".to_owned();
-        let shared = Shared::new(
+        let context = ManagerContext::new(
             Arc::clone(&backend) as Arc<dyn Backend>,
             String::new(),
             owner,
@@ -106,7 +106,7 @@ impl Scripted {
             None,
             false,
         );
-        (backend, Arc::new(ManagerInner::new(shared, ClockSource::Simulated)))
+        (backend, Arc::new(ManagerInner::new(context, ClockSource::Simulated)))
     }
 
     /// Returns when the acquires were sent, in milliseconds after `began`, rounded down to tens.
@@ -152,18 +152,18 @@ impl Scripted {
 /// Makes a lease of the lock `k`, which is renewed.
 pub(crate) fn lease(manager: &ManagerInner, options: &CallOptions) -> Arc<LeaseInner> {
     let lease = unwatched(manager, options);
-    keeper(manager).watch(&lease);
+    active_leases(manager).watch(&lease);
     lease
 }
 
 /// Returns the runtime that renews and releases the leases of the test.
-pub(crate) fn keeper(manager: &ManagerInner) -> Arc<LeaseKeeper> {
-    manager.acquirer(&Key::from("k")).unwrap().into_owned().keeper
+pub(crate) fn active_leases(manager: &ManagerInner) -> Arc<ActiveLeases> {
+    manager.acquirer(&Key::from("k")).unwrap().into_owned().active_leases
 }
 
 /// As [`lease`], but nothing renews the lease.
 pub(crate) fn unwatched(manager: &ManagerInner, options: &CallOptions) -> Arc<LeaseInner> {
-    let clock = keeper(manager).background.clock;
+    let clock = active_leases(manager).background.clock;
     let options = ResolvedOptions::new(options, DEFAULT_TTL, None, &Key::from("k")).unwrap();
     let now = clock.now();
     let new = NewLease {
@@ -174,11 +174,11 @@ pub(crate) fn unwatched(manager: &ManagerInner, options: &CallOptions) -> Arc<Le
         granted_at: now,
         hand_offs: HandOffBudget::NONE,
     };
-    let shared = Arc::clone(&manager.shared);
+    let context = Arc::clone(&manager.context);
     Arc::new(LeaseInner::new(
         new,
         options.lease,
-        shared,
+        context,
         clock,
         Telemetry::capture(false),
     ))
@@ -193,7 +193,7 @@ pub(crate) fn claim(token: &str) -> Claim {
 }
 
 /// Waits for the scripted reply, or for the timeout.
-async fn reply<T>(scripted: Option<Reply<T>>, timeout: Duration) -> Result<T, Failure> {
+async fn reply<T>(scripted: Option<Reply<T>>, timeout: Duration) -> Result<T, BackendError> {
     match scripted {
         Some((after, reply)) if after <= timeout => {
             sleep(after).await;
@@ -206,13 +206,13 @@ async fn reply<T>(scripted: Option<Reply<T>>, timeout: Duration) -> Result<T, Fa
     }
 }
 
-impl Backend for Scripted {
+impl Backend for MockBackend {
     fn acquire<'a>(
         &'a self,
         claim: &'a Claim,
         _request: &'a AcquireRequest,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Acquired, Failure>> {
+    ) -> BoxFuture<'a, Result<Acquired, BackendError>> {
         self.record(Request::Acquire(claim.value.text()));
         let scripted = self.acquires.lock().unwrap().pop_front();
         Box::pin(reply(scripted, timeout))
@@ -222,7 +222,7 @@ impl Backend for Scripted {
         &'a self,
         claims: &'a [(&'a Claim, Duration)],
         timeout: Duration,
-    ) -> BoxFuture<'a, Vec<Result<Renewed, Failure>>> {
+    ) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>> {
         self.renewed.lock().unwrap().push((claims.len(), timeout));
         self.renewed_at.lock().unwrap().push(Instant::now());
         let delay = *self.renewal_takes.lock().unwrap();
@@ -237,17 +237,21 @@ impl Backend for Scripted {
         _claim: &'a Claim,
         after_release: AfterRelease,
         _ttl: Duration,
-    ) -> BoxFuture<'a, Result<Released, Failure>> {
+    ) -> BoxFuture<'a, Result<Released, BackendError>> {
         self.record(Request::Release(after_release));
         let scripted = self.releases.lock().unwrap().pop_front();
         Box::pin(reply(scripted, Duration::from_secs(1)))
     }
 
-    fn inspect<'a>(&'a self, _name: &'a str, _within: Duration) -> BoxFuture<'a, Result<Option<HeldLock>, Failure>> {
+    fn inspect<'a>(
+        &'a self,
+        _name: &'a str,
+        _within: Duration,
+    ) -> BoxFuture<'a, Result<Option<HeldLock>, BackendError>> {
         Box::pin(std::future::ready(Ok(None)))
     }
 
-    fn list(&self, _prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, Failure>> {
+    fn list(&self, _prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, BackendError>> {
         Box::pin(futures_util::stream::empty())
     }
 
@@ -257,7 +261,7 @@ impl Backend for Scripted {
         _by: &'a str,
         _only: Option<&'a str>,
         _timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, Failure>> {
+    ) -> BoxFuture<'a, Result<bool, BackendError>> {
         Box::pin(std::future::ready(Ok(false)))
     }
 
@@ -266,8 +270,12 @@ impl Backend for Scripted {
     }
 
     #[cfg(feature = "queue")]
-    fn recall<'a>(&'a self, _name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<Option<String>, Failure>> {
-        let scripted = self.recalls.lock().unwrap().pop_front();
+    fn load_result<'a>(
+        &'a self,
+        _name: &'a str,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Option<String>, BackendError>> {
+        let scripted = self.results.lock().unwrap().pop_front();
         Box::pin(reply(scripted, timeout))
     }
 

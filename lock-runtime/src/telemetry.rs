@@ -139,7 +139,7 @@ impl Telemetry {
 
     /// A call with `once` has succeeded, but the next one will run again.
     #[cfg(feature = "queue")]
-    pub(crate) fn not_remembered(&self, key: &Key, reason: &str) {
+    pub(crate) fn not_cached(&self, key: &Key, reason: &str) {
         self.emit(|subscriber| {
             warn!(key = %subscriber.shown(key), reason, "the result of the call was not remembered, so the next call runs again");
         });

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use crate::acquire::{Acquirer, several};
 use crate::backend::{
-    AcquireRequest, Acquired, Applied, Claim, Failure, FailureKind, Fences, OwnerToken, REPLY_TIMEOUT,
+    AcquireRequest, Acquired, Applied, BackendError, BackendErrorKind, Claim, Fences, OwnerToken, REPLY_TIMEOUT,
 };
 use crate::background::clock::BootInstant;
 use crate::holder::{StoredLock, permits_of, whole_millis};
@@ -16,7 +16,7 @@ use crate::key::{Key, Keys};
 use crate::lease::release;
 use crate::lease::state::{HandOffBudget, NewLease, deadline, next_renewal};
 use crate::options::{Caller, LeaseOptions, LockMode, ResolvedOptions};
-use crate::shared::Shared;
+use crate::shared::ManagerContext;
 use crate::shared::outage_log::{FailingOperation, FailureGuard};
 use crate::telemetry::Telemetry;
 
@@ -27,10 +27,10 @@ const LONG_SILENCE: Duration = Duration::from_secs(2);
 
 /// Makes a claim for a new lease. The token comes from the operating system's random numbers: a copy of this process, or of
 /// its virtual machine, must not get the same one.
-pub(crate) fn new_claim(shared: &Shared, keys: Keys, options: &ResolvedOptions, is_contended: bool) -> Claim {
+pub(crate) fn new_claim(context: &ManagerContext, keys: Keys, options: &ResolvedOptions, is_contended: bool) -> Claim {
     let value = OwnerToken {
         token: Uuid::new_v4(),
-        owner: shared.owner.clone(),
+        owner: context.owner.clone(),
         function: options.site.function,
         since: wall_time(),
         mode: options.mode,
@@ -55,7 +55,7 @@ pub(crate) enum NotGranted {
     Busy(Option<StoredLock>),
     /// The same, and the claim has a position in the backend's queue.
     Queued(Option<StoredLock>),
-    Failed(Failure),
+    Failed(BackendError),
     ShutDown,
 }
 
@@ -106,7 +106,7 @@ pub(crate) struct Attempt<'a> {
 impl<'a> Attempt<'a> {
     pub(crate) fn new(acquirer: &'a Acquirer, caller: Caller) -> Self {
         Self {
-            _tokens: [&acquirer.shared().pending_acquires, &acquirer.shared().releases].map(TaskTracker::token),
+            _tokens: [&acquirer.context().pending_acquires, &acquirer.context().releases].map(TaskTracker::token),
             acquirer,
             caller,
             busy_key: None,
@@ -130,8 +130,8 @@ impl<'a> Attempt<'a> {
         request: &AcquireRequest,
         until: BootInstant,
     ) -> Result<Granted, NotGranted> {
-        let (shared, clock) = (self.acquirer.shared(), self.acquirer.clock());
-        if shared.is_closed_to(self.caller) {
+        let (context, clock) = (self.acquirer.context(), self.acquirer.clock());
+        if context.is_closed_to(self.caller) {
             return Err(NotGranted::ShutDown);
         }
         // Read for each request, and before it is sent: a lease counts from here (Redis documentation; node-redlock#296
@@ -149,7 +149,7 @@ impl<'a> Attempt<'a> {
             ))
             .await
         } else {
-            shared
+            context
                 .backend
                 .acquire(claim, request, self.timeout.min(until.since(sent)))
                 .await
@@ -161,7 +161,7 @@ impl<'a> Attempt<'a> {
                 if let Acquired::Busy(holder) | Acquired::Queued(holder) = &reply {
                     self.busy_key = holder.as_ref().map(|holder| holder.key_index);
                 }
-                self.acquirer.shared().backend_answered(now, &Telemetry::DISABLED);
+                self.acquirer.context().backend_replied(now, &Telemetry::DISABLED);
                 match reply {
                     Acquired::Granted { fences, free_permits } => self.acquirer.check_grant(
                         claim,
@@ -201,24 +201,24 @@ impl<'a> Attempt<'a> {
             && own != theirs
         {
             self.acquirer
-                .shared()
+                .context()
                 .permits_differ(self.acquirer.clock().now(), claim.key(), own, theirs);
         }
     }
 
     /// Counts this acquire as failing, until it gets a reply or is dropped.
-    fn record_failure(&mut self, key: &Key, sent: BootInstant, failure: &Failure) {
+    fn record_failure(&mut self, key: &Key, sent: BootInstant, failure: &BackendError) {
         // A conflict is no outage, and a permanent failure is reported to the caller.
         if matches!(
             failure.kind,
-            FailureKind::Transient | FailureKind::Releasing | FailureKind::Unconfirmed
+            BackendErrorKind::Transient | BackendErrorKind::Releasing | BackendErrorKind::Unconfirmed
         ) {
-            let (shared, now) = (self.acquirer.shared(), self.acquirer.clock().now());
+            let (context, now) = (self.acquirer.context(), self.acquirer.clock().now());
             let (since, _) = self
                 .failing
-                .get_or_insert_with(|| (now, FailureGuard::new(shared, FailingOperation::Acquire)));
+                .get_or_insert_with(|| (now, FailureGuard::new(context, FailingOperation::Acquire)));
             if now.since(*since) >= SHORTEST_OUTAGE || now.since(sent) >= LONG_SILENCE {
-                shared.backend_failed(now, &Telemetry::DISABLED, Some(key), &failure.reason);
+                context.backend_failed(now, &Telemetry::DISABLED, Some(key), &failure.reason);
             }
         }
     }
@@ -230,7 +230,7 @@ impl Acquirer {
         let Granted {
             sent, ttl, granted_at, ..
         } = granted;
-        let not_granted = if self.shared().is_closed_to(caller) {
+        let not_granted = if self.context().is_closed_to(caller) {
             NotGranted::ShutDown
         } else if granted_at >= deadline(sent, ttl) {
             NotGranted::Failed(late_reply_failure(granted_at.since(sent), ttl))
@@ -243,14 +243,14 @@ impl Acquirer {
 
     /// Releases a claim that nobody needs any more, in the background.
     pub(crate) fn give_up(&self, claim: Claim, ttl: Duration) {
-        drop(release::give_up(self.shared(), self.background(), claim, ttl));
+        drop(release::give_up(self.context(), self.background(), claim, ttl));
     }
 }
 
-fn late_reply_failure(delay: Duration, ttl: Duration) -> Failure {
+fn late_reply_failure(delay: Duration, ttl: Duration) -> BackendError {
     let delay = whole_millis(delay);
-    Failure::new(
-        FailureKind::Transient,
+    BackendError::new(
+        BackendErrorKind::Transient,
         Applied::Unknown,
         format!(
             "the answer to the acquire came after {delay:?}, when the lease of {ttl:?} was over; use a longer ttl, or a faster connection to the server"

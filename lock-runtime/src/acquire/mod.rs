@@ -18,19 +18,19 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::acquire::attempt::{Attempt, NotGranted, new_claim};
 use crate::acquire::limits::{Limit, Permit};
-use crate::acquire::position::{QueuePosition, REPLY_GRACE};
+use crate::acquire::position::{REPLY_GRACE, WaitEntry};
 use crate::acquire::waiter::Waiter;
 use crate::acquire::waiters::Waiters;
-use crate::backend::{AcquireRequest, BoxFuture, FailureKind};
+use crate::backend::{AcquireRequest, BackendErrorKind, BoxFuture};
 use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::runtime::BackgroundRuntime;
 use crate::error::LockError;
 use crate::key::{Key, Keys};
-use crate::lease::keeper::{HandOff, LeaseKeeper};
-use crate::lease::lease_owner::LeaseOwner;
+use crate::lease::keeper::{ActiveLeases, HandOff};
+use crate::lease::lease_owner::LeaseHandle;
 use crate::options::{LockMode, ResolvedOptions, WaitLimits};
-use crate::shared::Shared;
+use crate::shared::ManagerContext;
 use crate::telemetry::Telemetry;
 
 /// The time that a call without `wait` has for all its requests; the contract allows 5 s.
@@ -42,49 +42,49 @@ const MIN_TASK_WAIT: Duration = Duration::from_millis(100);
 pub(crate) const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
 /// Cancel safe: after a drop, whatever it has locked is released in the background.
-pub(crate) type PendingAcquire = BoxFuture<'static, Result<LeaseOwner, LockError>>;
+pub(crate) type PendingAcquire = BoxFuture<'static, Result<LeaseHandle, LockError>>;
 
 /// Acquires locks. A manager has one for the real clock, and one for each test runtime with a paused clock.
 #[derive(Clone)]
 pub(crate) struct Acquirer {
-    pub(crate) keeper: Arc<LeaseKeeper>,
+    pub(crate) active_leases: Arc<ActiveLeases>,
     pub(crate) waiters: Arc<Waiters>,
 }
 
 impl Acquirer {
-    pub(crate) fn new(shared: Arc<Shared>, background: Arc<BackgroundRuntime>) -> Self {
+    pub(crate) fn new(context: Arc<ManagerContext>, background: Arc<BackgroundRuntime>) -> Self {
         let waiters = Arc::<Waiters>::default();
-        shared.backend.start(&background);
+        context.backend.start(&background);
         let next_holder = Arc::clone(&waiters) as Arc<dyn HandOff>;
         Self {
-            keeper: Arc::new(LeaseKeeper::new(shared, background, next_holder)),
+            active_leases: Arc::new(ActiveLeases::new(context, background, next_holder)),
             waiters,
         }
     }
 
-    fn shared(&self) -> &Arc<Shared> {
-        &self.keeper.shared
+    fn context(&self) -> &Arc<ManagerContext> {
+        &self.active_leases.context
     }
 
     fn clock(&self) -> Clock {
-        self.keeper.background.clock
+        self.active_leases.background.clock
     }
 
     fn background(&self) -> &Arc<BackgroundRuntime> {
-        &self.keeper.background
+        &self.active_leases.background
     }
 
     /// Acquires the locks of `keys`, which have their namespace already: all or none.
     ///
     /// Cancel safe: after a drop, whatever it has locked is released in the background.
-    pub(crate) async fn acquire(&self, keys: &Keys, options: &ResolvedOptions) -> Result<LeaseOwner, LockError> {
-        let shared = self.shared();
-        if shared.is_closed_to(options.caller) {
+    pub(crate) async fn acquire(&self, keys: &Keys, options: &ResolvedOptions) -> Result<LeaseHandle, LockError> {
+        let context = self.context();
+        if context.is_closed_to(options.caller) {
             return Err(LockError::ShutDown {
                 key: Some(keys.first().clone()),
             });
         }
-        let telemetry = || Telemetry::capture(shared.redact_keys);
+        let telemetry = || Telemetry::capture(context.redact_keys);
         let started = self.clock().now().minus(options.delay);
         // The first requests of a crowd would delay those of the call whose turn it is. Other modes may find room.
         let may_skip =
@@ -100,14 +100,14 @@ impl Acquirer {
         let reader_limit = (options.mode == LockMode::Shared).then(|| {
             self.waiters
                 .limits
-                .readers(keys.first().name(), shared.pending_acquires.len())
+                .readers(keys.first().name(), context.pending_acquires.len())
         });
         let first_request = match reader_limit.flatten() {
             Some(limit) => Box::pin(self.pass_limit(limit, keys.first(), options.wait, started)).await?,
             None => None,
         };
         // A call that may wait gets its queue position before its first request, so that later callers queue behind it.
-        let join = |_| QueuePosition::join(self, Waiter::new(keys.clone(), *options, telemetry(), started));
+        let join = |_| WaitEntry::join(self, Waiter::new(keys.clone(), *options, telemetry(), started));
         let position = options.wait.holder.map(join).transpose()?;
         let position = match position {
             Some(position) if !position.tries_itself() => {
@@ -122,7 +122,7 @@ impl Acquirer {
         {
             Some(holder) => NotGranted::Busy(Some(holder)),
             None => match self.try_acquire(keys, options, (started, entered), telemetry()).await {
-                Ok(owner) => return Ok(owner),
+                Ok(handle) => return Ok(handle),
                 Err(not_granted) => not_granted,
             },
         };
@@ -172,7 +172,7 @@ impl Acquirer {
         if let Ok(permit) = self.background().timeout_at(last_entry, entry.acquire_owned()).await {
             return Ok(permit.ok());
         }
-        let shutdown = self.shared().closed_to(options.caller);
+        let shutdown = self.context().closed_to(options.caller);
         if self.background().timeout_at(deadline, shutdown).await.is_ok() {
             return Err(LockError::ShutDown {
                 key: Some(keys.first().clone()),
@@ -193,7 +193,7 @@ impl Acquirer {
         options: &ResolvedOptions,
         (started, entered): (BootInstant, BootInstant),
         telemetry: Telemetry,
-    ) -> Result<LeaseOwner, NotGranted> {
+    ) -> Result<LeaseHandle, NotGranted> {
         let clock = self.clock();
         let (retries_until, replies_until) = match options.wait.backend {
             None => (started.plus(NO_WAIT_TIMEOUT), started.plus(NO_WAIT_TIMEOUT)),
@@ -210,18 +210,19 @@ impl Acquirer {
         let mut previous = None;
         loop {
             // The backend releases the claim of a request that failed, which must not hit the next one.
-            let claim = new_claim(self.shared(), keys.clone(), options, false);
+            let claim = new_claim(self.context(), keys.clone(), options, false);
             let not_granted = match attempt.request(&claim, &request, replies_until).await {
                 Ok(granted) => {
                     let waited = || granted.granted_at.since(started);
-                    let telemetry = telemetry.granted(keys.first(), &self.shared().owner, granted.fences.first, waited);
+                    let telemetry =
+                        telemetry.granted(keys.first(), &self.context().owner, granted.fences.first, waited);
                     let lease = granted.lease(claim, &options.lease);
-                    return LeaseOwner::start(&self.keeper, lease, options.lease, options.caller, telemetry)
+                    return LeaseHandle::start(&self.active_leases, lease, options.lease, options.caller, telemetry)
                         .ok_or(NotGranted::ShutDown);
                 }
                 // A call that waits can queue behind that claim as behind any other holder.
                 Err(NotGranted::Failed(failure))
-                    if failure.kind == FailureKind::Releasing && options.wait.holder > Some(Duration::ZERO) =>
+                    if failure.kind == BackendErrorKind::Releasing && options.wait.holder > Some(Duration::ZERO) =>
                 {
                     NotGranted::Busy(None)
                 }
@@ -239,7 +240,7 @@ impl Acquirer {
             let next = now.plus(delays.next()).min(retries_until);
             if self
                 .background()
-                .timeout_at(next, self.shared().closed_to(options.caller))
+                .timeout_at(next, self.context().closed_to(options.caller))
                 .await
                 .is_ok()
             {
@@ -262,7 +263,7 @@ impl Acquirer {
 fn is_final(not_granted: &NotGranted, options: &ResolvedOptions) -> bool {
     match not_granted {
         NotGranted::Busy(_) | NotGranted::Queued(_) | NotGranted::ShutDown => true,
-        NotGranted::Failed(failure) if failure.kind == FailureKind::Unconfirmed => options.wait.backend.is_none(),
+        NotGranted::Failed(failure) if failure.kind == BackendErrorKind::Unconfirmed => options.wait.backend.is_none(),
         NotGranted::Failed(failure) => failure.kind.is_final(),
     }
 }

@@ -17,7 +17,7 @@ use crate::options::LockMode;
 pub(crate) const REPLY_GRACE: Duration = Duration::from_millis(700);
 
 /// A caller's queue position. A drop removes it. If the caller has got a lease meanwhile, the next waiter gets that.
-pub(crate) struct QueuePosition<'a> {
+pub(crate) struct WaitEntry<'a> {
     acquirer: &'a Acquirer,
     waiter: Arc<Waiter>,
     /// `None` after it has returned the result.
@@ -28,7 +28,7 @@ pub(crate) struct QueuePosition<'a> {
     is_counted: bool,
 }
 
-impl<'a> QueuePosition<'a> {
+impl<'a> WaitEntry<'a> {
     /// Joins the queue at its end.
     ///
     /// # Errors
@@ -39,7 +39,7 @@ impl<'a> QueuePosition<'a> {
         (waiter, outcome): (Waiter, oneshot::Receiver<Outcome>),
     ) -> Result<Self, LockError> {
         let waiter = Arc::new(waiter);
-        let wake = acquirer.waiters.join(&waiter, acquirer.shared())?;
+        let wake = acquirer.waiters.join(&waiter, acquirer.context())?;
         let position = Self {
             is_counted: wake.is_none() && matches!(waiter.options.mode, LockMode::Permits(_)),
             acquirer,
@@ -68,7 +68,7 @@ impl<'a> QueuePosition<'a> {
         self.wake(
             self.acquirer
                 .waiters
-                .end_first_try(&self.waiter, self.acquirer.shared())?,
+                .end_first_try(&self.waiter, self.acquirer.context())?,
         );
         self.end_first_request();
         self.with_queue(|queue| queue.record_busy(holder.as_ref(), self.acquirer.clock().now()));
@@ -93,7 +93,7 @@ impl<'a> QueuePosition<'a> {
                 return outcome;
             }
             let now = clock.now();
-            if acquirer.shared().is_closed_to(waiter.options.caller) {
+            if acquirer.context().is_closed_to(waiter.options.caller) {
                 return Err(waiter.shut_down_error());
             }
             if now >= deadline {
@@ -153,7 +153,7 @@ impl<'a> QueuePosition<'a> {
     }
 }
 
-impl Drop for QueuePosition<'_> {
+impl Drop for WaitEntry<'_> {
     fn drop(&mut self) {
         self.end_first_request();
         // Whoever has sent a result has removed the waiter.

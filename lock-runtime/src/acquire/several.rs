@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::acquire::Acquirer;
-use crate::backend::{AcquireRequest, Acquired, AfterRelease, Claim, Failure, Fences, QueueRequest};
+use crate::backend::{AcquireRequest, Acquired, AfterRelease, BackendError, Claim, Fences, QueueRequest};
 use crate::background::join::join_all;
 use crate::fence::Fence;
 use crate::lease::release::release_each;
@@ -37,8 +37,8 @@ pub(super) async fn acquire(
     busy_key: Option<usize>,
     reserves: &[usize],
     timeout: &(dyn Fn() -> Duration + Sync),
-) -> Result<Acquired, Failure> {
-    let backend = &acquirer.shared().backend;
+) -> Result<Acquired, BackendError> {
+    let backend = &acquirer.context().backend;
     let mut whole = request;
     if let Some(queue) = request.queue.filter(|_| !reserves.is_empty()) {
         let parts = claim.parts();
@@ -86,8 +86,8 @@ async fn in_steps(
     (steps, on_refusal): (Vec<Claim>, Refusal),
     busy_key: Option<usize>,
     timeout: &(dyn Fn() -> Duration + Sync),
-) -> Result<Acquired, Failure> {
-    let backend = &acquirer.shared().backend;
+) -> Result<Acquired, BackendError> {
+    let backend = &acquirer.context().backend;
     // A release must not grant one of the locks to a claim that waits for all of them.
     let queue = request.queue.map(|queue| QueueRequest {
         grant_ttl: Duration::ZERO,
@@ -143,7 +143,7 @@ async fn in_steps(
             taken.steps.clear();
         } else if is_queued {
             // A release may still arrive. It must not end a lease that the same claim gets later.
-            return Err(Failure::transient(
+            return Err(BackendError::transient(
                 "one of several locks was given back, and the server has not confirmed that",
             ));
         }
@@ -172,15 +172,15 @@ async fn acquire_each(
     steps: &[Claim],
     request: AcquireRequest,
     timeout: Duration,
-) -> Vec<Result<Acquired, Failure>> {
-    let backend = &acquirer.shared().backend;
+) -> Vec<Result<Acquired, BackendError>> {
+    let backend = &acquirer.context().backend;
     join_all(steps.iter().map(|step| backend.acquire(step, &request, timeout))).await
 }
 
 /// Returns the index of the reply that counts for the whole claim. `None`: all are grants.
 ///
 /// The claim may be used again only after `Queued`, so that counts only if no step has another refusal.
-fn worst_refusal(replies: &[Result<Acquired, Failure>]) -> Option<usize> {
+fn worst_refusal(replies: &[Result<Acquired, BackendError>]) -> Option<usize> {
     let ranked = replies.iter().enumerate().filter_map(|(index, reply)| match reply {
         Err(failure) if failure.kind.is_final() => Some((0, index)),
         Err(_) => Some((1, index)),
@@ -207,7 +207,7 @@ async fn release(acquirer: &Acquirer, steps: &[Claim], ttl: Duration, timeout: D
     let longest = acquirer.background().latency.at_least(SLOW_RELEASE);
     let releases: Vec<_> = steps
         .iter()
-        .map(|step| release_each(acquirer.shared(), step, AfterRelease::Nothing, ttl))
+        .map(|step| release_each(acquirer.context(), step, AfterRelease::Nothing, ttl))
         .collect();
     let released = acquirer
         .background()

@@ -20,7 +20,7 @@ use crate::acquire::waiter::Waiter;
 use crate::acquire::waiters::FENCES_PER_GRANT;
 use crate::acquire::{Acquirer, FAILURE_BACKOFF};
 use crate::backend::{
-    AcquireRequest, Claim, FailureKind, Fences, Notification, QueueRequest, SubscribeTo, Subscription,
+    AcquireRequest, BackendErrorKind, Claim, Fences, Notification, QueueRequest, SubscribeTo, Subscription,
 };
 use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::BootInstant;
@@ -151,7 +151,7 @@ struct TaskClaim<'a> {
     /// The number of requests so far.
     requests: u64,
     /// The time of the last request that got a reply.
-    answered_at: BootInstant,
+    replied_at: BootInstant,
     /// The claim has a queue position, or the lock.
     is_stored: bool,
     /// How long the last queue position is valid.
@@ -162,15 +162,15 @@ struct TaskClaim<'a> {
 
 impl<'a> TaskClaim<'a> {
     fn new(acquirer: &'a Acquirer, waiter: &Waiter, ttl: Duration) -> Self {
-        let claim = new_claim(acquirer.shared(), waiter.keys.clone(), &waiter.options, true);
+        let claim = new_claim(acquirer.context(), waiter.keys.clone(), &waiter.options, true);
         Self {
             // Subscribed before the first request, so that no release after it is missed.
-            subscription: acquirer.shared().backend.subscribe(SubscribeTo::Grant(&claim)),
+            subscription: acquirer.context().backend.subscribe(SubscribeTo::Grant(&claim)),
             acquirer,
             claim,
             ttl,
             requests: 0,
-            answered_at: acquirer.clock().now(),
+            replied_at: acquirer.clock().now(),
             is_stored: false,
             position_ttl: Duration::ZERO,
             is_held_here: false,
@@ -181,7 +181,7 @@ impl<'a> TaskClaim<'a> {
     fn release(&mut self) -> Option<RunToEnd<()>> {
         // A release grants the lock to a queue position that is still valid.
         let (acquirer, ttl) = (self.acquirer, self.ttl + self.position_ttl);
-        let give_up = || release::give_up(acquirer.shared(), acquirer.background(), self.claim.clone(), ttl);
+        let give_up = || release::give_up(acquirer.context(), acquirer.background(), self.claim.clone(), ttl);
         std::mem::take(&mut self.is_stored).then(give_up)
     }
 }
@@ -227,7 +227,7 @@ impl<'a> Acquisition<'a> {
     /// Ends when a waiter has got the lock, or when none needs it any more. `is_held_here`: the waiter before has just got it.
     async fn run(mut self, is_held_here: bool) -> TaskClaim<'a> {
         let needs_release = is_held_here && self.waiter.options.mode != LockMode::Shared;
-        if needs_release && self.task.acquirer.shared().backend.acquires_with_release() {
+        if needs_release && self.task.acquirer.context().backend.acquires_with_release() {
             self.wait_before_retry(&NotGranted::Busy(None), SHORT_BODY).await;
         }
         self.queue_for_turn();
@@ -326,7 +326,7 @@ impl<'a> Acquisition<'a> {
     fn queue_request(&self, calls: u64, check_delay: Duration) -> QueueRequest {
         let latency = self.task.acquirer.background().latency.get();
         // A hand-off to another call that shares the lock would pass over those who want it alone.
-        let hands_off = self.task.acquirer.shared().hand_off && self.waiter.options.mode != LockMode::Shared;
+        let hands_off = self.task.acquirer.context().hand_off && self.waiter.options.mode != LockMode::Shared;
         QueueRequest {
             request_number: self.claim.requests + 1,
             fences: if hands_off { FENCES_PER_GRANT } else { 1 },
@@ -356,7 +356,7 @@ impl<'a> Acquisition<'a> {
         match &reply {
             Err(NotGranted::Busy(holder) | NotGranted::Queued(holder)) => {
                 let now = task.now();
-                self.claim.answered_at = sent;
+                self.claim.replied_at = sent;
                 task.with_queue(|queue| queue.record_busy(holder.as_ref(), now));
                 if let Some(busy) = self.attempt.busy_key.filter(|_| self.claim.is_stored) {
                     self.reservation
@@ -364,7 +364,7 @@ impl<'a> Acquisition<'a> {
                 }
                 self.queue_for_turn();
             }
-            Err(NotGranted::Failed(failure)) if failure.kind == FailureKind::Split => {
+            Err(NotGranted::Failed(failure)) if failure.kind == BackendErrorKind::Split => {
                 task.with_queue(WaitQueue::record_reply)
             }
             Err(NotGranted::Failed(failure)) => {
@@ -446,7 +446,7 @@ impl<'a> Acquisition<'a> {
         let Notification::Granted { fence, request_number } = message else {
             return None;
         };
-        let (sent, now) = (self.claim.answered_at, self.task.now());
+        let (sent, now) = (self.claim.replied_at, self.task.now());
         // Another request may have been answered since this grant, which was over by then. The lease counts from the last request with a
         // reply, because the time of the grant is unknown. It must be long enough for its first renewal.
         (request_number == request.request_number && now < sent.plus(request.grant_ttl / 2)).then_some(Granted {
@@ -464,25 +464,29 @@ impl<'a> Acquisition<'a> {
     /// Reads the result of `once` for the calls that wait for it. If there is one, they need no lock.
     #[cfg(feature = "queue")]
     async fn look_for_result(&mut self) {
-        let (task, shared) = (self.task, self.task.acquirer.shared());
+        let (task, context) = (self.task, self.task.acquirer.context());
         // An overdue waiter has time for one more request only, and reads the result itself after a conflict.
         if !task.any(|waiter| waiter.options.awaits_result) || task.any(Waiter::is_overdue) {
             return;
         }
-        let read = shared.result_waiters.begin_read();
+        let read = context.result_waiters.begin_read();
         // After a failure, the first waiter reads it under the lock.
-        let Ok(Some(record)) = shared.backend.recall(&task.name, crate::backend::REPLY_TIMEOUT).await else {
+        let Ok(Some(record)) = context
+            .backend
+            .load_result(&task.name, crate::backend::REPLY_TIMEOUT)
+            .await
+        else {
             return;
         };
         if task.any(|waiter| !waiter.options.awaits_result) {
             // That call still needs the queue position.
-            return shared.result_waiters.publish(&task.name, read, &record);
+            return context.result_waiters.publish(&task.name, read, &record);
         }
         // Before the calls return, because a release may have granted the lock to the claim.
         if let Some(release) = self.claim.release() {
             release.await;
         }
-        shared.result_waiters.publish(&task.name, read, &record);
+        context.result_waiters.publish(&task.name, read, &record);
         task.wait_for_change(CALLER_TIMEOUT).await;
     }
 }

@@ -3,13 +3,13 @@
 use tokio::time::{Instant, sleep};
 
 use super::*;
-use crate::backend::{Acquired, AfterRelease, Applied, FailureKind, Fences};
+use crate::backend::{Acquired, AfterRelease, Applied, BackendErrorKind, Fences};
 use crate::fence::Fence;
 use crate::holder::StoredLock;
 use crate::key::Key;
 use crate::manager::ManagerInner;
 use crate::options::{CallOptions, Caller, DEFAULT_TTL};
-use crate::scripted_backend::{AT_ONCE, Request, Scripted, failed, ms, unknown, unsent};
+use crate::scripted_backend::{AT_ONCE, MockBackend, Request, failed, ms, unknown, unsent};
 
 /// Longer than every background retry.
 const LONG: Duration = Duration::from_secs(100);
@@ -24,14 +24,14 @@ fn waiting(wait: Duration) -> CallOptions {
     CallOptions::retry().wait(wait).backoff(LONG, LONG)
 }
 
-async fn acquire(manager: &Arc<ManagerInner>, options: &CallOptions) -> Result<LeaseOwner, LockError> {
+async fn acquire(manager: &Arc<ManagerInner>, options: &CallOptions) -> Result<LeaseHandle, LockError> {
     let key = Key::from("k");
     let options = ResolvedOptions::new(options, DEFAULT_TTL, None, &key).unwrap();
     manager.acquirer(&key).unwrap().acquire(&key.into(), &options).await
 }
 
 /// Makes one call. Returns its result, its duration, and when its requests were sent, in milliseconds.
-async fn call(backend: Scripted, options: &CallOptions) -> (Result<(), LockError>, Duration, Vec<u128>) {
+async fn call(backend: MockBackend, options: &CallOptions) -> (Result<(), LockError>, Duration, Vec<u128>) {
     let (backend, manager) = backend.manager();
     let began = Instant::now();
     let outcome = acquire(&manager, options).await.map(drop);
@@ -41,20 +41,20 @@ async fn call(backend: Scripted, options: &CallOptions) -> (Result<(), LockError
 #[tokio::test(start_paused = true)]
 async fn a_call_that_does_not_wait_retries_transient_failures_for_four_seconds() {
     for failure in [unsent(), unknown()] {
-        let backend = Scripted::default().acquires([(AT_ONCE, failure), (AT_ONCE, Ok(granted()))]);
+        let backend = MockBackend::default().acquires([(AT_ONCE, failure), (AT_ONCE, Ok(granted()))]);
         let (outcome, _, sent) = call(backend, &CallOptions::fail()).await;
         outcome.unwrap();
         assert_eq!(sent, [0, 10]);
     }
-    let always_fails = Scripted::default().acquires((0..1_000).map(|_| (AT_ONCE, unsent())));
+    let always_fails = MockBackend::default().acquires((0..1_000).map(|_| (AT_ONCE, unsent())));
     let (outcome, took, sent) = call(always_fails, &CallOptions::fail()).await;
     assert!(outcome.unwrap_err().is_unavailable());
     assert_eq!(took, Duration::from_secs(4));
     assert!(sent.len() < 30, "{sent:?}");
     // The backend has waited for the replicas already.
-    let unconfirmed = failed(FailureKind::Unconfirmed, Applied::No);
+    let unconfirmed = failed(BackendErrorKind::Unconfirmed, Applied::No);
     let (outcome, _, sent) = call(
-        Scripted::default().acquires([(AT_ONCE, unconfirmed)]),
+        MockBackend::default().acquires([(AT_ONCE, unconfirmed)]),
         &CallOptions::fail(),
     )
     .await;
@@ -62,7 +62,7 @@ async fn a_call_that_does_not_wait_retries_transient_failures_for_four_seconds()
     assert_eq!(sent, [0]);
 
     let (outcome, took, sent) = call(
-        Scripted::default().acquires([(AT_ONCE, Ok(BUSY))]),
+        MockBackend::default().acquires([(AT_ONCE, Ok(BUSY))]),
         &CallOptions::fail(),
     )
     .await;
@@ -72,10 +72,10 @@ async fn a_call_that_does_not_wait_retries_transient_failures_for_four_seconds()
 
 #[tokio::test(start_paused = true)]
 async fn a_permanent_failure_of_an_acquire_is_not_retried() {
-    for kind in [FailureKind::Permanent, FailureKind::WrongType] {
+    for kind in [BackendErrorKind::Permanent, BackendErrorKind::WrongType] {
         for applied in [Applied::No, Applied::Unknown] {
             for options in [CallOptions::fail(), waiting(LONG)] {
-                let refused = Scripted::default().acquires([(AT_ONCE, failed(kind, applied))]);
+                let refused = MockBackend::default().acquires([(AT_ONCE, failed(kind, applied))]);
                 let (outcome, _, sent) = call(refused, &options).await;
                 assert!(!outcome.unwrap_err().is_conflict());
                 assert_eq!(sent, [0], "{kind:?} {applied:?}");
@@ -86,21 +86,21 @@ async fn a_permanent_failure_of_an_acquire_is_not_retried() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_on_a_hanging_backend_ends_after_four_seconds_or_its_wait() {
-    let (outcome, took, sent) = call(Scripted::default(), &CallOptions::fail()).await;
+    let (outcome, took, sent) = call(MockBackend::default(), &CallOptions::fail()).await;
     assert!(outcome.unwrap_err().is_unavailable());
     assert_eq!((took, sent.len()), (Duration::from_secs(4), 1));
-    let (outcome, took, _) = call(Scripted::default(), &waiting(ms(200))).await;
+    let (outcome, took, _) = call(MockBackend::default(), &waiting(ms(200))).await;
     assert!(outcome.unwrap_err().is_unavailable());
     assert_eq!(took, ms(900), "its wait, and the time for a last reply");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_last_request_that_runs_out_of_time_does_not_hide_the_cause() {
-    let refusal = || crate::backend::Failure {
+    let refusal = || crate::backend::BackendError {
         source: Some("OOM".into()),
-        ..crate::backend::Failure::transient("the server is out of memory")
+        ..crate::backend::BackendError::transient("the server is out of memory")
     };
-    let refuses = Scripted::default().acquires((0..4).map(|_| (ms(900), Err(refusal()))));
+    let refuses = MockBackend::default().acquires((0..4).map(|_| (ms(900), Err(refusal()))));
     let (outcome, _, sent) = call(refuses, &CallOptions::fail()).await;
     assert_eq!(sent.len(), 5);
     assert!(outcome.unwrap_err().to_string().contains("out of memory"));
@@ -108,12 +108,12 @@ async fn a_last_request_that_runs_out_of_time_does_not_hide_the_cause() {
 
 #[tokio::test(start_paused = true)]
 async fn a_waiting_call_retries_an_unreachable_backend_until_its_wait_is_over() {
-    let down = Scripted::default().acquires((0..1_000).map(|_| (AT_ONCE, unsent())));
+    let down = MockBackend::default().acquires((0..1_000).map(|_| (AT_ONCE, unsent())));
     let (outcome, took, sent) = call(down, &waiting(ms(2_000))).await;
     assert!(outcome.unwrap_err().is_unavailable());
     assert_eq!(took, ms(2_000));
     assert!(sent.len() > 5, "{sent:?}");
-    let back_up = Scripted::default().acquires([(AT_ONCE, unsent()), (AT_ONCE, Ok(granted()))]);
+    let back_up = MockBackend::default().acquires([(AT_ONCE, unsent()), (AT_ONCE, Ok(granted()))]);
     let (outcome, _, sent) = call(back_up, &waiting(ms(2_000))).await;
     outcome.unwrap();
     assert_eq!(sent, [0, 10]);
@@ -121,13 +121,14 @@ async fn a_waiting_call_retries_an_unreachable_backend_until_its_wait_is_over() 
 
 #[tokio::test(start_paused = true)]
 async fn skip_waits_for_an_unavailable_backend_but_not_for_a_holder() {
-    let restarts = |then| Scripted::default().acquires((0..20).map(|_| (AT_ONCE, unsent())).chain([(AT_ONCE, then)]));
+    let restarts =
+        |then| MockBackend::default().acquires((0..20).map(|_| (AT_ONCE, unsent())).chain([(AT_ONCE, then)]));
     let (outcome, took, _) = call(restarts(Ok(granted())), &CallOptions::skip()).await;
     outcome.unwrap();
     assert!(took > ms(1_000), "{took:?}");
     let (outcome, _, _) = call(restarts(Ok(BUSY)), &CallOptions::skip()).await;
     assert!(outcome.unwrap_err().is_conflict());
-    let down = Scripted::default().acquires((0..1_000).map(|_| (AT_ONCE, unsent())));
+    let down = MockBackend::default().acquires((0..1_000).map(|_| (AT_ONCE, unsent())));
     let (outcome, took, _) = call(down, &CallOptions::skip()).await;
     assert!(outcome.unwrap_err().is_unavailable());
     assert_eq!(took, ms(10_000));
@@ -136,18 +137,18 @@ async fn skip_waits_for_an_unavailable_backend_but_not_for_a_holder() {
 #[tokio::test(start_paused = true)]
 async fn the_default_wait_is_shorter_for_a_backend_than_for_a_holder() {
     let down = || (0..1_000).map(|_| (AT_ONCE, unsent()));
-    let (outcome, took, _) = call(Scripted::default().acquires(down()), &CallOptions::retry()).await;
+    let (outcome, took, _) = call(MockBackend::default().acquires(down()), &CallOptions::retry()).await;
     assert!(outcome.unwrap_err().is_unavailable());
     assert_eq!(took, ms(10_000));
     // The backend replies for 20 s, and then fails.
     let each_second = CallOptions::retry().backoff(ms(1_000), ms(1_000));
     let then_down = (0..20).map(|_| (AT_ONCE, Ok(BUSY))).chain(down());
-    let (outcome, took, _) = call(Scripted::default().acquires(then_down), &each_second).await;
+    let (outcome, took, _) = call(MockBackend::default().acquires(then_down), &each_second).await;
     let error = outcome.unwrap_err();
     assert!(error.is_unavailable(), "{error:?}");
     assert!(error.to_string().contains("as scripted"), "{error}");
     assert!(took > ms(20_000) && took < ms(31_000), "{took:?}");
-    let busy = Scripted::default().acquires((0..1_000).map(|_| (AT_ONCE, Ok(BUSY))));
+    let busy = MockBackend::default().acquires((0..1_000).map(|_| (AT_ONCE, Ok(BUSY))));
     let (outcome, took, _) = call(busy, &CallOptions::retry()).await;
     assert!(outcome.unwrap_err().is_conflict());
     assert_eq!(took, ms(35_000));
@@ -162,7 +163,7 @@ async fn wait_forever_includes_an_unavailable_backend() {
             .chain(down_for_long.clone())
             .chain([(AT_ONCE, Ok(granted()))]);
         let (outcome, took, _) = call(
-            Scripted::default().acquires(replies),
+            MockBackend::default().acquires(replies),
             &CallOptions::retry().wait_forever(),
         )
         .await;
@@ -185,7 +186,7 @@ async fn a_waiter_asks_again_when_the_ttl_of_the_holder_is_over() {
             }))),
         )
     };
-    let backend = Scripted::default().acquires([busy(3_000), busy(3_009), busy(100), (AT_ONCE, Ok(granted()))]);
+    let backend = MockBackend::default().acquires([busy(3_000), busy(3_009), busy(100), (AT_ONCE, Ok(granted()))]);
     let (backend, manager) = backend.manager();
     let began = Instant::now();
     acquire(&manager, &waiting(LONG)).await.map(drop).unwrap();
@@ -195,7 +196,7 @@ async fn a_waiter_asks_again_when_the_ttl_of_the_holder_is_over() {
 
 #[tokio::test(start_paused = true)]
 async fn a_wait_ends_on_time() {
-    let busy = Scripted::default().acquires((0..9).map(|_| (AT_ONCE, Ok(BUSY))));
+    let busy = MockBackend::default().acquires((0..9).map(|_| (AT_ONCE, Ok(BUSY))));
     let (outcome, took, sent) = call(busy, &waiting(ms(1_200))).await;
     assert!(outcome.unwrap_err().is_conflict());
     assert_eq!((took, sent), (ms(1_200), vec![0, 0, 1_200]));
@@ -205,37 +206,37 @@ async fn a_wait_ends_on_time() {
 async fn a_grant_that_arrives_at_its_deadline_is_not_used() {
     // 100 ms less the clock drift are 97 ms.
     let options = CallOptions::fail().ttl(ms(100)).never_renew();
-    let replies = |after| Scripted::default().acquires([(ms(after), Ok(granted())), (AT_ONCE, Ok(granted()))]);
+    let replies = |after| MockBackend::default().acquires([(ms(after), Ok(granted())), (AT_ONCE, Ok(granted()))]);
     let (outcome, took, _) = call(replies(96), &options).await;
     outcome.unwrap();
     assert_eq!(took, ms(96));
     let (backend, manager) = replies(97).manager();
-    let owner = acquire(&manager, &options).await.unwrap();
+    let handle = acquire(&manager, &options).await.unwrap();
     sleep(ms(1)).await;
     let is_release = |request: &Request| matches!(request, Request::Release(_));
     assert_eq!(
         backend.requests().iter().map(is_release).collect::<Vec<_>>(),
         [false, true, false]
     );
-    assert_eq!(owner.inner().fence().get(), 7);
+    assert_eq!(handle.inner().fence().get(), 7);
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_retry_has_a_new_token() {
-    let backend = Scripted::default().acquires([(AT_ONCE, unknown()), (AT_ONCE, Ok(granted()))]);
+    let backend = MockBackend::default().acquires([(AT_ONCE, unknown()), (AT_ONCE, Ok(granted()))]);
     let (backend, manager) = backend.manager();
-    let owner = acquire(&manager, &CallOptions::fail()).await.unwrap();
+    let handle = acquire(&manager, &CallOptions::fail()).await.unwrap();
     let [Request::Acquire(first), Request::Acquire(second)] = &backend.requests()[..] else {
         panic!("{:?}", backend.requests());
     };
     // The backend is releasing the first one.
     assert_ne!(first, second);
-    assert_eq!(*second, owner.inner().claim.value.text());
+    assert_eq!(*second, handle.inner().claim.value.text());
     assert!(second.contains(" owner\t"));
 }
 
 /// Makes a call that waits, and starts a shutdown after 100 ms.
-async fn acquire_during_shutdown(manager: &Arc<ManagerInner>) -> Result<LeaseOwner, LockError> {
+async fn acquire_during_shutdown(manager: &Arc<ManagerInner>) -> Result<LeaseHandle, LockError> {
     let options = waiting(LONG);
     let closing = async {
         sleep(ms(100)).await;
@@ -246,11 +247,11 @@ async fn acquire_during_shutdown(manager: &Arc<ManagerInner>) -> Result<LeaseOwn
 
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_ends_a_wait_and_releases_a_late_grant() {
-    let (_, manager) = Scripted::default().acquires([(AT_ONCE, Ok(BUSY))]).manager();
+    let (_, manager) = MockBackend::default().acquires([(AT_ONCE, Ok(BUSY))]).manager();
     let outcome = acquire_during_shutdown(&manager).await;
     assert!(matches!(outcome.map(drop), Err(LockError::ShutDown { key: Some(_) })));
 
-    let (backend, manager) = Scripted::default().acquires([(ms(300), Ok(granted()))]).manager();
+    let (backend, manager) = MockBackend::default().acquires([(ms(300), Ok(granted()))]).manager();
     let outcome = acquire_during_shutdown(&manager).await;
     assert!(matches!(outcome.map(drop), Err(LockError::ShutDown { key: Some(_) })));
     sleep(ms(1)).await;
@@ -268,7 +269,7 @@ async fn a_shutdown_ends_a_wait_and_releases_a_late_grant() {
 
 #[tokio::test(start_paused = true)]
 async fn a_dropped_manager_leaves_no_task_on_the_callers_runtime() {
-    let (_, manager) = Scripted::default().acquires([(AT_ONCE, Ok(granted()))]).manager();
+    let (_, manager) = MockBackend::default().acquires([(AT_ONCE, Ok(granted()))]).manager();
     drop(acquire(&manager, &CallOptions::fail()).await.unwrap());
     sleep(LONG).await;
     let tasks = tokio::runtime::Handle::current().metrics();
@@ -288,7 +289,7 @@ async fn readers(manager: &Arc<ManagerInner>, count: usize) -> Vec<Result<(), Lo
 async fn a_crowd_of_readers_sends_its_first_requests_in_waves_and_delays_no_other_key() {
     const CROWD: usize = 3 * limits::MAX_READER_REQUESTS;
     let replies = (0..=CROWD).map(|_| (ms(100), Ok(granted())));
-    let (backend, manager) = Scripted::default().acquires(replies).manager();
+    let (backend, manager) = MockBackend::default().acquires(replies).manager();
     let began = Instant::now();
     let other = async {
         sleep(ms(50)).await;
@@ -311,7 +312,7 @@ async fn a_crowd_of_readers_sends_its_first_requests_in_waves_and_delays_no_othe
 
 #[tokio::test(start_paused = true)]
 async fn readers_behind_a_full_limit_notice_a_hanging_backend_in_time() {
-    let (backend, manager) = Scripted::default().manager();
+    let (backend, manager) = MockBackend::default().manager();
     let began = Instant::now();
     let results = readers(&manager, 2 * limits::MAX_READER_REQUESTS + 10).await;
     assert!(results.into_iter().all(|result| result.unwrap_err().is_unavailable()));
@@ -338,9 +339,9 @@ async fn once_calls(manager: Arc<ManagerInner>, count: usize) -> Vec<(Result<u8,
 #[tokio::test(start_paused = true)]
 async fn a_crowd_of_calls_with_once_reads_its_results_in_waves() {
     const CROWD: usize = 3 * limits::MAX_RESULT_READS;
-    let (backend, manager) = Scripted::default().manager();
+    let (backend, manager) = MockBackend::default().manager();
     let cached = (0..CROWD).map(|_| (ms(150), Ok(Some(r#"{"value":7}"#.to_owned()))));
-    backend.recalls.lock().unwrap().extend(cached);
+    backend.results.lock().unwrap().extend(cached);
     for (index, (output, took)) in once_calls(manager, CROWD).await.into_iter().enumerate() {
         let wave = 1 + index / limits::MAX_RESULT_READS;
         assert_eq!((output.unwrap(), took), (7, ms(150 * wave as u64)));
@@ -351,9 +352,9 @@ async fn a_crowd_of_calls_with_once_reads_its_results_in_waves() {
 #[cfg(feature = "queue")]
 #[tokio::test(start_paused = true)]
 async fn the_time_behind_the_limit_on_reads_counts_towards_the_timeout_of_a_call() {
-    let (backend, manager) = Scripted::default().manager();
+    let (backend, manager) = MockBackend::default().manager();
     let slow = (0..10 * limits::MAX_RESULT_READS).map(|_| (ms(400), Ok(None)));
-    backend.recalls.lock().unwrap().extend(slow);
+    backend.results.lock().unwrap().extend(slow);
     for (output, took) in once_calls(manager, 10 * limits::MAX_RESULT_READS).await {
         assert!(output.unwrap_err().is_unavailable());
         assert!((ms(3_000)..ms(4_000)).contains(&took), "{took:?}");
@@ -365,9 +366,9 @@ async fn the_time_behind_the_limit_on_reads_counts_towards_the_timeout_of_a_call
 async fn neither_a_crowd_on_one_key_nor_calls_that_are_not_polled_block_a_call_with_once() {
     const CROWD: usize = 3 * limits::MAX_RESULT_READS;
     for (keys, expected) in [(1, ms(10)), (CROWD, ms(510))] {
-        let (backend, manager) = Scripted::default().manager();
+        let (backend, manager) = MockBackend::default().manager();
         let cached = (0..=CROWD).map(|_| (ms(10), Ok(Some(r#"{"value":7}"#.to_owned()))));
-        backend.recalls.lock().unwrap().extend(cached);
+        backend.results.lock().unwrap().extend(cached);
         let locks = crate::LockManager(Arc::clone(&manager));
         let call = |id| {
             Box::pin(
@@ -387,8 +388,9 @@ async fn neither_a_crowd_on_one_key_nor_calls_that_are_not_polled_block_a_call_w
 
 #[tokio::test(start_paused = true)]
 async fn a_pending_release_of_this_process_is_a_conflict_only_for_a_call_that_waits() {
-    let releasing =
-        || Scripted::default().acquires((0..1_000).map(|_| (ms(5), failed(FailureKind::Releasing, Applied::No))));
+    let releasing = || {
+        MockBackend::default().acquires((0..1_000).map(|_| (ms(5), failed(BackendErrorKind::Releasing, Applied::No))))
+    };
     assert!(call(releasing(), &waiting(ms(1))).await.0.unwrap_err().is_conflict());
     assert!(
         call(releasing(), &CallOptions::skip())

@@ -11,8 +11,8 @@ use crate::background::clock::BootInstant;
 use crate::error::LockError;
 use crate::holder::StoredLock;
 use crate::key::{Key, Keys};
-use crate::lease::keeper::LeaseKeeper;
-use crate::lease::lease_owner::LeaseOwner;
+use crate::lease::keeper::ActiveLeases;
+use crate::lease::lease_owner::LeaseHandle;
 use crate::lease::state::NewLease;
 use crate::mutex::Mutex;
 use crate::options::ResolvedOptions;
@@ -33,7 +33,7 @@ pub(crate) struct Waiter {
     result: Mutex<Option<oneshot::Sender<Outcome>>>,
 }
 
-pub(crate) type Outcome = Result<LeaseOwner, LockError>;
+pub(crate) type Outcome = Result<LeaseHandle, LockError>;
 
 impl Waiter {
     /// A lease is released if the receiver is dropped before it has taken it.
@@ -95,14 +95,14 @@ impl Waiter {
     }
 
     /// Makes the lease of a grant, and wakes the caller. If the caller has given up, the lease is released at once.
-    pub(crate) fn grant(&self, grant: NewLease, keeper: &Arc<LeaseKeeper>) {
+    pub(crate) fn grant(&self, grant: NewLease, active_leases: &Arc<ActiveLeases>) {
         let waited = || grant.granted_at.since(self.started);
         let telemetry = self
             .telemetry
-            .granted(self.key(), &keeper.shared.owner, grant.fence, waited);
+            .granted(self.key(), &active_leases.context.owner, grant.fence, waited);
         let options = &self.options;
-        let owner = LeaseOwner::start(keeper, grant, options.lease, options.caller, telemetry);
-        self.finish(owner.ok_or_else(|| self.shut_down_error()));
+        let handle = LeaseHandle::start(active_leases, grant, options.lease, options.caller, telemetry);
+        self.finish(handle.ok_or_else(|| self.shut_down_error()));
     }
 
     /// Sends the result to the caller.

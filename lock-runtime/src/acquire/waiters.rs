@@ -20,11 +20,11 @@ use crate::background::clock::BootInstant;
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
 use crate::key::{Key, Keys};
-use crate::lease::keeper::{HandOff, LeaseKeeper};
+use crate::lease::keeper::{ActiveLeases, HandOff};
 use crate::lease::state::{HandOffBudget, LeaseInner, NewLease, next_renewal};
 use crate::mutex::Mutex;
 use crate::options::{Caller, LockMode};
-use crate::shared::Shared;
+use crate::shared::ManagerContext;
 
 /// The fences that each grant of a waiting claim has: the longest row of leases from one grant.
 pub(crate) const FENCES_PER_GRANT: u64 = 64;
@@ -72,9 +72,9 @@ impl Waiters {
     /// # Errors
     ///
     /// If a shutdown refuses it.
-    pub(super) fn join(&self, waiter: &Arc<Waiter>, shared: &Shared) -> Result<Option<Wake>, LockError> {
+    pub(super) fn join(&self, waiter: &Arc<Waiter>, context: &ManagerContext) -> Result<Option<Wake>, LockError> {
         let mut by_name = self.by_name.lock();
-        check_open(waiter, shared)?;
+        check_open(waiter, context)?;
         let mode = waiter.options.mode;
         if let Some(queue) = by_name
             .get_mut(waiter.queue_name())
@@ -102,9 +102,9 @@ impl Waiters {
     /// # Errors
     ///
     /// If a shutdown refuses the caller.
-    pub(super) fn end_first_try(&self, waiter: &Arc<Waiter>, shared: &Shared) -> Result<Wake, LockError> {
+    pub(super) fn end_first_try(&self, waiter: &Arc<Waiter>, context: &ManagerContext) -> Result<Wake, LockError> {
         let mut by_name = self.by_name.lock();
-        check_open(waiter, shared)?;
+        check_open(waiter, context)?;
         Ok(by_name
             .entry(waiter.queue_name().to_owned())
             .or_default()
@@ -112,10 +112,10 @@ impl Waiters {
     }
 
     /// Refuses the waiters that a shutdown does not let wait. Later callers check for the shutdown themselves.
-    pub(crate) fn shut_down(&self, shared: &Shared) {
+    pub(crate) fn shut_down(&self, context: &ManagerContext) {
         let names: Vec<String> = self.by_name.lock().keys().cloned().collect();
         for name in names {
-            let is_closed = |waiter: &Waiter| shared.is_closed_to(waiter.options.caller);
+            let is_closed = |waiter: &Waiter| context.is_closed_to(waiter.options.caller);
             let (refused, task) = self.with(&name, |queue| (queue.remove_if(is_closed), queue.task()));
             for waiter in refused {
                 waiter.finish(Err(waiter.shut_down_error()));
@@ -128,22 +128,22 @@ impl Waiters {
 }
 
 /// Call it under the mutex: a shutdown takes the mutex later, and finds every waiter that is not refused here.
-fn check_open(waiter: &Waiter, shared: &Shared) -> Result<(), LockError> {
-    if shared.is_closed_to(waiter.options.caller) {
+fn check_open(waiter: &Waiter, context: &ManagerContext) -> Result<(), LockError> {
+    if context.is_closed_to(waiter.options.caller) {
         return Err(waiter.shut_down_error());
     }
     Ok(())
 }
 
 impl HandOff for Waiters {
-    fn hand_off(&self, lease: &LeaseInner, keeper: &Arc<LeaseKeeper>, loss: Option<LostReason>) -> bool {
+    fn hand_off(&self, lease: &LeaseInner, active_leases: &Arc<ActiveLeases>, loss: Option<LostReason>) -> bool {
         let HandOffBudget { left, until, .. } = lease.hand_offs;
         // Most leases have no waiters, and need no look at the clock.
         let now = if left > 0 { lease.clock.now() } else { until };
         let may_hand_off = loss.is_none()
             && now < until
             && lease.options.hold_at_least.is_none()
-            && !lease.shared.is_closed_to(Caller::Outside);
+            && !lease.context.is_closed_to(Caller::Outside);
         // A later caller may know of a larger fence, if the server has lost this lock and granted it again.
         let was_there = |waiter: &Waiter| waiter.started().plus(HAND_OFF_PERIOD) <= until;
         let can_use = |waiter: &Waiter| was_there(waiter) && is_enough_for(lease, waiter, now);
@@ -174,7 +174,7 @@ impl HandOff for Waiters {
                 position_released,
             },
         };
-        waiter.grant(grant, keeper);
+        waiter.grant(grant, active_leases);
         true
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::hash::{DefaultHasher, Hasher};
 
-use super::{Applied, Failure, FailureKind};
+use super::{Applied, BackendError, BackendErrorKind};
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::runtime::Deadline;
 
@@ -92,9 +92,9 @@ impl<T> Backlog<T> {
 }
 
 /// The failure of a request that was shed.
-pub(crate) fn overloaded() -> Failure {
+pub(crate) fn overloaded() -> BackendError {
     let reason = "the request was not sent in time, because this process makes more calls than the server can answer";
-    Failure::new(FailureKind::Transient, Applied::NotSent, reason)
+    BackendError::new(BackendErrorKind::Transient, Applied::NotSent, reason)
 }
 
 #[cfg(test)]

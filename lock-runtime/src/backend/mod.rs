@@ -1,7 +1,7 @@
 //! The interface between the library and the servers that store its locks.
 //!
 //! Each operation is one atomic step on the backend. A client may send it twice. It compares the claim's token before
-//! it changes anything. Its result is one of three: done, not done, or unknown ([`Failure::applied`]).
+//! it changes anything. Its result is one of three: done, not done, or unknown ([`BackendError::applied`]).
 //!
 //! A backend knows no policy, no waiting call and no body. A new one is a folder here that implements [`Backend`], and a scheme in
 //! `open_url.rs`.
@@ -268,32 +268,32 @@ pub(crate) enum Released {
 
 /// An operation without a usable reply.
 #[derive(Debug)]
-pub(crate) struct Failure {
-    pub(crate) kind: FailureKind,
+pub(crate) struct BackendError {
+    pub(crate) kind: BackendErrorKind,
     pub(crate) applied: Applied,
     /// The end of the error's text: what happened, and what to do.
     pub(crate) reason: String,
     pub(crate) source: Option<Box<dyn Error + Send + Sync>>,
 }
 
-impl Failure {
+impl BackendError {
     /// Nothing was applied, and another attempt may succeed.
     pub(crate) fn transient(reason: impl Into<String>) -> Self {
-        Self::new(FailureKind::Transient, Applied::No, reason)
+        Self::new(BackendErrorKind::Transient, Applied::No, reason)
     }
 
     /// The lock is taken by a claim under which no body runs, so a call with `"skip"` must not take that for a conflict.
     fn releasing() -> Self {
         let reason = "an earlier request of this process has locked the key, and its release has no reply yet";
-        Self::new(FailureKind::Releasing, Applied::No, reason)
+        Self::new(BackendErrorKind::Releasing, Applied::No, reason)
     }
 
     /// Nothing was applied, and nothing will be until somebody changes the settings.
     pub(crate) fn permanent(reason: impl Into<String>) -> Self {
-        Self::new(FailureKind::Permanent, Applied::No, reason)
+        Self::new(BackendErrorKind::Permanent, Applied::No, reason)
     }
 
-    pub(crate) fn new(kind: FailureKind, applied: Applied, reason: impl Into<String>) -> Self {
+    pub(crate) fn new(kind: BackendErrorKind, applied: Applied, reason: impl Into<String>) -> Self {
         Self {
             kind,
             applied,
@@ -316,12 +316,12 @@ impl Failure {
     /// The same as the error of a call for the lock `key`.
     pub(crate) fn into_lock_error(self, key: &Key) -> LockError {
         match self.kind {
-            FailureKind::WrongType => LockError::WrongType { key: key.clone() },
-            FailureKind::Transient
-            | FailureKind::Releasing
-            | FailureKind::Split
-            | FailureKind::Unconfirmed
-            | FailureKind::Permanent => LockError::Unavailable {
+            BackendErrorKind::WrongType => LockError::WrongType { key: key.clone() },
+            BackendErrorKind::Transient
+            | BackendErrorKind::Releasing
+            | BackendErrorKind::Split
+            | BackendErrorKind::Unconfirmed
+            | BackendErrorKind::Permanent => LockError::Unavailable {
                 key: Some(key.clone()),
                 reason: self.reason,
                 source: self.source,
@@ -331,7 +331,7 @@ impl Failure {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FailureKind {
+pub(crate) enum BackendErrorKind {
     /// The backend cannot be reached, or refuses at present. Another attempt may succeed.
     Transient,
     /// A claim that this manager has given up still has the lock. Its release is on its way, so another attempt may succeed.
@@ -347,7 +347,7 @@ pub(crate) enum FailureKind {
     WrongType,
 }
 
-impl FailureKind {
+impl BackendErrorKind {
     /// Returns true if another attempt would fail, too.
     pub(crate) const fn is_final(self) -> bool {
         matches!(self, Self::Permanent | Self::WrongType)
@@ -454,18 +454,22 @@ pub(crate) struct SearchPage {
 #[cfg(feature = "cli-core")]
 pub(crate) trait AllNamespaces: Send + Sync {
     /// Searches the servers, in pages.
-    fn search(&self, wanted: Search) -> BoxStream<'static, Result<SearchPage, Failure>>;
+    fn search(&self, wanted: Search) -> BoxStream<'static, Result<SearchPage, BackendError>>;
 
     /// Reads the locks with these names, which are all in `namespace`. Leaves out those that are free by now.
-    fn read<'a>(&'a self, namespace: &'a str, names: &'a [String]) -> BoxFuture<'a, Result<Vec<HeldLock>, Failure>>;
+    fn read<'a>(
+        &'a self,
+        namespace: &'a str,
+        names: &'a [String],
+    ) -> BoxFuture<'a, Result<Vec<HeldLock>, BackendError>>;
 
     /// A backend for one namespace, over the same connections.
     fn in_namespace(&self, namespace: &str) -> Arc<dyn Backend>;
 }
 
 #[cfg(feature = "queue")]
-fn no_results() -> Failure {
-    Failure::permanent(Capability::Results.unsupported(None).to_string())
+fn no_results() -> BackendError {
+    BackendError::permanent(Capability::Results.unsupported(None).to_string())
 }
 
 /// Sorts claims by the names of their locks, so that all callers get them in one order.
@@ -500,7 +504,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
         claim: &'a Claim,
         request: &'a AcquireRequest,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Acquired, Failure>>;
+    ) -> BoxFuture<'a, Result<Acquired, BackendError>>;
 
     /// Splits a claim for several locks into claims that this backend can serve in one step each. All claims get their steps in one
     /// order.
@@ -515,7 +519,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
         _name: &'a str,
         _fence: Fence,
         _timeout: Duration,
-    ) -> BoxFuture<'a, Result<(), Failure>> {
+    ) -> BoxFuture<'a, Result<(), BackendError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
@@ -535,7 +539,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
         &'a self,
         claims: &'a [(&'a Claim, Duration)],
         timeout: Duration,
-    ) -> BoxFuture<'a, Vec<Result<Renewed, Failure>>>;
+    ) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>>;
 
     /// Releases the lock if `claim` holds it, ends the claim's queue position, and notifies the waiters. Returns within a
     /// second, unless the server is known to be slower. After a failure the backend repeats the release in the background, until `ttl` is over. Not cancel safe.
@@ -544,14 +548,15 @@ pub(crate) trait Backend: Send + Sync + 'static {
         claim: &'a Claim,
         after: AfterRelease,
         ttl: Duration,
-    ) -> BoxFuture<'a, Result<Released, Failure>>;
+    ) -> BoxFuture<'a, Result<Released, BackendError>>;
 
     /// Reads the lock `name`. `None`: it is free.
-    fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<Option<HeldLock>, Failure>>;
+    fn inspect<'a>(&'a self, name: &'a str, timeout: Duration)
+    -> BoxFuture<'a, Result<Option<HeldLock>, BackendError>>;
 
     /// Reads the locks whose names begin with `prefix`, in pages of any size. The time for a page does not depend on the number
     /// of locks. A lock that is acquired or released meanwhile may be missing.
-    fn list(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, Failure>>;
+    fn list(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, BackendError>>;
 
     /// Releases the lock, no matter which claim holds it, and notifies the waiters. Returns false if it was free. `by`: the
     /// owner label of the operator's manager, for [`released_by`](Self::released_by). `only`: the token of the claim that may
@@ -562,7 +567,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
         by: &'a str,
         only: Option<&'a str>,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, Failure>>;
+    ) -> BoxFuture<'a, Result<bool, BackendError>>;
 
     /// Returns who released the lock of this claim by force. `None`: nobody did, or it is not known.
     fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>>;
@@ -577,29 +582,33 @@ pub(crate) trait Backend: Send + Sync + 'static {
         _release: Option<AfterRelease>,
         _ttl: Duration,
         _timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, Failure>> {
+    ) -> BoxFuture<'a, Result<bool, BackendError>> {
         Box::pin(std::future::ready(Err(no_results())))
     }
 
     /// Returns the stored result of the lock `name`.
     #[cfg(feature = "queue")]
-    fn recall<'a>(&'a self, _name: &'a str, _timeout: Duration) -> BoxFuture<'a, Result<Option<String>, Failure>> {
+    fn load_result<'a>(
+        &'a self,
+        _name: &'a str,
+        _timeout: Duration,
+    ) -> BoxFuture<'a, Result<Option<String>, BackendError>> {
         Box::pin(std::future::ready(Err(no_results())))
     }
 
-    /// As [`recall`](Self::recall), for a call whose acquire has a reply. Under overload, it passes the requests of new calls.
+    /// As [`load_result`](Self::load_result), for a call whose acquire has a reply. Under overload, it passes the requests of new calls.
     #[cfg(feature = "queue")]
-    fn recall_after_acquire<'a>(
+    fn load_after_acquire<'a>(
         &'a self,
         name: &'a str,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Option<String>, Failure>> {
-        self.recall(name, timeout)
+    ) -> BoxFuture<'a, Result<Option<String>, BackendError>> {
+        self.load_result(name, timeout)
     }
 
     /// Removes the stored result of the lock `name`. Returns true if there was one.
     #[cfg(feature = "queue")]
-    fn forget<'a>(&'a self, _name: &'a str, _timeout: Duration) -> BoxFuture<'a, Result<bool, Failure>> {
+    fn forget<'a>(&'a self, _name: &'a str, _timeout: Duration) -> BoxFuture<'a, Result<bool, BackendError>> {
         Box::pin(std::future::ready(Err(no_results())))
     }
 

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use uuid::Uuid;
 
-use super::{AfterRelease, Applied, BoxFuture, Failure, FailureKind, REPLY_TIMEOUT, Released};
+use super::{AfterRelease, Applied, BackendError, BackendErrorKind, BoxFuture, REPLY_TIMEOUT, Released};
 use crate::background::backoff::doubling_delays;
 use crate::background::exit;
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
@@ -63,17 +63,17 @@ pub(super) enum LateRequest {
     None,
     Possible,
     /// It arrives before this release, which uses the same connection. If that fails, it may arrive late.
-    Before(BoxFuture<'static, Result<Released, Failure>>),
+    Before(BoxFuture<'static, Result<Released, BackendError>>),
 }
 
 /// Sends one release, with a timeout for its reply.
 pub(super) trait SendRelease:
-    Fn(AfterRelease, Duration) -> BoxFuture<'static, Result<Released, Failure>> + Send + Sync + 'static
+    Fn(AfterRelease, Duration) -> BoxFuture<'static, Result<Released, BackendError>> + Send + Sync + 'static
 {
 }
 
 impl<F> SendRelease for F where
-    F: Fn(AfterRelease, Duration) -> BoxFuture<'static, Result<Released, Failure>> + Send + Sync + 'static
+    F: Fn(AfterRelease, Duration) -> BoxFuture<'static, Result<Released, BackendError>> + Send + Sync + 'static
 {
 }
 
@@ -92,7 +92,7 @@ impl ReleaseRetries {
         after: AfterRelease,
         ttl: Duration,
         send: impl SendRelease,
-    ) -> Result<Released, Failure> {
+    ) -> Result<Released, BackendError> {
         let released = self.release_now(after, &send).await;
         released.map_err(|(failure, after)| self.release_later(failure, after, ttl, send))
     }
@@ -100,11 +100,11 @@ impl ReleaseRetries {
     /// The second half of [`release`](Self::release). Returns `failure`.
     pub(super) fn release_later(
         &self,
-        failure: Failure,
+        failure: BackendError,
         after: AfterRelease,
         ttl: Duration,
         send: impl SendRelease,
-    ) -> Failure {
+    ) -> BackendError {
         if let Some(runtime) = self.0.runtime.get() {
             self.repeat(&runtime, Try::Retry, after, ttl, Duration::ZERO, send);
         }
@@ -112,11 +112,11 @@ impl ReleaseRetries {
     }
 
     /// The first half, whose `send` may borrow. A failure comes with what is left of `after`.
-    pub(super) async fn release_now<F: Future<Output = Result<Released, Failure>>>(
+    pub(super) async fn release_now<F: Future<Output = Result<Released, BackendError>>>(
         &self,
         after: AfterRelease,
         send: impl Fn(AfterRelease, Duration) -> F,
-    ) -> Result<Released, (Failure, AfterRelease)> {
+    ) -> Result<Released, (BackendError, AfterRelease)> {
         let Some(runtime) = self.0.runtime.get() else {
             return Err((runtime_ended(), after));
         };
@@ -132,7 +132,7 @@ impl ReleaseRetries {
             };
             maybe_released |= failure.applied == Applied::Unknown;
             elapsed = clock.now().since(started);
-            if elapsed > longest * 3 / 4 || failure.kind != FailureKind::Transient || runtime.is_stopped() {
+            if elapsed > longest * 3 / 4 || failure.kind != BackendErrorKind::Transient || runtime.is_stopped() {
                 return Err((failure, after.later(elapsed)));
             }
             runtime.sleep(RETRY_DELAY).await;
@@ -208,7 +208,7 @@ impl ReleaseRetries {
                 drop((permit, in_progress.take()));
                 let now = clock.now();
                 // Nothing is left to release if the key has another type.
-                let is_over = reply.map_or_else(|failure| failure.kind == FailureKind::WrongType, |_| true);
+                let is_over = reply.map_or_else(|failure| failure.kind == BackendErrorKind::WrongType, |_| true);
                 if is_over && !std::mem::replace(&mut has_reply, true) {
                     deadline = deadline.min(now.plus(longer));
                 }
@@ -273,8 +273,8 @@ impl AfterRelease {
     }
 }
 
-pub(super) fn runtime_ended() -> Failure {
-    Failure::permanent("the manager has ended")
+pub(super) fn runtime_ended() -> BackendError {
+    BackendError::permanent("the manager has ended")
 }
 
 #[cfg(test)]
@@ -300,10 +300,10 @@ mod tests {
     /// The times of the requests in milliseconds, rounded down to tens, and what they left.
     type Sent = Arc<Mutex<Vec<(u64, AfterRelease)>>>;
 
-    fn failure(applied: Applied) -> Failure {
-        Failure {
+    fn failure(applied: Applied) -> BackendError {
+        BackendError {
             applied,
-            kind: FailureKind::Transient,
+            kind: BackendErrorKind::Transient,
             ..runtime_ended()
         }
     }
@@ -329,7 +329,7 @@ mod tests {
                         Err(failure(Applied::Unknown))
                     }
                 }
-            }) as BoxFuture<'static, Result<Released, Failure>>
+            }) as BoxFuture<'static, Result<Released, BackendError>>
         };
         (sent, send)
     }
@@ -407,7 +407,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_acquire_that_may_arrive_late_is_released_for_ten_seconds() {
-        let behind = |reply: Result<Released, Failure>| LateRequest::Before(Box::pin(std::future::ready(reply)));
+        let behind = |reply: Result<Released, BackendError>| LateRequest::Before(Box::pin(std::future::ready(reply)));
         for (late, last) in [
             (LateRequest::None, Some(0)),
             (LateRequest::Possible, Some(10_550)),

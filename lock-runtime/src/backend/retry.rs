@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::time::Duration;
 
-use super::{Failure, FailureKind};
+use super::{BackendError, BackendErrorKind};
 use crate::background::backoff::JitteredBackoff;
 use crate::background::runtime::Deadline;
 
@@ -13,14 +13,14 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from
 /// Repeats `operation` after each transient failure, at most until `deadline`. Only for operations that may run twice.
 ///
 /// Works on every executor, and is as cancel safe as `operation`.
-pub(crate) async fn retry<T, F>(deadline: &Deadline, operation: impl Fn() -> F) -> Result<T, Failure>
+pub(crate) async fn retry<T, F>(deadline: &Deadline, operation: impl Fn() -> F) -> Result<T, BackendError>
 where
-    F: Future<Output = Result<T, Failure>>,
+    F: Future<Output = Result<T, BackendError>>,
 {
     let mut backoff = JitteredBackoff::new(BACKOFF.0, BACKOFF.1);
     loop {
         match operation().await {
-            Err(failure) if failure.kind == FailureKind::Transient => {
+            Err(failure) if failure.kind == BackendErrorKind::Transient => {
                 let delay = backoff.next();
                 if delay >= deadline.left() {
                     return Err(failure);

@@ -11,35 +11,35 @@ use tokio::sync::Notify;
 use super::{BoxFuture, Notification, Subscription};
 
 #[derive(Default)]
-pub(super) struct Topic {
+pub(super) struct Notifier {
     /// Counts the notifications.
     count: AtomicU64,
     changed: Notify,
 }
 
-impl Topic {
+impl Notifier {
     /// Notifies all subscribers, also those that are busy at the moment.
     pub(super) fn notify(&self) {
         self.count.fetch_add(1, Ordering::AcqRel);
         self.changed.notify_waiters();
     }
 
-    pub(super) fn subscribe(self: &Arc<Self>) -> TopicSubscription {
-        TopicSubscription {
+    pub(super) fn subscribe(self: &Arc<Self>) -> NotifierSubscription {
+        NotifierSubscription {
             topic: Arc::clone(self),
             seen: self.count.load(Ordering::Acquire),
         }
     }
 }
 
-/// Remembers a notification while nobody waits for it.
-pub(super) struct TopicSubscription {
-    topic: Arc<Topic>,
+/// ResultCodec a notification while nobody waits for it.
+pub(super) struct NotifierSubscription {
+    topic: Arc<Notifier>,
     /// The number of notifications that were seen.
     seen: u64,
 }
 
-impl TopicSubscription {
+impl NotifierSubscription {
     /// Resolves if there was a notification since the last time. Cancel safe.
     pub(super) async fn changed(&mut self) {
         loop {
@@ -56,7 +56,7 @@ impl TopicSubscription {
     }
 }
 
-impl Subscription for TopicSubscription {
+impl Subscription for NotifierSubscription {
     fn ready(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }

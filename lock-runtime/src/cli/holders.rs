@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::output::{Output, age, duration, printable};
-use super::server::Server;
+use super::server::Target;
 use super::{CliError, Outcome};
 use crate::holder::{HeldLock, Holder};
 use crate::key::{Key, RESERVED_PREFIX};
@@ -131,13 +131,13 @@ pub(super) fn print(held: &[Held], output: &mut Output) -> Result<(), CliError> 
 }
 
 pub(super) async fn list(
-    server: &Server,
+    target: &Target,
     prefix: &str,
     older_than: Option<Duration>,
     output: &mut Output,
 ) -> Result<Outcome, CliError> {
     let (mut part, mut is_empty) = (Vec::new(), true);
-    let listed = server.visit_held(prefix, |held| {
+    let listed = target.visit_held(prefix, |held| {
         if older_than.is_none_or(|limit| held.duration() > Some(limit)) {
             part.push(held);
         }
@@ -154,13 +154,13 @@ pub(super) async fn list(
         sort(&mut part);
         print(&part, output)?;
     } else if is_empty && listed.is_ok() && !output.json {
-        eprintln!("no such lock is held {server}");
+        eprintln!("no such lock is held {target}");
     }
     listed.map(|()| Outcome::Done)
 }
 
-pub(super) async fn show(server: &Server, key: &str, output: &mut Output) -> Result<Outcome, CliError> {
-    let held = server.find(key).await?;
+pub(super) async fn show(target: &Target, key: &str, output: &mut Output) -> Result<Outcome, CliError> {
+    let held = target.find(key).await?;
     for held in &held {
         if output.json {
             output.object(&held.json())?;
@@ -197,17 +197,17 @@ pub(super) async fn show(server: &Server, key: &str, output: &mut Output) -> Res
         }
     }
     if held.is_empty() {
-        say_free(server, key);
+        say_free(target, key);
         return Ok(Outcome::Nothing);
     }
     Ok(Outcome::Done)
 }
 
 /// `forget`: removes the remembered results of calls with `once`.
-pub(super) async fn forget(server: &Server, key: &str, output: &mut Output) -> Result<Outcome, CliError> {
+pub(super) async fn forget(target: &Target, key: &str, output: &mut Output) -> Result<Outcome, CliError> {
     let mut outcome = Outcome::Nothing;
-    for namespace in server.namespaces().await? {
-        if server.in_namespace(&namespace)?.forget(key).await? {
+    for namespace in target.namespaces().await? {
+        if target.in_namespace(&namespace)?.forget(key).await? {
             outcome = Outcome::Done;
             if output.json {
                 output.object(&json!({"namespace": namespace, "key": key}))?;
@@ -217,11 +217,11 @@ pub(super) async fn forget(server: &Server, key: &str, output: &mut Output) -> R
         }
     }
     if outcome == Outcome::Nothing {
-        eprintln!("no result of {key:?} is remembered {server}");
+        eprintln!("no result of {key:?} is remembered {target}");
     }
     Ok(outcome)
 }
 
-pub(super) fn say_free(server: &Server, key: &str) {
-    eprintln!("{key:?} is free {server}; `distributed-lock list` shows the keys that are held");
+pub(super) fn say_free(target: &Target, key: &str) {
+    eprintln!("{key:?} is free {target}; `distributed-lock list` shows the keys that are held");
 }

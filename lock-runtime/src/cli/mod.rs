@@ -16,7 +16,7 @@ use std::time::Duration;
 use clap::{Parser, Subcommand};
 
 use self::output::Output;
-use self::server::ServerArgs;
+use self::server::TargetArgs;
 use crate::backend::postgres::schema::SCHEMA;
 use crate::error::LockError;
 use crate::queue::Ticket;
@@ -36,7 +36,7 @@ LOCK_URL.";
 #[command(name = "distributed-lock", version, after_help = AFTER_HELP)]
 struct Args {
     #[command(flatten)]
-    server: ServerArgs,
+    target: TargetArgs,
     /// Print one JSON object in each line, for scripts
     #[arg(long, global = true)]
     json: bool,
@@ -170,21 +170,21 @@ pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 async fn run(args: Args) -> Result<Outcome, CliError> {
-    let server = args.server.connect();
+    let target = args.target.connect();
     let mut output = Output::new(args.json);
     match args.command {
-        Command::List { prefix, older_than } => holders::list(&server.await?, &prefix, older_than, &mut output).await,
-        Command::Show { key } => holders::show(&server.await?, &key, &mut output).await,
-        Command::Watch { prefix } => watch::run(&server.await?, &prefix, &mut output).await,
-        Command::Release { key, yes } => release::run(&server.await?, &key, yes, &mut output).await,
-        Command::Forget { key } => holders::forget(&server.await?, &key, &mut output).await,
-        Command::Queue { change: None } => queue::show(&server.await?, &mut output).await,
-        Command::Queue { change: Some(change) } => queue::change(&server.await?, change, &mut output).await,
+        Command::List { prefix, older_than } => holders::list(&target.await?, &prefix, older_than, &mut output).await,
+        Command::Show { key } => holders::show(&target.await?, &key, &mut output).await,
+        Command::Watch { prefix } => watch::run(&target.await?, &prefix, &mut output).await,
+        Command::Release { key, yes } => release::run(&target.await?, &key, yes, &mut output).await,
+        Command::Forget { key } => holders::forget(&target.await?, &key, &mut output).await,
+        Command::Queue { change: None } => queue::show(&target.await?, &mut output).await,
+        Command::Queue { change: Some(change) } => queue::change(&target.await?, change, &mut output).await,
         Command::Schema => {
             io::stdout().write_all(SCHEMA.as_bytes())?;
             Ok(Outcome::Done)
         }
-        Command::Serve { port, allow_changes } => serve::run(server.await?, port, allow_changes, &mut output).await,
+        Command::Serve { port, allow_changes } => serve::run(target.await?, port, allow_changes, &mut output).await,
     }
 }
 

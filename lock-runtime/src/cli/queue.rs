@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::output::{Output, age, duration, printable};
-use super::server::Server;
+use super::server::Target;
 use super::{CliError, Outcome, QueueChange};
 use crate::backend::job_store::{Cancellation, QueueCounts};
 use crate::queue::Job;
@@ -14,10 +14,10 @@ use crate::queue::Job;
 /// The latest dead letters are listed, at most so many.
 const DEAD_LETTERS: u32 = 100;
 
-pub(super) async fn show(server: &Server, output: &mut Output) -> Result<Outcome, CliError> {
+pub(super) async fn show(target: &Target, output: &mut Output) -> Result<Outcome, CliError> {
     let (mut dead, mut has_calls) = (Vec::new(), false);
-    for name in server.namespaces().await? {
-        let locks = server.in_namespace(&name)?;
+    for name in target.namespaces().await? {
+        let locks = target.in_namespace(&name)?;
         let queue = locks.queue();
         let counts = queue.counts().await?;
         if is_empty(&counts) {
@@ -49,7 +49,7 @@ pub(super) async fn show(server: &Server, output: &mut Output) -> Result<Outcome
             output.object(&dead_letter_json(namespace, call))?;
         }
     } else if !has_calls {
-        eprintln!("no call is stored {server}");
+        eprintln!("no call is stored {target}");
     } else if !dead.is_empty() {
         output.end_table();
         output.line("\nDead letters, the latest first:")?;
@@ -59,14 +59,14 @@ pub(super) async fn show(server: &Server, output: &mut Output) -> Result<Outcome
     Ok(Outcome::Done)
 }
 
-pub(super) async fn change(server: &Server, change: QueueChange, output: &mut Output) -> Result<Outcome, CliError> {
+pub(super) async fn change(target: &Target, change: QueueChange, output: &mut Output) -> Result<Outcome, CliError> {
     let mut count = 0;
     let done = match change {
         QueueChange::Retry { .. } => "sent back",
         QueueChange::Cancel { .. } | QueueChange::Purge { .. } => "deleted",
     };
-    for name in server.namespaces().await? {
-        let locks = server.in_namespace(&name)?;
+    for name in target.namespaces().await? {
+        let locks = target.in_namespace(&name)?;
         let queue = locks.queue();
         let changed = match &change {
             QueueChange::Retry {

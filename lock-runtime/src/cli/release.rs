@@ -4,13 +4,13 @@ use std::io::{self, IsTerminal, Write};
 
 use super::holders::{Held, owner_and_others, say_free};
 use super::output::{Output, duration};
-use super::server::Server;
+use super::server::Target;
 use super::{CliError, Outcome};
 
-pub(super) async fn run(server: &Server, key: &str, yes: bool, output: &mut Output) -> Result<Outcome, CliError> {
-    let held = match &server.find(key).await?[..] {
+pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Output) -> Result<Outcome, CliError> {
+    let held = match &target.find(key).await?[..] {
         [] => {
-            say_free(server, key);
+            say_free(target, key);
             return Ok(Outcome::Nothing);
         }
         [held] => held.clone(),
@@ -34,7 +34,7 @@ pub(super) async fn run(server: &Server, key: &str, yes: bool, output: &mut Outp
         return Ok(Outcome::Nothing);
     }
     let key = held.holder.key();
-    let locks = server.in_namespace(&held.namespace)?;
+    let locks = target.in_namespace(&held.namespace)?;
     // Only this holder: the answer may have taken a while.
     let only = Some(held.holder.token().to_owned());
     if !locks.force_release_from(key.clone(), only).await? {

@@ -28,7 +28,7 @@ use tokio::time::timeout;
 use super::holders::Held;
 use super::output::Output;
 use super::queue::{counts_json, dead_letter_json, is_empty};
-use super::server::Server;
+use super::server::Target;
 use super::watch::oldest;
 use super::{CliError, Outcome};
 use crate::error::LockError;
@@ -47,7 +47,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(500);
 const STATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Site {
-    server: Server,
+    target: Target,
     allow_changes: bool,
     /// Makes the names of holders for the page. Their tokens stay here.
     hasher: RandomState,
@@ -69,7 +69,7 @@ struct PageState {
 
 /// Ends with the process.
 pub(super) async fn run(
-    server: Server,
+    target: Target,
     port: u16,
     allow_changes: bool,
     output: &mut Output,
@@ -82,7 +82,7 @@ pub(super) async fn run(
     })?;
     output.line(&format!("http://{}", listener.local_addr()?))?;
     let site = Arc::new(Site {
-        server,
+        target,
         allow_changes,
         hasher: RandomState::new(),
         changes: AtomicU64::new(0),
@@ -173,10 +173,10 @@ impl Site {
     }
 
     async fn read(&self) -> Result<Value, CliError> {
-        let (locks, count) = oldest(&self.server, "", MOST_LOCKS).await?;
+        let (locks, count) = oldest(&self.target, "", MOST_LOCKS).await?;
         let (mut queues, mut dead_letters) = (Vec::new(), Vec::new());
-        for name in &self.server.namespaces().await? {
-            let queue = self.server.in_namespace(name)?.queue();
+        for name in &self.target.namespaces().await? {
+            let queue = self.target.in_namespace(name)?.queue();
             match queue.counts().await {
                 Ok(counts) if !is_empty(&counts) => queues.push(counts_json(name, &counts)),
                 Ok(_) | Err(LockError::Unsupported { .. }) => continue,
@@ -207,7 +207,7 @@ impl Site {
             let refused = "this page is read-only; start it with `--allow-changes`\n";
             return Err(Box::new((StatusCode::FORBIDDEN, refused).into_response()));
         }
-        let locks = self.server.in_namespace(namespace.as_str().unwrap_or_default());
+        let locks = self.target.in_namespace(namespace.as_str().unwrap_or_default());
         locks.map_err(|error| Box::new(failed(&error)))
     }
 

@@ -9,7 +9,7 @@ use futures_util::stream::TryStreamExt;
 
 use super::CliError;
 use super::holders::Held;
-use crate::backend::{AllNamespaces, Failure, Search};
+use crate::backend::{AllNamespaces, BackendError, Search};
 use crate::error::LockError;
 use crate::key::RESERVED_PREFIX;
 use crate::manager::LockManager;
@@ -23,7 +23,7 @@ const FIRST_KEYS: usize = 10_000;
 const LOCKS_PER_READ: usize = 500;
 
 #[derive(Debug, Clone, Args)]
-pub(super) struct ServerArgs {
+pub(super) struct TargetArgs {
     /// The URL of the server, as in the programs that lock, such as redis://127.0.0.1:6379
     #[arg(long, global = true)]
     url: Option<String>,
@@ -34,7 +34,7 @@ pub(super) struct ServerArgs {
 
 /// A server, with one namespace or all.
 #[derive(Debug)]
-pub(super) struct Server {
+pub(super) struct Target {
     url: String,
     /// `None`: all.
     named: Option<String>,
@@ -42,9 +42,9 @@ pub(super) struct Server {
     first: LockManager,
 }
 
-impl ServerArgs {
+impl TargetArgs {
     /// An empty variable is none, because many tools set one for a value that they do not have.
-    pub(super) async fn connect(self) -> Result<Server, CliError> {
+    pub(super) async fn connect(self) -> Result<Target, CliError> {
         let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
         let Some(url) = self.url.or_else(|| variable("LOCK_URL")) else {
             return Err(CliError::Usage(
@@ -64,13 +64,13 @@ impl ServerArgs {
             // The log of a holder whose lock is released by force has this label.
             .owner(format!("{}@{}", user(), host()));
         let first = manager.operator().connect().await?;
-        let server = Server { url, named, first };
-        server.check_namespace().await?;
-        Ok(server)
+        let target = Target { url, named, first };
+        target.check_namespace().await?;
+        Ok(target)
     }
 }
 
-impl Server {
+impl Target {
     /// Refuses a namespace that is not on the server, if there is one that begins so: `shop` in place of `shop:`. Only if it ends
     /// with a letter or a digit, which few do, because the search takes a moment if there are millions of keys.
     async fn check_namespace(&self) -> Result<(), CliError> {
@@ -98,7 +98,7 @@ impl Server {
     }
 
     fn all(&self) -> Result<Box<dyn AllNamespaces>, CliError> {
-        let all = self.first.0.shared.backend.all_namespaces();
+        let all = self.first.0.context.backend.all_namespaces();
         all.ok_or_else(|| CliError::Usage("no program can see the locks of this URL from outside".to_owned()))
     }
 
@@ -254,7 +254,7 @@ fn namespace_of<'a>(name: &str, namespaces: &'a BTreeSet<String>) -> Option<&'a 
 }
 
 /// Where the program looks, for a sentence. Without the user and the password.
-impl fmt::Display for Server {
+impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (scheme, rest) = self.url.split_once("://").unwrap_or(("", &self.url));
         // Sentinels may have a password in the query.
@@ -268,7 +268,7 @@ impl fmt::Display for Server {
     }
 }
 
-fn failed(Failure { reason, source, .. }: Failure) -> LockError {
+fn failed(BackendError { reason, source, .. }: BackendError) -> LockError {
     LockError::Unavailable {
         key: None,
         reason,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::holders::{Held, print, sort};
 use super::output::Output;
-use super::server::Server;
+use super::server::Target;
 use super::{CliError, Outcome};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -12,7 +12,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const CLEAR: &str = "\x1b[H\x1b[J";
 
 /// Ends with Ctrl-C.
-pub(super) async fn run(server: &Server, prefix: &str, output: &mut Output) -> Result<Outcome, CliError> {
+pub(super) async fn run(target: &Target, prefix: &str, output: &mut Output) -> Result<Outcome, CliError> {
     if output.json || output.terminal_lines().is_none() {
         let instead = "`watch` is for a terminal; write `list` for a file or a script";
         return Err(CliError::Usage(instead.to_owned()));
@@ -23,7 +23,7 @@ pub(super) async fn run(server: &Server, prefix: &str, output: &mut Output) -> R
         interval.tick().await;
         // Without the titles, the empty line, the number and the cursor's line.
         let most = output.terminal_lines().unwrap_or_default().saturating_sub(4);
-        let (oldest, count) = oldest(server, prefix, most).await?;
+        let (oldest, count) = oldest(target, prefix, most).await?;
         output.end_table();
         output.line(CLEAR)?;
         print(&oldest, output)?;
@@ -32,9 +32,9 @@ pub(super) async fn run(server: &Server, prefix: &str, output: &mut Output) -> R
 }
 
 /// Returns the locks that are held for the longest time, at most so many, and the number of all.
-pub(super) async fn oldest(server: &Server, prefix: &str, most: usize) -> Result<(Vec<Held>, usize), CliError> {
+pub(super) async fn oldest(target: &Target, prefix: &str, most: usize) -> Result<(Vec<Held>, usize), CliError> {
     let (mut oldest, mut count) = (Vec::new(), 0);
-    let visited = server.visit_held(prefix, |held| {
+    let visited = target.visit_held(prefix, |held| {
         count += 1;
         oldest.push(held);
         // There may be millions of locks.

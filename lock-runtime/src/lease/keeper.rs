@@ -12,14 +12,14 @@ use crate::lease::renewal;
 use crate::lease::state::LeaseInner;
 use crate::lease::timer::LeaseTimer;
 use crate::metrics::HoldEnd;
-use crate::shared::Shared;
+use crate::shared::ManagerContext;
 
 // Each call changes the reference count, which must not share a cache line with fields that other threads read.
 #[repr(align(64))]
-pub(crate) struct LeaseKeeper {
-    pub(crate) shared: Arc<Shared>,
+pub(crate) struct ActiveLeases {
+    pub(crate) context: Arc<ManagerContext>,
     pub(crate) background: Arc<BackgroundRuntime>,
-    leases: Arc<LeaseTimer>,
+    timer: Arc<LeaseTimer>,
     next_holder: Arc<dyn HandOff>,
 }
 
@@ -27,62 +27,66 @@ pub(crate) struct LeaseKeeper {
 pub(crate) trait HandOff: Send + Sync {
     /// Hands the lease to the next waiter. False: the caller must release it. `loss`: why the lease must not be handed
     /// off.
-    fn hand_off(&self, lease: &LeaseInner, keeper: &Arc<LeaseKeeper>, loss: Option<LostReason>) -> bool;
+    fn hand_off(&self, lease: &LeaseInner, active_leases: &Arc<ActiveLeases>, loss: Option<LostReason>) -> bool;
 }
 
-impl Drop for LeaseKeeper {
+impl Drop for ActiveLeases {
     /// Ends the renewal task, which would go on for ever on the caller's runtime.
     fn drop(&mut self) {
-        self.leases.inner.stop();
+        self.timer.inner.stop();
     }
 }
 
-impl LeaseKeeper {
-    pub(crate) fn new(shared: Arc<Shared>, background: Arc<BackgroundRuntime>, next_holder: Arc<dyn HandOff>) -> Self {
+impl ActiveLeases {
+    pub(crate) fn new(
+        context: Arc<ManagerContext>,
+        background: Arc<BackgroundRuntime>,
+        next_holder: Arc<dyn HandOff>,
+    ) -> Self {
         Self {
-            shared,
+            context,
             background,
-            leases: Arc::default(),
+            timer: Arc::default(),
             next_holder,
         }
     }
 
     /// Starts to renew the lease, and to watch its deadline.
     pub(crate) fn watch(&self, lease: &Arc<LeaseInner>) {
-        if self.leases.insert(lease) {
-            let backend = Arc::clone(&self.shared.backend);
-            let driver = renewal::run(Arc::clone(&self.leases), &self.background, backend);
+        if self.timer.insert(lease) {
+            let backend = Arc::clone(&self.context.backend);
+            let driver = renewal::run(Arc::clone(&self.timer), &self.background, backend);
             self.background.spawn(driver);
         }
         // Checked after the lease was inserted: `renew_all` finds it from then on.
-        if self.leases.may_be_lost(lease) {
+        if self.timer.may_be_lost(lease) {
             lease.renew_now(self.background.clock.now());
-            self.leases.update([lease]);
+            self.timer.update([lease]);
         }
     }
 
     /// Renews the lease of the lock `name` at once, because somebody has deleted it.
     pub(crate) fn check(&self, name: &str) {
         let now = self.background.clock.now();
-        for lease in self.leases().iter().filter(|lease| lease.claim.keys.contain(name)) {
+        for lease in self.all().iter().filter(|lease| lease.claim.keys.contain(name)) {
             lease.renew_now(now);
-            self.leases.update([lease]);
+            self.timer.update([lease]);
         }
     }
 
     /// Returns the fence of the lease with this token.
     pub(crate) fn fence_of(&self, token: Uuid) -> Option<Fence> {
         let fence = |lease: &Arc<LeaseInner>| (lease.claim.value.token == token).then(|| lease.fence());
-        self.leases.inner.find_map(fence)
+        self.timer.inner.find_map(fence)
     }
 
     /// Returns every lease that is not released yet.
-    pub(crate) fn leases(&self) -> Vec<Arc<LeaseInner>> {
-        self.leases.inner.values()
+    pub(crate) fn all(&self) -> Vec<Arc<LeaseInner>> {
+        self.timer.inner.values()
     }
 
     pub(crate) fn stop(&self) {
-        self.leases.inner.stop();
+        self.timer.inner.stop();
         self.background.stop();
     }
 
@@ -91,10 +95,10 @@ impl LeaseKeeper {
         if !lease.start_release() {
             return None;
         }
-        self.leases.remove(lease);
+        self.timer.remove(lease);
         let lost = lease.loss();
         // A lease that the backend may have lost is not handed off.
-        let loss = lost.or_else(|| self.leases.may_be_lost(lease).then_some(LostReason::Missing));
+        let loss = lost.or_else(|| self.timer.may_be_lost(lease).then_some(LostReason::Missing));
         let pending = if let Some(storing) = release::start_with_result(lease, &self.background, lost) {
             storing
         } else if self.next_holder.hand_off(lease, self, loss) {

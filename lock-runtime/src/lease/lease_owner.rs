@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use crate::error::LostReason;
 use crate::lease::Lease;
-use crate::lease::keeper::LeaseKeeper;
+use crate::lease::keeper::ActiveLeases;
 use crate::lease::release::{self, PendingRelease};
 use crate::lease::state::{LeaseInner, NewLease};
 use crate::metrics::HoldEnd;
@@ -14,16 +14,16 @@ use crate::shield::scope::ShieldToken;
 use crate::telemetry::Telemetry;
 
 /// Each clone is another owner.
-pub(crate) struct LeaseOwner {
+pub(crate) struct LeaseHandle {
     lease: Lease,
-    keeper: Arc<dyn AnyKeeper>,
-    kind: OwnerKind,
+    active_leases: Arc<dyn AnyActiveLeases>,
+    kind: HandleKind,
     /// From the beginning of the body to the end of its call, which outlasts the lease if there is a compensation.
     shield: Option<ShieldToken>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum OwnerKind {
+enum HandleKind {
     /// The call that acquired the lease.
     First,
     /// The same, while its body runs.
@@ -34,14 +34,14 @@ enum OwnerKind {
     Released,
 }
 
-/// Hides the fields of [`LeaseKeeper`] from the compiler. Otherwise it checks them for `Send` in each annotated
+/// Hides the fields of [`ActiveLeases`] from the compiler. Otherwise it checks them for `Send` in each annotated
 /// function.
-trait AnyKeeper: Send + Sync {
+trait AnyActiveLeases: Send + Sync {
     fn release(self: Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd) -> Option<PendingRelease>;
     fn store_result(&self, lease: &Arc<LeaseInner>) -> Option<PendingRelease>;
 }
 
-impl AnyKeeper for LeaseKeeper {
+impl AnyActiveLeases for ActiveLeases {
     fn release(self: Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd) -> Option<PendingRelease> {
         Self::release(&self, lease, end)
     }
@@ -51,13 +51,13 @@ impl AnyKeeper for LeaseKeeper {
     }
 }
 
-impl LeaseOwner {
+impl LeaseHandle {
     /// Makes the first owner of a new lease.
-    pub(crate) fn new(lease: Arc<LeaseInner>, keeper: Arc<LeaseKeeper>) -> Self {
+    pub(crate) fn new(lease: Arc<LeaseInner>, active_leases: Arc<ActiveLeases>) -> Self {
         Self {
             lease: Lease::new(lease),
-            keeper,
-            kind: OwnerKind::First,
+            active_leases,
+            kind: HandleKind::First,
             shield: None,
         }
     }
@@ -65,33 +65,33 @@ impl LeaseOwner {
     /// Makes the lease of a grant, and renews it from now on. `None`: a shutdown refuses the caller, and the lease was
     /// released.
     pub(crate) fn start(
-        keeper: &Arc<LeaseKeeper>,
+        active_leases: &Arc<ActiveLeases>,
         grant: NewLease,
         options: LeaseOptions,
         caller: Caller,
         telemetry: Telemetry,
     ) -> Option<Self> {
-        let (shared, clock) = (Arc::clone(&keeper.shared), keeper.background.clock);
-        let lease = Arc::new(LeaseInner::new(grant, options, shared, clock, telemetry));
-        let owner = Self::new(Arc::clone(&lease), Arc::clone(keeper));
-        keeper.watch(&lease);
+        let (context, clock) = (Arc::clone(&active_leases.context), active_leases.background.clock);
+        let lease = Arc::new(LeaseInner::new(grant, options, context, clock, telemetry));
+        let handle = Self::new(Arc::clone(&lease), Arc::clone(active_leases));
+        active_leases.watch(&lease);
         // A shutdown that began before `watch` has not seen the lease.
-        if lease.shared.is_closed_to(caller) {
+        if lease.context.is_closed_to(caller) {
             lease.mark_lost(LostReason::Shutdown);
             return None;
         }
-        Some(owner)
+        Some(handle)
     }
 
     /// Returns true for the call that acquired the lease.
     pub(crate) fn is_first(&self) -> bool {
-        matches!(self.kind, OwnerKind::First | OwnerKind::Running)
+        matches!(self.kind, HandleKind::First | HandleKind::Running)
     }
 
     /// Call it before each poll of the body.
     pub(crate) fn begin_body(&mut self) {
-        if self.kind == OwnerKind::First {
-            self.kind = OwnerKind::Running;
+        if self.kind == HandleKind::First {
+            self.kind = HandleKind::Running;
             self.inner().mark_used();
             self.shield = self.inner().shield_token();
         }
@@ -112,45 +112,45 @@ impl LeaseOwner {
     }
 
     fn release_after(&mut self, end: HoldEnd) -> Option<PendingRelease> {
-        let kind = std::mem::replace(&mut self.kind, OwnerKind::Released);
-        if kind == OwnerKind::Released {
+        let kind = std::mem::replace(&mut self.kind, HandleKind::Released);
+        if kind == HandleKind::Released {
             return None;
         }
-        let owners = &self.inner().owners;
+        let handles = &self.inner().handles;
         // A count of 1 cannot grow: only an owner makes another owner.
-        let is_last = owners.load(Ordering::Acquire) == 1 || owners.fetch_sub(1, Ordering::AcqRel) == 1;
+        let is_last = handles.load(Ordering::Acquire) == 1 || handles.fetch_sub(1, Ordering::AcqRel) == 1;
         let lease = self.lease.clone_inner();
         if is_last {
-            Arc::clone(&self.keeper).release(&lease, end)
-        } else if kind == OwnerKind::Running {
-            self.keeper.store_result(&lease)
+            Arc::clone(&self.active_leases).release(&lease, end)
+        } else if kind == HandleKind::Running {
+            self.active_leases.store_result(&lease)
         } else {
             None
         }
     }
 }
 
-impl Clone for LeaseOwner {
+impl Clone for LeaseHandle {
     fn clone(&self) -> Self {
         let kind = match self.kind {
-            OwnerKind::First | OwnerKind::Running | OwnerKind::Reentered => {
-                self.inner().owners.fetch_add(1, Ordering::Relaxed);
-                OwnerKind::Reentered
+            HandleKind::First | HandleKind::Running | HandleKind::Reentered => {
+                self.inner().handles.fetch_add(1, Ordering::Relaxed);
+                HandleKind::Reentered
             }
-            OwnerKind::Released => OwnerKind::Released,
+            HandleKind::Released => HandleKind::Released,
         };
         Self {
             lease: self.lease.clone(),
-            keeper: Arc::clone(&self.keeper),
+            active_leases: Arc::clone(&self.active_leases),
             kind,
             shield: None,
         }
     }
 }
 
-impl Drop for LeaseOwner {
+impl Drop for LeaseHandle {
     fn drop(&mut self) {
-        let is_cancelled = self.kind == OwnerKind::Running && !std::thread::panicking();
+        let is_cancelled = self.kind == HandleKind::Running && !std::thread::panicking();
         // The caller gave up, or the body panicked. Nobody waits for the reply; the release goes on.
         drop(self.release_after(HoldEnd::of_drop()));
         let lease = self.inner();
@@ -159,7 +159,7 @@ impl Drop for LeaseOwner {
         } = lease.options;
         if is_cancelled
             && stopped_by == StoppedBy::Caller
-            && lease.shared.must_report_cancelled(lease.clock.now(), function)
+            && lease.context.must_report_cancelled(lease.clock.now(), function)
         {
             lease.telemetry.cancelled(lease.key(), function);
         }

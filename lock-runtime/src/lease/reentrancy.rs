@@ -7,39 +7,39 @@ use tokio::task;
 
 use crate::key::{Key, Keys};
 use crate::lease::Lease;
-use crate::lease::lease_owner::LeaseOwner;
+use crate::lease::lease_owner::LeaseHandle;
 use crate::options::{Caller, LockMode};
-use crate::shared::Shared;
+use crate::shared::ManagerContext;
 
 thread_local! {
     /// Has owners only while a body is polled, from the outermost to the innermost body.
-    static HELD_LEASES: RefCell<HeldLeases> = const { RefCell::new(HeldLeases { owners: Vec::new(), tasks: Vec::new() }) };
+    static HELD_LEASES: RefCell<HeldLeases> = const { RefCell::new(HeldLeases { handles: Vec::new(), tasks: Vec::new() }) };
 }
 
 /// Two lists, because a list of pairs stalls the processor's store forwarding in each poll of a body.
 struct HeldLeases {
-    owners: Vec<LeaseOwner>,
+    handles: Vec<LeaseHandle>,
     /// The task in which each body was polled. An executor inside a body (for example a `LocalSet`) polls other tasks
     /// on the same thread; these must not see the lease.
     tasks: Vec<Option<task::Id>>,
 }
 
 impl HeldLeases {
-    fn push(&mut self, owner: LeaseOwner, task: Option<task::Id>) {
-        self.owners.push(owner);
+    fn push(&mut self, handle: LeaseHandle, task: Option<task::Id>) {
+        self.handles.push(handle);
         self.tasks.push(task);
     }
 
-    fn pop(&mut self) -> Option<LeaseOwner> {
+    fn pop(&mut self) -> Option<LeaseHandle> {
         self.tasks.pop();
-        self.owners.pop()
+        self.handles.pop()
     }
 
     /// Returns the owners of the bodies that `task` polls, from the innermost to the outermost.
-    fn held_in(&self, task: Option<task::Id>) -> impl Iterator<Item = &LeaseOwner> {
-        let both = self.owners.iter().zip(&self.tasks).rev();
+    fn held_in(&self, task: Option<task::Id>) -> impl Iterator<Item = &LeaseHandle> {
+        let both = self.handles.iter().zip(&self.tasks).rev();
         both.take_while(move |(_, polled_in)| **polled_in == task)
-            .map(|(owner, _)| owner)
+            .map(|(handle, _)| handle)
     }
 }
 
@@ -50,13 +50,13 @@ impl HeldLeases {
 #[must_use]
 pub fn current() -> Option<Lease> {
     let task = task::try_id();
-    HELD_LEASES.with_borrow(|held| held.held_in(task).next().map(|owner| owner.lease().clone()))
+    HELD_LEASES.with_borrow(|held| held.held_in(task).next().map(|handle| handle.lease().clone()))
 }
 
 /// Calls `poll` while `owner` is in the list of held leases, and moves it back afterwards.
-pub(crate) fn enter<T>(owner: &mut Option<LeaseOwner>, poll: impl FnOnce() -> T) -> T {
+pub(crate) fn enter<T>(handle: &mut Option<LeaseHandle>, poll: impl FnOnce() -> T) -> T {
     /// Moves the owner back also if `poll` panics: the call must release the lock, after the body is dropped.
-    struct LeaveBody<'a>(&'a mut Option<LeaseOwner>);
+    struct LeaveBody<'a>(&'a mut Option<LeaseHandle>);
 
     impl Drop for LeaveBody<'_> {
         fn drop(&mut self) {
@@ -64,38 +64,42 @@ pub(crate) fn enter<T>(owner: &mut Option<LeaseOwner>, poll: impl FnOnce() -> T)
         }
     }
 
-    if owner.is_none() {
+    if handle.is_none() {
         return poll();
     }
     let task = task::try_id();
     HELD_LEASES.with_borrow_mut(|held| {
-        if let Some(owner) = owner.take() {
-            held.push(owner, task);
+        if let Some(handle) = handle.take() {
+            held.push(handle, task);
         }
     });
-    let _leave_body = LeaveBody(owner);
+    let _leave_body = LeaveBody(handle);
     poll()
 }
 
 /// A lease around a call that wants one of its locks.
 pub(crate) enum SurroundingLease {
     /// It holds all that the call wants. The call can share it.
-    Covers(LeaseOwner),
+    Covers(LeaseHandle),
     /// It holds this lock, but the call wants more: further locks, or the lock for itself alone. So the call would wait for itself.
     Overlaps(Key),
 }
 
 /// Finds the innermost lease of this manager around the caller that holds one of these locks. Also returns [`Caller::InBody`] if
 /// any lease of this manager surrounds the caller.
-pub(crate) fn find_held(shared: &Arc<Shared>, keys: &Keys, mode: LockMode) -> (Option<SurroundingLease>, Caller) {
+pub(crate) fn find_held(
+    context: &Arc<ManagerContext>,
+    keys: &Keys,
+    mode: LockMode,
+) -> (Option<SurroundingLease>, Caller) {
     HELD_LEASES.with_borrow(|held| {
-        if held.owners.is_empty() {
+        if held.handles.is_empty() {
             return (None, Caller::Outside);
         }
         let mut caller = Caller::Outside;
-        for owner in held.held_in(task::try_id()) {
-            let lease = owner.inner();
-            if !Arc::ptr_eq(&lease.shared, shared) {
+        for handle in held.held_in(task::try_id()) {
+            let lease = handle.inner();
+            if !Arc::ptr_eq(&lease.context, context) {
                 continue;
             }
             caller = Caller::InBody;
@@ -104,7 +108,7 @@ pub(crate) fn find_held(shared: &Arc<Shared>, keys: &Keys, mode: LockMode) -> (O
                 let is_enough = held.value.mode == LockMode::Exclusive || held.value.mode.is_compatible(mode);
                 let covers = is_enough && keys.all().iter().all(|key| held.keys.contain(key.name()));
                 let found = if covers {
-                    SurroundingLease::Covers(owner.clone())
+                    SurroundingLease::Covers(handle.clone())
                 } else {
                     SurroundingLease::Overlaps(key.clone())
                 };

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use tokio::task::unconstrained;
 
-use crate::backend::{AfterRelease, BoxFuture, Claim, Failure, Released};
+use crate::backend::{AfterRelease, BackendError, BoxFuture, Claim, Released};
 use crate::background::join::join_all;
 use crate::background::latency::STALL_TIMEOUT;
 use crate::background::runtime::{BackgroundRuntime, RunToEnd};
 use crate::error::LostReason;
 use crate::lease::state::LeaseInner;
-use crate::shared::Shared;
+use crate::shared::ManagerContext;
 
 /// Waiters gather during a hold of this length.
 const LONG_HOLD: Duration = Duration::from_millis(100);
@@ -24,7 +24,7 @@ pub(crate) enum ReleaseOutcome {
     /// The lease was lost before.
     Lost(LostReason),
     /// No confirmation yet. The backend repeats the release in the background.
-    Failed(Failure),
+    Failed(BackendError),
 }
 
 /// The release of a lease, running or done. Its caller polls it; after a drop it goes on in the background.
@@ -51,8 +51,8 @@ pub(crate) fn start(
     lost: Option<LostReason>,
 ) -> PendingRelease {
     // A shutdown waits for this token.
-    let token = lease.shared.releases.token();
-    let (releases, lease, owned) = (&lease.shared.releases, Arc::clone(lease), Arc::clone(background));
+    let token = lease.context.releases.token();
+    let (releases, lease, owned) = (&lease.context.releases, Arc::clone(lease), Arc::clone(background));
     let release = async move {
         let outcome = release(&lease, &owned, lost).await;
         drop(token);
@@ -71,8 +71,8 @@ pub(crate) fn start_with_result(
     let pending = lease.result.get()?;
     let (result, released) = (pending.get()?, pending.released.clone().drop_guard());
     // A shutdown gives it the grace of a body.
-    let tokens = [&lease.shared.held_leases, &lease.shared.releases].map(|tracker| tracker.token());
-    let (releases, lease, owned) = (&lease.shared.releases, Arc::clone(lease), Arc::clone(background));
+    let tokens = [&lease.context.held_leases, &lease.context.releases].map(|tracker| tracker.token());
+    let (releases, lease, owned) = (&lease.context.releases, Arc::clone(lease), Arc::clone(background));
     let release = async move {
         let stored = match lost {
             None => store_result(&lease, &result, true, &owned).await,
@@ -82,7 +82,7 @@ pub(crate) fn start_with_result(
             ReleaseOutcome::Released
         } else {
             let reason = stored.map_or_else(|failure| failure.reason, |_| "the lease was lost before".to_owned());
-            lease.telemetry.not_remembered(lease.key(), &reason);
+            lease.telemetry.not_cached(lease.key(), &reason);
             release(&lease, &owned, lost).await
         };
         drop((tokens, released));
@@ -95,7 +95,7 @@ pub(crate) fn start_with_result(
 #[cfg(feature = "queue")]
 pub(crate) fn start_storing(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) -> Option<PendingRelease> {
     let result = lease.result.get()?.get()?;
-    let (releases, lease, owned) = (&lease.shared.releases, Arc::clone(lease), Arc::clone(background));
+    let (releases, lease, owned) = (&lease.context.releases, Arc::clone(lease), Arc::clone(background));
     let store = async move {
         // The release stores it again, and reports a failure.
         drop(store_result(&lease, &result, false, &owned).await);
@@ -125,8 +125,8 @@ async fn store_result(
     result: &crate::cached_result::NewResult,
     must_release: bool,
     background: &Arc<BackgroundRuntime>,
-) -> Result<bool, Failure> {
-    let (backend, claim, ttl) = (&lease.shared.backend, &*claim_to_release(lease), lease.options.ttl);
+) -> Result<bool, BackendError> {
+    let (backend, claim, ttl) = (&lease.context.backend, &*claim_to_release(lease), lease.options.ttl);
     let deadline = crate::background::runtime::Deadline::after(background, ttl);
     let timeout = || deadline.left().min(crate::backend::REPLY_TIMEOUT);
     crate::backend::retry::retry(&deadline, || async {
@@ -158,7 +158,7 @@ fn after_release(lease: &LeaseInner) -> AfterRelease {
 
 async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: Option<LostReason>) -> ReleaseOutcome {
     let claim = claim_to_release(lease);
-    let reply = release_each(&lease.shared, &claim, after_release(lease), lease.options.ttl).await;
+    let reply = release_each(&lease.context, &claim, after_release(lease), lease.options.ttl).await;
     if let (Ok(_), Some(released)) = (&reply, &lease.hand_offs.position_released) {
         // This release may have granted the lock to that position, and the caller's next call must find it free.
         let limit = lease.clock.now().plus(background.latency.at_least(STALL_TIMEOUT.1));
@@ -171,7 +171,7 @@ async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: 
         Err(failure) => {
             let now = lease.clock.now();
             lease
-                .shared
+                .context
                 .backend_failed(now, &lease.telemetry, Some(lease.key()), &failure.reason);
             return ReleaseOutcome::Failed(failure);
         }
@@ -189,17 +189,17 @@ async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: 
 
 /// Releases all locks of the claim at the same time. Returns the first failure, or the first lock that the claim did not hold.
 pub(crate) fn release_each<'a>(
-    shared: &'a Shared,
+    context: &'a ManagerContext,
     claim: &'a Claim,
     after: AfterRelease,
     ttl: Duration,
-) -> BoxFuture<'a, Result<Released, Failure>> {
+) -> BoxFuture<'a, Result<Released, BackendError>> {
     if !claim.keys.are_several() {
-        return shared.backend.release(claim, after, ttl);
+        return context.backend.release(claim, after, ttl);
     }
     Box::pin(async move {
         let parts = claim.parts();
-        let released = join_all(parts.iter().map(|part| shared.backend.release(part, after, ttl))).await;
+        let released = join_all(parts.iter().map(|part| context.backend.release(part, after, ttl))).await;
         let mut worst = Released::Done;
         for reply in released {
             let reply = reply?;
@@ -215,7 +215,7 @@ pub(crate) fn release_each<'a>(
 pub(crate) fn explain_loss(lease: &Arc<LeaseInner>, background: &BackgroundRuntime) {
     let lease = Arc::clone(lease);
     background.spawn(async move {
-        if let Some(by) = lease.shared.backend.released_by(&lease.claim).await {
+        if let Some(by) = lease.context.backend.released_by(&lease.claim).await {
             lease.telemetry.released_by_force(lease.key(), &by);
         }
     });
@@ -230,7 +230,7 @@ pub(crate) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<Backgr
     // A plain release must not pass the one that stores the result.
     #[cfg(feature = "queue")]
     if let Some(pending) = lease.result.get().filter(|pending| pending.get().is_some()) {
-        let (released, token) = (pending.released.clone(), lease.shared.releases.token());
+        let (released, token) = (pending.released.clone(), lease.context.releases.token());
         let (lease, owned) = (Arc::clone(lease), Arc::clone(background));
         background.spawn(async move {
             released.cancelled().await;
@@ -245,18 +245,18 @@ pub(crate) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<Backgr
 /// Releases a claim that has the lock, or a position in the backend's queue, and that nobody needs any more. After a drop of
 /// the future, that goes on in the background.
 pub(crate) fn give_up(
-    shared: &Arc<Shared>,
+    context: &Arc<ManagerContext>,
     background: &Arc<BackgroundRuntime>,
     claim: Claim,
     ttl: Duration,
 ) -> RunToEnd<()> {
-    let (owned, token) = (Arc::clone(shared), shared.releases.token());
+    let (owned, token) = (Arc::clone(context), context.releases.token());
     let release = async move {
         // The backend repeats it after a failure.
         drop(release_each(&owned, &claim, AfterRelease::Nothing, ttl).await);
         drop(token);
     };
-    RunToEnd::new(background, &shared.releases, release)
+    RunToEnd::new(background, &context.releases, release)
 }
 
 #[cfg(test)]
@@ -264,15 +264,18 @@ mod tests {
     use tokio::time::sleep;
 
     use crate::backend::{AfterRelease, Released};
-    use crate::lease::lease_owner::LeaseOwner;
+    use crate::lease::lease_owner::LeaseHandle;
     use crate::options::CallOptions;
-    use crate::scripted_backend::{AT_ONCE, Request, Scripted, keeper, lease, ms};
+    use crate::scripted_backend::{AT_ONCE, MockBackend, Request, active_leases, lease, ms};
 
     /// A held lease, and the backend that will confirm its release.
-    fn held(options: &CallOptions) -> (std::sync::Arc<Scripted>, LeaseOwner) {
-        let confirms = Scripted::default().releases([(AT_ONCE, Ok(Released::Done))]);
+    fn held(options: &CallOptions) -> (std::sync::Arc<MockBackend>, LeaseHandle) {
+        let confirms = MockBackend::default().releases([(AT_ONCE, Ok(Released::Done))]);
         let (backend, manager) = confirms.manager();
-        (backend, LeaseOwner::new(lease(&manager, options), keeper(&manager)))
+        (
+            backend,
+            LeaseHandle::new(lease(&manager, options), active_leases(&manager)),
+        )
     }
 
     #[tokio::test(start_paused = true)]
@@ -289,10 +292,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn hold_at_least_keeps_the_lock_taken_for_the_rest_of_its_time() {
-        let (backend, owner) = held(&CallOptions::fail().hold_at_least(ms(500)));
-        owner.inner().mark_used();
+        let (backend, handle) = held(&CallOptions::fail().hold_at_least(ms(500)));
+        handle.inner().mark_used();
         sleep(ms(200)).await;
-        drop(owner);
+        drop(handle);
         sleep(ms(1)).await;
         assert_eq!(backend.requests(), [Request::Release(AfterRelease::TakenFor(ms(300)))]);
     }

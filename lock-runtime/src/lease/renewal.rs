@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use tokio::sync::watch;
 
-use crate::backend::{Applied, Backend, Claim, Failure, FailureKind, Renewed};
+use crate::backend::{Applied, Backend, BackendError, BackendErrorKind, Claim, Renewed};
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::runtime::{BackgroundRuntime, boxed};
 use crate::background::timer::DriverGuard;
@@ -20,7 +20,7 @@ use crate::lease::timer::LeaseTimer;
 const LEASES_PER_RENEWAL: usize = 250;
 
 /// Renews the leases of `timer` until its runtime ends or the manager is shut down.
-/// [`LeaseKeeper::watch`](crate::lease::keeper::LeaseKeeper::watch) starts it with the first lease.
+/// [`ActiveLeases::watch`](crate::lease::keeper::ActiveLeases::watch) starts it with the first lease.
 pub(crate) fn run(
     timer: Arc<LeaseTimer>,
     background: &Arc<BackgroundRuntime>,
@@ -180,9 +180,9 @@ async fn renew_batch(batch: RenewalBatch) {
     undo_if_released(&renewals, &leases);
 }
 
-fn no_reply_yet() -> Failure {
+fn no_reply_yet() -> BackendError {
     let reason = "the server has not replied to a renewal in time; it hangs, is overloaded, or the network is down";
-    Failure::new(FailureKind::Transient, Applied::Unknown, reason)
+    BackendError::new(BackendErrorKind::Transient, Applied::Unknown, reason)
 }
 
 /// `replies`: one for each lock of each lease.
@@ -190,7 +190,7 @@ fn apply_replies(
     renewals: &Renewals,
     leases: &[Arc<LeaseInner>],
     sent: BootInstant,
-    replies: Vec<Result<Renewed, Failure>>,
+    replies: Vec<Result<Renewed, BackendError>>,
 ) {
     let (now, mut failed) = (renewals.clock.now(), None);
     let mut replies = replies.into_iter();
@@ -200,7 +200,7 @@ fn apply_replies(
         };
         // A key of another type is the problem of its own lease, not of the backend.
         if let (None, Err(failure)) = (&failed, &reply)
-            && failure.kind != FailureKind::WrongType
+            && failure.kind != BackendErrorKind::WrongType
         {
             failed = Some((lease, failure.reason.clone()));
         }
@@ -215,9 +215,9 @@ fn apply_replies(
     match (failed, leases.first()) {
         (Some((lease, reason)), _) => {
             let key = Some(lease.key());
-            lease.shared.backend_failed(now, &lease.telemetry, key, &reason);
+            lease.context.backend_failed(now, &lease.telemetry, key, &reason);
         }
-        (None, Some(first)) => first.shared.backend_answered(now, &first.telemetry),
+        (None, Some(first)) => first.context.backend_replied(now, &first.telemetry),
         (None, None) => {}
     }
 }
@@ -232,11 +232,11 @@ fn undo_if_released(renewals: &Renewals, leases: &[Arc<LeaseInner>]) {
 }
 
 /// The reply for a lease on several locks: it is lost when one of them is lost.
-fn first_loss(replies: impl Iterator<Item = Result<Renewed, Failure>>) -> Option<Result<Renewed, Failure>> {
+fn first_loss(replies: impl Iterator<Item = Result<Renewed, BackendError>>) -> Option<Result<Renewed, BackendError>> {
     // A failure of one lock does not hide the loss of another.
-    let severity = |reply: &Result<Renewed, Failure>| match reply {
+    let severity = |reply: &Result<Renewed, BackendError>| match reply {
         Ok(Renewed::Extended) => 0,
-        Err(failure) if failure.kind != FailureKind::WrongType => 1,
+        Err(failure) if failure.kind != BackendErrorKind::WrongType => 1,
         Err(_) | Ok(Renewed::Missing | Renewed::Taken) => 2,
     };
     replies.reduce(|worst, next| {
@@ -283,7 +283,7 @@ mod tests {
     use crate::backend::RENEWAL_WINDOW;
     use crate::metrics::HoldEnd;
     use crate::options::CallOptions;
-    use crate::scripted_backend::{AT_ONCE, Scripted, keeper, lease, ms, unwatched};
+    use crate::scripted_backend::{AT_ONCE, MockBackend, active_leases, lease, ms, unwatched};
     use crate::{LostReason, backend};
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -299,7 +299,7 @@ mod tests {
 
     /// Renews leases with these options after a possible data loss. Returns the size of each request, and its timeout in whole seconds.
     async fn renewals_after_data_loss(options: &[CallOptions]) -> Vec<(usize, u64)> {
-        let (backend, manager) = Scripted::default().manager();
+        let (backend, manager) = MockBackend::default().manager();
         let leases: Vec<_> = options.iter().map(|options| lease(&manager, options)).collect();
         sleep(ms(1)).await;
         assert!(backend.renewed.lock().unwrap().is_empty());
@@ -350,20 +350,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_lease_is_renewed_again_and_again_until_its_end() {
-        let (backend, manager) = Scripted::default().manager();
+        let (backend, manager) = MockBackend::default().manager();
         let held = lease(&manager, &CallOptions::fail().ttl(SECOND * 3).renew_every(SECOND));
         sleep(SECOND * 10).await;
         let count = backend.renewed.lock().unwrap().len();
         assert!((9..=11).contains(&count), "{count}");
         assert_eq!(held.loss(), None);
-        drop(keeper(&manager).release(&held, HoldEnd::Completed));
+        drop(active_leases(&manager).release(&held, HoldEnd::Completed));
         sleep(SECOND * 10).await;
         assert_eq!(backend.renewed.lock().unwrap().len(), count);
     }
 
     #[tokio::test(start_paused = true)]
     async fn renewals_go_on_after_a_panic() {
-        let (backend, manager) = Scripted::default().manager();
+        let (backend, manager) = MockBackend::default().manager();
         backend.panics.store(2, std::sync::atomic::Ordering::Relaxed);
         let held = lease(&manager, &CallOptions::fail().ttl(SECOND));
         sleep(SECOND * 3).await;
@@ -372,11 +372,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_next_lease_replaces_a_driver_that_ended_with_its_runtime() {
-        let (_, manager) = Scripted::default().manager();
+        let (_, manager) = MockBackend::default().manager();
         let timer = Arc::<LeaseTimer>::default();
         assert!(timer.insert(&unwatched(&manager, &long_options())));
-        let backend = Arc::clone(&manager.shared.backend);
-        let driver = tokio::spawn(run(Arc::clone(&timer), &keeper(&manager).background, backend));
+        let backend = Arc::clone(&manager.context.backend);
+        let driver = tokio::spawn(run(Arc::clone(&timer), &active_leases(&manager).background, backend));
         sleep(ms(1)).await;
         assert!(!timer.insert(&unwatched(&manager, &long_options())));
         driver.abort();
@@ -386,7 +386,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_lease_that_is_not_renewed_is_lost_at_its_deadline_without_a_call() {
-        let (_, manager) = Scripted::default().manager();
+        let (_, manager) = MockBackend::default().manager();
         let held = lease(&manager, &CallOptions::fail().ttl(SECOND).never_renew());
         let began = Instant::now();
         held.wait_lost().await;
@@ -397,7 +397,7 @@ mod tests {
     async fn a_renewal_confirmed_after_the_release_is_undone_with_hold_at_least() {
         for (min_hold, releases) in [(None, vec![100]), (Some(SECOND / 2), vec![100, 1_000])] {
             let done = || (AT_ONCE, Ok(backend::Released::Done));
-            let (backend, manager) = Scripted::default().releases([done(), done()]).manager();
+            let (backend, manager) = MockBackend::default().releases([done(), done()]).manager();
             *backend.renewal_takes.lock().unwrap() = SECOND;
             let began = Instant::now();
             let options = min_hold.map_or_else(long_options, |min_hold| long_options().hold_at_least(min_hold));
@@ -405,7 +405,7 @@ mod tests {
             sleep(ms(1)).await;
             backend.data_loss.send_modify(|count| *count += 1);
             sleep(ms(99)).await;
-            drop(keeper(&manager).release(&held, HoldEnd::Completed));
+            drop(active_leases(&manager).release(&held, HoldEnd::Completed));
             sleep(SECOND * 5).await;
             assert_eq!(backend.released(began), releases);
         }
@@ -413,15 +413,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_released_lease_is_not_renewed() {
-        let (backend, manager) = Scripted::default().manager();
+        let (backend, manager) = MockBackend::default().manager();
         let (one, two) = (lease(&manager, &long_options()), lease(&manager, &long_options()));
         assert!(one.start_release());
-        let background = Arc::clone(&keeper(&manager).background);
+        let background = Arc::clone(&active_leases(&manager).background);
         let renewals = Renewals {
             timer: Arc::default(),
             clock: background.clock,
             background: Arc::downgrade(&background),
-            backend: Arc::clone(&manager.shared.backend),
+            backend: Arc::clone(&manager.context.backend),
         };
         for leases in [vec![Arc::clone(&one), two], vec![one]] {
             let mut batch = RenewalBatch::new(&renewals);
@@ -433,7 +433,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_lease_confirmed_before_a_data_loss_and_watched_after_it_is_renewed_at_once() {
-        let (backend, manager) = Scripted::default().manager();
+        let (backend, manager) = MockBackend::default().manager();
         let _driven = lease(&manager, &long_options());
         sleep(ms(1)).await;
         let before = unwatched(&manager, &long_options());
@@ -441,7 +441,7 @@ mod tests {
         backend.data_loss.send_modify(|count| *count += 1);
         sleep(ms(1)).await;
         assert_eq!(backend.renewed.lock().unwrap().len(), 1);
-        keeper(&manager).watch(&before);
+        active_leases(&manager).watch(&before);
         sleep(ms(1)).await;
         assert_eq!(backend.renewed.lock().unwrap().len(), 2);
         // Longer than the clock drift that a deadline allows for.
@@ -454,7 +454,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn leases_granted_together_are_renewed_in_few_requests_spread_over_time() {
         const MANY: usize = 2_000;
-        let (backend, manager) = Scripted::default().manager();
+        let (backend, manager) = MockBackend::default().manager();
         let (began, period) = (Instant::now(), SECOND * 10);
         let options = CallOptions::fail().ttl(period * 3).renew_every(period);
         let leases: Vec<_> = (0..MANY).map(|_| lease(&manager, &options)).collect();
@@ -476,7 +476,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn leases_granted_together_are_not_renewed_together_for_ever() {
-        let (backend, manager) = Scripted::default().manager();
+        let (backend, manager) = MockBackend::default().manager();
         let (began, period) = (Instant::now(), SECOND);
         let options = CallOptions::fail().ttl(period * 3).renew_every(period);
         let _holds: Vec<_> = (0..500).map(|_| lease(&manager, &options)).collect();
@@ -498,7 +498,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn one_task_renews_all_leases() {
         let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
-        let (_, manager) = Scripted::default().manager();
+        let (_, manager) = MockBackend::default().manager();
         let options = CallOptions::fail().ttl(SECOND * 3);
         let mut leases = vec![lease(&manager, &options)];
         sleep(ms(1)).await;
@@ -513,7 +513,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_renewal_without_a_reply_delays_no_other_lease() {
-        let (backend, manager) = Scripted::default().manager();
+        let (backend, manager) = MockBackend::default().manager();
         *backend.renewal_takes.lock().unwrap() = LONG;
         let options = CallOptions::fail().ttl(SECOND * 30).renew_every(SECOND);
         let hanging = lease(&manager, &options);
@@ -530,7 +530,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_late_reply_counts_until_the_deadline() {
-        let (backend, manager) = Scripted::default().manager();
+        let (backend, manager) = MockBackend::default().manager();
         *backend.renewal_takes.lock().unwrap() = SECOND * 5;
         let held = lease(&manager, &CallOptions::fail().ttl(SECOND * 12));
         sleep(SECOND * 100).await;
@@ -539,7 +539,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn max_hold_ends_a_lease_on_time_although_a_renewal_hangs() {
-        let (backend, manager) = Scripted::default().manager();
+        let (backend, manager) = MockBackend::default().manager();
         let options = CallOptions::fail()
             .ttl(SECOND * 3)
             .renew_every(SECOND)

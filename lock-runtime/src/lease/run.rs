@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use crate::backend::BoxFuture;
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
-use crate::lease::lease_owner::LeaseOwner;
+use crate::lease::lease_owner::LeaseHandle;
 use crate::lease::reentrancy;
 use crate::lease::release::PendingRelease;
 use crate::options::OnLost;
@@ -29,14 +29,14 @@ pub(crate) enum LossWatch {
 ///
 /// As cancel safe as `body`. A drop does not release the lease.
 pub(crate) async fn run_while_held<F: Future>(
-    owner: &mut Option<LeaseOwner>,
+    handle: &mut Option<LeaseHandle>,
     on_lost: OnLost,
     mut body: Pin<&mut F>,
 ) -> Result<F::Output, LostReason> {
     let mut watch = LossWatch::New;
     poll_fn(|context| {
         let mut output = Poll::Pending;
-        match ready!(poll(owner, on_lost, &mut watch, body.as_mut(), context, &mut output)) {
+        match ready!(poll(handle, on_lost, &mut watch, body.as_mut(), context, &mut output)) {
             None => output.map(Ok),
             Some(reason) => Poll::Ready(Err(reason)),
         }
@@ -48,7 +48,7 @@ pub(crate) async fn run_while_held<F: Future>(
 /// reason: the lease was lost. Takes a `dyn Future`, so that it is compiled once for each type of output; writes to
 /// `output`, because that may be too large to move.
 pub(crate) fn poll<T>(
-    owner: &mut Option<LeaseOwner>,
+    handle: &mut Option<LeaseHandle>,
     on_lost: OnLost,
     watch: &mut LossWatch,
     body: Pin<&mut dyn Future<Output = T>>,
@@ -56,19 +56,19 @@ pub(crate) fn poll<T>(
     output: &mut Poll<T>,
 ) -> Poll<Option<LostReason>> {
     let aborts = on_lost == OnLost::Abort;
-    if aborts && let Some(reason) = owner.as_ref().and_then(|owner| owner.inner().loss()) {
+    if aborts && let Some(reason) = handle.as_ref().and_then(|handle| handle.inner().loss()) {
         return Poll::Ready(Some(reason));
     }
-    if let Some(owner) = owner {
-        owner.begin_body();
+    if let Some(handle) = handle {
+        handle.begin_body();
     }
-    let span = owner.as_ref().and_then(|owner| owner.inner().telemetry.span());
-    let poll = || reentrancy::enter(owner, || *output = body.poll(context));
+    let span = handle.as_ref().and_then(|handle| handle.inner().telemetry.span());
+    let poll = || reentrancy::enter(handle, || *output = body.poll(context));
     match span {
         None => poll(),
         Some(span) => span.in_scope(poll),
     }
-    let Some(owner) = owner.as_ref() else {
+    let Some(handle) = handle.as_ref() else {
         // Never the case: a body has an owner whenever it is polled.
         return if output.is_ready() {
             Poll::Ready(None)
@@ -76,7 +76,7 @@ pub(crate) fn poll<T>(
             Poll::Pending
         };
     };
-    let lease = owner.inner();
+    let lease = handle.inner();
     match output {
         // The lease is checked again: a body that blocked its thread past the deadline did not finish under the lock.
         Poll::Ready(_) => {
@@ -91,7 +91,7 @@ pub(crate) fn poll<T>(
             Poll::Ready(lost)
         }
         Poll::Pending if aborts => {
-            watch.register(owner, context);
+            watch.register(handle, context);
             // A loss before `register` has woken nobody.
             lease
                 .recorded_loss()
@@ -103,14 +103,14 @@ pub(crate) fn poll<T>(
 
 impl LossWatch {
     /// Makes a loss wake the task.
-    fn register(&mut self, owner: &LeaseOwner, context: &mut Context<'_>) {
-        if owner.is_first() {
-            owner.inner().body_waker.register(context.waker());
+    fn register(&mut self, handle: &LeaseHandle, context: &mut Context<'_>) {
+        if handle.is_first() {
+            handle.inner().body_waker.register(context.waker());
             *self = Self::Registered;
             return;
         }
         if !matches!(self, Self::Waiting(_)) {
-            let lease = owner.lease().clone();
+            let lease = handle.lease().clone();
             *self = Self::Waiting(Box::pin(async move { lease.inner().wait_lost().await }));
         }
         if let Self::Waiting(lost) = self
@@ -123,23 +123,23 @@ impl LossWatch {
 }
 
 /// Runs the body of [`LockRequest::run`](crate::LockRequest::run), then releases the lease.
-pub(crate) async fn run<F: Future>(owner: LeaseOwner, on_lost: OnLost, body: F) -> Result<F::Output, LockError> {
+pub(crate) async fn run<F: Future>(handle: LeaseHandle, on_lost: OnLost, body: F) -> Result<F::Output, LockError> {
     // Declared before the body, so that the body is dropped before the lock is released, also when this future is
     // dropped.
-    let mut owner = Some(owner);
+    let mut handle = Some(handle);
     let outcome = {
         let body = std::pin::pin!(body);
-        run_while_held(&mut owner, on_lost, body).await
+        run_while_held(&mut handle, on_lost, body).await
     };
-    end(owner, outcome).await
+    end(handle, outcome).await
 }
 
 /// Releases the lease of a body that was dropped.
-pub(crate) async fn end<T>(mut owner: Option<LeaseOwner>, outcome: Result<T, LostReason>) -> Result<T, LockError> {
-    let key = owner
+pub(crate) async fn end<T>(mut handle: Option<LeaseHandle>, outcome: Result<T, LostReason>) -> Result<T, LockError> {
+    let key = handle
         .as_ref()
-        .map_or_else(Key::empty, |owner| owner.inner().key().clone());
-    let pending = owner.as_mut().and_then(LeaseOwner::release);
+        .map_or_else(Key::empty, |handle| handle.inner().key().clone());
+    let pending = handle.as_mut().and_then(LeaseHandle::release);
     if let (Some(pending), false) = (pending, matches!(outcome, Err(LostReason::Expired))) {
         wait_released(pending).await;
     }

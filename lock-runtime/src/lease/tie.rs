@@ -117,7 +117,7 @@ impl Lease {
     ///
     /// [`LockError::Unsupported`] if the URL of the manager is not `postgres://`.
     pub fn tie(&self) -> Result<Tie, LockError> {
-        self.inner().shared.require(Capability::Transactions, self.key())?;
+        self.inner().context.require(Capability::Transactions, self.key())?;
         Ok(Tie::new(self, json!({})))
     }
 }

@@ -10,7 +10,7 @@ use crate::acquire::PendingAcquire;
 use crate::backend::BoxFuture;
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
-use crate::lease::lease_owner::LeaseOwner;
+use crate::lease::lease_owner::LeaseHandle;
 use crate::lease::release::PendingRelease;
 use crate::lease::run::{self, LossWatch, wait_released};
 use crate::macro_support::key_template::{AnyManager, KeyValue, ManagerRef, Template};
@@ -26,7 +26,7 @@ pub struct Call<R> {
     options: &'static CallOptions,
     returns: Returns<R>,
     /// Set from the grant on. Its drop releases the lock, and ends the call for a shield.
-    pub(super) owner: Option<LeaseOwner>,
+    pub(super) handle: Option<LeaseHandle>,
     phase: CallPhase<R>,
 }
 
@@ -80,7 +80,7 @@ impl<R> Call<R> {
         Self {
             options,
             returns,
-            owner: None,
+            handle: None,
             phase: CallPhase::NotStarted {
                 key: Template::new(),
                 manager: None,
@@ -190,7 +190,7 @@ impl<R> Call<R> {
             BodyEnd::Lost(reason) => self.lost(reason),
             BodyEnd::Finished | BodyEnd::Refused => None,
         };
-        let pending = self.owner.as_mut().and_then(LeaseOwner::release);
+        let pending = self.handle.as_mut().and_then(LeaseHandle::release);
         let awaited = release_to_await(pending, end);
         if let Some(error) = lost {
             *output = Poll::Ready((self.returns.refused)(error));
@@ -256,7 +256,7 @@ impl<R> Call<R> {
         if let CallPhase::Acquiring(acquiring) = &mut self.phase {
             let outcome = ready!(acquiring.as_mut().poll(context));
             self.phase = CallPhase::Running(LossWatch::New);
-            self.owner = Some(outcome?);
+            self.handle = Some(outcome?);
             // The lease may have expired before the task was polled again.
             return Poll::Ready(self.ensure_held());
         }
@@ -290,13 +290,13 @@ impl<R> Call<R> {
 
     /// Returns an error if the lease was lost.
     pub(crate) fn ensure_held(&self) -> Result<(), LockError> {
-        let lost = self.owner.as_ref().and_then(|owner| owner.inner().loss());
+        let lost = self.handle.as_ref().and_then(|handle| handle.inner().loss());
         lost.and_then(|reason| self.lost(reason)).map_or(Ok(()), Err)
     }
 
     /// The error for the lost lease of this call.
     fn lost(&self, reason: LostReason) -> Option<LockError> {
-        let key = self.owner.as_ref()?.inner().key().clone();
+        let key = self.handle.as_ref()?.inner().key().clone();
         Some(LockError::Lost { key, reason })
     }
 
@@ -315,12 +315,12 @@ impl<R> Call<R> {
         context: &mut Context<'_>,
         output: &mut Poll<R>,
     ) -> Poll<BodyEnd> {
-        let (Some(_), CallPhase::Running(watch)) = (&self.owner, &mut self.phase) else {
+        let (Some(_), CallPhase::Running(watch)) = (&self.handle, &mut self.phase) else {
             *output = Poll::Ready(self.refuse(no_key()));
             return Poll::Ready(BodyEnd::Refused);
         };
         let on_lost = self.options.on_lost;
-        let lost = ready!(run::poll(&mut self.owner, on_lost, watch, body, context, output));
+        let lost = ready!(run::poll(&mut self.handle, on_lost, watch, body, context, output));
         Poll::Ready(lost.map_or(BodyEnd::Finished, BodyEnd::Lost))
     }
 
@@ -329,9 +329,9 @@ impl<R> Call<R> {
         match end {
             BodyEnd::Finished => output.map(BodyOutcome::Finished),
             BodyEnd::Refused => output.map(BodyOutcome::Refused),
-            BodyEnd::Lost(reason) => Poll::Ready(match &self.owner {
-                Some(owner) => BodyOutcome::Lost {
-                    key: owner.inner().key().clone(),
+            BodyEnd::Lost(reason) => Poll::Ready(match &self.handle {
+                Some(handle) => BodyOutcome::Lost {
+                    key: handle.inner().key().clone(),
                     reason,
                 },
                 // Cannot happen: there is an owner while a body is polled.
@@ -363,7 +363,7 @@ impl<R> Call<R> {
         outcome: BodyOutcome<R>,
         output: impl FnOnce(BodyOutcome<R>) -> T,
     ) -> impl Future<Output = T> {
-        let pending = self.owner.as_mut().and_then(LeaseOwner::release);
+        let pending = self.handle.as_mut().and_then(LeaseHandle::release);
         let mut released =
             release_to_await(pending, outcome.without_output()).map(|pending| Box::pin(wait_released(pending)));
         let mut rest = Some((outcome, output));
@@ -502,7 +502,7 @@ mod tests {
     use super::*;
     use crate::backend::Released;
     use crate::macro_support::return_type::{returns, returns_or_skips};
-    use crate::scripted_backend::{Scripted, lease, ms};
+    use crate::scripted_backend::{MockBackend, lease, ms};
 
     static FAIL: CallOptions = CallOptions::fail();
     static SKIP: CallOptions = CallOptions::skip();
@@ -567,14 +567,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_call_waits_for_the_release_unless_the_lease_has_expired() {
         for (ttl, waited) in [(Duration::from_secs(60), 1_300), (ms(500), 493)] {
-            let (_, manager) = Scripted::default().releases([(ms(300), Ok(Released::Done))]).manager();
-            let owner = LeaseOwner::new(
+            let (_, manager) = MockBackend::default()
+                .releases([(ms(300), Ok(Released::Done))])
+                .manager();
+            let handle = LeaseHandle::new(
                 lease(&manager, &CallOptions::fail().ttl(ttl).never_renew()),
-                crate::scripted_backend::keeper(&manager),
+                crate::scripted_backend::active_leases(&manager),
             );
             let began = Instant::now();
             let body = tokio::time::sleep(ms(1_000));
-            let ran = crate::lease::run::run(owner, crate::options::OnLost::Abort, body).await;
+            let ran = crate::lease::run::run(handle, crate::options::OnLost::Abort, body).await;
             assert_eq!(began.elapsed(), ms(waited));
             let lost = ran.err().and_then(|error| error.lost_reason());
             assert_eq!(lost.is_some(), waited == 493);

@@ -12,7 +12,7 @@ use crate::cached_result::{Fingerprint, Function, ResultSpec};
 use crate::encoding::{self, EncodingError, Value};
 use crate::macro_support::call::{BodyOutcome, Call};
 use crate::macro_support::return_type::Fallible;
-use crate::manager::results::Remembers;
+use crate::manager::results::ResultCodec;
 
 /// A value that can be remembered. Every type with `Serialize` and `DeserializeOwned` implements this; the trait exists for its error
 /// message.
@@ -21,7 +21,7 @@ use crate::manager::results::Remembers;
     label = "`once` stores the result, so `{Self}` must be `serde::Serialize` and `serde::Deserialize`",
     note = "write `#[derive(serde::Serialize, serde::Deserialize)]` on `{Self}`, if it is your own type, and on those in it; or return `Result<(), E>`"
 )]
-pub trait Memorable: Sized {
+pub trait Cacheable: Sized {
     #[doc(hidden)]
     fn write(&self) -> Result<Box<RawValue>, EncodingError>;
     #[doc(hidden)]
@@ -31,7 +31,7 @@ pub trait Memorable: Sized {
 }
 
 #[diagnostic::do_not_recommend]
-impl<T: Serialize + DeserializeOwned> Memorable for T {
+impl<T: Serialize + DeserializeOwned> Cacheable for T {
     fn write(&self) -> Result<Box<RawValue>, EncodingError> {
         encoding::encode(self, Self::read_back)
     }
@@ -45,11 +45,11 @@ impl<T: Serialize + DeserializeOwned> Memorable for T {
     }
 }
 
-/// Makes the [`Remembers`] of a return type. `T` is a parameter of its own, so that a return type that does not fit is one compile
+/// Makes the [`ResultCodec`] of a return type. `T` is a parameter of its own, so that a return type that does not fit is one compile
 /// error.
 #[must_use]
-pub const fn remembers<R: Fallible<Value = T>, T: Memorable>() -> Remembers<R> {
-    Remembers {
+pub const fn result_codec<R: Fallible<Value = T>, T: Cacheable>() -> ResultCodec<R> {
+    ResultCodec {
         is_success: |output| output.value().is_some(),
         write: |output| output.value().ok_or("it is an error")?.write(),
         read: |text| T::read(text).map(R::success),
@@ -73,7 +73,7 @@ impl<R> Call<R> {
     /// As [`run`](Self::run), but returns the result of an earlier success, if there is one. The release stores a new success.
     pub async fn run_once<F: Future<Output = R>>(
         &mut self,
-        remembers: Remembers<R>,
+        result_codec: ResultCodec<R>,
         once: Once,
         body: Pin<&mut F>,
     ) -> BodyOutcome<R> {
@@ -90,9 +90,9 @@ impl<R> Call<R> {
             }),
             fingerprint: once.fingerprint,
             ttl: once.ttl,
-            read_back: remembers.read_back,
+            read_back: result_codec.read_back,
         };
-        let run = manager.run_once(key.clone(), &options, (spec, remembers), &mut self.owner, body);
+        let run = manager.run_once(key.clone(), &options, (spec, result_codec), &mut self.handle, body);
         match Box::pin(run).await {
             Ok(Ok(output)) => BodyOutcome::Finished(output),
             Ok(Err(reason)) => BodyOutcome::Lost { key, reason },

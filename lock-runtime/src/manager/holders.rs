@@ -10,7 +10,7 @@ use futures_util::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
 use tokio::task::unconstrained;
 use uuid::Uuid;
 
-use crate::backend::Failure;
+use crate::backend::BackendError;
 use crate::error::LockError;
 use crate::fence::Fence;
 use crate::holder::{HeldLock, Holder};
@@ -27,21 +27,21 @@ pub struct Holders {
 impl Holders {
     pub(super) fn new(manager: LockManager, prefix: String) -> Self {
         let pages = async move {
-            let shared = &manager.0.shared;
-            if shared.is_closed_to(Caller::InBody) {
+            let context = &manager.0.context;
+            if context.is_closed_to(Caller::InBody) {
                 return Err(LockError::ShutDown { key: None });
             }
             // The backend needs the background runtime.
             manager.0.background(&Key::from(&prefix))?;
-            let namespace = shared.namespace.clone();
-            let pages = shared.backend.list(&format!("{namespace}{prefix}"));
+            let namespace = context.namespace.clone();
+            let pages = context.backend.list(&format!("{namespace}{prefix}"));
             // Once for all pages: the manager may hold many leases.
             let fences = Arc::new(manager.own_fences());
             let holders = pages.map_ok(move |page| {
                 let (namespace, fences) = (namespace.clone(), Arc::clone(&fences));
                 stream::iter(page).map(move |held| Ok(holder(held, &namespace, &fences)))
             });
-            let failed = |Failure { reason, source, .. }| LockError::Unavailable {
+            let failed = |BackendError { reason, source, .. }| LockError::Unavailable {
                 key: None,
                 reason,
                 source,

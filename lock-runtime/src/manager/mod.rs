@@ -20,20 +20,20 @@ use uuid::Uuid;
 
 use crate::acquire::{Acquirer, PendingAcquire};
 use crate::backend::memory::MemoryBackend;
-use crate::backend::{Backend, BoxFuture, Failure};
+use crate::backend::{Backend, BackendError, BoxFuture};
 use crate::background::clock::{Clock, ClockSource};
 use crate::background::runtime::BackgroundRuntime;
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
 use crate::holder::Holder;
 use crate::key::{Key, Keys};
-use crate::lease::lease_owner::LeaseOwner;
+use crate::lease::lease_owner::LeaseHandle;
 use crate::lease::reentrancy::{self, SurroundingLease};
 use crate::manager::holders::Holders;
 use crate::metrics::{AcquireMetrics, HoldEnd};
 use crate::mutex::Mutex;
 use crate::options::{CallOptions, Caller, DEFAULT_TTL};
-use crate::shared::{Shared, default_owner};
+use crate::shared::{ManagerContext, default_owner};
 use crate::shield::scope;
 use crate::telemetry;
 
@@ -59,7 +59,7 @@ pub struct LockManager(pub(crate) Arc<ManagerInner>);
 // Each call changes the reference count, which must not share a cache line with fields that other threads read.
 #[repr(align(64))]
 pub(crate) struct ManagerInner {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) context: Arc<ManagerContext>,
     clock_source: ClockSource,
     /// On a thread of its own, which the first call that needs it starts.
     background: OnceLock<Acquirer>,
@@ -79,8 +79,8 @@ impl LockManager {
     #[must_use]
     pub fn in_memory() -> Self {
         let backend = Arc::new(MemoryBackend::private());
-        let shared = Shared::new(backend, "lock:".to_owned(), default_owner(), DEFAULT_TTL, None, false);
-        Self(Arc::new(ManagerInner::new(shared, ClockSource::PausedOrReal)))
+        let context = ManagerContext::new(backend, "lock:".to_owned(), default_owner(), DEFAULT_TTL, None, false);
+        Self(Arc::new(ManagerInner::new(context, ClockSource::PausedOrReal)))
     }
 
     /// Makes this the process-wide manager. Annotated functions without the option `manager` use it.
@@ -142,7 +142,9 @@ impl LockManager {
     /// The fence of the lease with this token, if this manager holds it.
     fn own_fence(&self, token: Uuid) -> Option<Fence> {
         let acquirers = self.0.acquirers().into_iter();
-        acquirers.filter_map(|acquirer| acquirer.keeper.fence_of(token)).next()
+        acquirers
+            .filter_map(|acquirer| acquirer.active_leases.fence_of(token))
+            .next()
     }
 
     /// The fences of the leases that this manager holds, by their tokens.
@@ -151,7 +153,7 @@ impl LockManager {
             .0
             .acquirers()
             .into_iter()
-            .flat_map(|acquirer| acquirer.keeper.leases());
+            .flat_map(|acquirer| acquirer.active_leases.all());
         leases.map(|lease| (lease.claim.value.token, lease.fence())).collect()
     }
 
@@ -169,15 +171,15 @@ impl LockManager {
 
     /// As [`force_release`](Self::force_release). `only`: the token of the holder that may lose the lock.
     pub(crate) async fn force_release_from(&self, key: Key, only: Option<String>) -> Result<bool, LockError> {
-        let (keeper, by) = (
-            self.0.acquirer(&key)?.into_owned().keeper,
-            Arc::clone(&self.0.shared.owner),
+        let (active_leases, by) = (
+            self.0.acquirer(&key)?.into_owned().active_leases,
+            Arc::clone(&self.0.context.owner),
         );
         self.request(key, |backend, name| async move {
             let released = backend
                 .force_release(&name, &by, only.as_deref(), INSPECT_TIMEOUT)
                 .await;
-            keeper.check(&name);
+            active_leases.check(&name);
             released
         })
         .await
@@ -186,13 +188,13 @@ impl LockManager {
     /// A manager for another namespace, over the same connections. Only for requests of operators. `None`: the backend has none.
     #[cfg(feature = "cli-core")]
     pub(crate) fn in_namespace(&self, namespace: &str) -> Result<Option<Self>, LockError> {
-        let own = &self.0.shared;
+        let own = &self.0.context;
         let Some(all) = own.backend.all_namespaces() else {
             return Ok(None);
         };
         let background = self.0.background(&Key::empty())?;
         let (owner, backend) = (own.owner.to_string(), all.in_namespace(namespace));
-        let shared = Shared::new(
+        let context = ManagerContext::new(
             backend,
             namespace.to_owned(),
             owner,
@@ -200,10 +202,10 @@ impl LockManager {
             own.default_wait,
             own.redact_keys,
         );
-        let inner = ManagerInner::new(shared, ClockSource::Real);
+        let inner = ManagerInner::new(context, ClockSource::Real);
         inner
             .background
-            .get_or_init(|| Acquirer::new(Arc::clone(&inner.shared), background));
+            .get_or_init(|| Acquirer::new(Arc::clone(&inner.context), background));
         Ok(Some(Self(Arc::new(inner))))
     }
 
@@ -246,21 +248,21 @@ impl LockManager {
         options: &CallOptions,
         delay: Duration,
         result: Option<impl Future<Output = E> + Send + 'static>,
-    ) -> BoxFuture<'static, Result<LeaseOwner, E>> {
-        let shared = &self.0.shared;
+    ) -> BoxFuture<'static, Result<LeaseHandle, E>> {
+        let context = &self.0.context;
         let checked = keys
-            .try_change(|key| shared.add_namespace(key))
-            .and_then(|()| shared.resolve_options(options, keys.first()));
+            .try_change(|key| context.add_namespace(key))
+            .and_then(|()| context.resolve_options(options, keys.first()));
         let mut resolved = match checked {
             Ok(resolved) => resolved,
             Err(error) => return Box::pin(ready(Err(error.into()))),
         };
-        let (held, caller) = reentrancy::find_held(shared, &keys, resolved.mode);
+        let (held, caller) = reentrancy::find_held(context, &keys, resolved.mode);
         if let Some(held) = held {
             let key = keys.first().clone();
             let joined = match held {
-                SurroundingLease::Covers(owner) if options.reentrant => match owner.inner().loss() {
-                    None => Ok(owner),
+                SurroundingLease::Covers(handle) if options.reentrant => match handle.inner().loss() {
+                    None => Ok(handle),
                     Some(reason) => Err(LockError::Lost { key, reason }),
                 },
                 SurroundingLease::Covers(_) => Err(LockError::Reentered { key, wants_more: false }),
@@ -279,7 +281,7 @@ impl LockManager {
                 tokio::task::yield_now().await;
             }
             let acquirer = manager.acquirer(keys.first())?;
-            let metrics = AcquireMetrics::start(lock, on_conflict, acquirer.keeper.background.clock.reader());
+            let metrics = AcquireMetrics::start(lock, on_conflict, acquirer.active_leases.background.clock.reader());
             let outcome = tokio::select! {
                 biased;
                 Some(reason) = OptionFuture::from(result) => {
@@ -288,10 +290,14 @@ impl LockManager {
                 }
                 outcome = acquirer.acquire(&keys, &resolved) => outcome,
             };
-            metrics.finish(outcome.as_ref().map(|owner| owner.inner().granted_at().since_origin()));
+            metrics.finish(
+                outcome
+                    .as_ref()
+                    .map(|handle| handle.inner().granted_at().since_origin()),
+            );
             match &outcome {
-                Ok(owner) => owner.inner().enter_shield(),
-                Err(error) => telemetry::conflict(error, manager.shared.redact_keys),
+                Ok(handle) => handle.inner().enter_shield(),
+                Err(error) => telemetry::conflict(error, manager.context.redact_keys),
             }
             Ok(outcome?)
         }))
@@ -303,16 +309,16 @@ impl LockManager {
         request: impl FnOnce(Arc<dyn Backend>, String) -> F,
     ) -> Result<T, LockError>
     where
-        F: Future<Output = Result<T, Failure>>,
+        F: Future<Output = Result<T, BackendError>>,
     {
-        let shared = &self.0.shared;
-        shared.add_namespace(&mut key)?;
-        if shared.is_closed_to(Caller::InBody) {
+        let context = &self.0.context;
+        context.add_namespace(&mut key)?;
+        if context.is_closed_to(Caller::InBody) {
             return Err(LockError::ShutDown { key: Some(key) });
         }
         // The backend works on every executor, but it needs the background runtime.
         self.0.acquirer(&key)?;
-        let reply = unconstrained(request(Arc::clone(&shared.backend), key.name().to_owned())).await;
+        let reply = unconstrained(request(Arc::clone(&context.backend), key.name().to_owned())).await;
         reply.map_err(|failure| failure.into_lock_error(&key))
     }
 }
@@ -326,18 +332,18 @@ impl AsRef<LockManager> for LockManager {
 impl fmt::Debug for LockManager {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LockManager")
-            .field("namespace", &self.0.shared.namespace)
-            .field("owner", &self.0.shared.owner)
+            .field("namespace", &self.0.context.namespace)
+            .field("owner", &self.0.context.owner)
             .finish_non_exhaustive()
     }
 }
 
 impl ManagerInner {
-    pub(crate) fn new(shared: Shared, clock_source: ClockSource) -> Self {
+    pub(crate) fn new(context: ManagerContext, clock_source: ClockSource) -> Self {
         #[cfg(feature = "metrics")]
         crate::metrics::describe();
         Self {
-            shared: Arc::new(shared),
+            context: Arc::new(context),
             clock_source,
             background: OnceLock::new(),
             on_caller_runtimes: Mutex::default(),
@@ -346,7 +352,7 @@ impl ManagerInner {
 
     /// Returns the runtime for requests that go on without their caller.
     pub(crate) fn background(&self, key: &Key) -> Result<Arc<BackgroundRuntime>, LockError> {
-        Ok(self.acquirer(key)?.keeper.background.clone())
+        Ok(self.acquirer(key)?.active_leases.background.clone())
     }
 
     /// Returns the acquirer for the caller's clock, and starts the background thread if there is none. `key` is only for the
@@ -361,7 +367,7 @@ impl ManagerInner {
             let mut acquirers = self.on_caller_runtimes.lock();
             let new = |handle| {
                 let background = BackgroundRuntime::on_caller_runtime(handle);
-                Acquirer::new(Arc::clone(&self.shared), Arc::new(background))
+                Acquirer::new(Arc::clone(&self.context), Arc::new(background))
             };
             return Ok(Cow::Owned(
                 acquirers.entry(handle.id()).or_insert_with(|| new(handle)).clone(),
@@ -376,7 +382,7 @@ impl ManagerInner {
             source: Some(error.into()),
         })?;
         // Two callers may come here at once. The thread of the second one ends with its runtime.
-        let new = || Acquirer::new(Arc::clone(&self.shared), Arc::new(background));
+        let new = || Acquirer::new(Arc::clone(&self.context), Arc::new(background));
         Ok(Cow::Borrowed(self.background.get_or_init(new)))
     }
 
@@ -404,15 +410,15 @@ const LAST_DELETION_AFTER: Duration = Duration::from_millis(1_500);
 pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
     // Running bodies may need further locks to finish.
     close_to(manager, Caller::Outside);
-    let shared = &manager.shared;
-    for tracker in [&shared.pending_acquires, &shared.releases] {
+    let context = &manager.context;
+    for tracker in [&context.pending_acquires, &context.releases] {
         tracker.close();
     }
     let work = wait_and_release(Arc::clone(manager), grace);
     match manager.background.get() {
         // On the background runtime: the caller's clock may be paused, and would skip all waiting.
         Some(acquirer) => {
-            if let Err(error) = acquirer.keeper.background.spawn(work).await {
+            if let Err(error) = acquirer.active_leases.background.spawn(work).await {
                 // Another shutdown has stopped the thread, and so has done everything.
                 tracing::debug!(%error, "the shutdown was finished by another one");
             }
@@ -421,56 +427,56 @@ pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
         None if manager.acquirers().is_empty() => {}
         None => work.await,
     }
-    shared.backend.close();
+    context.backend.close();
     for acquirer in manager.acquirers() {
-        acquirer.keeper.stop();
+        acquirer.active_leases.stop();
     }
 }
 
 /// Refuses these callers from now on, also those that wait already.
 pub(crate) fn close_to(manager: &ManagerInner, caller: Caller) {
-    let shared = &manager.shared;
+    let context = &manager.context;
     // The state comes before the notifications, so that a woken task sees it.
     let (leases, notified) = match caller {
-        Caller::Outside => (&shared.held_leases, &shared.shutdown_started),
-        Caller::InBody => (&shared.unreleased_leases, &shared.grace_over),
+        Caller::Outside => (&context.held_leases, &context.shutdown_started),
+        Caller::InBody => (&context.unreleased_leases, &context.grace_over),
     };
     leases.close();
     notified.cancel();
     for acquirer in manager.acquirers() {
-        acquirer.waiters.shut_down(shared);
+        acquirer.waiters.shut_down(context);
     }
 }
 
 async fn wait_and_release(manager: Arc<ManagerInner>, grace: Duration) {
-    let shared = &manager.shared;
+    let context = &manager.context;
     let waited = timeout(grace, async {
         // A granted acquire is a lease when it has finished.
-        shared.pending_acquires.wait().await;
-        shared.held_leases.wait().await;
+        context.pending_acquires.wait().await;
+        context.held_leases.wait().await;
     });
     // After a timeout the remaining leases are lost, and then released.
     let _ = waited.await;
     close_to(&manager, Caller::InBody);
     mark_all_lost(&manager);
-    let _ = timeout(BODY_DROP_TIMEOUT, shared.unreleased_leases.wait()).await;
+    let _ = timeout(BODY_DROP_TIMEOUT, context.unreleased_leases.wait()).await;
     // Also leases that were granted meanwhile.
     mark_all_lost(&manager);
     for acquirer in manager.acquirers() {
-        for lease in acquirer.keeper.leases() {
-            drop(acquirer.keeper.release(&lease, HoldEnd::Cancelled));
+        for lease in acquirer.active_leases.all() {
+            drop(acquirer.active_leases.release(&lease, HoldEnd::Cancelled));
         }
     }
     let began = Instant::now();
     let mut releases = pin!(async {
-        shared.releases.wait().await;
-        shared.backend.finish_pending(&shared.last_deletion).await;
+        context.releases.wait().await;
+        context.backend.finish_pending(&context.last_deletion).await;
     });
     if timeout_at(began + LAST_DELETION_AFTER, releases.as_mut())
         .await
         .is_err()
     {
-        shared.last_deletion.cancel();
+        context.last_deletion.cancel();
         // A lock that is not released now is free when its ttl is over.
         let _ = timeout_at(began + RELEASE_TIMEOUT, releases).await;
     }
@@ -478,7 +484,7 @@ async fn wait_and_release(manager: Arc<ManagerInner>, grace: Duration) {
 
 fn mark_all_lost(manager: &ManagerInner) {
     for acquirer in manager.acquirers() {
-        for lease in acquirer.keeper.leases() {
+        for lease in acquirer.active_leases.all() {
             lease.mark_lost(LostReason::Shutdown);
         }
     }

@@ -11,24 +11,24 @@ use tokio::task::unconstrained;
 
 use crate::acquire::limits::Permit;
 use crate::backend::retry::retry;
-use crate::backend::{Backend, Capability, Failure, REPLY_TIMEOUT};
+use crate::backend::{Backend, BackendError, Capability, REPLY_TIMEOUT};
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 use crate::cached_result::{PendingResult, ResultSpec};
 use crate::encoding::{EncodingError, ReadBack};
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
-use crate::lease::lease_owner::LeaseOwner;
+use crate::lease::lease_owner::LeaseHandle;
 use crate::lease::run::{run_while_held, wait_released};
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
 use crate::metrics::LockMetrics;
 use crate::options::{CallOptions, Caller, MAX_DURATION, WaitLimits};
 
 /// The time that a call waits for its first read of the result before it asks for the lock, too.
-const FIRST_LOOK_TIMEOUT: Duration = Duration::from_millis(200);
+const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How to store and read the output `R` of a body. The expansion makes it at the return type, so that a type that does not fit is
 /// one compile error there.
-pub struct Remembers<R> {
+pub struct ResultCodec<R> {
     pub(crate) is_success: fn(&R) -> bool,
     /// Encodes the value of a success.
     pub(crate) write: fn(&R) -> Result<Box<RawValue>, EncodingError>,
@@ -39,7 +39,7 @@ pub struct Remembers<R> {
 /// What a call with `once` does next.
 enum Found {
     /// It holds the lock, and no result is remembered: it runs.
-    Lock(LeaseOwner),
+    Lock(LeaseHandle),
     /// It returns the value of this record.
     Record(String),
 }
@@ -65,7 +65,7 @@ impl LockManager {
     /// As for [`inspect`](Self::inspect), and [`LockError::Unsupported`] on independent servers (redlock).
     pub async fn forget(&self, key: impl Into<Key>) -> Result<bool, LockError> {
         let key = key.into();
-        self.0.shared.require(Capability::Results, &key)?;
+        self.0.context.require(Capability::Results, &key)?;
         self.request(key, |backend, name| async move {
             backend.forget(&name, INSPECT_TIMEOUT).await
         })
@@ -73,11 +73,15 @@ impl LockManager {
     }
 
     /// Returns the remembered result after a conflict, or why it cannot be read.
-    async fn recall(&self, key: &Key, timeout: Duration) -> Result<Result<Option<String>, Failure>, LockError> {
-        let recall = |backend: Arc<dyn Backend>, name: String| async move {
-            Ok(backend.recall_after_acquire(&name, timeout).await)
+    async fn load_result(
+        &self,
+        key: &Key,
+        timeout: Duration,
+    ) -> Result<Result<Option<String>, BackendError>, LockError> {
+        let load_result = |backend: Arc<dyn Backend>, name: String| async move {
+            Ok(backend.load_after_acquire(&name, timeout).await)
         };
-        self.request(key.clone(), recall).await
+        self.request(key.clone(), load_result).await
     }
 
     /// Returns the result of an earlier success, or runs `body` under the lock. The inner error says that the lease was lost.
@@ -87,30 +91,30 @@ impl LockManager {
         &self,
         key: Key,
         options: &CallOptions,
-        (spec, remembers): (ResultSpec, Remembers<R>),
-        owner: &mut Option<LeaseOwner>,
+        (spec, result_codec): (ResultSpec, ResultCodec<R>),
+        handle: &mut Option<LeaseHandle>,
         body: Pin<&mut F>,
     ) -> Result<Result<R, LostReason>, LockError> {
         check_once(&key, spec.ttl)?;
-        self.0.shared.require(Capability::Results, &key)?;
+        self.0.context.require(Capability::Results, &key)?;
         let background = self.0.background(&key)?;
         let started = background.clock.now();
         let lease = match self.find_or_acquire(&key, options, &background).await? {
-            Found::Lock(granted) => owner.insert(granted).lease().clone(),
+            Found::Lock(granted) => handle.insert(granted).lease().clone(),
             Found::Record(record) => {
                 LockMetrics::new(options.site).not_acquired("remembered", background.clock.now().since(started));
-                return spec.read(&key, &record, remembers.read).map(Ok);
+                return spec.read(&key, &record, result_codec.read).map(Ok);
             }
         };
         let pending = lease.inner().result.get_or_init(|| Box::new(PendingResult::new(spec)));
-        let outcome = run_while_held(owner, options.on_lost, body).await;
+        let outcome = run_while_held(handle, options.on_lost, body).await;
         // No await from here on, so no drop comes between the body's `Ok` and its record.
         if let Ok(output) = &outcome
-            && (remembers.is_success)(output)
+            && (result_codec.is_success)(output)
         {
             // The success counts also if the user's `Serialize` panics.
             pending.set(Err("its `Serialize` or `Deserialize` panicked"));
-            let value = (remembers.write)(output).map_err(|error| error.to_string());
+            let value = (result_codec.write)(output).map_err(|error| error.to_string());
             pending.set(value.as_deref().map_err(String::as_str));
             if let Err(reason) = value {
                 lease.inner().telemetry.value_not_stored(&key, &reason);
@@ -122,7 +126,7 @@ impl LockManager {
     /// Returns a permit for the first read of a result, and how long the call has waited for it.
     async fn permit_to_read(&self, key: &Key, wait: WaitLimits) -> Result<(Option<Permit>, Duration), LockError> {
         // The limit counts locks, not calls, so that a crowd delays no other key.
-        if self.0.shared.result_waiters.has_subscribers(key.name()) {
+        if self.0.context.result_waiters.has_subscribers(key.name()) {
             return Ok((None, Duration::ZERO));
         }
         let acquirer = self.0.acquirer(key)?;
@@ -130,7 +134,7 @@ impl LockManager {
         if let Some(permit) = limit.try_pass() {
             return Ok((Some(permit), Duration::ZERO));
         }
-        let clock = acquirer.keeper.background.clock;
+        let clock = acquirer.active_leases.background.clock;
         let started = clock.now();
         let permit = Box::pin(unconstrained(acquirer.pass_limit(
             Arc::clone(limit),
@@ -148,24 +152,24 @@ impl LockManager {
         options: &CallOptions,
         background: &Arc<BackgroundRuntime>,
     ) -> Result<Found, LockError> {
-        let wait = self.0.shared.resolve_options(options, key)?.wait;
-        let (shared, mut named) = (&self.0.shared, key.clone());
-        shared.add_namespace(&mut named)?;
+        let wait = self.0.context.resolve_options(options, key)?.wait;
+        let (context, mut named) = (&self.0.context, key.clone());
+        context.add_namespace(&mut named)?;
         let (permit, mut delay) = self.permit_to_read(&named, wait).await?;
-        let waiter = shared.result_waiters.subscribe(named.name());
-        if shared.is_closed_to(Caller::InBody) {
+        let waiter = context.result_waiters.subscribe(named.name());
+        if context.is_closed_to(Caller::InBody) {
             return Err(LockError::ShutDown { key: Some(key.clone()) });
         }
-        let (backend, name) = (Arc::clone(&shared.backend), named.name().to_owned());
-        let mut first_look = Box::pin(unconstrained(async move {
+        let (backend, name) = (Arc::clone(&context.backend), named.name().to_owned());
+        let mut first_read = Box::pin(unconstrained(async move {
             let _permit = permit;
-            backend.recall(&name, REPLY_TIMEOUT).await.ok().flatten()
+            backend.load_result(&name, REPLY_TIMEOUT).await.ok().flatten()
         }));
-        let patience = Deadline::after(background, background.latency.at_least(FIRST_LOOK_TIMEOUT));
-        let mut slow_look = match patience.limit(&mut first_look).await {
+        let patience = Deadline::after(background, background.latency.at_least(FIRST_READ_TIMEOUT));
+        let mut slow_read = match patience.limit(&mut first_read).await {
             Ok(Some(record)) => return Ok(Found::Record(record)),
             Ok(None) => None,
-            Err(_) => Some(first_look),
+            Err(_) => Some(first_read),
         };
         let deadline = Deadline::after(
             background,
@@ -175,26 +179,26 @@ impl LockManager {
             deadline
                 .left()
                 .min(INSPECT_TIMEOUT)
-                .max(background.latency.at_least(FIRST_LOOK_TIMEOUT))
+                .max(background.latency.at_least(FIRST_READ_TIMEOUT))
         };
         let mut options = *options;
         loop {
-            let (slow_look, announced) = (OptionFuture::from(slow_look.take()), waiter.record());
+            let (slow_read, announced) = (OptionFuture::from(slow_read.take()), waiter.record());
             let found = async move {
                 // Both branches are cancel safe.
                 tokio::select! {
                     biased;
-                    Some(Some(record)) = slow_look => NotAcquired::Record(record),
+                    Some(Some(record)) = slow_read => NotAcquired::Record(record),
                     record = announced => NotAcquired::Record(record),
                 }
             };
             let acquire = self.acquire_unless(key.clone().into(), &options, std::mem::take(&mut delay), Some(found));
-            let mut owner = match acquire.await {
-                Ok(owner) => owner,
+            let mut handle = match acquire.await {
+                Ok(handle) => handle,
                 Err(NotAcquired::Record(record)) => return Ok(Found::Record(record)),
                 Err(NotAcquired::Error(error)) if error.is_conflict() => {
                     // The holder may have succeeded a moment ago.
-                    let record = self.recall(key, timeout()).await?;
+                    let record = self.load_result(key, timeout()).await?;
                     return record.ok().flatten().map(Found::Record).ok_or(error);
                 }
                 Err(NotAcquired::Error(error)) => return Err(error),
@@ -203,17 +207,17 @@ impl LockManager {
             // skipped their calls because this one holds it.
             let (look, read) = (
                 Deadline::after(background, timeout()),
-                shared.result_waiters.begin_read(),
+                context.result_waiters.begin_read(),
             );
-            let record = retry(&look, || shared.backend.recall_after_acquire(named.name(), look.left())).await;
-            let lost = owner.inner().loss();
+            let record = retry(&look, || context.backend.load_after_acquire(named.name(), look.left())).await;
+            let lost = handle.inner().loss();
             if matches!(record, Ok(None)) && lost.is_none() {
-                return Ok(Found::Lock(owner));
+                return Ok(Found::Lock(handle));
             }
             if let Ok(Some(record)) = &record {
-                shared.result_waiters.publish(named.name(), read, record);
+                context.result_waiters.publish(named.name(), read, record);
             }
-            if let Some(pending) = owner.release() {
+            if let Some(pending) = handle.release() {
                 wait_released(pending).await;
             }
             let left = deadline.left();
@@ -228,18 +232,18 @@ impl LockManager {
                 Ok(None) | Err(_) => {}
             }
             if wait.holder.is_some() {
-                options = options.wait(left.max(FIRST_LOOK_TIMEOUT));
+                options = options.wait(left.max(FIRST_READ_TIMEOUT));
             }
         }
     }
 }
 
-fn check_once(key: &Key, remember_for: Duration) -> Result<(), LockError> {
-    if remember_for.is_zero() || remember_for > MAX_DURATION {
+fn check_once(key: &Key, result_ttl: Duration) -> Result<(), LockError> {
+    if result_ttl.is_zero() || result_ttl > MAX_DURATION {
         return Err(LockError::InvalidOption {
             key: Some(key.clone()),
             option: "once",
-            reason: format!("{remember_for:?} is out of bounds; write more than zero and at most 100 years"),
+            reason: format!("{result_ttl:?} is out of bounds; write more than zero and at most 100 years"),
         });
     }
     Ok(())

@@ -202,7 +202,7 @@ impl Queue {
     /// Tells the workers what an operator has changed, for their logs. Without a reply nothing is lost but that.
     #[cfg(feature = "cli-core")]
     pub(crate) async fn announce(&self, change: &str) -> Result<(), LockError> {
-        let change = format!("{}: {change}", self.manager.0.shared.owner);
+        let change = format!("{}: {change}", self.manager.0.context.owner);
         self.request(move |store, timeout| {
             let change = change.clone();
             Box::pin(async move { store.announce(change, timeout).await })

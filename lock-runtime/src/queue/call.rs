@@ -169,10 +169,10 @@ impl<R> Call<R> {
     fn prepare(&mut self, arguments: Arguments) -> Result<PreparedJob, LockError> {
         self.check_delay()?;
         let (mut key, manager) = self.inner.take_key()?;
-        manager.0.shared.add_namespace(&mut key)?;
+        manager.0.context.add_namespace(&mut key)?;
         manager
             .0
-            .shared
+            .context
             .require(crate::backend::Capability::Transactions, &key)?;
         let job = enqueue::new_job(&manager, &key, self.function, self.delay, arguments)?;
         Ok(PreparedJob::of_job(key.namespace(), &job))

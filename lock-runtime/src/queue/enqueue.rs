@@ -29,13 +29,13 @@ pub(super) async fn key_with_unfinished_jobs(
     mut key: Key,
     options: &CallOptions,
 ) -> Result<Option<Key>, LockError> {
-    let shared = &manager.0.shared;
-    shared.add_namespace(&mut key)?;
-    let resolved = shared.resolve_options(options, &key)?;
+    let context = &manager.0.context;
+    context.add_namespace(&mut key)?;
+    let resolved = context.resolve_options(options, &key)?;
     let client = JobStoreClient::new(manager, Some(&key))?;
-    let (surrounding, caller) = find_held(shared, &key.clone().into(), resolved.mode);
+    let (surrounding, caller) = find_held(context, &key.clone().into(), resolved.mode);
     // The acquire joins the surrounding lease, which may be that of one of these jobs, or it refuses the call.
-    if surrounding.is_some() || shared.is_closed_to(caller) {
+    if surrounding.is_some() || context.is_closed_to(caller) {
         return Ok(None);
     }
     let (clock, group) = (client.background().clock, Arc::<str>::from(key.as_str()));
@@ -102,7 +102,7 @@ pub(super) async fn enqueue(
         .map_or_else(|failure| failure.applied == Applied::No, |_| true);
     match reply {
         Ok(EnqueueReply::Stored) => {
-            telemetry::stored(&key, manager.0.shared.redact_keys, function.path, ticket);
+            telemetry::stored(&key, manager.0.context.redact_keys, function.path, ticket);
             Ok(ticket)
         }
         Ok(EnqueueReply::Full(stored)) => Err(LockError::QueueFull { key, stored }),
@@ -122,7 +122,7 @@ pub(super) fn new_job(
         max_payload_bytes: longest_payload,
         max_calls: longest_queue,
         propagation,
-    } = &manager.0.shared.queue;
+    } = &manager.0.context.queue;
     let arguments = match arguments.0 {
         Ok(arguments) => Stored(arguments),
         Err(Unstorable { name, error }) => {

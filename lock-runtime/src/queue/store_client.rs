@@ -8,14 +8,14 @@ use tokio::task::unconstrained;
 use tokio_util::task::TaskTracker;
 
 use crate::backend::job_store::JobStore;
-use crate::backend::{Applied, Backend, BoxFuture, Capability, Failure, FailureKind, REPLY_TIMEOUT};
+use crate::backend::{Applied, Backend, BackendError, BackendErrorKind, BoxFuture, Capability, REPLY_TIMEOUT};
 use crate::background::backoff::doubling_delays;
 use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
 use crate::error::LockError;
 use crate::key::Key;
 use crate::manager::LockManager;
-use crate::shared::Shared;
+use crate::shared::ManagerContext;
 use crate::telemetry::Telemetry;
 
 /// For how long a request is repeated. `None`: without a limit.
@@ -36,7 +36,7 @@ impl RetryLimits {
 /// The client of a manager's job store.
 #[derive(Clone)]
 pub(super) struct JobStoreClient {
-    shared: Arc<Shared>,
+    context: Arc<ManagerContext>,
     background: Arc<BackgroundRuntime>,
     store: Arc<dyn JobStore>,
 }
@@ -46,19 +46,19 @@ impl JobStoreClient {
     ///
     /// [`LockError::Unsupported`] when the manager's backend stores no calls.
     pub(super) fn new(manager: &LockManager, key: Option<&Key>) -> Result<Self, LockError> {
-        let shared = Arc::clone(&manager.0.shared);
-        let Some(store) = shared.jobs() else {
+        let context = Arc::clone(&manager.0.context);
+        let Some(store) = context.jobs() else {
             return Err(Capability::Jobs.unsupported(key));
         };
         Ok(Self {
             background: manager.0.background(key.unwrap_or(&Key::from("")))?,
-            shared,
+            context,
             store,
         })
     }
 
-    pub(super) fn shared(&self) -> &Arc<Shared> {
-        &self.shared
+    pub(super) fn context(&self) -> &Arc<ManagerContext> {
+        &self.context
     }
 
     pub(super) fn background(&self) -> &Arc<BackgroundRuntime> {
@@ -70,20 +70,20 @@ impl JobStoreClient {
     }
 
     pub(super) fn backend(&self) -> &Arc<dyn Backend> {
-        &self.shared.backend
+        &self.context.backend
     }
 
     /// Logs the beginning of an outage. For requests of a worker, which are repeated.
-    pub(super) fn record_failure(&self, failure: &Failure) {
+    pub(super) fn record_failure(&self, failure: &BackendError) {
         let now = self.background.clock.now();
-        self.shared
+        self.context
             .backend_failed(now, &Telemetry::DISABLED, None, &failure.reason);
     }
 
     /// Logs the end of an outage.
     pub(super) fn record_reply(&self) {
-        self.shared
-            .backend_answered(self.background.clock.now(), &Telemetry::DISABLED);
+        self.context
+            .backend_replied(self.background.clock.now(), &Telemetry::DISABLED);
     }
 
     /// Sends `request` until there is a reply, a permanent failure, or a timeout. The request must be idempotent.
@@ -94,7 +94,7 @@ impl JobStoreClient {
         limits: RetryLimits,
         request: Q,
         read: impl FnOnce(T) -> R + Send + 'static,
-    ) -> Result<R, Failure>
+    ) -> Result<R, BackendError>
     where
         T: Send + 'static,
         R: Send + 'static,
@@ -105,8 +105,8 @@ impl JobStoreClient {
         unconstrained(self.background.spawn(retrying))
             .await
             .unwrap_or_else(|error| {
-                Err(Failure {
-                    kind: FailureKind::Permanent,
+                Err(BackendError {
+                    kind: BackendErrorKind::Permanent,
                     applied: Applied::Unknown,
                     reason: "the request was interrupted, because its runtime has ended or its code panicked"
                         .to_owned(),
@@ -121,14 +121,14 @@ impl JobStoreClient {
         tracker: &TaskTracker,
         limits: RetryLimits,
         request: Q,
-        read: impl FnOnce(Result<T, Failure>) + Send + 'static,
+        read: impl FnOnce(Result<T, BackendError>) + Send + 'static,
     ) where
         T: Send + 'static,
         Q: StoreRequest<T>,
     {
         let retrying = self.retry_request(limits, request, |reply| reply);
         // A shutdown waits for this token.
-        let unfinished = self.shared.releases.token();
+        let unfinished = self.context.releases.token();
         let retrying = async move {
             read(retrying.await);
             drop(unfinished);
@@ -141,7 +141,7 @@ impl JobStoreClient {
         limits: RetryLimits,
         request: Q,
         read: F,
-    ) -> impl Future<Output = Result<R, Failure>> + Send + use<T, R, Q, F>
+    ) -> impl Future<Output = Result<R, BackendError>> + Send + use<T, R, Q, F>
     where
         T: Send + 'static,
         Q: StoreRequest<T>,
@@ -158,7 +158,7 @@ impl JobStoreClient {
                     Err(failure) => failure,
                 };
                 let next = clock.now().plus(delays.next().unwrap_or(REPLY_TIMEOUT));
-                if failure.kind != FailureKind::Transient || next >= deadline {
+                if failure.kind != BackendErrorKind::Transient || next >= deadline {
                     return Err(failure);
                 }
                 clock.sleep_until(next).await;
@@ -167,20 +167,20 @@ impl JobStoreClient {
     }
 
     /// Converts the failure of a request into the error for the user.
-    pub(super) fn error(&self, key: Option<Key>, failure: Failure) -> LockError {
-        if self.shared.shutdown_started.is_cancelled() {
+    pub(super) fn error(&self, key: Option<Key>, failure: BackendError) -> LockError {
+        if self.context.shutdown_started.is_cancelled() {
             return LockError::ShutDown { key };
         }
         let reason = match failure.kind {
-            FailureKind::WrongType => format!(
+            BackendErrorKind::WrongType => format!(
                 "a key of the queue, `{}:…`, holds a value of another type; it was left alone",
                 self.store.channel()
             ),
-            FailureKind::Transient
-            | FailureKind::Releasing
-            | FailureKind::Split
-            | FailureKind::Unconfirmed
-            | FailureKind::Permanent => failure.reason,
+            BackendErrorKind::Transient
+            | BackendErrorKind::Releasing
+            | BackendErrorKind::Split
+            | BackendErrorKind::Unconfirmed
+            | BackendErrorKind::Permanent => failure.reason,
         };
         LockError::Unavailable {
             key,
@@ -192,11 +192,11 @@ impl JobStoreClient {
 
 /// A name for closures that call a method of the store with a timeout.
 pub(super) trait StoreRequest<T>:
-    for<'a> Fn(&'a dyn JobStore, Duration) -> BoxFuture<'a, Result<T, Failure>> + Send + Sync + 'static
+    for<'a> Fn(&'a dyn JobStore, Duration) -> BoxFuture<'a, Result<T, BackendError>> + Send + Sync + 'static
 {
 }
 
 impl<T, Q> StoreRequest<T> for Q where
-    Q: for<'a> Fn(&'a dyn JobStore, Duration) -> BoxFuture<'a, Result<T, Failure>> + Send + Sync + 'static
+    Q: for<'a> Fn(&'a dyn JobStore, Duration) -> BoxFuture<'a, Result<T, BackendError>> + Send + Sync + 'static
 {
 }

@@ -23,14 +23,14 @@ pub(super) fn run_span(manager: &LockManager, payload: &Payload, job: &LeasedJob
     let key = Key::from(job.group.as_str());
     let span = info_span!(
         "queued_call",
-        key = %shown(&key, manager.0.shared.redact_keys),
+        key = %shown(&key, manager.0.context.redact_keys),
         function = payload.function,
         ticket = %job.id,
         attempt = job.attempts_made + 1,
         age_ms = millis(job.age),
         outcome = tracing::field::Empty,
     );
-    let propagation: Option<&Arc<dyn TracePropagation>> = manager.0.shared.queue.propagation.as_ref();
+    let propagation: Option<&Arc<dyn TracePropagation>> = manager.0.context.queue.propagation.as_ref();
     if let (Some(propagation), false) = (propagation, payload.trace.is_empty()) {
         propagation.extract(&payload.trace, &span);
     }

@@ -26,7 +26,7 @@ const CANCELLED_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Shared by all clones of a manager, and by its leases.
 // Each call changes the reference count, which must not share a cache line with fields that other threads read.
 #[repr(align(64))]
-pub(crate) struct Shared {
+pub(crate) struct ManagerContext {
     pub(crate) backend: Arc<dyn Backend>,
     /// The prefix of every key.
     pub(crate) namespace: String,
@@ -69,7 +69,7 @@ pub(crate) struct Shared {
     pub(crate) releases: TaskTracker,
 }
 
-impl Shared {
+impl ManagerContext {
     pub(crate) fn new(
         backend: Arc<dyn Backend>,
         namespace: String,

@@ -10,7 +10,7 @@ use tracing::warn;
 use crate::background::clock::BootInstant;
 use crate::key::Key;
 use crate::mutex::Mutex;
-use crate::shared::Shared;
+use crate::shared::ManagerContext;
 use crate::telemetry::{Telemetry, millis, shown};
 
 /// The time between two events about the same problem: at first, and at most.
@@ -62,7 +62,7 @@ impl Outage {
     }
 }
 
-impl Shared {
+impl ManagerContext {
     /// Records a failed operation, which is counted already if it is retried. Logs the outage if an event is due.
     pub(crate) fn backend_failed(&self, now: BootInstant, telemetry: &Telemetry, key: Option<&Key>, reason: &str) {
         let outage = &self.outage;
@@ -105,7 +105,7 @@ impl Shared {
     }
 
     /// Records a reply of the backend. Logs the end of the outage if no other operation fails.
-    pub(crate) fn backend_answered(&self, now: BootInstant, telemetry: &Telemetry) {
+    pub(crate) fn backend_replied(&self, now: BootInstant, telemetry: &Telemetry) {
         let outage = &self.outage;
         if !outage.has_failures.load(Ordering::Relaxed) || !outage.is_over() {
             return;
@@ -127,15 +127,15 @@ impl Shared {
 
 /// Counts a failing operation until it is dropped.
 pub(crate) struct FailureGuard {
-    shared: Arc<Shared>,
+    context: Arc<ManagerContext>,
     operation: FailingOperation,
 }
 
 impl FailureGuard {
-    pub(crate) fn new(shared: &Arc<Shared>, operation: FailingOperation) -> Self {
-        shared.outage.count(operation).fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn new(context: &Arc<ManagerContext>, operation: FailingOperation) -> Self {
+        context.outage.count(operation).fetch_add(1, Ordering::Relaxed);
         Self {
-            shared: Arc::clone(shared),
+            context: Arc::clone(context),
             operation,
         }
     }
@@ -143,7 +143,10 @@ impl FailureGuard {
 
 impl Drop for FailureGuard {
     fn drop(&mut self) {
-        self.shared.outage.count(self.operation).fetch_sub(1, Ordering::Relaxed);
+        self.context
+            .outage
+            .count(self.operation)
+            .fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -134,7 +134,7 @@ impl Acquisition<'_> {
 impl AcquireTask {
     /// Sends one request for a waiter, with a claim that does not join the backend's queue.
     async fn request_for<'a>(&self, waiter: &'a Arc<Waiter>) -> (&'a Arc<Waiter>, Claim, Result<Granted, NotGranted>) {
-        let claim = new_claim(self.acquirer.shared(), waiter.keys.clone(), &waiter.options, false);
+        let claim = new_claim(self.acquirer.context(), waiter.keys.clone(), &waiter.options, false);
         let request = AcquireRequest {
             waited: self.now().since(waiter.started()),
             ..AcquireRequest::new(waiter.options.lease.ttl)
@@ -167,7 +167,7 @@ impl AcquireTask {
             let _whether_any_is_left = self.refuse(&NotGranted::Busy(Some(holder)));
         }
         lease.hand_offs = hand_off_budget(now, granted.fences.count, others);
-        waiter.grant(lease, &self.acquirer.keeper);
+        waiter.grant(lease, &self.acquirer.active_leases);
         true
     }
 }

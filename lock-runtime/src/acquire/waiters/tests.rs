@@ -11,10 +11,10 @@ use super::*;
 use crate::backend::{Acquired, Fences, Released};
 use crate::holder::StoredLock;
 use crate::key::Key;
-use crate::lease::lease_owner::LeaseOwner;
+use crate::lease::lease_owner::LeaseHandle;
 use crate::manager::{LockManager, ManagerInner};
 use crate::options::{CallOptions, DEFAULT_TTL, ResolvedOptions};
-use crate::scripted_backend::{AT_ONCE, Request, Scripted, ms};
+use crate::scripted_backend::{AT_ONCE, MockBackend, Request, ms};
 
 const LONG: Duration = Duration::from_secs(100);
 const BUSY: Acquired = Acquired::Busy(None);
@@ -28,7 +28,7 @@ fn options() -> CallOptions {
     CallOptions::retry().wait(LONG).backoff(LONG, LONG)
 }
 
-async fn acquire(manager: &Arc<ManagerInner>, options: &CallOptions) -> Result<LeaseOwner, LockError> {
+async fn acquire(manager: &Arc<ManagerInner>, options: &CallOptions) -> Result<LeaseHandle, LockError> {
     let key = Key::from("k");
     let options = ResolvedOptions::new(options, DEFAULT_TTL, None, &key).unwrap();
     manager.acquirer(&key).unwrap().acquire(&key.into(), &options).await
@@ -42,16 +42,16 @@ async fn callers(
     manager: &Arc<ManagerInner>,
     options: &[CallOptions],
     held_for: Duration,
-) -> (LeaseOwner, Log, Vec<JoinHandle<()>>) {
+) -> (LeaseHandle, Log, Vec<JoinHandle<()>>) {
     let holder = acquire(manager, &CallOptions::fail()).await.unwrap();
     let (log, mut callers) = (Log::default(), Vec::new());
     for (number, options) in options.iter().enumerate() {
         let (manager, log, options) = (Arc::clone(manager), Arc::clone(&log), *options);
         callers.push(tokio::spawn(async move {
-            let mut owner = acquire(&manager, &options).await.unwrap();
-            log.lock().unwrap().push((number, owner.inner().fence().get()));
+            let mut handle = acquire(&manager, &options).await.unwrap();
+            log.lock().unwrap().push((number, handle.inner().fence().get()));
             sleep(held_for).await;
-            if let Some(pending) = owner.release() {
+            if let Some(pending) = handle.release() {
                 pending.wait().await;
             }
         }));
@@ -138,7 +138,7 @@ async fn a_lost_lease_is_not_handed_off() {
     assert!(
         locks
             .0
-            .shared
+            .context
             .backend
             .force_release("k", "an operator", None, LONG)
             .await
@@ -187,7 +187,7 @@ async fn a_shutdown_refuses_all_waiters() {
 #[tokio::test(start_paused = true)]
 async fn a_wait_ends_with_a_conflict_only_after_a_last_reply() {
     // The backend replies "busy" twice, and not to the last request.
-    let no_last_reply = Scripted::default().acquires((0..2).map(|_| (AT_ONCE, Ok(BUSY))));
+    let no_last_reply = MockBackend::default().acquires((0..2).map(|_| (AT_ONCE, Ok(BUSY))));
     let (_, manager) = no_last_reply.manager();
     let began = Instant::now();
     let error = acquire(&manager, &options().wait(ms(2_000)))
@@ -200,7 +200,7 @@ async fn a_wait_ends_with_a_conflict_only_after_a_last_reply() {
 
 #[tokio::test(start_paused = true)]
 async fn nobody_else_asks_for_100_ms_while_the_first_caller_does() {
-    let slow = Scripted::default().acquires([(ms(800), Ok(granted(7)))]);
+    let slow = MockBackend::default().acquires([(ms(800), Ok(granted(7)))]);
     let (backend, manager) = slow.manager();
     let callers: Vec<_> = (0..2)
         .map(|_| {
@@ -219,7 +219,7 @@ async fn nobody_else_asks_for_100_ms_while_the_first_caller_does() {
 #[tokio::test(start_paused = true)]
 async fn a_first_caller_that_is_not_polled_blocks_no_other_caller() {
     let replies = [(ms(5), Ok(BUSY)), (ms(10), Ok(granted(70))), (ms(10), Ok(granted(80)))];
-    let (backend, manager) = Scripted::default()
+    let (backend, manager) = MockBackend::default()
         .acquires(replies)
         .releases([(AT_ONCE, Ok(Released::Done))])
         .manager();
@@ -258,13 +258,13 @@ impl tracing::Subscriber for Panics {
 
 #[tokio::test(start_paused = true)]
 async fn a_waiter_gets_its_lease_although_a_subscriber_panics() {
-    let (_, manager) = Scripted::default()
+    let (_, manager) = MockBackend::default()
         .acquires([(AT_ONCE, Ok(BUSY)), (ms(10), Ok(granted(70)))])
         .manager();
     let _listening = tracing::subscriber::set_default(Panics);
-    let owner = acquire(&manager, &options()).await.unwrap();
-    assert_eq!(owner.inner().fence().get(), 70);
-    assert!(manager.acquirer(&Key::from("k")).unwrap().keeper.leases().len() == 1);
+    let handle = acquire(&manager, &options()).await.unwrap();
+    assert_eq!(handle.inner().fence().get(), 70);
+    assert!(manager.acquirer(&Key::from("k")).unwrap().active_leases.all().len() == 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -276,7 +276,7 @@ async fn a_crowd_that_is_too_large_for_its_permits_gets_conflicts_although_every
         free_permits: 1,
     };
     let grants = (0..CROWD).map(|_| (ms(40), Ok(with_room())));
-    let (_, manager) = Scripted::default().acquires(first_tries.chain(grants)).manager();
+    let (_, manager) = MockBackend::default().acquires(first_tries.chain(grants)).manager();
     let options = options().permits(2).wait(ms(300));
     let results = join_all((0..CROWD).map(|_| acquire(&manager, &options))).await;
     let errors: Vec<_> = results.into_iter().filter_map(Result::err).collect();
@@ -287,14 +287,14 @@ async fn a_crowd_that_is_too_large_for_its_permits_gets_conflicts_although_every
 }
 
 /// Calls for a key of their own and one in common, which is taken. One comes 100 ms before the others, and waits longer.
-fn crowd_at_a_common_key(count: u64, options: CallOptions) -> (Arc<Scripted>, impl Future<Output = Vec<LockError>>) {
+fn crowd_at_a_common_key(count: u64, options: CallOptions) -> (Arc<MockBackend>, impl Future<Output = Vec<LockError>>) {
     let holder = StoredLock {
         value: "other".to_owned(),
         remaining: Some(LONG),
         key_index: 0,
     };
     let replies = (0..count * 3).map(|_| (ms(40), Ok(Acquired::Busy(Some(holder.clone())))));
-    let (backend, manager) = Scripted::default().acquires(replies).manager();
+    let (backend, manager) = MockBackend::default().acquires(replies).manager();
     let transfer = move |account: u64| {
         let manager = Arc::clone(&manager);
         async move {

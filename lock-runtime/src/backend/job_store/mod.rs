@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::{BoxFuture, Failure};
+use super::{BackendError, BoxFuture};
 
 /// The longest delay between two attempts, unless the first delay is longer.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -293,7 +293,7 @@ pub(crate) enum DeadJobAction {
 
 /// The stored jobs of one namespace.
 ///
-/// Every operation returns a [`Failure`] if there is no reply within `timeout`.
+/// Every operation returns a [`BackendError`] if there is no reply within `timeout`.
 pub(crate) trait JobStore: Send + Sync + 'static {
     /// The channel for [`Backend::subscribe`](super::Backend::subscribe). A message means: there may be jobs to lease.
     fn channel(&self) -> &str;
@@ -302,10 +302,10 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     fn end_channel(&self, id: Uuid) -> String;
 
     /// Adds a job to the end of its group.
-    fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> BoxFuture<'a, Result<EnqueueReply, Failure>>;
+    fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> BoxFuture<'a, Result<EnqueueReply, BackendError>>;
 
     /// Returns true if `group` has a job that has neither ended nor died.
-    fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BoxFuture<'a, Result<bool, Failure>>;
+    fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BoxFuture<'a, Result<bool, BackendError>>;
 
     /// Leases jobs to a worker: first the unsupported ones that it can run, then those that are due or whose lock may be free.
     ///
@@ -317,7 +317,7 @@ pub(crate) trait JobStore: Send + Sync + 'static {
         &'a self,
         request: &'a LeaseJobsRequest,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<LeasedJobs, Failure>>;
+    ) -> BoxFuture<'a, Result<LeasedJobs, BackendError>>;
 
     /// Extends leases, given as job id and token: each then lasts for `lease` from now on. Returns for each whether it was still
     /// valid.
@@ -326,10 +326,16 @@ pub(crate) trait JobStore: Send + Sync + 'static {
         leases: &'a [(Uuid, Uuid)],
         lease: Duration,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Vec<bool>, Failure>>;
+    ) -> BoxFuture<'a, Result<Vec<bool>, BackendError>>;
 
     /// Extends a lease, and records that the body of its job begins. Returns false if the lease is not valid.
-    fn start(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BoxFuture<'_, Result<bool, Failure>>;
+    fn start(
+        &self,
+        id: Uuid,
+        token: Uuid,
+        lease: Duration,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<bool, BackendError>>;
 
     /// Stores the result of a job, which ends the lease. `notify`: send a message if there may be another job to lease.
     ///
@@ -342,19 +348,19 @@ pub(crate) trait JobStore: Send + Sync + 'static {
         result: &'a JobResult,
         notify: bool,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<SettleReply, Failure>>;
+    ) -> BoxFuture<'a, Result<SettleReply, BackendError>>;
 
     /// Lets a job be leased at once, because its lock may be free. Does nothing unless the job is the first of its group and waits
     /// for its lock.
-    fn make_due(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<(), Failure>>;
+    fn make_due(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>>;
 
     /// Tells all workers what an operator has changed, for their logs.
     #[cfg(feature = "cli-core")]
-    fn announce(&self, _change: String, _timeout: Duration) -> BoxFuture<'_, Result<(), Failure>> {
+    fn announce(&self, _change: String, _timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn count(&self, timeout: Duration) -> BoxFuture<'_, Result<JobCounts, Failure>>;
+    fn count(&self, timeout: Duration) -> BoxFuture<'_, Result<JobCounts, BackendError>>;
 
     /// Returns the jobs in `state`, sorted by time: the earliest first, but dead jobs the latest first. The page can be shorter
     /// than `limit` if the payloads are large.
@@ -364,20 +370,20 @@ pub(crate) trait JobStore: Send + Sync + 'static {
         offset: u64,
         limit: u32,
         timeout: Duration,
-    ) -> BoxFuture<'_, Result<Vec<JobRecord>, Failure>>;
+    ) -> BoxFuture<'_, Result<Vec<JobRecord>, BackendError>>;
 
-    fn find(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<FindReply, Failure>>;
+    fn find(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<FindReply, BackendError>>;
 
     /// Deletes a job, unless it is running.
-    fn cancel(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<Cancellation, Failure>>;
+    fn cancel(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<Cancellation, BackendError>>;
 
     /// Cancels a job whose `enqueue` had no reply. If that request arrives later, the job is not stored.
-    fn withdraw(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<(), Failure>>;
+    fn withdraw(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>>;
 
     /// Moves a dead job to the end of its group. It is due at once, and its attempts begin at zero. Returns true if it was dead.
     ///
     /// `request` identifies a repeated request: the job may have died again in the meantime.
-    fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> BoxFuture<'_, Result<bool, Failure>>;
+    fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> BoxFuture<'_, Result<bool, BackendError>>;
 
     /// Applies `action` to at most `limit` jobs that died at `until` or earlier (ms since 1970), the earliest first. Returns their
     /// number; zero means that there are no more.
@@ -387,7 +393,7 @@ pub(crate) trait JobStore: Send + Sync + 'static {
         limit: u32,
         action: DeadJobAction,
         timeout: Duration,
-    ) -> BoxFuture<'_, Result<u64, Failure>>;
+    ) -> BoxFuture<'_, Result<u64, BackendError>>;
 }
 
 /// Returns the delay after `tried` failed attempts, without jitter: `delay`, doubled each time, up to [`MAX_RETRY_DELAY`].

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use uuid::Uuid;
 
-use super::super::topic::{Topic, TopicSubscription};
+use super::super::topic::{Notifier, NotifierSubscription};
 use super::super::{AcquireRequest, Acquired, AfterRelease, Claim, Fences, OwnerToken, Released, Renewed};
 #[cfg(feature = "queue")]
 use super::jobs::NamespaceJobs;
@@ -33,7 +33,7 @@ struct LockTableState {
     /// Sorted, so that a page of a list begins where the last one ended.
     locks: BTreeMap<String, Lock>,
     /// The topics with subscribers, and some without: the names of locks, and the channels of stored calls.
-    topics: HashMap<String, Weak<Topic>>,
+    topics: HashMap<String, Weak<Notifier>>,
     fences: FenceCounter,
     /// The remembered results of calls, and when they are forgotten.
     #[cfg(feature = "queue")]
@@ -50,7 +50,7 @@ struct Lock {
     /// In the order in which they got the lock. There are several only if they share it.
     holders: Vec<LockHolder>,
     /// In the order in which their calls began.
-    waiting: Vec<QueuePosition>,
+    waiting: Vec<WaitEntry>,
 }
 
 struct LockHolder {
@@ -59,7 +59,7 @@ struct LockHolder {
 }
 
 /// A process that waits for a lock. No later call that shares the lock passes it, and only [`MAX_PASSES`] others.
-struct QueuePosition {
+struct WaitEntry {
     value: OwnerToken,
     calls: u64,
     /// Since when its first call waits.
@@ -287,20 +287,20 @@ impl LockTable {
 
     /// Stores a result if `claim` holds the lock.
     #[cfg(feature = "queue")]
-    pub(super) fn remember(&self, claim: &Claim, result: &str, remember_for: Duration, now: BootInstant) -> bool {
+    pub(super) fn store_result(&self, claim: &Claim, result: &str, result_ttl: Duration, now: BootInstant) -> bool {
         let mut state = self.state();
         let lock = state.held_lock(claim.name(), now);
         let holds = lock.is_some_and(|lock| lock.holder_mut(claim).is_some());
         if holds {
             state.results.retain(|_, (_, until)| *until > now);
-            let stored = (result.to_owned(), now.plus(remember_for));
+            let stored = (result.to_owned(), now.plus(result_ttl));
             state.results.insert(claim.name().to_owned(), stored);
         }
         holds
     }
 
     #[cfg(feature = "queue")]
-    pub(super) fn recall(&self, name: &str, now: BootInstant) -> Option<String> {
+    pub(super) fn load_result(&self, name: &str, now: BootInstant) -> Option<String> {
         let state = self.state();
         let (result, _) = state.results.get(name).filter(|(_, until)| *until > now)?;
         Some(result.clone())
@@ -312,7 +312,7 @@ impl LockTable {
     }
 
     /// Subscribes to the release of a lock, or to a channel of stored calls.
-    pub(super) fn subscribe(&self, name: &str) -> TopicSubscription {
+    pub(super) fn subscribe(&self, name: &str) -> NotifierSubscription {
         let mut state = self.state();
         state.sweep(Clock::for_caller().now());
         let topic = state.topic(name);
@@ -378,7 +378,7 @@ impl LockTableState {
         let Some(queue) = request.queue else {
             return Acquired::Busy(holder);
         };
-        let position = QueuePosition {
+        let position = WaitEntry {
             value: claim.value.clone(),
             calls: queue.calls,
             since: now.minus(request.waited),
@@ -419,7 +419,7 @@ impl LockTableState {
     }
 
     /// Notify it without the mutex, because wakers run an executor's code. A new topic if there are no subscribers.
-    fn topic(&self, name: &str) -> Arc<Topic> {
+    fn topic(&self, name: &str) -> Arc<Notifier> {
         self.topics.get(name).and_then(Weak::upgrade).unwrap_or_default()
     }
 

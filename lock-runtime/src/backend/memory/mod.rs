@@ -13,8 +13,8 @@ use futures_util::stream::{self, BoxStream};
 
 use self::locks::LockTable;
 use super::{
-    AcquireRequest, Acquired, AfterRelease, AnyOf, Backend, BoxFuture, Claim, Failure, HeldLock, Released, Renewed,
-    SubscribeTo, Subscription,
+    AcquireRequest, Acquired, AfterRelease, AnyOf, Backend, BackendError, BoxFuture, Claim, HeldLock, Released,
+    Renewed, SubscribeTo, Subscription,
 };
 use crate::background::clock::Clock;
 use crate::mutex::Mutex;
@@ -108,7 +108,7 @@ impl Backend for MemoryBackend {
         claim: &'a Claim,
         request: &'a AcquireRequest,
         _timeout: Duration,
-    ) -> BoxFuture<'a, Result<Acquired, Failure>> {
+    ) -> BoxFuture<'a, Result<Acquired, BackendError>> {
         let now = Clock::for_caller().now();
         ready(Ok(self.store.acquire(claim, *request, now)))
     }
@@ -117,7 +117,7 @@ impl Backend for MemoryBackend {
         &'a self,
         claims: &'a [(&'a Claim, Duration)],
         _timeout: Duration,
-    ) -> BoxFuture<'a, Vec<Result<Renewed, Failure>>> {
+    ) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>> {
         let now = Clock::for_caller().now();
         let renewed = claims.iter().map(|(claim, ttl)| Ok(self.store.renew(claim, *ttl, now)));
         ready(renewed.collect())
@@ -128,15 +128,19 @@ impl Backend for MemoryBackend {
         claim: &'a Claim,
         after: AfterRelease,
         _ttl: Duration,
-    ) -> BoxFuture<'a, Result<Released, Failure>> {
+    ) -> BoxFuture<'a, Result<Released, BackendError>> {
         ready(Ok(self.store.release(claim, after, Clock::for_caller().now())))
     }
 
-    fn inspect<'a>(&'a self, name: &'a str, _timeout: Duration) -> BoxFuture<'a, Result<Option<HeldLock>, Failure>> {
+    fn inspect<'a>(
+        &'a self,
+        name: &'a str,
+        _timeout: Duration,
+    ) -> BoxFuture<'a, Result<Option<HeldLock>, BackendError>> {
         ready(Ok(self.store.inspect(name, Clock::for_caller().now())))
     }
 
-    fn list(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, Failure>> {
+    fn list(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, BackendError>> {
         let (store, prefix) = (Arc::clone(&self.store), prefix.to_owned());
         let mut last = None;
         Box::pin(stream::iter(std::iter::from_fn(move || {
@@ -153,7 +157,7 @@ impl Backend for MemoryBackend {
         by: &'a str,
         only: Option<&'a str>,
         _timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, Failure>> {
+    ) -> BoxFuture<'a, Result<bool, BackendError>> {
         ready(Ok(self.store.force_release(name, by, only, Clock::for_caller().now())))
     }
 
@@ -169,9 +173,9 @@ impl Backend for MemoryBackend {
         release: Option<AfterRelease>,
         _ttl: Duration,
         _timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, Failure>> {
+    ) -> BoxFuture<'a, Result<bool, BackendError>> {
         let now = Clock::for_caller().now();
-        let is_stored = self.store.remember(claim, &result.record, result.ttl, now);
+        let is_stored = self.store.store_result(claim, &result.record, result.ttl, now);
         if let (true, Some(after)) = (is_stored, release) {
             self.store.release(claim, after, now);
         }
@@ -179,12 +183,16 @@ impl Backend for MemoryBackend {
     }
 
     #[cfg(feature = "queue")]
-    fn recall<'a>(&'a self, name: &'a str, _timeout: Duration) -> BoxFuture<'a, Result<Option<String>, Failure>> {
-        ready(Ok(self.store.recall(name, Clock::for_caller().now())))
+    fn load_result<'a>(
+        &'a self,
+        name: &'a str,
+        _timeout: Duration,
+    ) -> BoxFuture<'a, Result<Option<String>, BackendError>> {
+        ready(Ok(self.store.load_result(name, Clock::for_caller().now())))
     }
 
     #[cfg(feature = "queue")]
-    fn forget<'a>(&'a self, name: &'a str, _timeout: Duration) -> BoxFuture<'a, Result<bool, Failure>> {
+    fn forget<'a>(&'a self, name: &'a str, _timeout: Duration) -> BoxFuture<'a, Result<bool, BackendError>> {
         ready(Ok(self.store.forget(name, Clock::for_caller().now())))
     }
 

@@ -20,7 +20,7 @@ use super::endpoint::Endpoint;
 use super::error::{classify, no_reply, unreadable_reply, wrong_part};
 use super::statement::{Batch, STATEMENTS};
 use super::topics::Topics;
-use crate::backend::{Applied, Failure, FailureKind, REPLY_TIMEOUT};
+use crate::backend::{Applied, BackendError, BackendErrorKind, REPLY_TIMEOUT};
 
 /// The timeout for the stream, the login and the first reply. `connect` must answer within 5 s.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_millis(3_500);
@@ -65,7 +65,11 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Connects to all endpoints, and returns the first one that is a primary.
-    pub(super) async fn open(endpoints: &[Endpoint], topics: &Arc<Topics>, longest: Duration) -> Result<Self, Failure> {
+    pub(super) async fn open(
+        endpoints: &[Endpoint],
+        topics: &Arc<Topics>,
+        longest: Duration,
+    ) -> Result<Self, BackendError> {
         let open = |endpoint| timeout(longest, Self::open_one(endpoint, topics));
         let mut attempts: FuturesUnordered<_> = endpoints.iter().map(open).collect();
         let mut reported = no_reply(Applied::No);
@@ -79,18 +83,18 @@ impl Connection {
         Err(reported)
     }
 
-    async fn open_one(endpoint: &Endpoint, topics: &Arc<Topics>) -> Result<Self, Failure> {
+    async fn open_one(endpoint: &Endpoint, topics: &Arc<Topics>) -> Result<Self, BackendError> {
         let mut config = endpoint.config.clone();
         if let Some(credentials) = &endpoint.credentials {
             let login = credentials.fetch(CREDENTIALS_TIMEOUT).await;
-            let (user, password) = login.map_err(|error| Failure::transient(error.to_string()))?;
+            let (user, password) = login.map_err(|error| BackendError::transient(error.to_string()))?;
             config.user(user).password(password);
         }
         let connected = config.connect_raw(endpoint.open_stream().await?, NoTls).await;
         let (client, mut messages) = connected.map_err(classify).map_err(|mut failure| {
             // The function for credentials may know a newer password at the next attempt.
             if wrong_part(&failure).is_some() && endpoint.credentials.is_none() {
-                failure.kind = FailureKind::Permanent;
+                failure.kind = BackendErrorKind::Permanent;
             }
             failure
         })?;
@@ -119,7 +123,7 @@ impl Connection {
         let row = client.query_typed_one(CHECK_SERVER, &[]).await.map_err(classify)?;
         let round_trip = sent.elapsed();
         if let Some(reason) = row.try_get::<_, Option<String>>(0).map_err(classify)? {
-            return Err(Failure::transient(reason));
+            return Err(BackendError::transient(reason));
         }
         // A pooler invents the process id of the login.
         let process: i32 = row.try_get(2).map_err(classify)?;
@@ -138,7 +142,7 @@ impl Connection {
     }
 
     /// Saves the server a part of the work for each later [`run`](Self::run).
-    pub(super) async fn prepare(&self) -> Result<(), Failure> {
+    pub(super) async fn prepare(&self) -> Result<(), BackendError> {
         if !self.is_pooled {
             let prepared = STATEMENTS.map(|(text, types)| self.client.prepare_typed(text, types));
             let configured = self.client.batch_execute("SELECT distributed_lock.configure(false)");
@@ -150,7 +154,7 @@ impl Connection {
 
     /// Returns true if the server is busy with a request of `stalled`, so that a missing reply does not prove a dead connection. Behind
     /// a pooler, the request may be that of any client of this database.
-    pub(super) async fn is_server_slow(&self, stalled: &Self) -> Result<bool, Failure> {
+    pub(super) async fn is_server_slow(&self, stalled: &Self) -> Result<bool, BackendError> {
         let process = (!stalled.is_pooled).then_some(stalled.process);
         let row = self
             .client
@@ -160,14 +164,14 @@ impl Connection {
     }
 
     /// Runs a query that returns one value.
-    pub(super) async fn select<T: FromSqlOwned>(&self, query: &str) -> Result<T, Failure> {
+    pub(super) async fn select<T: FromSqlOwned>(&self, query: &str) -> Result<T, BackendError> {
         let row = self.client.query_typed_one(query, &[]).await.map_err(classify)?;
         row.try_get(0).map_err(classify)
     }
 
     /// Runs requests in one transaction, and returns their replies.
     /// Statements are sent in the order of their first polls.
-    pub(super) async fn run(&self, batch: Batch) -> Result<Vec<Value>, Failure> {
+    pub(super) async fn run(&self, batch: Batch) -> Result<Vec<Value>, BackendError> {
         let one_lock = batch.one_lock();
         let (index, parameters) = batch.statement(one_lock.as_ref());
         let row = match self.prepared.get() {
@@ -182,7 +186,7 @@ impl Connection {
         if self.is_unconfirmed.load(Ordering::Acquire) {
             let reason =
                 "the synchronous standby of PostgreSQL has not confirmed the commit; check `pg_stat_replication`";
-            return Err(Failure::new(FailureKind::Transient, Applied::Unknown, reason));
+            return Err(BackendError::new(BackendErrorKind::Transient, Applied::Unknown, reason));
         }
         let row = row.map_err(classify)?;
         // The replies come first, and then the messages that the server has sent to all listeners.
@@ -219,7 +223,7 @@ impl Connection {
 }
 
 /// The message `CancelRequest`: length, code, process id and key, 4 bytes each.
-async fn cancel_request(client: &Client) -> Result<Vec<u8>, Failure> {
+async fn cancel_request(client: &Client) -> Result<Vec<u8>, BackendError> {
     let mut message = Vec::new();
     let stream = tokio::io::join(tokio::io::empty(), &mut message);
     client

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_postgres::Config;
 use tokio_postgres::config::{Host, SslMode};
 
-use crate::backend::Failure;
+use crate::backend::BackendError;
 use crate::backend::credentials_callback::Credentials;
 use crate::backend::open_url::{BackendSettings, invalid};
 use crate::backend::socket::{self, TcpError};
@@ -85,7 +85,7 @@ impl Endpoint {
         Ok(hosts.iter().enumerate().map(endpoint).collect())
     }
 
-    pub(super) async fn open_stream(&self) -> Result<Box<dyn Stream>, Failure> {
+    pub(super) async fn open_stream(&self) -> Result<Box<dyn Stream>, BackendError> {
         match &self.host {
             Host::Tcp(host) => self.open_tcp(host).await.map_err(|error| self.unreachable(host, error)),
             #[cfg(unix)]
@@ -112,13 +112,13 @@ impl Endpoint {
         }
     }
 
-    fn unreachable(&self, host: &str, error: io::Error) -> Failure {
+    fn unreachable(&self, host: &str, error: io::Error) -> BackendError {
         let advice = tls::advice(&error).unwrap_or("check the server, and the host and port in the URL");
-        let failure = Failure::transient(format!(
+        let failure = BackendError::transient(format!(
             "cannot connect to PostgreSQL at {host}:{} ({error}); {advice}",
             self.port
         ));
-        Failure {
+        BackendError {
             source: Some(error.into()),
             ..failure
         }

@@ -5,11 +5,11 @@ use std::error::Error as _;
 use tokio_postgres::Error;
 use tokio_postgres::error::Severity;
 
-use crate::backend::FailureKind::{Permanent, Transient};
-use crate::backend::{Applied, Failure, tls};
+use crate::backend::BackendErrorKind::{Permanent, Transient};
+use crate::backend::{Applied, BackendError, tls};
 
 /// The failure of a statement, or of a login.
-pub(super) fn classify(error: Error) -> Failure {
+pub(super) fn classify(error: Error) -> BackendError {
     let failure = match error.as_db_error() {
         Some(refusal) => {
             let (kind, advice) = match refusal.code().code() {
@@ -32,7 +32,7 @@ pub(super) fn classify(error: Error) -> Failure {
             // These errors come before the commit. Others may come after it, or from a pooler.
             let is_rolled_back = !advice.is_empty() && refusal.parsed_severity() == Some(Severity::Error);
             let applied = if is_rolled_back { Applied::No } else { Applied::Unknown };
-            Failure::new(
+            BackendError::new(
                 kind,
                 applied,
                 format!("PostgreSQL refused: {}{advice}", refusal.message()),
@@ -44,17 +44,17 @@ pub(super) fn classify(error: Error) -> Failure {
                 .and_then(tls::advice)
                 .unwrap_or("the connection to PostgreSQL failed");
             let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
-            Failure::new(Transient, Applied::Unknown, format!("{what} ({cause})"))
+            BackendError::new(Transient, Applied::Unknown, format!("{what} ({cause})"))
         }
     };
-    Failure {
+    BackendError {
         source: Some(error.into()),
         ..failure
     }
 }
 
 /// The part of the URL that is wrong, if the server refused a login because of it.
-pub(super) fn wrong_part(failure: &Failure) -> Option<&'static str> {
+pub(super) fn wrong_part(failure: &BackendError) -> Option<&'static str> {
     let error = failure.source.as_ref()?.downcast_ref::<Error>()?;
     match error.code().map(|code| code.code()) {
         Some("28P01" | "28000") => Some("user and password"),
@@ -67,12 +67,12 @@ pub(super) fn wrong_part(failure: &Failure) -> Option<&'static str> {
     }
 }
 
-pub(super) fn no_reply(applied: Applied) -> Failure {
+pub(super) fn no_reply(applied: Applied) -> BackendError {
     let reason = "PostgreSQL did not reply in time; it hangs, is overloaded, waits for a synchronous standby, or the network is down";
-    Failure::new(Transient, applied, reason)
+    BackendError::new(Transient, applied, reason)
 }
 
-pub(super) fn unreadable_reply() -> Failure {
+pub(super) fn unreadable_reply() -> BackendError {
     let reason = "a function of the schema `distributed_lock` gave an unexpected reply; run `lock_runtime::postgres::SCHEMA` again";
-    Failure::new(Permanent, Applied::Unknown, reason)
+    BackendError::new(Permanent, Applied::Unknown, reason)
 }

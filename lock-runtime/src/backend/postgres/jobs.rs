@@ -13,7 +13,7 @@ use crate::backend::job_store::{
     LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_STALLS, MAX_WORKER_DEATHS, NewJob,
     QueueCounts, SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob,
 };
-use crate::backend::{BoxFuture, Failure};
+use crate::backend::{BackendError, BoxFuture};
 
 /// A reply ends with the payload that exceeds this size.
 const MAX_REPLY_BYTES: u32 = 4 * 1024 * 1024;
@@ -28,7 +28,7 @@ const STATES: [(JobState, &str); 5] = [
     (JobState::Dead, "dead"),
 ];
 
-type Reply<T> = BoxFuture<'static, Result<T, Failure>>;
+type Reply<T> = BoxFuture<'static, Result<T, BackendError>>;
 
 /// The jobs of one namespace.
 pub(super) struct PostgresJobStore {

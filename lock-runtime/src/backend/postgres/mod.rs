@@ -23,13 +23,13 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::endpoint::Endpoint;
-use self::session::{Connector, PendingReply, Session};
+use self::session::{Batcher, Connector, PendingReply};
 use super::job_store::JobStore;
 use super::open_url::{BackendSettings, invalid};
 use super::release_retries::{LateRequest, ReleaseRetries, SendRelease, runtime_ended};
 use super::{
-    AcquireRequest, Acquired, AfterRelease, Applied, Backend, BoxFuture, Capability, Claim, Failure, Fences, HeldLock,
-    REPLY_TIMEOUT, Released, Renewed, StoredLock, SubscribeTo, Subscription,
+    AcquireRequest, Acquired, AfterRelease, Applied, Backend, BackendError, BoxFuture, Capability, Claim, Fences,
+    HeldLock, REPLY_TIMEOUT, Released, Renewed, StoredLock, SubscribeTo, Subscription,
 };
 use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
 use crate::error::LockError;
@@ -60,13 +60,13 @@ pub(crate) struct PostgresBackend {
 struct Database {
     connector: Arc<Connector>,
     /// Acquires and releases. They share a connection, so that a release never passes its acquire.
-    locks: Session,
+    locks: Batcher,
     /// Renewals and sweeps. These wait for no other transaction.
-    renewals: Session,
+    renewals: Batcher,
     /// Changes of stored calls.
-    jobs: Session,
+    jobs: Batcher,
     /// Lists and counts, which can take long.
-    reports: Session,
+    reports: Batcher,
     /// The first subscription starts it.
     listener: OnceLock<AbortOnDropHandle<()>>,
     /// The endpoints of `notifications_url`.
@@ -143,10 +143,10 @@ impl PostgresBackend {
             .as_deref()
             .map(|url| Endpoint::parse(url, settings));
         let database = Database {
-            locks: Session::new(&connector),
-            renewals: Session::new(&connector),
-            jobs: Session::new(&connector),
-            reports: Session::new(&connector),
+            locks: Batcher::new(&connector),
+            renewals: Batcher::new(&connector),
+            jobs: Batcher::new(&connector),
+            reports: Batcher::new(&connector),
             connector,
             listener: OnceLock::new(),
             direct: direct
@@ -163,16 +163,16 @@ impl PostgresBackend {
         })
     }
 
-    fn deadline(&self, timeout: Duration) -> Result<Deadline, Failure> {
+    fn deadline(&self, timeout: Duration) -> Result<Deadline, BackendError> {
         let background = self.database.connector.background.get().ok_or_else(runtime_ended)?;
         Ok(Deadline::after(&background, timeout))
     }
 
     /// Opens the two connections that every lease needs. A server may have none left when the first renewal is due.
-    async fn connect(&self, timeout: Duration) -> Result<(), Failure> {
+    async fn connect(&self, timeout: Duration) -> Result<(), BackendError> {
         let deadline = self.deadline(timeout)?;
-        let connect = async |session: &Session| {
-            while let Err(failure) = session.connect(deadline.left()).await {
+        let connect = async |batcher: &Batcher| {
+            while let Err(failure) = batcher.connect(deadline.left()).await {
                 let may_get_new_password = !failure.kind.is_final() && error::wrong_part(&failure).is_some();
                 if !may_get_new_password || deadline.left() < timeout / 4 {
                     return Err(failure);
@@ -211,7 +211,7 @@ impl PostgresBackend {
         &self,
         claims: &[(&Claim, Duration)],
         timeout: Duration,
-    ) -> Result<Vec<Option<Renewed>>, Failure> {
+    ) -> Result<Vec<Option<Renewed>>, BackendError> {
         let deadline = self.deadline(timeout)?;
         let (mut replies, retries) = (
             vec![None; claims.len()],
@@ -236,7 +236,7 @@ impl PostgresBackend {
         }
     }
 
-    fn read_memo(&self, request: Value, timeout: Duration) -> BoxFuture<'static, Result<Option<String>, Failure>> {
+    fn read_memo(&self, request: Value, timeout: Duration) -> BoxFuture<'static, Result<Option<String>, BackendError>> {
         Box::pin(
             self.database
                 .locks
@@ -255,9 +255,9 @@ struct AcquireGuard<'a> {
 }
 
 impl AcquireGuard<'_> {
-    async fn send(&mut self, timeout: Duration) -> Result<Acquired, Failure> {
+    async fn send(&mut self, timeout: Duration) -> Result<Acquired, BackendError> {
         if self.claim.keys.all().len() > MAX_KEYS {
-            return Err(Failure::permanent(format!(
+            return Err(BackendError::permanent(format!(
                 "with PostgreSQL, one call can lock at most {MAX_KEYS} keys; use one key for all of them"
             )));
         }
@@ -276,7 +276,7 @@ impl AcquireGuard<'_> {
             .inspect_err(|failure| self.give_up(failure.applied))?;
         match &acquired {
             Acquired::Busy(Some(holder)) if self.backend.database.releases.is_released(holder.value.as_bytes()) => {
-                Err(Failure::releasing())
+                Err(BackendError::releasing())
             }
             _ => Ok(acquired),
         }
@@ -357,7 +357,7 @@ impl Backend for PostgresBackend {
         claim: &'a Claim,
         request: &'a AcquireRequest,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Acquired, Failure>> {
+    ) -> BoxFuture<'a, Result<Acquired, BackendError>> {
         self.database.sweep_if_due();
         let mut guard = AcquireGuard {
             backend: self,
@@ -384,9 +384,9 @@ impl Backend for PostgresBackend {
         &'a self,
         claims: &'a [(&'a Claim, Duration)],
         timeout: Duration,
-    ) -> BoxFuture<'a, Vec<Result<Renewed, Failure>>> {
+    ) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>> {
         let locked = || {
-            Failure::transient(
+            BackendError::transient(
                 "another transaction has locked the lease's row in `distributed_lock.holder`; see `pg_stat_activity`",
             )
         };
@@ -403,7 +403,7 @@ impl Backend for PostgresBackend {
         claim: &'a Claim,
         after: AfterRelease,
         ttl: Duration,
-    ) -> BoxFuture<'a, Result<Released, Failure>> {
+    ) -> BoxFuture<'a, Result<Released, BackendError>> {
         Box::pin(async move {
             let releases = &self.database.releases;
             let released = releases.release(after, ttl, self.release_sender(claim)).await;
@@ -414,7 +414,11 @@ impl Backend for PostgresBackend {
         })
     }
 
-    fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<Option<HeldLock>, Failure>> {
+    fn inspect<'a>(
+        &'a self,
+        name: &'a str,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Option<HeldLock>, BackendError>> {
         Box::pin(
             self.database
                 .locks
@@ -422,7 +426,7 @@ impl Backend for PostgresBackend {
         )
     }
 
-    fn list(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, Failure>> {
+    fn list(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, BackendError>> {
         let (database, prefix) = (Arc::clone(&self.database), prefix.to_owned());
         Box::pin(stream::try_unfold(String::new(), move |after| {
             database.reports.request(
@@ -442,7 +446,7 @@ impl Backend for PostgresBackend {
         by: &'a str,
         only: Option<&'a str>,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, Failure>> {
+    ) -> BoxFuture<'a, Result<bool, BackendError>> {
         let request = json!({
             "do": "force_release", "names": [name], "by": by, "only": only, "namespace": *self.namespace,
         });
@@ -462,7 +466,7 @@ impl Backend for PostgresBackend {
         release: Option<AfterRelease>,
         _ttl: Duration,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, Failure>> {
+    ) -> BoxFuture<'a, Result<bool, BackendError>> {
         let request = json!({
             "do": "release_with_result", "names": [claim.name()], "token": claim.value.token.to_string(),
             "keep_ms": release.map(keep_ms), "namespace": *self.namespace,
@@ -471,22 +475,26 @@ impl Backend for PostgresBackend {
         Box::pin(self.database.locks.request(request, timeout, Value::as_bool))
     }
 
-    fn recall<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<Option<String>, Failure>> {
-        self.read_memo(json!({"do": "recall", "kind": "result", "key": name}), timeout)
-    }
-
-    fn recall_after_acquire<'a>(
+    fn load_result<'a>(
         &'a self,
         name: &'a str,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Option<String>, Failure>> {
+    ) -> BoxFuture<'a, Result<Option<String>, BackendError>> {
+        self.read_memo(json!({"do": "recall", "kind": "result", "key": name}), timeout)
+    }
+
+    fn load_after_acquire<'a>(
+        &'a self,
+        name: &'a str,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Option<String>, BackendError>> {
         self.read_memo(
             json!({"do": "recall", "kind": "result", "key": name, "is_after_acquire": true}),
             timeout,
         )
     }
 
-    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<bool, Failure>> {
+    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<bool, BackendError>> {
         Box::pin(
             self.database
                 .locks
@@ -536,7 +544,7 @@ impl Backend for PostgresBackend {
 
 #[cfg(feature = "cli-core")]
 impl super::AllNamespaces for PostgresBackend {
-    fn search(&self, wanted: super::Search) -> BoxStream<'static, Result<super::SearchPage, Failure>> {
+    fn search(&self, wanted: super::Search) -> BoxStream<'static, Result<super::SearchPage, BackendError>> {
         use futures_util::stream::{StreamExt, TryStreamExt};
 
         let namespaces = stream::once(self.database.reports.request(
@@ -559,7 +567,11 @@ impl super::AllNamespaces for PostgresBackend {
         }
     }
 
-    fn read<'a>(&'a self, _namespace: &'a str, names: &'a [String]) -> BoxFuture<'a, Result<Vec<HeldLock>, Failure>> {
+    fn read<'a>(
+        &'a self,
+        _namespace: &'a str,
+        names: &'a [String],
+    ) -> BoxFuture<'a, Result<Vec<HeldLock>, BackendError>> {
         let held = futures_util::future::try_join_all(names.iter().map(|name| self.inspect(name, LIST_TIMEOUT)));
         Box::pin(async move { Ok(held.await?.into_iter().flatten().collect()) })
     }

@@ -5,7 +5,7 @@
 
 use super::connection::Connection;
 use super::error::classify;
-use crate::backend::Failure;
+use crate::backend::BackendError;
 
 /// The SQL that creates or upgrades the schema `distributed_lock`, for a migration. Run it in one transaction. You can run it
 /// again, also while locks are held. [`guide::postgres`](crate::guide::postgres) shows it.
@@ -23,10 +23,10 @@ const VERSION: i32 = 6;
 pub(super) const NOT_INSTALLED: &str = "the schema `distributed_lock` is missing or too old";
 
 /// Returns true if this program can use the schema as it is. Fails if there is none.
-pub(super) async fn is_current(connection: &Connection) -> Result<bool, Failure> {
+pub(super) async fn is_current(connection: &Connection) -> Result<bool, BackendError> {
     let query = "SELECT ARRAY(SELECT unnest(ARRAY[oldest_client, version]) FROM distributed_lock.version)";
     match connection.select::<Vec<i32>>(query).await?[..] {
-        [oldest_client, version] if oldest_client > VERSION => Err(Failure::permanent(format!(
+        [oldest_client, version] if oldest_client > VERSION => Err(BackendError::permanent(format!(
             "the schema `distributed_lock` has version {version}, which no longer supports this program (version {VERSION}); update lock-runtime"
         ))),
         [_, version] => Ok(version >= VERSION),
@@ -34,7 +34,7 @@ pub(super) async fn is_current(connection: &Connection) -> Result<bool, Failure>
     }
 }
 
-pub(super) async fn install(connection: &Connection) -> Result<(), Failure> {
+pub(super) async fn install(connection: &Connection) -> Result<(), BackendError> {
     // The statements of one message are one transaction. The session may have the settings for requests already.
     let script = format!("RESET ALL; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {SCHEMA}");
     let Err(error) = connection.client.batch_execute(&script).await else {

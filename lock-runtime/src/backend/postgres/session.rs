@@ -23,7 +23,7 @@ use super::statement::Batch;
 use super::topics::Topics;
 use crate::backend::backlog::{Backlog, Sheddable, overloaded};
 use crate::backend::release_retries::runtime_ended;
-use crate::backend::{Applied, BoxFuture, Failure};
+use crate::backend::{Applied, BackendError, BoxFuture};
 use crate::background::latency::{Latency, STALL_GRACE, STALL_TIMEOUT};
 use crate::background::runtime::{Deadline, RuntimeRef};
 
@@ -60,7 +60,7 @@ pub(super) struct Connector {
 }
 
 impl Connector {
-    async fn connect(&self) -> Result<Connection, Failure> {
+    async fn connect(&self) -> Result<Connection, BackendError> {
         let latency = self
             .background
             .get()
@@ -87,7 +87,7 @@ impl Connector {
         }
     }
 
-    async fn prepare(&self, connection: &Connection) -> Result<(), Failure> {
+    async fn prepare(&self, connection: &Connection) -> Result<(), BackendError> {
         let mut register = serde_json::json!({"do": "register", "namespace": self.namespace});
         escape(&mut register);
         // In one round trip.
@@ -105,7 +105,7 @@ impl Connector {
             }
         }
         if self.namespace.is_none() {
-            return Err(Failure::permanent(
+            return Err(BackendError::permanent(
                 "no program of this version has used locks in this database; check the database in the URL, and that this program is not newer than the services",
             ));
         }
@@ -131,7 +131,7 @@ impl Connector {
     }
 }
 
-pub(super) struct Session {
+pub(super) struct Batcher {
     connector: Arc<Connector>,
     /// The first request starts the task that has the connection. The drop of this sender ends it.
     requests: OnceLock<mpsc::UnboundedSender<Request>>,
@@ -149,17 +149,17 @@ struct Request {
     sheddable: Option<Sheddable>,
     /// The session sets this when it sends the request, and the caller when it gives up. The first of the two decides.
     is_taken: Arc<AtomicBool>,
-    reply: oneshot::Sender<Result<Value, Failure>>,
+    reply: oneshot::Sender<Result<Value, BackendError>>,
 }
 
 /// A request in the queue of a session, or on the server.
 pub(super) struct PendingReply {
     deadline: Deadline,
     is_taken: Arc<AtomicBool>,
-    reply: oneshot::Receiver<Result<Value, Failure>>,
+    reply: oneshot::Receiver<Result<Value, BackendError>>,
 }
 
-impl Session {
+impl Batcher {
     pub(super) fn new(connector: &Arc<Connector>) -> Self {
         Self {
             connector: Arc::clone(connector),
@@ -168,7 +168,7 @@ impl Session {
     }
 
     /// Queues a request. It is sent also if nobody waits for its reply.
-    pub(super) fn send(&self, mut request: Value, timeout: Duration) -> Result<PendingReply, Failure> {
+    pub(super) fn send(&self, mut request: Value, timeout: Duration) -> Result<PendingReply, BackendError> {
         let background = self.connector.background.get().ok_or_else(runtime_ended)?;
         let requests = self.requests.get_or_init(|| {
             let (sender, receiver) = mpsc::unbounded_channel();
@@ -209,7 +209,7 @@ impl Session {
     }
 
     /// Opens the connection.
-    pub(super) async fn connect(&self, timeout: Duration) -> Result<(), Failure> {
+    pub(super) async fn connect(&self, timeout: Duration) -> Result<(), BackendError> {
         self.request(Value::Null, timeout, |_| Some(())).await
     }
 
@@ -219,7 +219,7 @@ impl Session {
         request: Value,
         timeout: Duration,
         read: R,
-    ) -> impl Future<Output = Result<T, Failure>> + use<T, R> {
+    ) -> impl Future<Output = Result<T, BackendError>> + use<T, R> {
         let pending = self.send(request, timeout);
         async move { read(&pending?.wait().await?).ok_or_else(unreadable_reply) }
     }
@@ -227,7 +227,7 @@ impl Session {
 
 impl PendingReply {
     /// Cancel safe. Works on every executor.
-    pub(super) async fn wait(&mut self) -> Result<Value, Failure> {
+    pub(super) async fn wait(&mut self) -> Result<Value, BackendError> {
         match self.deadline.limit(&mut self.reply).await {
             Ok(Ok(reply)) => reply,
             _ if self.withdraw() => Err(no_reply(Applied::NotSent)),
@@ -262,7 +262,7 @@ async fn serve(connector: Arc<Connector>, requests: mpsc::UnboundedReceiver<Requ
             }
             Err(failure) => fail(
                 std::iter::from_fn(|| queue.pop()).collect(),
-                Failure {
+                BackendError {
                     applied: Applied::No,
                     ..failure
                 },
@@ -450,7 +450,7 @@ impl<'a> Statements<'a> {
     }
 
     /// `None`: the statement has failed.
-    fn finish_first(&mut self, reply: Result<Vec<Value>, Failure>, round_trip: Duration) -> Option<()> {
+    fn finish_first(&mut self, reply: Result<Vec<Value>, BackendError>, round_trip: Duration) -> Option<()> {
         let (batch, sent) = self.running.pop_front()?;
         let replies = match reply {
             Ok(replies) => replies,
@@ -480,7 +480,7 @@ impl<'a> Statements<'a> {
 }
 
 /// The first request gets the source of the failure, which cannot be cloned.
-fn fail(batch: Vec<Request>, mut failure: Failure) {
+fn fail(batch: Vec<Request>, mut failure: BackendError) {
     for request in batch {
         let copy = failure.without_source();
         drop(request.reply.send(Err(std::mem::replace(&mut failure, copy))));

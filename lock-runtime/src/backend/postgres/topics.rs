@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::json;
-use crate::backend::topic::{Topic, TopicSubscription};
+use crate::backend::topic::{Notifier, NotifierSubscription};
 use crate::backend::{AnyOf, BoxFuture, Notification, SubscribeTo, Subscription};
 use crate::background::clock::BootInstant;
 use crate::background::runtime::RuntimeRef;
@@ -23,7 +23,7 @@ const POLL_INTERVAL_PER_WATCH: Duration = Duration::from_millis(5);
 #[derive(Default)]
 pub(super) struct Topics {
     /// A std mutex, held for a map operation. Nobody is woken under it.
-    by_name: Mutex<HashMap<String, Weak<Topic>>>,
+    by_name: Mutex<HashMap<String, Weak<Notifier>>>,
     /// True while a connection receives the messages of all processes.
     is_listening: AtomicBool,
 }
@@ -42,7 +42,7 @@ impl Topics {
         self.subscribe_topic(name, matches!(to, SubscribeTo::Release(_)), background)
     }
 
-    fn topic(&self, name: String) -> Arc<Topic> {
+    fn topic(&self, name: String) -> Arc<Notifier> {
         let mut by_name = self.by_name.lock();
         // Before the map grows, so the cost for each subscription is constant.
         if by_name.len() == by_name.capacity() {
@@ -101,7 +101,7 @@ impl Topics {
 }
 
 struct PollingSubscription {
-    messages: TopicSubscription,
+    messages: NotifierSubscription,
     /// `Some` if a worker watches a lock. That needs the timer only while there is no listener.
     watch: Option<Arc<Topics>>,
     background: RuntimeRef,

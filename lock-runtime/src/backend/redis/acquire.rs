@@ -6,7 +6,7 @@ use redis::{ToRedisArgs, Value, cmd};
 
 use super::super::backlog::Sheddable;
 use super::super::release_retries::LateRequest;
-use super::super::{AcquireRequest, Acquired, AfterRelease, Applied, Claim, Failure, Fences, QueueRequest};
+use super::super::{AcquireRequest, Acquired, AfterRelease, Applied, BackendError, Claim, Fences, QueueRequest};
 use super::batch::{Operation, command};
 use super::connection::{CommandError, Connection};
 use super::quorum_member::Wake;
@@ -62,7 +62,7 @@ impl RedisBackend {
         claim: &Claim,
         request: &AcquireRequest,
         timeout: Duration,
-    ) -> Result<Acquired, Failure> {
+    ) -> Result<Acquired, BackendError> {
         let deadline = self.deadline(timeout)?;
         let mut unfinished = UnfinishedAcquire {
             backend: self,
@@ -81,7 +81,7 @@ impl RedisBackend {
         }
         match reply {
             Ok(Acquired::Busy(Some(holder))) if self.0.releases.is_released(holder.value.as_bytes()) => {
-                Err(Failure::releasing())
+                Err(BackendError::releasing())
             }
             reply => reply,
         }
@@ -93,7 +93,7 @@ impl RedisBackend {
         request: &AcquireRequest,
         deadline: &Deadline,
         in_flight: &mut InFlight,
-    ) -> Result<Acquired, Failure> {
+    ) -> Result<Acquired, BackendError> {
         // One step of a claim for several locks needs the same place in each queue.
         let is_step = request.queue.is_some_and(|queue| queue.grant_ttl.is_zero());
         // The scripts are boxed, because their futures are large and rare.
@@ -144,7 +144,7 @@ impl RedisBackend {
         script: &ScriptCall,
         deadline: &Deadline,
         in_flight: &mut InFlight,
-    ) -> Result<Option<Value>, Failure> {
+    ) -> Result<Option<Value>, BackendError> {
         let (topology, confirmation) = (&self.0.topology, self.confirmation(claim));
         // In a cluster, the script may go to several servers.
         if topology.is_cluster() || confirmation.is_some() {
@@ -160,7 +160,7 @@ impl RedisBackend {
 
     /// The connection for plain commands. `None`: with `min_replicas`, and if a node of a cluster cannot be reached. A script
     /// finds out where the lock is then.
-    pub(super) async fn connection(&self, name: &str, deadline: &Deadline) -> Result<Option<Connection>, Failure> {
+    pub(super) async fn connection(&self, name: &str, deadline: &Deadline) -> Result<Option<Connection>, BackendError> {
         if self.0.min_replicas > 0 {
             return Ok(None);
         }
@@ -179,7 +179,7 @@ impl RedisBackend {
         ttl: Duration,
         deadline: &Deadline,
         may_hold_lock: &mut bool,
-    ) -> Result<Option<Acquired>, Failure> {
+    ) -> Result<Option<Acquired>, BackendError> {
         let name = claim.name();
         let acquire = || Operation::Acquire {
             set: command(("SET", name, TokenArg(&claim.value), "NX", "GET", "PX", millis(ttl))),
@@ -211,7 +211,7 @@ impl RedisBackend {
         holder: Vec<u8>,
         pttl: Option<Result<Value, CommandError>>,
         deadline: &Deadline,
-    ) -> Result<Option<Acquired>, Failure> {
+    ) -> Result<Option<Acquired>, BackendError> {
         if is_shared(&holder) || reply::without_mark(&holder) != holder {
             self.0.queue_hints.insert(name);
         }
@@ -238,7 +238,7 @@ impl RedisBackend {
         claim: &Claim,
         request: AcquireRequest,
         deadline: &Deadline,
-    ) -> Result<Acquired, Failure> {
+    ) -> Result<Acquired, BackendError> {
         let (name, names, topology, count) = (claim.name(), self.names(), &self.0.topology, request.fences());
         let (value, confirmation) = (claim.value.text(), self.confirmation(claim));
         let options = (&value, millis(request.ttl), count);
@@ -259,7 +259,7 @@ impl RedisBackend {
         }
         let script = NEXT_FENCE.keys(2).arg(fences()).arg(fences()).arg(count);
         let fence = topology.run(name, &script, None, deadline).await;
-        let first = reply::fence(&fence.map_err(Failure::in_later_step)?)?;
+        let first = reply::fence(&fence.map_err(BackendError::in_later_step)?)?;
         Ok(Acquired::granted(Fences { first, count }))
     }
 
@@ -271,7 +271,7 @@ impl RedisBackend {
         queue: QueueRequest,
         deadline: &Deadline,
         in_flight: &mut InFlight,
-    ) -> Result<Option<Acquired>, Failure> {
+    ) -> Result<Option<Acquired>, BackendError> {
         // A release cannot grant a lease that replicas must confirm first.
         let (keep, granted_fences) = match self.0.min_replicas {
             0 => (queue.grant_ttl, queue.fences),
@@ -301,7 +301,7 @@ impl RedisBackend {
         request: AcquireRequest,
         deadline: &Deadline,
         in_flight: &mut InFlight,
-    ) -> Result<Acquired, Failure> {
+    ) -> Result<Acquired, BackendError> {
         let keys = claim.keys.all();
         let with_keys = |script, key: &Key| self.with_holders(script, key.name());
         let script = keys.iter().fold(ACQUIRE_TOGETHER.keys(4 * keys.len()), with_keys);
@@ -316,7 +316,7 @@ impl RedisBackend {
                 .with_merge(is_merged.then_some(Merge::Acquires));
         }
         let Some(reply) = self.run_acquire(claim, &script, deadline, in_flight).await? else {
-            return Err(Failure::transient(
+            return Err(BackendError::transient(
                 "the lock is moving to another node of the cluster at present",
             ));
         };
@@ -355,7 +355,12 @@ impl RedisBackend {
     }
 
     /// Makes the later fences in the slot of `name` larger than `fence`.
-    pub(super) async fn move_fences_above(&self, name: &str, fence: Fence, deadline: &Deadline) -> Result<(), Failure> {
+    pub(super) async fn move_fences_above(
+        &self,
+        name: &str,
+        fence: Fence,
+        deadline: &Deadline,
+    ) -> Result<(), BackendError> {
         let id = format!("{}-{}", fence.get() / 1_000, fence.get() % 1_000);
         let script = RAISE_STREAM.keys(1).arg((self.names().fences(name), id));
         // This is the third round trip of its call, and the script is short.

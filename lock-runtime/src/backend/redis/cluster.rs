@@ -12,7 +12,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use redis::{Value, cmd};
 use tokio::sync::watch;
 
-use super::super::{Applied, BoxFuture, Failure, FailureKind, REPLY_TIMEOUT};
+use super::super::{Applied, BackendError, BackendErrorKind, BoxFuture, REPLY_TIMEOUT};
 use super::connection::{CommandError, Connection};
 use super::endpoint::{Endpoint, NamedBy, ServerLocator};
 use super::error::add_address;
@@ -95,7 +95,7 @@ impl Cluster {
         loop {
             let (node, version) = match deadline.limit(self.0.node_for_slot(slot, deadline)).await {
                 Ok(Ok(found)) => found,
-                Ok(Err(failure)) if failure.kind == FailureKind::Permanent || !can_wait(deadline) => {
+                Ok(Err(failure)) if failure.kind == BackendErrorKind::Permanent || !can_wait(deadline) => {
                     return Err(failure.into());
                 }
                 Ok(Err(_)) => {
@@ -123,14 +123,14 @@ impl Cluster {
                 Err(CommandError::Ask(address)) => ask_address = Some(address),
                 // A failover is in progress, or the slot has a new master.
                 Err(CommandError::Unavailable(failure)) => {
-                    if failure.kind == FailureKind::Permanent || !can_wait(deadline) {
+                    if failure.kind == BackendErrorKind::Permanent || !can_wait(deadline) {
                         self.refresh_in_background(version, deadline);
                         return Err(CommandError::Unavailable(failure));
                     }
                     retry_delay(deadline).await;
                     self.0.refresh(version, deadline).await;
                 }
-                Err(CommandError::Other(failure)) if failure.kind == FailureKind::Transient => {
+                Err(CommandError::Other(failure)) if failure.kind == BackendErrorKind::Transient => {
                     // The script may have run, so the caller decides about a retry. That should find the new master.
                     self.refresh_in_background(version, deadline);
                     return Err(CommandError::Other(failure));
@@ -148,7 +148,7 @@ impl Cluster {
     }
 
     /// All masters of the cluster.
-    pub(super) async fn masters(&self, deadline: &Deadline) -> Result<Vec<ReplicatedServer>, Failure> {
+    pub(super) async fn masters(&self, deadline: &Deadline) -> Result<Vec<ReplicatedServer>, BackendError> {
         let mut last = no_node();
         loop {
             match deadline.limit(self.0.read_slots(deadline)).await {
@@ -181,7 +181,7 @@ impl Cluster {
 struct AnyNode(Arc<ClusterShared>);
 
 impl ServerLocator for AnyNode {
-    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, Failure>> {
+    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>> {
         let endpoints = self.0.endpoints();
         // Random: if the node is down, the next attempt may find another one.
         let endpoint = fastrand::choice(endpoints).ok_or_else(no_node);
@@ -195,7 +195,7 @@ struct NodeLocator {
 }
 
 impl ServerLocator for NodeLocator {
-    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, Failure>> {
+    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>> {
         self.endpoint.endpoint()
     }
 
@@ -231,25 +231,25 @@ impl ServerLocator for NodeLocator {
 
 impl ClusterShared {
     /// The node that has `slot`, and the version of the map.
-    async fn node_for_slot(&self, slot: u16, deadline: &Deadline) -> Result<(ReplicatedServer, u64), Failure> {
+    async fn node_for_slot(&self, slot: u16, deadline: &Deadline) -> Result<(ReplicatedServer, u64), BackendError> {
         if let Some(found) = self.map.lock().node_for_slot(slot) {
             return Ok(found);
         }
         self.read_slots(deadline).await?;
         self.map.lock().node_for_slot(slot).ok_or_else(|| {
-            Failure::transient(format!(
+            BackendError::transient(format!(
                 "no node of the Redis Cluster has the slot {slot}; the cluster is down or being set up"
             ))
         })
     }
 
-    fn node(&self, address: &str) -> Result<ReplicatedServer, Failure> {
+    fn node(&self, address: &str) -> Result<ReplicatedServer, BackendError> {
         let mut map = self.map.lock();
         self.get_or_add_node(&mut map, address).map(|(_, node)| node)
     }
 
     /// Returns the node with this address. A new one connects at its first request.
-    fn get_or_add_node(&self, map: &mut SlotMap, address: &str) -> Result<(Endpoint, ReplicatedServer), Failure> {
+    fn get_or_add_node(&self, map: &mut SlotMap, address: &str) -> Result<(Endpoint, ReplicatedServer), BackendError> {
         if let Some(known) = map.nodes.get(address) {
             return Ok(known.clone());
         }
@@ -302,7 +302,7 @@ impl ClusterShared {
     }
 
     /// Reads the slot map from the first node that replies.
-    async fn read_slots(&self, deadline: &Deadline) -> Result<(), Failure> {
+    async fn read_slots(&self, deadline: &Deadline) -> Result<(), BackendError> {
         let before = self.map.lock().version;
         let _refreshing = self.refresh_lock.lock().await;
         if self.map.lock().version != before {
@@ -323,7 +323,7 @@ impl ClusterShared {
                     self.update(masters);
                     return Ok(());
                 }
-                Ok(Some(Err(failure))) if failure.kind == FailureKind::Permanent => return Err(failure),
+                Ok(Some(Err(failure))) if failure.kind == BackendErrorKind::Permanent => return Err(failure),
                 Ok(Some(Err(failure))) => last = failure,
                 Err(_) if !deadline.left().is_zero() => {}
                 Ok(None) | Err(_) => return Err(last),
@@ -331,7 +331,7 @@ impl ClusterShared {
         }
     }
 
-    async fn read_masters(&self, address: String, deadline: &Deadline) -> Result<Vec<Option<Arc<str>>>, Failure> {
+    async fn read_masters(&self, address: String, deadline: &Deadline) -> Result<Vec<Option<Arc<str>>>, BackendError> {
         let read = async {
             let connection = self.node(&address)?.connection(deadline).await?;
             parse_masters(
@@ -340,8 +340,8 @@ impl ClusterShared {
             )
         };
         read.await.map_err(|failure| match failure.kind {
-            FailureKind::Permanent => failure,
-            _ => Failure {
+            BackendErrorKind::Permanent => failure,
+            _ => BackendError {
                 reason: add_address(failure.reason, &address),
                 ..failure
             },
@@ -390,7 +390,7 @@ impl SlotMap {
 
 /// Parses the reply to CLUSTER SLOTS: for each range the first slot, the last slot and its nodes, beginning with the
 /// master.
-fn parse_masters(reply: &Value, ask_address: &str) -> Result<Vec<Option<Arc<str>>>, Failure> {
+fn parse_masters(reply: &Value, ask_address: &str) -> Result<Vec<Option<Arc<str>>>, BackendError> {
     let unexpected = || super::reply::unexpected(reply);
     let Value::Array(ranges) = reply else {
         return Err(unexpected());
@@ -455,6 +455,6 @@ async fn retry_delay(deadline: &Deadline) {
     deadline.sleep(delay).await;
 }
 
-fn no_node() -> Failure {
-    Failure::transient("no node of the Redis Cluster replies; are they running, and can this host reach them?")
+fn no_node() -> BackendError {
+    BackendError::transient("no node of the Redis Cluster replies; are they running, and can this host reach them?")
 }

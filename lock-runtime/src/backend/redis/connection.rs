@@ -11,7 +11,7 @@ use redis::{Cmd, RedisError, Value};
 use tokio_util::sync::CancellationToken;
 
 use super::super::backlog::{Sheddable, overloaded};
-use super::super::{Applied, Failure};
+use super::super::{Applied, BackendError};
 use super::batch::{Batcher, Operation};
 use super::connections::ConnectionsShared;
 use super::endpoint::Opened;
@@ -322,19 +322,19 @@ pub(super) enum CommandError {
     /// The slot is moving to the node with this address, which may have the key already.
     Ask(String),
     /// The keys are in several slots, or in a slot that is moving, and so on several nodes.
-    SeveralSlots(Failure),
+    SeveralSlots(BackendError),
     /// Nothing was applied: the server cannot be reached, or it is not the master.
-    Unavailable(Failure),
-    Other(Failure),
+    Unavailable(BackendError),
+    Other(BackendError),
 }
 
-impl From<Failure> for CommandError {
-    fn from(failure: Failure) -> Self {
+impl From<BackendError> for CommandError {
+    fn from(failure: BackendError) -> Self {
         Self::Other(failure)
     }
 }
 
-impl From<CommandError> for Failure {
+impl From<CommandError> for BackendError {
     fn from(error: CommandError) -> Self {
         match error {
             CommandError::Other(failure) | CommandError::SeveralSlots(failure) | CommandError::Unavailable(failure) => {

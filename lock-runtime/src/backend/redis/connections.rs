@@ -25,7 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::instrument::WithSubscriber;
 
 use super::super::release_retries::runtime_ended;
-use super::super::{Applied, BoxFuture, Failure, REPLY_TIMEOUT};
+use super::super::{Applied, BackendError, BoxFuture, REPLY_TIMEOUT};
 use super::batch::Operation;
 use super::connection::Connection;
 use super::endpoint::{Endpoint, Opened, ServerLocator};
@@ -112,7 +112,7 @@ impl Connections {
     /// is none. Waits for that only briefly, because the caller may find another server.
     ///
     /// Cancel safe: a connection that is being opened is kept for the next caller.
-    pub(in crate::backend) async fn get(&self, deadline: &Deadline) -> Result<Connection, Failure> {
+    pub(in crate::backend) async fn get(&self, deadline: &Deadline) -> Result<Connection, BackendError> {
         match self
             .of_caller(deadline.runtime())
             .or_else(|| self.0.current_connection())
@@ -123,7 +123,7 @@ impl Connections {
     }
 
     /// Returns the connection on the background runtime, and waits for it until the deadline. Cancel safe.
-    pub(super) async fn open(&self, deadline: &Deadline) -> Result<Connection, Failure> {
+    pub(super) async fn open(&self, deadline: &Deadline) -> Result<Connection, BackendError> {
         match deadline.limit(ConnectionsShared::connect(&self.0)).await {
             Ok(connected) => connected,
             Err(_) => Err(self.0.connect_timeout()),
@@ -188,7 +188,7 @@ impl ConnectionsShared {
         self.failover_epoch.as_ref().map_or(0, |epoch| *epoch.borrow())
     }
 
-    async fn connect(this: &Arc<Self>) -> Result<Connection, Failure> {
+    async fn connect(this: &Arc<Self>) -> Result<Connection, BackendError> {
         let guard = Arc::clone(&this.connecting).lock_owned().await;
         if let Some(connection) = this.current_connection() {
             return Ok(connection);
@@ -201,7 +201,7 @@ impl ConnectionsShared {
         }
     }
 
-    async fn connect_and_keep(self: Arc<Self>, _connecting: OwnedMutexGuard<()>) -> Result<Connection, Failure> {
+    async fn connect_and_keep(self: Arc<Self>, _connecting: OwnedMutexGuard<()>) -> Result<Connection, BackendError> {
         // Read before the endpoint, so that a failover in between is noticed.
         let failover_epoch = self.epoch();
         let open = async {
@@ -220,7 +220,10 @@ impl ConnectionsShared {
             connection = self.after_recovery(|| self.current_connection()) => return Ok(connection),
             result = open => result,
         };
-        let last_error = result.as_ref().err().map(|failure: &Failure| failure.reason.clone());
+        let last_error = result
+            .as_ref()
+            .err()
+            .map(|failure: &BackendError| failure.reason.clone());
         *self.last_error.lock() = last_error;
         let connection = result?;
         *self.current.lock() = Some(connection.clone());
@@ -289,10 +292,10 @@ impl ConnectionsShared {
         }
     }
 
-    fn connect_timeout(&self) -> Failure {
+    fn connect_timeout(&self) -> BackendError {
         let failure = no_reply("connecting to", Applied::NotSent);
         let last_error = self.last_error.lock().clone();
-        Failure {
+        BackendError {
             reason: last_error.unwrap_or(failure.reason),
             ..failure
         }
@@ -348,7 +351,7 @@ impl ConnectionsShared {
         endpoint: &Endpoint,
         opened: Opened,
         failover_epoch: u64,
-    ) -> Result<Connection, Failure> {
+    ) -> Result<Connection, BackendError> {
         let (mut one, mut other) = (opened.connection.clone(), opened.connection.clone());
         let (checked, plain_commands) = join(
             timeout(CHECK_TIMEOUT, self.locator.check_server(endpoint, &mut one)),
@@ -364,7 +367,7 @@ impl ConnectionsShared {
                 failover_epoch,
             )),
             // No operation was sent on this connection yet.
-            Ok(Err(failure)) => Err(Failure {
+            Ok(Err(failure)) => Err(BackendError {
                 applied: Applied::No,
                 ..failure
             }),

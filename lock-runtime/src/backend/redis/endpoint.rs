@@ -13,7 +13,7 @@ use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisError};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::super::{Applied, BoxFuture, Failure, FailureKind};
+use super::super::{Applied, BackendError, BackendErrorKind, BoxFuture};
 use super::batch::Batcher;
 use super::error::{classify, is_login_refused, no_reply};
 use crate::backend::credentials_callback::Credentials;
@@ -133,7 +133,7 @@ impl Endpoint {
 
     /// A hint for a connection that failed at its first use, perhaps because the URL has the wrong scheme. A server
     /// with TLS closes a plain connection; a server without TLS does not reply to a handshake.
-    pub(super) fn scheme_hint(&self, failure: &Failure) -> &'static str {
+    pub(super) fn scheme_hint(&self, failure: &BackendError) -> &'static str {
         let error = failure.source.as_ref().and_then(|error| error.downcast_ref());
         let is_closed = error.is_some_and(|error: &RedisError| error.is_connection_dropped());
         match (&self.address, &self.tls) {
@@ -156,7 +156,7 @@ impl Endpoint {
     }
 
     /// Opens a connection for commands.
-    pub(in crate::backend) async fn open(&self) -> Result<Opened, Failure> {
+    pub(in crate::backend) async fn open(&self) -> Result<Opened, BackendError> {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut delay = CREDENTIALS_RETRY_DELAY;
         loop {
@@ -182,7 +182,7 @@ impl Endpoint {
     }
 
     /// Opens a connection for subscriptions. Has no timeout.
-    pub(super) async fn subscribe(&self) -> Result<PubSub, Failure> {
+    pub(super) async fn subscribe(&self) -> Result<PubSub, BackendError> {
         let login = self.login().await?;
         let stream = self.open_stream(None).await?;
         PubSub::new(&login, stream)
@@ -191,11 +191,11 @@ impl Endpoint {
     }
 
     /// The login for a connection that the caller opens.
-    pub(super) async fn login(&self) -> Result<RedisConnectionInfo, Failure> {
+    pub(super) async fn login(&self) -> Result<RedisConnectionInfo, BackendError> {
         self.login_with_timeout(CONNECT_TIMEOUT).await
     }
 
-    async fn login_with_timeout(&self, timeout: Duration) -> Result<RedisConnectionInfo, Failure> {
+    async fn login_with_timeout(&self, timeout: Duration) -> Result<RedisConnectionInfo, BackendError> {
         let Some(credentials) = &self.credentials else {
             return Ok(self.login.clone());
         };
@@ -217,7 +217,7 @@ impl Endpoint {
         &self,
         login: &RedisConnectionInfo,
         deadline: Option<Instant>,
-    ) -> Result<Opened, Failure> {
+    ) -> Result<Opened, BackendError> {
         let stream = self.open_stream(deadline).await?;
         let connecting = async {
             let connected = MultiplexedConnection::new_with_config(login, stream, connection_config()).await;
@@ -242,7 +242,7 @@ impl Endpoint {
         Ok(opened)
     }
 
-    async fn open_stream(&self, deadline: Option<Instant>) -> Result<Box<dyn Stream>, Failure> {
+    async fn open_stream(&self, deadline: Option<Instant>) -> Result<Box<dyn Stream>, BackendError> {
         let stream = with_deadline(deadline, self.open_socket(), || self.connect_timeout()).await?;
         let (Some(tls), Address::Tcp { host, .. }) = (&self.tls, &self.address) else {
             return Ok(stream);
@@ -256,7 +256,7 @@ impl Endpoint {
             let secured = tls.connect(host, stream).await;
             secured.map_err(|error| self.connect_failure(origin, tls::advice(&error).unwrap_or("TLS failed"), error))
         };
-        let on_timeout = || Failure {
+        let on_timeout = || BackendError {
             reason: format!(
                 "cannot connect to {}: the server did not reply to the TLS handshake; if it does not speak TLS there, begin the URL with `redis` instead of `rediss`",
                 self.address
@@ -266,7 +266,7 @@ impl Endpoint {
         with_deadline(deadline, handshake, on_timeout).await
     }
 
-    async fn open_socket(&self) -> Result<Box<dyn Stream>, Failure> {
+    async fn open_socket(&self) -> Result<Box<dyn Stream>, BackendError> {
         match &self.address {
             Address::Tcp { host, port } => {
                 let connected = match &self.network {
@@ -305,9 +305,9 @@ impl Endpoint {
         }
     }
 
-    fn connect_failure(&self, origin: &str, what: &str, error: impl Error + Send + Sync + 'static) -> Failure {
-        Failure {
-            kind: FailureKind::Transient,
+    fn connect_failure(&self, origin: &str, what: &str, error: impl Error + Send + Sync + 'static) -> BackendError {
+        BackendError {
+            kind: BackendErrorKind::Transient,
             // No operation was sent on this connection yet.
             applied: Applied::No,
             reason: format!("cannot connect to {}{origin}: {what} ({error})", self.address),
@@ -316,13 +316,13 @@ impl Endpoint {
     }
 
     /// The failure of a connection whose login the server refused.
-    fn login_failure(&self, error: RedisError) -> Failure {
+    fn login_failure(&self, error: RedisError) -> BackendError {
         let failure = classify(error);
         let may_recover = self.credentials.is_some() && is_login_refused(&failure);
-        Failure {
+        BackendError {
             // `credentials` may return valid ones next time.
             kind: if may_recover {
-                FailureKind::Transient
+                BackendErrorKind::Transient
             } else {
                 failure.kind
             },
@@ -341,7 +341,7 @@ impl Endpoint {
         }
     }
 
-    fn connect_timeout(&self) -> Failure {
+    fn connect_timeout(&self) -> BackendError {
         let failure = no_reply("connecting to", Applied::No);
         let reason = format!(
             "cannot connect to {}{}: {}",
@@ -349,7 +349,7 @@ impl Endpoint {
             self.origin(),
             failure.reason
         );
-        Failure { reason, ..failure }
+        BackendError { reason, ..failure }
     }
 }
 
@@ -366,9 +366,9 @@ fn socket_advice(error: &io::Error) -> &'static str {
 
 async fn with_deadline<T>(
     deadline: Option<Instant>,
-    step: impl Future<Output = Result<T, Failure>>,
-    on_timeout: impl FnOnce() -> Failure,
-) -> Result<T, Failure> {
+    step: impl Future<Output = Result<T, BackendError>>,
+    on_timeout: impl FnOnce() -> BackendError,
+) -> Result<T, BackendError> {
     match deadline {
         None => step.await,
         Some(deadline) => timeout_at(deadline, step).await.unwrap_or_else(|_| Err(on_timeout())),
@@ -387,14 +387,14 @@ impl fmt::Display for Address {
 /// Finds the server of a connection: a fixed address, or the current master.
 pub(in crate::backend) trait ServerLocator: Send + Sync + 'static {
     /// The endpoint of the current server.
-    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, Failure>>;
+    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>>;
 
     /// Checks the server of a new connection, before the first operation.
     fn check_server<'a>(
         &'a self,
         _endpoint: &'a Endpoint,
         _connection: &'a mut MultiplexedConnection,
-    ) -> BoxFuture<'a, Result<(), Failure>> {
+    ) -> BoxFuture<'a, Result<(), BackendError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
@@ -411,7 +411,7 @@ pub(in crate::backend) trait ServerLocator: Send + Sync + 'static {
 
 /// A fixed address.
 impl ServerLocator for Endpoint {
-    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, Failure>> {
+    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>> {
         Box::pin(std::future::ready(Ok(self.clone())))
     }
 }

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use redis::{ErrorKind, RedisError};
 
-use super::super::{Applied, Failure, FailureKind};
+use super::super::{Applied, BackendError, BackendErrorKind};
 
 /// All permissions that a user may need. `guide/servers.md` lists them for each topology.
 const PERMISSIONS: &str = "the Redis user lacks a permission; it needs EVAL, EVALSHA, GET, SET, DEL, PTTL, PEXPIRE, XADD, PUBLISH, SUBSCRIBE, UNSUBSCRIBE; for the queue of waiters TIME, EXISTS, RPUSH, LPOP, LINDEX, LRANGE, LSET, LREM; for `shared`, `permits` and several keys also LPUSH, LINSERT, ZADD, ZREM, ZSCORE, ZCARD, ZRANGE, ZRANGEBYSCORE, ZREVRANGE, ZREMRANGEBYSCORE; to save time DELIFEQ (Valkey 9.0) or DELEX (Redis 8.4); for a database other than 0 SELECT; with `min_replicas` WAIT; behind sentinels ROLE; in a cluster CLUSTER|SLOTS, ASKING; on independent servers (redlock) INFO, TIME, PUBSUB|NUMSUB; for stored calls (`on_conflict = \"queue\"`) HGET, HSET, HDEL, HLEN, HSCAN, ZSCAN, ZADD, ZREM, ZSCORE, ZCARD, ZCOUNT, ZRANGE, ZRANGEBYSCORE; to list locks SCAN, GETRANGE; all on the keys and channels of its namespace, `lock:*` unless set";
 
-pub(in crate::backend) fn classify(error: RedisError) -> Failure {
+pub(in crate::backend) fn classify(error: RedisError) -> BackendError {
     let (kind, applied, advice) = classify_parts(&error);
     let advice = tls_advice(&error).unwrap_or(advice);
-    Failure {
+    BackendError {
         kind,
         applied,
         reason: format!("{advice} ({error})"),
@@ -30,7 +30,7 @@ fn tls_advice(error: &RedisError) -> Option<&'static str> {
 }
 
 /// Returns true if the server refused the user or the password, or requires one.
-pub(super) fn is_login_refused(failure: &Failure) -> bool {
+pub(super) fn is_login_refused(failure: &BackendError) -> bool {
     let error = failure
         .source
         .as_ref()
@@ -50,18 +50,18 @@ pub(super) fn add_address(reason: String, address: &str) -> String {
 }
 
 /// The failure of an operation that timed out. `doing`: the step that took too long, for the text.
-pub(super) fn no_reply(doing: &str, applied: Applied) -> Failure {
-    Failure {
-        kind: FailureKind::Transient,
+pub(super) fn no_reply(doing: &str, applied: Applied) -> BackendError {
+    BackendError {
+        kind: BackendErrorKind::Transient,
         applied,
         reason: format!("timed out while {doing} the Redis server; it hangs, is overloaded, or the network is down"),
         source: None,
     }
 }
 
-fn classify_parts(error: &RedisError) -> (FailureKind, Applied, &'static str) {
+fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static str) {
     use Applied::{No, Unknown};
-    use FailureKind::{Permanent, Transient, WrongType};
+    use BackendErrorKind::{Permanent, Transient, WrongType};
 
     if error.is_connection_refusal() {
         return (

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::stream::{self, BoxStream, TryStreamExt};
 use redis::{Value, cmd};
 
-use super::super::{Failure, FailureKind};
+use super::super::{BackendError, BackendErrorKind};
 use super::batch::Operation;
 use super::release::is_forbidden;
 use super::replication::ReplicatedServer;
@@ -37,7 +37,7 @@ struct Scan {
 
 impl RedisBackend {
     /// The held locks whose names begin with `prefix`.
-    pub(super) fn list_locks(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, Failure>> {
+    pub(super) fn list_locks(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, BackendError>> {
         let backend = self.clone();
         let locks = new_names(self.scan(prefix)).and_then(move |names| {
             let backend = backend.clone();
@@ -47,7 +47,7 @@ impl RedisBackend {
     }
 
     /// The names of all locks that begin with `prefix`. One may come twice if locks come or go meanwhile.
-    pub(in crate::backend) fn scan(&self, prefix: &str) -> BoxStream<'static, Result<Vec<String>, Failure>> {
+    pub(in crate::backend) fn scan(&self, prefix: &str) -> BoxStream<'static, Result<Vec<String>, BackendError>> {
         let reserved = [&self.0.namespace, RESERVED_PREFIX].concat();
         let names = self.scan_keys(format!("{}*", escape(prefix)));
         Box::pin(names.map_ok(move |mut page| {
@@ -57,7 +57,10 @@ impl RedisBackend {
     }
 
     /// The names of all keys that match the pattern. One may come twice if keys come or go meanwhile.
-    pub(in crate::backend) fn scan_keys(&self, pattern: String) -> BoxStream<'static, Result<Vec<String>, Failure>> {
+    pub(in crate::backend) fn scan_keys(
+        &self,
+        pattern: String,
+    ) -> BoxStream<'static, Result<Vec<String>, BackendError>> {
         let scan = Scan {
             backend: self.clone(),
             pattern,
@@ -68,7 +71,7 @@ impl RedisBackend {
     }
 
     /// Reads these locks. `None`: the lock is free by now.
-    pub(in crate::backend) async fn read_locks(&self, names: &[String]) -> Result<Vec<Option<HeldLock>>, Failure> {
+    pub(in crate::backend) async fn read_locks(&self, names: &[String]) -> Result<Vec<Option<HeldLock>>, BackendError> {
         let mut locks = Vec::with_capacity(names.len());
         let Some((first, rest)) = names.split_first() else {
             return Ok(locks);
@@ -79,7 +82,7 @@ impl RedisBackend {
         for name in rest {
             locks.push(match replies.next() {
                 Some(Ok(reply)) => reply::held_lock(name, &reply)?,
-                Some(Err(failure)) if failure.kind == FailureKind::WrongType => None,
+                Some(Err(failure)) if failure.kind == BackendErrorKind::WrongType => None,
                 Some(Err(_)) | None => self.read_again(name).await?,
             });
         }
@@ -87,12 +90,12 @@ impl RedisBackend {
     }
 
     /// Reads one lock, wherever it is. `None`: it is free, or the key has another type.
-    async fn read_again(&self, name: &str) -> Result<Option<HeldLock>, Failure> {
+    async fn read_again(&self, name: &str) -> Result<Option<HeldLock>, BackendError> {
         match self
             .read_lock(name, Some(MAX_VALUE_BYTES), &self.deadline(PAGE_TIMEOUT)?)
             .await
         {
-            Err(failure) if failure.kind == FailureKind::WrongType => Ok(None),
+            Err(failure) if failure.kind == BackendErrorKind::WrongType => Ok(None),
             held => held,
         }
     }
@@ -103,7 +106,7 @@ impl RedisBackend {
         name: &str,
         max_bytes: Option<u32>,
         deadline: &Deadline,
-    ) -> Result<Option<HeldLock>, Failure> {
+    ) -> Result<Option<HeldLock>, BackendError> {
         let (topology, with_queue) = (&self.0.topology, &self.inspect_script(name).arg(max_bytes));
         let reply = retry(deadline, || async {
             match topology.run_unsplit(name, with_queue, None, deadline).await {
@@ -120,7 +123,7 @@ impl RedisBackend {
     }
 
     /// Sends one request for each lock, all in one write. Without a connection there is no reply.
-    async fn read_together(&self, names: &[String]) -> Vec<Result<Value, Failure>> {
+    async fn read_together(&self, names: &[String]) -> Vec<Result<Value, BackendError>> {
         let (Some(first), Ok(deadline)) = (names.first(), self.deadline(PAGE_TIMEOUT)) else {
             return Vec::new();
         };
@@ -130,7 +133,7 @@ impl RedisBackend {
             return Vec::new();
         };
         match connection.run(requests, &deadline).await {
-            Ok(replies) => replies.map(|reply| reply.map_err(Failure::from)).collect(),
+            Ok(replies) => replies.map(|reply| reply.map_err(BackendError::from)).collect(),
             Err(_) => Vec::new(),
         }
     }
@@ -143,7 +146,7 @@ impl RedisBackend {
 
 impl Scan {
     /// Returns the names of the next page, which may be empty, and the rest of the scan. `None`: it has ended.
-    async fn next_page(mut self) -> Result<Option<(Vec<String>, Self)>, Failure> {
+    async fn next_page(mut self) -> Result<Option<(Vec<String>, Self)>, BackendError> {
         let deadline = self.backend.deadline(PAGE_TIMEOUT)?;
         let servers = match &mut self.servers {
             Some(servers) => servers,
@@ -173,8 +176,8 @@ impl Scan {
 
 /// Leaves out the names that came before, and pages without a new one.
 pub(in crate::backend) fn new_names(
-    names: BoxStream<'static, Result<Vec<String>, Failure>>,
-) -> BoxStream<'static, Result<Vec<String>, Failure>> {
+    names: BoxStream<'static, Result<Vec<String>, BackendError>>,
+) -> BoxStream<'static, Result<Vec<String>, BackendError>> {
     // Hashes, because there may be millions of names.
     let (hasher, mut seen) = (RandomState::new(), HashSet::new());
     let new = names.map_ok(move |mut page| {

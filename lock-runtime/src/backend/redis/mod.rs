@@ -78,8 +78,8 @@ pub(super) use self::url::endpoint;
 use super::release_retries::{ReleaseRetries, runtime_ended};
 use super::retry::retry;
 use super::{
-    AcquireRequest, Acquired, AfterRelease, AnyOf, Backend, BoxFuture, Claim, Failure, Notification, REPLY_TIMEOUT,
-    Released, Renewed, SubscribeTo, Subscription,
+    AcquireRequest, Acquired, AfterRelease, AnyOf, Backend, BackendError, BoxFuture, Claim, Notification,
+    REPLY_TIMEOUT, Released, Renewed, SubscribeTo, Subscription,
 };
 use crate::backend::open_url::BackendSettings;
 use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
@@ -234,7 +234,7 @@ impl RedisBackend {
         }
     }
 
-    fn deadline(&self, timeout: Duration) -> Result<Deadline, Failure> {
+    fn deadline(&self, timeout: Duration) -> Result<Deadline, BackendError> {
         let background = self.0.background.get().ok_or_else(runtime_ended)?;
         Ok(Deadline::after(&background, timeout))
     }
@@ -252,7 +252,7 @@ impl RedisBackend {
     }
 
     /// Lets the present holder of `name` publish its release. Returns false if the lock is free.
-    async fn watch(&self, name: &str) -> Result<bool, Failure> {
+    async fn watch(&self, name: &str) -> Result<bool, BackendError> {
         let (script, deadline) = (WATCH.keys(1).arg(name), self.deadline(REPLY_TIMEOUT)?);
         Ok(self.0.topology.run(name, &script, None, &deadline).await? != Value::Int(0))
     }
@@ -283,7 +283,12 @@ impl RedisBackend {
     }
 
     /// Runs a command on a helper key of the lock `name`, perhaps twice. Locks work without these keys.
-    pub(super) async fn run_beside_lock(&self, name: &str, command: &Cmd, timeout: Duration) -> Result<Value, Failure> {
+    pub(super) async fn run_beside_lock(
+        &self,
+        name: &str,
+        command: &Cmd,
+        timeout: Duration,
+    ) -> Result<Value, BackendError> {
         let deadline = self.deadline(timeout)?;
         retry(&deadline, || self.0.topology.run_command(name, command, &deadline)).await
     }
@@ -314,7 +319,12 @@ impl Backend for RedisBackend {
         steps.collect()
     }
 
-    fn raise_fence<'a>(&'a self, name: &'a str, fence: Fence, timeout: Duration) -> BoxFuture<'a, Result<(), Failure>> {
+    fn raise_fence<'a>(
+        &'a self,
+        name: &'a str,
+        fence: Fence,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<(), BackendError>> {
         Box::pin(async move { self.move_fences_above(name, fence, &self.deadline(timeout)?).await })
     }
 
@@ -334,7 +344,7 @@ impl Backend for RedisBackend {
         claim: &'a Claim,
         request: &'a AcquireRequest,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Acquired, Failure>> {
+    ) -> BoxFuture<'a, Result<Acquired, BackendError>> {
         Box::pin(self.acquire(claim, request, timeout))
     }
 
@@ -342,7 +352,7 @@ impl Backend for RedisBackend {
         &'a self,
         claims: &'a [(&'a Claim, Duration)],
         timeout: Duration,
-    ) -> BoxFuture<'a, Vec<Result<Renewed, Failure>>> {
+    ) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>> {
         Box::pin(async move {
             match self.deadline(timeout) {
                 Ok(deadline) => self.0.topology.renew(claims, &deadline).await,
@@ -356,7 +366,7 @@ impl Backend for RedisBackend {
         claim: &'a Claim,
         after: AfterRelease,
         ttl: Duration,
-    ) -> BoxFuture<'a, Result<Released, Failure>> {
+    ) -> BoxFuture<'a, Result<Released, BackendError>> {
         Box::pin(async move {
             let releases = &self.0.releases;
             let send = |after, timeout| self.send_release(claim, after, timeout);
@@ -371,11 +381,15 @@ impl Backend for RedisBackend {
         })
     }
 
-    fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<Option<HeldLock>, Failure>> {
+    fn inspect<'a>(
+        &'a self,
+        name: &'a str,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Option<HeldLock>, BackendError>> {
         Box::pin(async move { self.read_lock(name, None, &self.deadline(timeout)?).await })
     }
 
-    fn list(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, Failure>> {
+    fn list(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, BackendError>> {
         self.list_locks(prefix)
     }
 
@@ -390,7 +404,7 @@ impl Backend for RedisBackend {
         by: &'a str,
         only: Option<&'a str>,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, Failure>> {
+    ) -> BoxFuture<'a, Result<bool, BackendError>> {
         Box::pin(async move {
             // Reads the value, then releases only that lease: a request may be sent twice, and must not release the next
             // one.
@@ -437,7 +451,7 @@ impl Backend for RedisBackend {
         release: Option<AfterRelease>,
         ttl: Duration,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, Failure>> {
+    ) -> BoxFuture<'a, Result<bool, BackendError>> {
         Box::pin(async move {
             self.write_result(claim, result, release, ttl, &self.deadline(timeout)?)
                 .await
@@ -445,12 +459,16 @@ impl Backend for RedisBackend {
     }
 
     #[cfg(feature = "queue")]
-    fn recall<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<Option<String>, Failure>> {
+    fn load_result<'a>(
+        &'a self,
+        name: &'a str,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Option<String>, BackendError>> {
         Box::pin(self.read_result(name, timeout))
     }
 
     #[cfg(feature = "queue")]
-    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<bool, Failure>> {
+    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<bool, BackendError>> {
         Box::pin(async move {
             let mut command = cmd("DEL");
             command.arg(self.names().result(name));
@@ -501,11 +519,15 @@ impl Backend for RedisBackend {
 
 #[cfg(feature = "cli-core")]
 impl super::AllNamespaces for RedisBackend {
-    fn search(&self, wanted: super::Search) -> BoxStream<'static, Result<super::SearchPage, Failure>> {
+    fn search(&self, wanted: super::Search) -> BoxStream<'static, Result<super::SearchPage, BackendError>> {
         search::pages(new_names(self.scan_keys(search::pattern(wanted))))
     }
 
-    fn read<'a>(&'a self, namespace: &'a str, names: &'a [String]) -> BoxFuture<'a, Result<Vec<HeldLock>, Failure>> {
+    fn read<'a>(
+        &'a self,
+        namespace: &'a str,
+        names: &'a [String],
+    ) -> BoxFuture<'a, Result<Vec<HeldLock>, BackendError>> {
         Box::pin(async move {
             let held = self.in_namespace(namespace).read_locks(names).await?;
             Ok(held.into_iter().flatten().collect())
@@ -519,7 +541,7 @@ impl super::AllNamespaces for RedisBackend {
 
 impl RedisBackend {
     /// Reads the value of a lock without any change, because it is compared on the server.
-    async fn read_value(&self, name: &str, deadline: &Deadline) -> Result<Value, Failure> {
+    async fn read_value(&self, name: &str, deadline: &Deadline) -> Result<Value, BackendError> {
         let call = INSPECT.keys(1).arg(name);
         retry(deadline, || self.0.topology.run(name, &call, None, deadline)).await
     }

@@ -10,7 +10,7 @@ use redis::Value;
 use uuid::Uuid;
 
 use super::super::release_retries::LateRequest;
-use super::super::{AfterRelease, BoxFuture, Claim, Failure, Released, Renewed};
+use super::super::{AfterRelease, BackendError, BoxFuture, Claim, Released, Renewed};
 use super::key_names::KeyNames;
 use super::quorum_member::Wake;
 use super::release::{release_script, remaining_ms};
@@ -26,7 +26,7 @@ impl Topology {
         claim: &Claim,
         ttl: Duration,
         deadline: &Deadline,
-    ) -> Result<Renewed, Failure> {
+    ) -> Result<Renewed, BackendError> {
         // The lock comes first, because its set means nothing without it.
         let lock = self.extend_shared(claim.name(), millis(ttl), deadline).await?;
         if lock != Renewed::Extended {
@@ -39,14 +39,14 @@ impl Topology {
         self.extend_shared(claim.name(), millis(ttl), deadline).await
     }
 
-    async fn extend_shared(&self, name: &str, ms: u64, deadline: &Deadline) -> Result<Renewed, Failure> {
+    async fn extend_shared(&self, name: &str, ms: u64, deadline: &Deadline) -> Result<Renewed, BackendError> {
         let reply = self
             .run(name, &EXTEND_SHARED.keys(1).arg((name, ms)), None, deadline)
             .await;
         reply::renewed(reply, 1).pop().unwrap_or(Ok(Renewed::Missing))
     }
 
-    async fn set_holder_end(&self, claim: &Claim, ms: u64, deadline: &Deadline) -> Result<Holders, Failure> {
+    async fn set_holder_end(&self, claim: &Claim, ms: u64, deadline: &Deadline) -> Result<Holders, BackendError> {
         let holders = KeyNames::new(claim.key().namespace()).holders(claim.name());
         let script = SET_HOLDER_END.keys(1).arg((holders, TokenArg(&claim.value), ms));
         let reply = self.run(claim.name(), &script, None, deadline).await?;
@@ -72,7 +72,7 @@ impl RedisBackend {
         claim: &Claim,
         after: AfterRelease,
         deadline: &Deadline,
-    ) -> Result<Released, Failure> {
+    ) -> Result<Released, BackendError> {
         let (name, topology, stay_ms) = (claim.name(), &self.0.topology, remaining_ms(after));
         // Read before the set becomes empty: whoever joins after that writes another value, which is not deleted below.
         let lock = self.read_value(name, deadline).await?;
@@ -87,13 +87,13 @@ impl RedisBackend {
             topology
                 .run(name, &delete, None, deadline)
                 .await
-                .map_err(Failure::in_later_step)?;
+                .map_err(BackendError::in_later_step)?;
         } else if holders.was_holder {
             if stay_ms > 0 {
                 topology
                     .extend_shared(name, stay_ms, deadline)
                     .await
-                    .map_err(Failure::in_later_step)?;
+                    .map_err(BackendError::in_later_step)?;
             }
             let remaining = reply::held_lock(name, &lock)?.and_then(|held| held.lock.remaining);
             self.shorten_after_move(claim, remaining.unwrap_or_default());
@@ -118,7 +118,7 @@ impl RedisBackend {
                 Box::pin(async move {
                     let deadline = backend.deadline(timeout)?;
                     let reply = backend.0.topology.run_unsplit(&name, &script, None, &deadline).await?;
-                    reply::released(&reply.ok_or_else(|| Failure::transient("the slot is still moving"))?)
+                    reply::released(&reply.ok_or_else(|| BackendError::transient("the slot is still moving"))?)
                 })
             },
         );

@@ -1,4 +1,4 @@
-//! Remembers which locks probably have waiters.
+//! ResultCodec which locks probably have waiters.
 //!
 //! A plain SET does not look at the queue. Mostly that does no harm, because a release passes the lock on in one step. But a lock with
 //! waiters is free after `hold_at_least`, and in a gap for clients that poll. A process that calls in a loop would take it every time.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redis::cmd;
 
-use super::super::{AfterRelease, Claim, Failure, Released};
+use super::super::{AfterRelease, BackendError, Claim, Released};
 use super::connection::{CommandError, Connection};
 use super::key_names::KeyNames;
 use super::release::release_script;
@@ -59,10 +59,10 @@ impl RedisBackend {
         request: &QuorumRequest,
         timeout: Duration,
         may_send: impl Fn(&Connection) -> bool + Send,
-    ) -> Result<Vote, Failure> {
+    ) -> Result<Vote, BackendError> {
         let (QuorumRequest(call), deadline) = (request, self.deadline(timeout)?);
         let connection = self.0.topology.connection("", &deadline).await?;
-        let released = || Failure::transient("the claim was released already");
+        let released = || BackendError::transient("the claim was released already");
         let may_send = || may_send(&connection).then_some(()).ok_or_else(released);
         may_send()?;
         let reply = match connection.run_command(call.by_hash(), &deadline).await {
@@ -82,13 +82,13 @@ impl RedisBackend {
         &self,
         request: &QuorumRequest,
         timeout: Duration,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, BackendError> {
         let deadline = self.deadline(timeout)?;
         reply::fence_raised(&self.0.topology.run("", &request.0, None, &deadline).await?)
     }
 
     /// Records that a lock may stay taken for this long.
-    pub(in crate::backend) async fn record_ttl(&self, ttl: Duration, timeout: Duration) -> Result<(), Failure> {
+    pub(in crate::backend) async fn record_ttl(&self, ttl: Duration, timeout: Duration) -> Result<(), BackendError> {
         let call = RAISE_FENCE.keys(1).arg(self.names().longest_ttl()).arg(millis(ttl));
         let deadline = self.deadline(timeout)?;
         self.0.topology.run("", &call, None, &deadline).await.map(drop)
@@ -117,7 +117,7 @@ impl RedisBackend {
         request: &QuorumRequest,
         timeout: Duration,
         behind: Option<Connection>,
-    ) -> Result<Released, Failure> {
+    ) -> Result<Released, BackendError> {
         let deadline = self.deadline(timeout)?;
         let connection = match behind {
             Some(connection) => connection,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use redis::Value;
 
 use super::super::release_retries::SendRelease;
-use super::super::{AfterRelease, Applied, Claim, Failure, FailureKind, REPLY_TIMEOUT, Released};
+use super::super::{AfterRelease, Applied, BackendError, BackendErrorKind, Claim, REPLY_TIMEOUT, Released};
 use super::connection::Connection;
 use super::key_names::KeyNames;
 use super::quorum_member::Wake;
@@ -30,7 +30,7 @@ impl RedisBackend {
         claim: &Claim,
         after: AfterRelease,
         timeout: Duration,
-    ) -> Result<Released, Failure> {
+    ) -> Result<Released, BackendError> {
         let (name, deadline) = (claim.name(), self.deadline(timeout)?);
         if after != AfterRelease::Nothing {
             self.0.queue_hints.insert(name);
@@ -55,7 +55,7 @@ impl RedisBackend {
     }
 
     /// Releases a claim for one lock on the connection of its acquire, so that the release arrives after it.
-    pub(super) async fn release_on(self, connection: Connection, claim: Claim) -> Result<Released, Failure> {
+    pub(super) async fn release_on(self, connection: Connection, claim: Claim) -> Result<Released, BackendError> {
         let (name, value, after) = (claim.name(), claim.value.text(), AfterRelease::Nothing);
         let script = match claim.value.mode {
             LockMode::Exclusive => self.release_with_queue(name, value.as_bytes(), after),
@@ -69,7 +69,7 @@ impl RedisBackend {
         claim: &Claim,
         after: AfterRelease,
         deadline: &Deadline,
-    ) -> Result<Released, Failure> {
+    ) -> Result<Released, BackendError> {
         let script = self
             .release_holder(claim.name(), &claim.value.text(), after)
             .with_merge(Some(Merge::Releases).filter(|_| !self.0.topology.is_sharded()));
@@ -91,7 +91,7 @@ impl RedisBackend {
         value: &[u8],
         after: AfterRelease,
         deadline: &Deadline,
-    ) -> Result<Released, Failure> {
+    ) -> Result<Released, BackendError> {
         let topology = &self.0.topology;
         let script = self.release_with_queue(name, value, after);
         match topology.run_unsplit(name, &script, None, deadline).await {
@@ -153,6 +153,6 @@ pub(super) fn remaining_ms(after: AfterRelease) -> u64 {
 
 /// Returns true if the script may succeed without the queue. The user may lack a permission for the queue only. In a
 /// cluster, the keys of a moving slot are on two nodes.
-pub(super) fn is_forbidden(failure: &Failure) -> bool {
-    failure.kind == FailureKind::Permanent && failure.applied == Applied::No
+pub(super) fn is_forbidden(failure: &BackendError) -> bool {
+    failure.kind == BackendErrorKind::Permanent && failure.applied == Applied::No
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use redis::{Cmd, Value, cmd};
 use tokio::sync::{Semaphore, watch};
 
-use super::super::{Acquired, Applied, Failure, FailureKind};
+use super::super::{Acquired, Applied, BackendError, BackendErrorKind};
 use super::batch::Operation;
 use super::connection::{CommandError, Connection};
 use super::connections::Connections;
@@ -154,10 +154,10 @@ async fn wait_for_replicas(
 ) -> Result<Value, CommandError> {
     let wanted = confirmation.replicas;
     let waited = connection.run_command(&wait_command(wanted, deadline), deadline).await;
-    let failure = match waited.map_err(Failure::from) {
+    let failure = match waited.map_err(BackendError::from) {
         Ok(Value::Int(count)) if usize::try_from(count).is_ok_and(|count| count >= wanted) => return Ok(reply),
-        Ok(Value::Int(count)) => Failure::new(
-            FailureKind::Unconfirmed,
+        Ok(Value::Int(count)) => BackendError::new(
+            BackendErrorKind::Unconfirmed,
             Applied::Unknown,
             format!("{count} of {wanted} replicas (min_replicas) confirmed the lease in time, so it was released"),
         ),
@@ -169,7 +169,7 @@ async fn wait_for_replicas(
         Ok(_) => Applied::No,
         Err(_) => Applied::Unknown,
     };
-    Err(Failure { applied, ..failure }.into())
+    Err(BackendError { applied, ..failure }.into())
 }
 
 fn is_granted(reply: &Value) -> bool {
@@ -177,9 +177,9 @@ fn is_granted(reply: &Value) -> bool {
 }
 
 /// Probably the replicas do not reply.
-fn too_many_waits() -> Failure {
-    Failure::new(
-        FailureKind::Transient,
+fn too_many_waits() -> BackendError {
+    BackendError::new(
+        BackendErrorKind::Transient,
         Applied::NotSent,
         format!("{MAX_WAIT_CONNECTIONS} acquires wait for replicas (min_replicas) already; do the replicas reply?"),
     )

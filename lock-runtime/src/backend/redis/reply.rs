@@ -5,7 +5,7 @@ use std::time::Duration;
 use redis::Value;
 use uuid::Uuid;
 
-use super::super::{Acquired, Applied, Failure, FailureKind, Fences, Notification, Released, Renewed};
+use super::super::{Acquired, Applied, BackendError, BackendErrorKind, Fences, Notification, Released, Renewed};
 use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
 
@@ -38,7 +38,7 @@ pub(in crate::backend) enum Vote {
     },
 }
 
-pub(super) fn vote(reply: &Value) -> Result<Vote, Failure> {
+pub(super) fn vote(reply: &Value) -> Result<Vote, BackendError> {
     let number = |number: &i64| u64::try_from(*number).map_err(|_| unexpected(reply));
     let parts = match reply {
         Value::Int(time) => return Ok(Vote::Counted { time: number(time)? }),
@@ -60,7 +60,7 @@ pub(super) fn vote(reply: &Value) -> Result<Vote, Failure> {
 
 /// Parses the reply to an acquire that wanted `count` fences. `None`: the claim has the lock, and needs fences from another
 /// script.
-pub(super) fn acquired(reply: &Value, count: u64) -> Result<Option<Acquired>, Failure> {
+pub(super) fn acquired(reply: &Value, count: u64) -> Result<Option<Acquired>, BackendError> {
     let parts = match reply {
         Value::Array(parts) => parts.as_slice(),
         Value::Int(-1) => return Ok(None),
@@ -94,7 +94,7 @@ pub(super) fn acquired(reply: &Value, count: u64) -> Result<Option<Acquired>, Fa
 }
 
 /// Returns false if the claim does not hold the lock on this server.
-pub(super) fn fence_raised(reply: &Value) -> Result<bool, Failure> {
+pub(super) fn fence_raised(reply: &Value) -> Result<bool, BackendError> {
     match reply {
         Value::Int(-1) => Ok(false),
         Value::Int(0..) => Ok(true),
@@ -102,7 +102,7 @@ pub(super) fn fence_raised(reply: &Value) -> Result<bool, Failure> {
     }
 }
 
-pub(super) fn fence(reply: &Value) -> Result<Fence, Failure> {
+pub(super) fn fence(reply: &Value) -> Result<Fence, BackendError> {
     let fence = match reply {
         Value::Int(fence) => u64::try_from(*fence).ok(),
         Value::BulkString(fence) => str::from_utf8(fence).ok().and_then(|text| text.parse().ok()),
@@ -140,7 +140,7 @@ pub(super) fn grant_message(message: &[u8]) -> Option<(Uuid, Notification)> {
     Some((Uuid::try_parse(token).ok()?, notification))
 }
 
-pub(super) fn released(reply: &Value) -> Result<Released, Failure> {
+pub(super) fn released(reply: &Value) -> Result<Released, BackendError> {
     match reply {
         Value::Int(1) => Ok(Released::Done),
         Value::Int(0) => Ok(Released::Missing),
@@ -150,7 +150,7 @@ pub(super) fn released(reply: &Value) -> Result<Released, Failure> {
 }
 
 /// One reply for each of `count` leases. A failure of the script is the reply for each of them.
-pub(super) fn renewed(reply: Result<Value, Failure>, count: usize) -> Vec<Result<Renewed, Failure>> {
+pub(super) fn renewed(reply: Result<Value, BackendError>, count: usize) -> Vec<Result<Renewed, BackendError>> {
     let failure = match reply {
         Ok(Value::BulkString(replies)) if replies.len() == count => {
             let parse = |reply| match reply {
@@ -169,7 +169,7 @@ pub(super) fn renewed(reply: Result<Value, Failure>, count: usize) -> Vec<Result
 }
 
 /// Parses the reply of `inspect.lua`.
-pub(super) fn held_lock(name: &str, reply: &Value) -> Result<Option<HeldLock>, Failure> {
+pub(super) fn held_lock(name: &str, reply: &Value) -> Result<Option<HeldLock>, BackendError> {
     let parts = match reply {
         Value::Nil => return Ok(None),
         Value::Array(parts) => parts.as_slice(),
@@ -218,7 +218,7 @@ pub(super) fn subscriber_counts(reply: Value) -> Vec<usize> {
 }
 
 /// Parses the reply to SCAN: the next cursor, and names.
-pub(super) fn scanned(reply: &Value) -> Result<(String, Vec<String>), Failure> {
+pub(super) fn scanned(reply: &Value) -> Result<(String, Vec<String>), BackendError> {
     let scanned = match reply {
         Value::Array(parts) => match parts.as_slice() {
             [cursor, Value::Array(names)] => {
@@ -231,7 +231,7 @@ pub(super) fn scanned(reply: &Value) -> Result<(String, Vec<String>), Failure> {
     scanned.ok_or_else(|| unexpected(reply))
 }
 
-pub(super) fn stored(reply: &Value) -> Result<Option<StoredLock>, Failure> {
+pub(super) fn stored(reply: &Value) -> Result<Option<StoredLock>, BackendError> {
     match reply {
         Value::Nil => Ok(None),
         Value::Array(parts) => match parts.as_slice() {
@@ -252,7 +252,7 @@ fn stored_lock(value: &[u8], pttl: i64) -> StoredLock {
 }
 
 /// The value as its holder has stored it, because it is compared on the server.
-pub(super) fn raw_value(reply: &Value) -> Result<Option<&[u8]>, Failure> {
+pub(super) fn raw_value(reply: &Value) -> Result<Option<&[u8]>, BackendError> {
     match reply {
         Value::Nil => Ok(None),
         Value::Array(parts) => match parts.first() {
@@ -278,9 +278,9 @@ fn remaining(pttl: i64) -> Option<Duration> {
 }
 
 /// The failure for a reply in an unknown format. Nothing is known about the lock then.
-pub(super) fn unexpected(reply: &Value) -> Failure {
-    Failure::new(
-        FailureKind::Permanent,
+pub(super) fn unexpected(reply: &Value) -> BackendError {
+    BackendError::new(
+        BackendErrorKind::Permanent,
         Applied::Unknown,
         format!("the server sent an unexpected reply to a script: {reply:?}"),
     )
@@ -315,14 +315,14 @@ mod tests {
 
     #[test]
     fn a_failed_renewal_script_fails_each_lease() {
-        let failure = Failure::new(FailureKind::WrongType, Applied::No, "why");
+        let failure = BackendError::new(BackendErrorKind::WrongType, Applied::No, "why");
         let failures = renewed(Err(failure), 3);
         assert_eq!(failures.len(), 3);
         for failure in failures {
             let failure = failure.unwrap_err();
             assert_eq!(
                 (failure.kind, failure.applied, failure.reason.as_str()),
-                (FailureKind::WrongType, Applied::No, "why")
+                (BackendErrorKind::WrongType, Applied::No, "why")
             );
         }
         for reply in [Value::BulkString(b"11".to_vec()), Value::Int(1), Value::Nil] {

@@ -18,7 +18,7 @@ use redis::{Cmd, RedisError, Value, cmd, pipe};
 use tokio::time::{Instant, timeout};
 
 use super::super::open_url::BackendSettings;
-use super::super::{BoxFuture, Failure};
+use super::super::{BackendError, BoxFuture};
 use super::endpoint::{Endpoint, ServerLocator};
 use super::error::classify;
 use super::key_names::KeyNames;
@@ -158,7 +158,7 @@ struct ServerMemory {
     fence: Option<u64>,
 }
 
-async fn query_memory(endpoint: &Endpoint, names: KeyNames<'_>) -> Result<ServerMemory, Failure> {
+async fn query_memory(endpoint: &Endpoint, names: KeyNames<'_>) -> Result<ServerMemory, BackendError> {
     let mut connection = endpoint.open().await?.connection;
     let server = server_run(&mut connection).await?;
     read_memory(&mut connection, names, &server.run_id)
@@ -196,7 +196,7 @@ struct ServerRun {
     up: Duration,
 }
 
-async fn server_run(connection: &mut MultiplexedConnection) -> Result<ServerRun, Failure> {
+async fn server_run(connection: &mut MultiplexedConnection) -> Result<ServerRun, BackendError> {
     let reply: Result<String, RedisError> = cmd("INFO").arg("server").query_async(connection).await;
     let info = ServerInfo(reply.map_err(classify)?);
     let up = info.get("uptime_in_seconds").and_then(|seconds| seconds.parse().ok());
@@ -206,7 +206,9 @@ async fn server_run(connection: &mut MultiplexedConnection) -> Result<ServerRun,
             // Both times of the difference lack their fractions, so it may be almost a second too long.
             up: Duration::from_secs(seconds).saturating_sub(Duration::from_secs(1)),
         }),
-        _ => Err(Failure::permanent("the server's INFO reports no run_id or no uptime")),
+        _ => Err(BackendError::permanent(
+            "the server's INFO reports no run_id or no uptime",
+        )),
     }
 }
 
@@ -216,11 +218,11 @@ struct GuardedServer {
 }
 
 impl GuardedServer {
-    async fn verify(&self, address: &str, connection: &mut MultiplexedConnection) -> Result<(), Failure> {
+    async fn verify(&self, address: &str, connection: &mut MultiplexedConnection) -> Result<(), BackendError> {
         self.guard.suspended.lock()[self.index] = None;
         let server = server_run(connection).await?;
         if let Some(duplicate) = self.guard.record_run_id(self.index, &server.run_id) {
-            return Err(Failure::permanent(format!(
+            return Err(BackendError::permanent(format!(
                 "{address} and {duplicate} lead to one server, which would have two votes"
             )));
         }
@@ -245,7 +247,7 @@ impl GuardedServer {
             );
             self.guard
                 .suspend(self.index, remaining.min(RETRY_DELAY), reason.clone());
-            return Err(Failure::transient(reason));
+            return Err(BackendError::transient(reason));
         }
         // Before the marker: a server with a marker must have a valid counter. The server's time is at least above
         // every proposal that was counted here (see `acquire_vote.lua`), if too few other servers replied.
@@ -264,16 +266,16 @@ impl GuardedServer {
     }
 }
 
-async fn store(connection: &mut MultiplexedConnection, command: &Cmd) -> Result<(), Failure> {
+async fn store(connection: &mut MultiplexedConnection, command: &Cmd) -> Result<(), BackendError> {
     let stored: Result<Value, RedisError> = command.query_async(connection).await;
     stored.map(drop).map_err(classify)
 }
 
 impl ServerLocator for GuardedServer {
-    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, Failure>> {
+    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>> {
         let suspended = self.guard.suspended.lock()[self.index].clone();
         let endpoint = match suspended {
-            Some((until, reason)) if Instant::now() < until => Err(Failure::transient(reason)),
+            Some((until, reason)) if Instant::now() < until => Err(BackendError::transient(reason)),
             _ => Ok(self.guard.endpoints[self.index].clone()),
         };
         Box::pin(std::future::ready(endpoint))
@@ -283,7 +285,7 @@ impl ServerLocator for GuardedServer {
         &'a self,
         endpoint: &'a Endpoint,
         connection: &'a mut MultiplexedConnection,
-    ) -> BoxFuture<'a, Result<(), Failure>> {
+    ) -> BoxFuture<'a, Result<(), BackendError>> {
         Box::pin(async move { self.verify(&endpoint.address(), connection).await })
     }
 }

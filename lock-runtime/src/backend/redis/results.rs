@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redis::{Value, cmd};
 
-use super::super::{AfterRelease, Backend, Claim, Failure, Renewed};
+use super::super::{AfterRelease, Backend, BackendError, Claim, Renewed};
 use super::batch::command;
 use super::release::{is_forbidden, remaining_ms};
 use super::scripts::{RELEASE_WITH_RESULT, TokenArg};
@@ -13,7 +13,7 @@ use crate::background::runtime::Deadline;
 use crate::cached_result::NewResult;
 
 impl RedisBackend {
-    pub(super) async fn read_result(&self, name: &str, timeout: Duration) -> Result<Option<String>, Failure> {
+    pub(super) async fn read_result(&self, name: &str, timeout: Duration) -> Result<Option<String>, BackendError> {
         let get = command(("GET", self.names().result(name)));
         Ok(reply::text(&self.run_beside_lock(name, &get, timeout).await?))
     }
@@ -26,7 +26,7 @@ impl RedisBackend {
         release: Option<AfterRelease>,
         ttl: Duration,
         deadline: &Deadline,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, BackendError> {
         let (name, names, topology) = (claim.name(), self.names(), &self.0.topology);
         if let Some(after) = release {
             let script = RELEASE_WITH_RESULT
@@ -52,7 +52,7 @@ impl RedisBackend {
         release: Option<AfterRelease>,
         ttl: Duration,
         deadline: &Deadline,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, BackendError> {
         let (name, names, topology) = (claim.name(), self.names(), &self.0.topology);
         // The renewal shows that the claim holds the lock, and keeps it until the result is stored.
         if topology.renew(&[(claim, ttl)], deadline).await.pop().transpose()? != Some(Renewed::Extended) {

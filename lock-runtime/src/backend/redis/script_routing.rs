@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use redis::{Cmd, Value};
 
-use super::super::{Claim, Failure, Renewed};
+use super::super::{BackendError, Claim, Renewed};
 use super::cluster::Cluster;
 use super::connection::{CommandError, Connection};
 use super::hash_slot::slot;
@@ -46,7 +46,7 @@ impl Topology {
     }
 
     /// A connection to the server that has `key`. In a cluster, the slot may move at any time.
-    pub(super) async fn connection(&self, key: &str, deadline: &Deadline) -> Result<Connection, Failure> {
+    pub(super) async fn connection(&self, key: &str, deadline: &Deadline) -> Result<Connection, BackendError> {
         Ok(match self {
             Self::Single { node, .. } => node.connection(deadline).await?,
             Self::Cluster(cluster) => Box::pin(cluster.connection(slot(key), deadline)).await?,
@@ -67,12 +67,17 @@ impl Topology {
         call: &ScriptCall,
         confirmation: Option<&ReplicaConfirmation>,
         deadline: &Deadline,
-    ) -> Result<Value, Failure> {
+    ) -> Result<Value, BackendError> {
         Ok(self.send(key, call, confirmation, deadline).await?)
     }
 
     /// Runs a command whose first argument is its only key, in the slot of `key`. It follows the redirects of a cluster.
-    pub(super) async fn run_command(&self, key: &str, command: &Cmd, deadline: &Deadline) -> Result<Value, Failure> {
+    pub(super) async fn run_command(
+        &self,
+        key: &str,
+        command: &Cmd,
+        deadline: &Deadline,
+    ) -> Result<Value, BackendError> {
         if !self.is_cluster() {
             return Ok(self
                 .connection(key, deadline)
@@ -106,7 +111,7 @@ impl Topology {
         call: &ScriptCall,
         confirmation: Option<&ReplicaConfirmation>,
         deadline: &Deadline,
-    ) -> Result<Option<Value>, Failure> {
+    ) -> Result<Option<Value>, BackendError> {
         unsplit(self.send(key, call, confirmation, deadline).await)
     }
 
@@ -115,7 +120,7 @@ impl Topology {
         &self,
         claims: &[(&Claim, Duration)],
         deadline: &Deadline,
-    ) -> Vec<Result<Renewed, Failure>> {
+    ) -> Vec<Result<Renewed, BackendError>> {
         let is_sharded = self.is_sharded();
         let is_shared = |claim: &Claim| claim.value.mode != LockMode::Exclusive;
         if !is_sharded && !claims.iter().any(|(claim, _)| is_shared(claim)) {
@@ -137,7 +142,11 @@ impl Topology {
         replies.into_iter().map(|(_, reply)| reply).collect()
     }
 
-    async fn renew_batch(&self, claims: &[(&Claim, Duration)], deadline: &Deadline) -> Vec<Result<Renewed, Failure>> {
+    async fn renew_batch(
+        &self,
+        claims: &[(&Claim, Duration)],
+        deadline: &Deadline,
+    ) -> Vec<Result<Renewed, BackendError>> {
         let Some((first, _)) = claims.first() else {
             return Vec::new();
         };
@@ -161,7 +170,7 @@ impl Topology {
 }
 
 /// `None`: the keys of the script are on several nodes, and nothing was done.
-pub(super) fn unsplit(reply: Result<Value, CommandError>) -> Result<Option<Value>, Failure> {
+pub(super) fn unsplit(reply: Result<Value, CommandError>) -> Result<Option<Value>, BackendError> {
     match reply {
         Ok(reply) => Ok(Some(reply)),
         Err(CommandError::SeveralSlots(_)) => Ok(None),

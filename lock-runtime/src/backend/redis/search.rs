@@ -2,7 +2,7 @@
 
 use futures_util::stream::{BoxStream, TryStreamExt};
 
-use crate::backend::{Failure, Search, SearchPage};
+use crate::backend::{BackendError, Search, SearchPage};
 use crate::key::RESERVED_PREFIX;
 
 /// The pattern for `SCAN`.
@@ -14,8 +14,8 @@ pub(in crate::backend) fn pattern(wanted: Search) -> String {
 }
 
 pub(in crate::backend) fn pages(
-    scan: BoxStream<'static, Result<Vec<String>, Failure>>,
-) -> BoxStream<'static, Result<SearchPage, Failure>> {
+    scan: BoxStream<'static, Result<Vec<String>, BackendError>>,
+) -> BoxStream<'static, Result<SearchPage, BackendError>> {
     let namespace = |name: &String| {
         let (namespace, helper_key) = name.split_once(RESERVED_PREFIX)?;
         helper_key.starts_with("fence").then(|| namespace.to_owned())

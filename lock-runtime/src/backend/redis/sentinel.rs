@@ -16,7 +16,7 @@ use redis::{Value, cmd};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::super::{Applied, BoxFuture, Failure, FailureKind, REPLY_TIMEOUT};
+use super::super::{Applied, BackendError, BackendErrorKind, BoxFuture, REPLY_TIMEOUT};
 use super::endpoint::{Endpoint, NamedBy, ServerLocator};
 use super::error::{classify, is_login_refused, no_reply};
 use super::reply::text;
@@ -77,7 +77,7 @@ impl SentinelLocator {
 
 impl Sentinels {
     /// Returns the master that most sentinels name, so that a stale sentinel or one that hangs does not decide alone.
-    async fn master(&self) -> Result<(String, u16), Failure> {
+    async fn master(&self) -> Result<(String, u16), BackendError> {
         let mut deadline = Instant::now() + FIRST_VOTE_TIMEOUT;
         let mut replies: FuturesUnordered<_> = self
             .sentinels
@@ -111,12 +111,12 @@ impl Sentinels {
                 };
                 let addresses = self.addresses();
                 let reason = format!("none of the sentinels {addresses} replied: {}{hint}", last.reason);
-                Err(Failure {
+                Err(BackendError {
                     source: last.source,
-                    ..Failure::transient(reason)
+                    ..BackendError::transient(reason)
                 })
             }
-            _ => Err(Failure::permanent(format!(
+            _ => Err(BackendError::permanent(format!(
                 "the sentinels {} know no master `{}`",
                 self.addresses(),
                 self.service
@@ -167,7 +167,7 @@ impl Sentinel {
 }
 
 impl ServerLocator for SentinelLocator {
-    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, Failure>> {
+    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>> {
         Box::pin(async {
             self.0.watch_failovers();
             let (host, port) = self.0.master().await?;
@@ -185,7 +185,7 @@ impl ServerLocator for SentinelLocator {
         &'a self,
         endpoint: &'a Endpoint,
         connection: &'a mut MultiplexedConnection,
-    ) -> BoxFuture<'a, Result<(), Failure>> {
+    ) -> BoxFuture<'a, Result<(), BackendError>> {
         Box::pin(async move {
             let reply = connection.send_packed_command(&cmd("ROLE")).await;
             let role = match reply.map(|reply| reply.extract_error()) {
@@ -196,7 +196,7 @@ impl ServerLocator for SentinelLocator {
             };
             match role.as_deref() {
                 Some("master") => Ok(()),
-                _ => Err(Failure::transient(format!(
+                _ => Err(BackendError::transient(format!(
                     "the sentinels name {} as the master, but it is a replica; a failover is in progress",
                     endpoint.address()
                 ))),
@@ -210,19 +210,19 @@ impl ServerLocator for SentinelLocator {
 }
 
 /// Asks one sentinel for the address of the master. `None`: it does not know the service.
-async fn query_master(sentinel: &Sentinel, service: &str) -> Result<Option<(String, u16)>, Failure> {
-    let mut last = Failure::transient("");
+async fn query_master(sentinel: &Sentinel, service: &str) -> Result<Option<(String, u16)>, BackendError> {
+    let mut last = BackendError::transient("");
     for endpoint in sentinel.endpoints() {
         match query_endpoint(endpoint, service).await {
             // The sentinel wants a login. The next endpoint has that of the master.
-            Err(failure) if failure.kind == FailureKind::Permanent => last = failure,
+            Err(failure) if failure.kind == BackendErrorKind::Permanent => last = failure,
             reply => return reply,
         }
     }
     Err(last)
 }
 
-async fn query_endpoint(sentinel: &Endpoint, service: &str) -> Result<Option<(String, u16)>, Failure> {
+async fn query_endpoint(sentinel: &Endpoint, service: &str) -> Result<Option<(String, u16)>, BackendError> {
     let mut connection = sentinel.open().await?.connection;
     let request = cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(service).to_owned();
     let reply = connection.send_packed_command(&request).await.map_err(classify)?;

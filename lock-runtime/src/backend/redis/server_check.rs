@@ -11,7 +11,7 @@ use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::super::{Applied, BoxFuture, Failure};
+use super::super::{Applied, BackendError, BoxFuture};
 use super::connection::{CommandError, parse_error};
 use super::endpoint::{Endpoint, ServerLocator};
 use super::error::no_reply;
@@ -107,7 +107,7 @@ impl HealthChecked {
     }
 
     /// Sends all its requests together: the server may be far away.
-    async fn check(&self, endpoint: &Endpoint, connection: &MultiplexedConnection) -> Result<(), Failure> {
+    async fn check(&self, endpoint: &Endpoint, connection: &MultiplexedConnection) -> Result<(), BackendError> {
         let (names, server) = (KeyNames::new(&self.settings.namespace), endpoint.address());
         // No node of a cluster has both the first and the last slot, unless it is the only one. So this finds a cluster
         // node behind a `redis://` URL.
@@ -178,7 +178,7 @@ impl HealthChecked {
 }
 
 impl ServerLocator for HealthChecked {
-    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, Failure>> {
+    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>> {
         self.locator.endpoint()
     }
 
@@ -186,7 +186,7 @@ impl ServerLocator for HealthChecked {
         &'a self,
         endpoint: &'a Endpoint,
         connection: &'a mut MultiplexedConnection,
-    ) -> BoxFuture<'a, Result<(), Failure>> {
+    ) -> BoxFuture<'a, Result<(), BackendError>> {
         Box::pin(async move {
             self.locator.check_server(endpoint, connection).await?;
             let checked = self.checked.get_or_try_init(|| self.check(endpoint, connection));
@@ -212,7 +212,7 @@ async fn check_scripts_reach_all_keys(
     server: &str,
     names: KeyNames<'_>,
     connection: &MultiplexedConnection,
-) -> Result<(), Failure> {
+) -> Result<(), BackendError> {
     let id = Uuid::new_v4();
     let probes: Vec<String> = (0..PROBES).map(|number| names.probe(id, number)).collect();
     let mut commands = Pipeline::new();
@@ -230,15 +230,17 @@ async fn check_scripts_reach_all_keys(
     let replies = replies.map_err(|error| parse_error(error).0)?;
     // A key that the script has left is proof. One that it did not find is none: it may have been evicted, or refused.
     match replies.get(PROBES..) {
-        Some([Value::Int(_), deleted @ ..]) if deleted.contains(&Value::Int(1)) => Err(Failure::permanent(format!(
-            "the proxy at {server} spreads keys over several servers, and runs a script on one of them only, so two callers could hold one lock; connect to one server, route all keys of the namespace to one, or use redis+cluster://"
-        ))),
+        Some([Value::Int(_), deleted @ ..]) if deleted.contains(&Value::Int(1)) => {
+            Err(BackendError::permanent(format!(
+                "the proxy at {server} spreads keys over several servers, and runs a script on one of them only, so two callers could hold one lock; connect to one server, route all keys of the namespace to one, or use redis+cluster://"
+            )))
+        }
         _ => Ok(()),
     }
 }
 
 /// Returns true if the connection has ended. A refusal has a code, and a timeout has no source.
-fn is_closed(failure: &Failure) -> bool {
+fn is_closed(failure: &BackendError) -> bool {
     let error = failure
         .source
         .as_ref()
@@ -247,8 +249,8 @@ fn is_closed(failure: &Failure) -> bool {
 }
 
 /// Transient, because a server that restarts at this moment looks the same.
-fn closes_connections(server: &str, failure: Failure) -> Failure {
-    Failure {
+fn closes_connections(server: &str, failure: BackendError) -> BackendError {
+    BackendError {
         reason: format!(
             "the server at {server} closed the connection at INFO or TIME; twemproxy does so at each command that it does not know, also at those that locks need; connect to the Redis server itself"
         ),
@@ -265,7 +267,7 @@ async fn send(connection: &MultiplexedConnection, command: Cmd) -> Result<Value,
 }
 
 /// Like [`send`], with a timeout.
-async fn send_with_timeout(connection: &MultiplexedConnection, command: Cmd) -> Result<Value, Failure> {
+async fn send_with_timeout(connection: &MultiplexedConnection, command: Cmd) -> Result<Value, BackendError> {
     match timeout(OPTIONAL_REPLY_TIMEOUT, send(connection, command)).await {
         Ok(result) => Ok(result?),
         Err(_) => Err(no_reply("waiting for a reply from", Applied::No)),
@@ -284,19 +286,19 @@ impl ServerInfo {
     }
 }
 
-async fn server_info(connection: &MultiplexedConnection) -> Result<ServerInfo, Failure> {
+async fn server_info(connection: &MultiplexedConnection) -> Result<ServerInfo, BackendError> {
     let reply = send_with_timeout(connection, cmd("INFO")).await?;
     text(&reply)
         .map(ServerInfo)
         .ok_or_else(|| super::reply::unexpected(&reply))
 }
 
-fn check_server_info(server: &str, info: &ServerInfo) -> Result<(), Failure> {
+fn check_server_info(server: &str, info: &ServerInfo) -> Result<(), BackendError> {
     let version = info.get("redis_version").unwrap_or_default();
     let major = version.split('.').next().and_then(|major| major.parse::<u32>().ok());
     match major {
         Some(major) if major < OLDEST_VERSION => {
-            return Err(Failure::permanent(format!(
+            return Err(BackendError::permanent(format!(
                 "the Redis server at {server} has version {version}, which is too old; use {OLDEST_VERSION}.0 or later"
             )));
         }
@@ -306,7 +308,7 @@ fn check_server_info(server: &str, info: &ServerInfo) -> Result<(), Failure> {
     // In a cluster, a replica redirects to its master. Valkey has another name for the mode.
     if info.get("role") == Some("slave") && info.get("redis_mode").or(info.get("server_mode")) != Some("cluster") {
         // Transient, because it may become the master.
-        return Err(Failure::transient(format!(
+        return Err(BackendError::transient(format!(
             "the Redis server at {server} is a replica; connect to the master, or name the sentinels: redis+sentinel://host:port,host:port/service"
         )));
     }
@@ -328,7 +330,7 @@ fn check_server_info(server: &str, info: &ServerInfo) -> Result<(), Failure> {
 }
 
 /// The smallest possible difference between the server's clock and ours.
-async fn clock_difference(connection: &MultiplexedConnection) -> Result<Duration, Failure> {
+async fn clock_difference(connection: &MultiplexedConnection) -> Result<Duration, BackendError> {
     let before = SystemTime::now();
     let reply = send_with_timeout(connection, cmd("TIME")).await?;
     let after = SystemTime::now();

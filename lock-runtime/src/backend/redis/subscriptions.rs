@@ -15,8 +15,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, interval_at, sleep, timeout};
 use uuid::Uuid;
 
-use super::super::topic::{Topic, TopicSubscription};
-use super::super::{BoxFuture, Claim, Failure, Notification, REPLY_TIMEOUT, Subscription};
+use super::super::topic::{Notifier, NotifierSubscription};
+use super::super::{BackendError, BoxFuture, Claim, Notification, REPLY_TIMEOUT, Subscription};
 use super::endpoint::ServerLocator;
 use super::reply::grant_message;
 use crate::background::runtime::RuntimeRef;
@@ -51,7 +51,7 @@ struct Channels {
 #[derive(Default)]
 struct Channel {
     /// Notified by a message, and when the subscription changes: then a message may have been lost.
-    topic: Arc<Topic>,
+    topic: Arc<Notifier>,
     /// The server has confirmed the subscription.
     is_confirmed: bool,
     subscribers: usize,
@@ -248,7 +248,7 @@ fn log_disconnected(reason: &str) {
     tracing::debug!(reason, "no subscription; waiters use their timers");
 }
 
-async fn connect(locator: &dyn ServerLocator) -> Result<PubSub, Failure> {
+async fn connect(locator: &dyn ServerLocator) -> Result<PubSub, BackendError> {
     locator.endpoint().await?.subscribe().await
 }
 
@@ -330,7 +330,7 @@ async fn update_subscriptions(
 /// A subscription to one channel.
 pub(in crate::backend) struct ChannelSubscription {
     subscriptions: Arc<Subscriptions>,
-    topic: TopicSubscription,
+    topic: NotifierSubscription,
     name: String,
 }
 

@@ -6,7 +6,7 @@ use percent_encoding::percent_decode_str;
 use redis::{ProtocolVersion, RedisConnectionInfo};
 use url::{Host, Url};
 
-use super::super::{Applied, Failure, FailureKind};
+use super::super::{Applied, BackendError, BackendErrorKind};
 use super::endpoint::{Address, Endpoint};
 use super::error::{add_address, is_login_refused};
 use crate::backend::open_url::{BackendSettings, invalid};
@@ -233,7 +233,7 @@ fn database(number: &str) -> Result<i64, LockError> {
 }
 
 /// The error of `connect` for a failed connection.
-pub(super) fn into_connect_error(failure: Failure) -> LockError {
+pub(super) fn into_connect_error(failure: BackendError) -> LockError {
     let unavailable = |source| LockError::Unavailable {
         key: None,
         reason: failure.reason,
@@ -247,12 +247,12 @@ pub(super) fn into_connect_error(failure: Failure) -> LockError {
 }
 
 /// The failure of an operation that needed the connection.
-fn to_failure(kind: FailureKind, error: LockError) -> Failure {
+fn to_failure(kind: BackendErrorKind, error: LockError) -> BackendError {
     let (reason, source) = match error {
         LockError::Unavailable { reason, source, .. } => (reason, source),
         error => (error.to_string(), Some(error.into())),
     };
-    Failure {
+    BackendError {
         kind,
         applied: Applied::No,
         reason,
@@ -261,23 +261,23 @@ fn to_failure(kind: FailureKind, error: LockError) -> Failure {
 }
 
 /// The failure of an operation for which no server was found.
-pub(super) fn explain_missing_server(failure: Failure) -> Failure {
+pub(super) fn explain_missing_server(failure: BackendError) -> BackendError {
     let kind = failure.kind;
-    if kind == FailureKind::Permanent && failure.reason.contains("know no master") {
+    if kind == BackendErrorKind::Permanent && failure.reason.contains("know no master") {
         return to_failure(kind, invalid("service", failure.reason));
     }
-    Failure {
+    BackendError {
         applied: Applied::No,
         ..failure
     }
 }
 
 /// The failure of an operation whose connection failed. Names the part of the URL that caused it.
-pub(super) fn explain_connect_failure(failure: Failure, endpoint: &Endpoint) -> Failure {
+pub(super) fn explain_connect_failure(failure: BackendError, endpoint: &Endpoint) -> BackendError {
     to_failure(failure.kind, name_url_part(failure, endpoint))
 }
 
-fn name_url_part(failure: Failure, endpoint: &Endpoint) -> LockError {
+fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
     let address = endpoint.address();
     let missing = || {
         invalid(

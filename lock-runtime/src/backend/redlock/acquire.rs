@@ -7,7 +7,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use super::super::redis::{Connection, QuorumRequest, RedisBackend, Vote, Wake};
-use super::super::{Acquired, AfterRelease, Applied, Claim, Failure, FailureKind, Fences};
+use super::super::{Acquired, AfterRelease, Applied, BackendError, BackendErrorKind, Claim, Fences};
 use super::fan_out::FanOut;
 use super::no_majority;
 use super::pending_claim::{PendingClaim, VoteRequest};
@@ -30,7 +30,7 @@ pub(super) async fn request_vote(
     member: RedisBackend,
     request: Arc<QuorumRequest>,
     timeout: Duration,
-) -> Result<Vote, Failure> {
+) -> Result<Vote, BackendError> {
     let may_send = |connection: &Connection| pending_claim.begin_vote(server, connection);
     let vote = member.vote(&request, timeout, may_send).await;
     match &vote {
@@ -67,7 +67,7 @@ impl QuorumServers {
         claim: &Claim,
         ttl: Duration,
         timeout: Duration,
-    ) -> Result<Acquired, Failure> {
+    ) -> Result<Acquired, BackendError> {
         let background = self.background()?;
         let (clock, started_at) = (background.clock, background.clock.now());
         let pending_claim = self.add_claim(claim);
@@ -154,7 +154,7 @@ impl QuorumServers {
 
     /// Sends the second request: each server that has the claim's lock raises its counter to `fence`. A majority must
     /// do so.
-    async fn raise_fence(&self, claim: &Claim, fence: Fence, timeout: Duration) -> Result<(), Failure> {
+    async fn raise_fence(&self, claim: &Claim, fence: Fence, timeout: Duration) -> Result<(), BackendError> {
         self.proposals.observe_fence(fence.get());
         let request = QuorumRequest::raise_fence(claim, fence);
         let raised = self.members.iter().map(|member| member.raise_fence(&request, timeout));
@@ -178,27 +178,27 @@ fn above(fence: Fence) -> Fence {
     Fence::from(fence.get() + 1)
 }
 
-fn late_vote() -> Failure {
-    Failure::new(
-        FailureKind::Transient,
+fn late_vote() -> BackendError {
+    BackendError::new(
+        BackendErrorKind::Transient,
         Applied::Unknown,
         "a server gave no reply in time; it hangs, is overloaded, or the network is down",
     )
 }
 
 /// The failure of a server on which the claim does not hold the lock.
-fn lock_lost() -> Failure {
-    Failure::new(
-        FailureKind::Transient,
+fn lock_lost() -> BackendError {
+    BackendError::new(
+        BackendErrorKind::Transient,
         Applied::Unknown,
         "a server does not have the lock for this claim",
     )
 }
 
 /// The failure if no claim has a majority. The caller tries again after a random delay, with another token.
-fn split_vote() -> Failure {
-    Failure::new(
-        FailureKind::Split,
+fn split_vote() -> BackendError {
+    BackendError::new(
+        BackendErrorKind::Split,
         Applied::Unknown,
         "the votes of the independent servers were split between several callers; try again",
     )

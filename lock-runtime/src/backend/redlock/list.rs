@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::ready;
 use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt, TryStreamExt};
 
-use super::super::Failure;
+use super::super::BackendError;
 use super::super::redis::new_names;
 #[cfg(feature = "cli-core")]
 use super::super::redis::search;
@@ -30,7 +30,10 @@ const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 const WAITING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The held locks whose names begin with `prefix`.
-pub(super) fn list(servers: &Arc<QuorumServers>, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, Failure>> {
+pub(super) fn list(
+    servers: &Arc<QuorumServers>,
+    prefix: &str,
+) -> BoxStream<'static, Result<Vec<HeldLock>, BackendError>> {
     let scans = servers.members.iter().map(|member| member.scan(prefix)).collect();
     let names = merged(servers, scans);
     let servers = Arc::clone(servers);
@@ -44,8 +47,8 @@ pub(super) fn list(servers: &Arc<QuorumServers>, prefix: &str) -> BoxStream<'sta
 /// common with these.
 fn merged(
     servers: &QuorumServers,
-    scans: Vec<BoxStream<'static, Result<Vec<String>, Failure>>>,
-) -> BoxStream<'static, Result<Vec<String>, Failure>> {
+    scans: Vec<BoxStream<'static, Result<Vec<String>, BackendError>>>,
+) -> BoxStream<'static, Result<Vec<String>, BackendError>> {
     let scans = scans.into_iter().map(|scan| {
         // An empty page ends the scan of a server.
         let end = stream::iter([Ok(Vec::new())]);
@@ -71,7 +74,7 @@ fn merged(
 
 #[cfg(feature = "cli-core")]
 impl AllNamespaces for RedlockBackend {
-    fn search(&self, wanted: Search) -> BoxStream<'static, Result<SearchPage, Failure>> {
+    fn search(&self, wanted: Search) -> BoxStream<'static, Result<SearchPage, BackendError>> {
         let members = self.0.members.iter();
         let scans = members
             .map(|member| member.scan_keys(search::pattern(wanted)))
@@ -79,7 +82,11 @@ impl AllNamespaces for RedlockBackend {
         search::pages(new_names(merged(&self.0, scans)))
     }
 
-    fn read<'a>(&'a self, namespace: &'a str, names: &'a [String]) -> BoxFuture<'a, Result<Vec<HeldLock>, Failure>> {
+    fn read<'a>(
+        &'a self,
+        namespace: &'a str,
+        names: &'a [String],
+    ) -> BoxFuture<'a, Result<Vec<HeldLock>, BackendError>> {
         Box::pin(async move { self.0.in_namespace(namespace).read_page(names).await })
     }
 
@@ -108,7 +115,7 @@ impl QuorumServers {
     }
 
     /// Reads these locks. Waits only for replies that can still change the result.
-    async fn read_page(&self, names: &[String]) -> Result<Vec<HeldLock>, Failure> {
+    async fn read_page(&self, names: &[String]) -> Result<Vec<HeldLock>, BackendError> {
         let mut requests: FuturesUnordered<_> = self.members.iter().map(|member| member.read_locks(names)).collect();
         let (mut replies, mut failures) = (Vec::<Vec<Option<HeldLock>>>::new(), Vec::new());
         loop {

@@ -65,8 +65,8 @@ use self::wakeup::QuorumSubscription;
 use super::redis::{RedisBackend, RestartGuard, endpoint};
 use super::release_retries::ReleaseRetries;
 use super::{
-    AcquireRequest, Acquired, AfterRelease, AnyOf, Applied, Backend, BoxFuture, Capability, Claim, Failure,
-    FailureKind, HeldLock, Released, Renewed, SubscribeTo, Subscription,
+    AcquireRequest, Acquired, AfterRelease, AnyOf, Applied, Backend, BackendError, BackendErrorKind, BoxFuture,
+    Capability, Claim, HeldLock, Released, Renewed, SubscribeTo, Subscription,
 };
 use crate::backend::open_url::{BackendSettings, invalid};
 use crate::background::clock::Clock;
@@ -183,7 +183,7 @@ impl Backend for RedlockBackend {
         claim: &'a Claim,
         request: &'a AcquireRequest,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Acquired, Failure>> {
+    ) -> BoxFuture<'a, Result<Acquired, BackendError>> {
         Box::pin(self.0.acquire(claim, request.ttl, timeout))
     }
 
@@ -191,7 +191,7 @@ impl Backend for RedlockBackend {
         &'a self,
         claims: &'a [(&'a Claim, Duration)],
         timeout: Duration,
-    ) -> BoxFuture<'a, Vec<Result<Renewed, Failure>>> {
+    ) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>> {
         Box::pin(async move {
             let renewed = self.0.renew(claims, timeout).await;
             renewed.unwrap_or_else(|failure| vec![Err(failure)])
@@ -203,11 +203,15 @@ impl Backend for RedlockBackend {
         claim: &'a Claim,
         after: AfterRelease,
         ttl: Duration,
-    ) -> BoxFuture<'a, Result<Released, Failure>> {
+    ) -> BoxFuture<'a, Result<Released, BackendError>> {
         Box::pin(self.0.release(claim, after, ttl))
     }
 
-    fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<Option<HeldLock>, Failure>> {
+    fn inspect<'a>(
+        &'a self,
+        name: &'a str,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Option<HeldLock>, BackendError>> {
         Box::pin(async move {
             let replies = join_all(self.0.members.iter().map(|member| member.inspect(name, timeout))).await;
             let mut held = quorum::held_by_majority(replies, self.0.quorum())?;
@@ -216,7 +220,7 @@ impl Backend for RedlockBackend {
         })
     }
 
-    fn list(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, Failure>> {
+    fn list(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, BackendError>> {
         list::list(&self.0, prefix)
     }
 
@@ -231,7 +235,7 @@ impl Backend for RedlockBackend {
         by: &'a str,
         only: Option<&'a str>,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, Failure>> {
+    ) -> BoxFuture<'a, Result<bool, BackendError>> {
         Box::pin(async move {
             let members = self.0.members.iter();
             let replies = join_all(members.map(|member| member.force_release(name, by, only, timeout))).await;
@@ -272,15 +276,15 @@ impl Backend for RedlockBackend {
 }
 
 /// The failure of an operation for which too few servers replied.
-fn no_majority(failures: Vec<Failure>, doing: &str) -> Failure {
+fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
     let reasons: Vec<String> = failures.iter().map(|failure| failure.reason.clone()).collect();
     let kind = match failures
         .iter()
         .map(|failure| failure.kind)
-        .reduce(|one, other| if one == other { one } else { FailureKind::Transient })
+        .reduce(|one, other| if one == other { one } else { BackendErrorKind::Transient })
     {
         Some(kind) => kind,
-        None => FailureKind::Transient,
+        None => BackendErrorKind::Transient,
     };
     // Otherwise a server may have granted the lock. The backend releases it there.
     let applied = if failures.iter().all(|failure| failure.applied == Applied::No) && !failures.is_empty() {
@@ -288,7 +292,7 @@ fn no_majority(failures: Vec<Failure>, doing: &str) -> Failure {
     } else {
         Applied::Unknown
     };
-    Failure {
+    BackendError {
         kind,
         applied,
         reason: format!("no majority of the independent servers {doing}: {}", reasons.join("; ")),

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use super::super::redis::Vote;
-use super::super::{Failure, Released, Renewed};
+use super::super::{BackendError, Released, Renewed};
 use super::no_majority;
 use crate::holder::{HeldLock, StoredLock};
 
@@ -46,7 +46,7 @@ pub(super) struct VoteCount {
     busy_votes: Vec<(Option<Duration>, Vec<u8>)>,
     /// Servers that still store a claim which this manager has released.
     released: usize,
-    pub(super) failures: Vec<Failure>,
+    pub(super) failures: Vec<BackendError>,
 }
 
 impl VoteCount {
@@ -69,7 +69,7 @@ impl VoteCount {
         }
     }
 
-    pub(super) fn add(&mut self, vote: Result<Vote, Failure>) {
+    pub(super) fn add(&mut self, vote: Result<Vote, BackendError>) {
         match vote {
             Ok(Vote::Counted { time }) => {
                 self.counted += 1;
@@ -171,7 +171,7 @@ pub(super) struct RenewalCount {
     taken: usize,
     /// The servers that did not have the key, by index.
     pub(super) missing_on: Vec<usize>,
-    pub(super) failures: Vec<Failure>,
+    pub(super) failures: Vec<BackendError>,
 }
 
 impl RenewalCount {
@@ -186,7 +186,7 @@ impl RenewalCount {
         }
     }
 
-    pub(super) fn add(&mut self, server: usize, reply: Result<Renewed, Failure>) {
+    pub(super) fn add(&mut self, server: usize, reply: Result<Renewed, BackendError>) {
         match reply {
             Ok(Renewed::Extended) => self.extended += 1,
             Ok(Renewed::Taken) => self.taken += 1,
@@ -217,7 +217,7 @@ pub(super) struct ReleaseCount {
     done: usize,
     missing: usize,
     taken: usize,
-    pub(super) failures: Vec<Failure>,
+    pub(super) failures: Vec<BackendError>,
 }
 
 impl ReleaseCount {
@@ -232,7 +232,7 @@ impl ReleaseCount {
         }
     }
 
-    pub(super) fn add(&mut self, reply: Result<Released, Failure>) {
+    pub(super) fn add(&mut self, reply: Result<Released, BackendError>) {
         match reply {
             Ok(Released::Done) => self.done += 1,
             Ok(Released::Missing) => self.missing += 1,
@@ -264,9 +264,9 @@ impl ReleaseCount {
 
 /// Returns the lock that a majority stores. A claim on fewer servers does not hold the lock.
 pub(super) fn held_by_majority(
-    replies: Vec<Result<Option<HeldLock>, Failure>>,
+    replies: Vec<Result<Option<HeldLock>, BackendError>>,
     quorum: usize,
-) -> Result<Option<HeldLock>, Failure> {
+) -> Result<Option<HeldLock>, BackendError> {
     let (replies, failures) = split_failures(replies);
     if replies.len() < quorum {
         return Err(no_majority(failures, "answered"));
@@ -296,7 +296,7 @@ pub(super) fn is_decided(votes: &[&HeldLock], missing: usize, quorum: usize) -> 
 }
 
 /// Returns true if a server has deleted the lock.
-pub(super) fn any_deleted(replies: Vec<Result<bool, Failure>>, quorum: usize) -> Result<bool, Failure> {
+pub(super) fn any_deleted(replies: Vec<Result<bool, BackendError>>, quorum: usize) -> Result<bool, BackendError> {
     let (replies, failures) = split_failures(replies);
     if replies.len() < quorum {
         return Err(no_majority(failures, "answered"));
@@ -304,7 +304,7 @@ pub(super) fn any_deleted(replies: Vec<Result<bool, Failure>>, quorum: usize) ->
     Ok(replies.contains(&true))
 }
 
-fn split_failures<T>(replies: Vec<Result<T, Failure>>) -> (Vec<T>, Vec<Failure>) {
+fn split_failures<T>(replies: Vec<Result<T, BackendError>>) -> (Vec<T>, Vec<BackendError>) {
     let (mut good, mut bad) = (Vec::new(), Vec::new());
     for reply in replies {
         match reply {
@@ -319,33 +319,33 @@ fn split_failures<T>(replies: Vec<Result<T, Failure>>) -> (Vec<T>, Vec<Failure>)
 mod tests {
     //! The results for three and for five servers.
 
-    use super::super::super::{Applied, FailureKind};
+    use super::super::super::{Applied, BackendErrorKind};
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn failure() -> Failure {
-        Failure::new(FailureKind::Transient, Applied::Unknown, "no answer")
+    fn failure() -> BackendError {
+        BackendError::new(BackendErrorKind::Transient, Applied::Unknown, "no answer")
     }
 
     /// The fence that the claims of these tests propose.
     const PROPOSAL: u64 = 5;
 
     /// Granted by a server whose counter refuses the proposal.
-    fn granted_at(counter: u64, time: u64) -> Result<Vote, Failure> {
+    fn granted_at(counter: u64, time: u64) -> Result<Vote, BackendError> {
         Ok(Vote::Ahead { counter, time })
     }
 
-    fn granted(counter: u64) -> Result<Vote, Failure> {
+    fn granted(counter: u64) -> Result<Vote, BackendError> {
         granted_at(counter, 100)
     }
 
     /// Granted by a server on which the proposal counts.
-    fn counted(time: u64) -> Result<Vote, Failure> {
+    fn counted(time: u64) -> Result<Vote, BackendError> {
         Ok(Vote::Counted { time })
     }
 
-    fn busy(holder: &str, seconds: Option<u32>) -> Result<Vote, Failure> {
+    fn busy(holder: &str, seconds: Option<u32>) -> Result<Vote, BackendError> {
         Ok(Vote::Busy {
             remaining: seconds.map(|seconds| SECOND * seconds),
             holder: holder.into(),
@@ -361,17 +361,17 @@ mod tests {
     }
 
     /// No reply.
-    fn none() -> Result<Vote, Failure> {
+    fn none() -> Result<Vote, BackendError> {
         Err(failure())
     }
 
-    fn vote_count<const N: usize>(servers: usize, votes: [Result<Vote, Failure>; N]) -> VoteCount {
+    fn vote_count<const N: usize>(servers: usize, votes: [Result<Vote, BackendError>; N]) -> VoteCount {
         let mut count = VoteCount::new(servers, servers / 2 + 1, PROPOSAL);
         votes.into_iter().for_each(|vote| count.add(vote));
         count
     }
 
-    fn renewal<const N: usize>(servers: usize, replies: [Result<Renewed, Failure>; N]) -> RenewalCount {
+    fn renewal<const N: usize>(servers: usize, replies: [Result<Renewed, BackendError>; N]) -> RenewalCount {
         let mut renewal = RenewalCount::new(servers, servers / 2 + 1);
         for (server, reply) in replies.into_iter().enumerate() {
             renewal.add(server, reply);
@@ -379,7 +379,7 @@ mod tests {
         renewal
     }
 
-    fn release<const N: usize>(servers: usize, replies: [Result<Released, Failure>; N]) -> ReleaseCount {
+    fn release<const N: usize>(servers: usize, replies: [Result<Released, BackendError>; N]) -> ReleaseCount {
         let mut release = ReleaseCount::new(servers, servers / 2 + 1);
         replies.into_iter().for_each(|reply| release.add(reply));
         release
@@ -402,7 +402,7 @@ mod tests {
         assert_eq!(closed.highest_fence, 7);
     }
 
-    fn grants<const N: usize>(servers: usize, votes: [Result<Vote, Failure>; N]) -> GrantedVotes {
+    fn grants<const N: usize>(servers: usize, votes: [Result<Vote, BackendError>; N]) -> GrantedVotes {
         match vote_count(servers, votes).result() {
             Some(VoteResult::Granted(grants)) => grants,
             other => panic!("{other:?}"),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::super::redis::{QuorumRequest, RedisBackend, Wake};
 use super::super::release_retries::{LateRequest, SendRelease};
-use super::super::{AfterRelease, Applied, Claim, Failure, Released};
+use super::super::{AfterRelease, Applied, BackendError, Claim, Released};
 use super::fan_out::FanOut;
 use super::no_majority;
 use super::pending_claim::{PendingClaim, VoteRequest};
@@ -20,7 +20,7 @@ impl QuorumServers {
         claim: &Claim,
         after: AfterRelease,
         ttl: Duration,
-    ) -> Result<Released, Failure> {
+    ) -> Result<Released, BackendError> {
         let mut replies = self.release_all(claim, after, ttl, Wake::Waiters)?;
         let mut release = ReleaseCount::new(self.members.len(), self.quorum());
         // Needs no timeout, because each release has one.
@@ -30,7 +30,7 @@ impl QuorumServers {
                 return Ok(released);
             }
         }
-        release.final_result().ok_or_else(|| Failure {
+        release.final_result().ok_or_else(|| BackendError {
             // Some servers may have released the lock. The others are released in the background.
             applied: Applied::Unknown,
             ..no_majority(release.failures, "replied to the release")
@@ -44,7 +44,7 @@ impl QuorumServers {
         after: AfterRelease,
         ttl: Duration,
         wake: Wake,
-    ) -> Result<FanOut<Result<Released, Failure>>, Failure> {
+    ) -> Result<FanOut<Result<Released, BackendError>>, BackendError> {
         if after == AfterRelease::Nothing {
             self.releases.record_released(claim.value.token);
         }
@@ -104,7 +104,7 @@ impl ServerRelease {
         }
     }
 
-    async fn send(self: Arc<Self>, after: AfterRelease, timeout: Duration) -> Result<Released, Failure> {
+    async fn send(self: Arc<Self>, after: AfterRelease, timeout: Duration) -> Result<Released, BackendError> {
         let request = QuorumRequest::release(&self.claim, after, self.wake);
         if let AfterRelease::TakenFor(remaining) = after
             && let Err(failure) = self.member.record_ttl(remaining, timeout).await

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::super::redis::{QuorumRequest, RedisBackend};
-use super::super::{Backend, Claim, Failure, REPLY_TIMEOUT, Renewed};
+use super::super::{Backend, BackendError, Claim, REPLY_TIMEOUT, Renewed};
 use super::acquire::request_vote;
 use super::fan_out::FanOut;
 use super::no_majority;
@@ -17,7 +17,7 @@ impl QuorumServers {
         &self,
         claims: &[(&Claim, Duration)],
         timeout: Duration,
-    ) -> Result<Vec<Result<Renewed, Failure>>, Failure> {
+    ) -> Result<Vec<Result<Renewed, BackendError>>, BackendError> {
         let owned: Arc<Vec<(Claim, Duration)>> =
             Arc::new(claims.iter().map(|(claim, ttl)| ((*claim).clone(), *ttl)).collect());
         let renewal_on = |(server, member): (usize, &RedisBackend)| {

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::super::redis::{RedisBackend, RestartGuard, Vote};
 use super::super::release_retries::{ReleaseRetries, runtime_ended};
-use super::super::{Claim, Failure};
+use super::super::{BackendError, Claim};
 use super::fence_proposer::FenceProposals;
 use super::pending_claim::PendingClaim;
 use super::quorum::VoteCount;
@@ -34,7 +34,7 @@ impl QuorumServers {
         self.members.len() / 2 + 1
     }
 
-    pub(super) fn background(&self) -> Result<Arc<BackgroundRuntime>, Failure> {
+    pub(super) fn background(&self) -> Result<Arc<BackgroundRuntime>, BackendError> {
         self.background.get().ok_or_else(runtime_ended)
     }
 
@@ -49,7 +49,7 @@ impl QuorumServers {
     }
 
     /// Adds a vote to the count. A claim that this manager has released is no rival, though a server that is late still stores it.
-    pub(super) fn count_vote(&self, count: &mut VoteCount, vote: Result<Vote, Failure>) {
+    pub(super) fn count_vote(&self, count: &mut VoteCount, vote: Result<Vote, BackendError>) {
         match &vote {
             Ok(Vote::Busy { holder, .. }) if self.releases.is_released(holder) => count.add_released(),
             Ok(_) | Err(_) => count.add(vote),

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use crate::backend::{Claim, Failure, FailureKind, Renewed};
+use crate::backend::{BackendError, BackendErrorKind, Claim, Renewed};
 use crate::background::clock::{BootInstant, Clock, nanos};
 use crate::background::timer::TimerKey;
 use crate::error::LostReason;
@@ -19,7 +19,7 @@ use crate::key::Key;
 use crate::metrics::HoldMetrics;
 use crate::mutex::Mutex;
 use crate::options::{LeaseOptions, StoppedBy};
-use crate::shared::Shared;
+use crate::shared::ManagerContext;
 use crate::shared::outage_log::{FailingOperation, FailureGuard};
 use crate::shield::scope::ShieldToken;
 use crate::telemetry::Telemetry;
@@ -47,7 +47,7 @@ pub(crate) struct LeaseInner {
     pub(crate) claim: Claim,
     fence: Fence,
     pub(crate) options: LeaseOptions,
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) context: Arc<ManagerContext>,
     pub(crate) clock: Clock,
     pub(crate) telemetry: Telemetry,
     pub(crate) metrics: HoldMetrics,
@@ -55,7 +55,7 @@ pub(crate) struct LeaseInner {
     granted_at: BootInstant,
     /// The limit for hand-offs of this lease to waiters of this process.
     pub(crate) hand_offs: HandOffBudget,
-    pub(crate) owners: AtomicU32,
+    pub(crate) handles: AtomicU32,
     /// A body has begun under this lease, or a guard was made for it.
     is_used: AtomicBool,
     /// A std mutex, held for a few instructions. No user's code runs under it.
@@ -123,7 +123,7 @@ impl LeaseInner {
     pub(crate) fn new(
         grant: NewLease,
         options: LeaseOptions,
-        shared: Arc<Shared>,
+        context: Arc<ManagerContext>,
         clock: Clock,
         telemetry: Telemetry,
     ) -> Self {
@@ -137,8 +137,8 @@ impl LeaseInner {
             is_renewing: false,
             failing: None,
             finished_at: None,
-            held: Some(shared.held_leases.token()),
-            unreleased: Some(shared.unreleased_leases.token()),
+            held: Some(context.held_leases.token()),
+            unreleased: Some(context.unreleased_leases.token()),
             shield: None,
         };
         Self {
@@ -148,10 +148,10 @@ impl LeaseInner {
             hand_offs: grant.hand_offs,
             metrics: options.metrics.granted(),
             options,
-            shared,
+            context,
             clock,
             telemetry,
-            owners: AtomicU32::new(1),
+            handles: AtomicU32::new(1),
             is_used: AtomicBool::new(false),
             progress: Mutex::new(progress),
             #[cfg(feature = "queue")]
@@ -190,7 +190,7 @@ impl LeaseInner {
     pub(crate) fn finish(&self) -> Option<LostReason> {
         let now = self.clock.now();
         let mut progress = self.progress();
-        if self.owners.load(Ordering::Acquire) == 1 {
+        if self.handles.load(Ordering::Acquire) == 1 {
             progress.finished_at = Some(now);
         }
         progress.state_at(now).loss()
@@ -400,7 +400,7 @@ impl LeaseInner {
     #[must_use]
     pub(crate) fn begin_renewal(&self, now: BootInstant) -> bool {
         let early = self.options.renew_every.map_or(Duration::ZERO, |period| {
-            (period / 10).min(self.shared.backend.renewal_window())
+            (period / 10).min(self.context.backend.renewal_window())
         });
         let mut progress = self.progress();
         if progress.state_at(now) != LeaseState::Held {
@@ -425,11 +425,11 @@ impl LeaseInner {
     /// Logs a late renewal. Many late renewals lead to one event.
     fn warn_late(&self, now: BootInstant, late: Duration) {
         let is_due = {
-            let mut throttle = self.shared.late_renewals.lock();
+            let mut throttle = self.context.late_renewals.lock();
             throttle.is_due(now)
         };
         if is_due {
-            let held = self.shared.held_leases.len();
+            let held = self.context.held_leases.len();
             self.telemetry.renewal_late(self.key(), late, held);
         }
     }
@@ -450,7 +450,7 @@ impl LeaseInner {
     }
 
     /// Applies the reply to a renewal that was sent at `sent`.
-    pub(crate) fn apply_reply(&self, sent: BootInstant, now: BootInstant, reply: Result<Renewed, Failure>) {
+    pub(crate) fn apply_reply(&self, sent: BootInstant, now: BootInstant, reply: Result<Renewed, BackendError>) {
         let mut progress = self.progress();
         if progress.is_released {
             // The release may have reached the server before the renewal: the reply says nothing about this lease.
@@ -470,7 +470,7 @@ impl LeaseInner {
             Ok(Renewed::Extended) => {}
             Ok(Renewed::Missing) => progress.record_loss(LostReason::Missing),
             Ok(Renewed::Taken) => progress.record_loss(LostReason::Taken),
-            Err(failure) if failure.kind == FailureKind::WrongType => progress.record_loss(LostReason::Taken),
+            Err(failure) if failure.kind == BackendErrorKind::WrongType => progress.record_loss(LostReason::Taken),
             Err(_) => {
                 let left = progress.deadline.since(now);
                 let delay = (self.options.ttl / 10)
@@ -478,7 +478,7 @@ impl LeaseInner {
                     .clamp(Duration::from_millis(5), Duration::from_secs(1));
                 progress.schedule_renewal(now.plus(delay));
                 if is_held && progress.failing.is_none() {
-                    progress.failing = Some(FailureGuard::new(&self.shared, FailingOperation::Lease));
+                    progress.failing = Some(FailureGuard::new(&self.context, FailingOperation::Lease));
                 }
             }
         }

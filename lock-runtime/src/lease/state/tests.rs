@@ -6,7 +6,7 @@ use tokio::time::advance;
 
 use super::*;
 use crate::backend::memory::MemoryBackend;
-use crate::backend::{Applied, Failure, FailureKind, Renewed};
+use crate::backend::{Applied, BackendError, BackendErrorKind, Renewed};
 use crate::background::clock::Clock;
 use crate::options::{CallOptions, DEFAULT_TTL, ResolvedOptions};
 use crate::scripted_backend::unknown;
@@ -18,7 +18,7 @@ const VALID: Duration = Duration::from_millis(9_898);
 
 fn lease(options: &CallOptions) -> LeaseInner {
     let backend = Arc::new(MemoryBackend::private());
-    let shared = Shared::new(backend, String::new(), "owner".to_owned(), DEFAULT_TTL, None, false);
+    let context = ManagerContext::new(backend, String::new(), "owner".to_owned(), DEFAULT_TTL, None, false);
     let key = Key::from("k");
     let resolved = ResolvedOptions::new(options, TTL, None, &key).unwrap();
     let claim = crate::scripted_backend::claim("token");
@@ -32,20 +32,20 @@ fn lease(options: &CallOptions) -> LeaseInner {
         granted_at: now,
         hand_offs: HandOffBudget::NONE,
     };
-    LeaseInner::new(grant, resolved.lease, Arc::new(shared), Clock::Paused, telemetry)
+    LeaseInner::new(grant, resolved.lease, Arc::new(context), Clock::Paused, telemetry)
 }
 
 /// How many leases a shutdown gives its grace, and how many are not released.
-fn counts(shared: &Shared) -> (usize, usize) {
-    (shared.held_leases.len(), shared.unreleased_leases.len())
+fn counts(context: &ManagerContext) -> (usize, usize) {
+    (context.held_leases.len(), context.unreleased_leases.len())
 }
 
 fn now() -> BootInstant {
     Clock::Paused.now()
 }
 
-fn failure(kind: FailureKind) -> Result<Renewed, Failure> {
-    Err(Failure {
+fn failure(kind: BackendErrorKind) -> Result<Renewed, BackendError> {
+    Err(BackendError {
         kind,
         applied: Applied::Unknown,
         reason: "no reply".to_owned(),
@@ -116,21 +116,21 @@ async fn only_the_first_release_counts_and_an_expired_lease_stays_lost() {
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_waits_for_leases_until_they_are_lost_and_for_bodies_until_they_are_dropped() {
     let one = lease(&CallOptions::fail());
-    assert_eq!(counts(&one.shared), (1, 1));
+    assert_eq!(counts(&one.context), (1, 1));
     one.mark_lost(LostReason::Taken);
-    assert_eq!(counts(&one.shared), (0, 1));
+    assert_eq!(counts(&one.context), (0, 1));
     one.release_started();
-    assert_eq!(counts(&one.shared), (0, 0));
+    assert_eq!(counts(&one.context), (0, 0));
     let other = lease(&CallOptions::fail());
     other.start_release();
-    assert_eq!(counts(&other.shared), (1, 1), "its release is still to begin");
+    assert_eq!(counts(&other.context), (1, 1), "its release is still to begin");
     other.release_started();
-    assert_eq!(counts(&other.shared), (0, 0));
-    let shared = {
+    assert_eq!(counts(&other.context), (0, 0));
+    let context = {
         let forgotten = lease(&CallOptions::fail());
-        Arc::clone(&forgotten.shared)
+        Arc::clone(&forgotten.context)
     };
-    assert_eq!(counts(&shared), (0, 0));
+    assert_eq!(counts(&context), (0, 0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -199,7 +199,7 @@ async fn a_missing_or_taken_key_loses_the_lease() {
     for (reply, reason) in [
         (Ok(Renewed::Missing), LostReason::Missing),
         (Ok(Renewed::Taken), LostReason::Taken),
-        (failure(FailureKind::WrongType), LostReason::Taken),
+        (failure(BackendErrorKind::WrongType), LostReason::Taken),
     ] {
         let lease = lease(&CallOptions::fail());
         lease.apply_reply(now(), now(), reply);
@@ -209,14 +209,14 @@ async fn a_missing_or_taken_key_loses_the_lease() {
 
 #[tokio::test(start_paused = true)]
 async fn a_failed_renewal_is_repeated_soon_and_keeps_the_deadline() {
-    for kind in [FailureKind::Transient, FailureKind::Permanent] {
+    for kind in [BackendErrorKind::Transient, BackendErrorKind::Permanent] {
         let lease = lease(&CallOptions::fail());
         lease.apply_reply(now(), now(), failure(kind));
         assert_eq!((lease.state(), lease.remaining()), (LeaseState::Held, VALID));
         assert_eq!(lease.next_event().since(now()), SECOND);
     }
     let short = lease(&CallOptions::fail().ttl(SECOND));
-    short.apply_reply(now(), now(), failure(FailureKind::Transient));
+    short.apply_reply(now(), now(), failure(BackendErrorKind::Transient));
     assert_eq!(short.next_event().since(now()), SECOND / 10);
 }
 
@@ -304,7 +304,7 @@ fn the_deadline_is_the_ttl_less_one_percent_and_two_milliseconds() {
 #[tokio::test(start_paused = true)]
 async fn a_getter_records_a_loss_and_wakes_no_task() {
     let lease = lease(&CallOptions::fail());
-    let counted = || counts(&lease.shared);
+    let counted = || counts(&lease.context);
     let mut lost = std::pin::pin!(lease.wait_lost());
     assert!(futures_util::poll!(&mut lost).is_pending());
     advance(VALID).await;

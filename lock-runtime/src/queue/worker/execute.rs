@@ -53,7 +53,7 @@ impl WorkerContext {
         let is_new = reported.insert(function.to_owned());
         drop(reported);
         if is_new {
-            telemetry::unsupported(function, reason, self.manager.0.shared.redact_keys);
+            telemetry::unsupported(function, reason, self.manager.0.context.redact_keys);
         }
     }
 }
@@ -246,7 +246,7 @@ async fn finish(context: &WorkerContext, lease: &JobLease, job: &LeasedJob, run:
     let result = after.result;
     match lease.settle(result.clone()).await {
         Ok(reply) => {
-            telemetry::run_settled(run, job, &result, reply, context.manager.0.shared.redact_keys);
+            telemetry::run_settled(run, job, &result, reply, context.manager.0.context.redact_keys);
             let waits = matches!(reply, SettleReply::Settled);
             if let (true, Some(delay)) = (waits, after.watch_after) {
                 context.watches.watch(job.id, &job.group, delay);

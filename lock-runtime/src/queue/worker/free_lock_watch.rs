@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::super::store_client::{JobStoreClient, RetryLimits};
 use crate::backend::job_store::{FindReply, JobState};
-use crate::backend::{Failure, FailureKind, REPLY_TIMEOUT, SubscribeTo};
+use crate::backend::{BackendError, BackendErrorKind, REPLY_TIMEOUT, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
 use crate::mutex::Mutex;
@@ -55,7 +55,7 @@ impl LockWatches {
             }
             tasks.insert(id, None);
         }
-        let name = format!("{}{group}", self.0.client.shared().namespace);
+        let name = format!("{}{group}", self.0.client.context().namespace);
         let watched = WatchedLock {
             watches: Arc::clone(&self.0),
             id,
@@ -65,7 +65,7 @@ impl LockWatches {
             sleep(delay).await;
             let mut delays = doubling_delays();
             while let Err(failure) = make_due_when_free(&watched, &name).await {
-                if failure.kind != FailureKind::Transient {
+                if failure.kind != BackendErrorKind::Transient {
                     tracing::debug!(
                         reason = failure.reason,
                         "a lock cannot be watched; its calls run at their planned time"
@@ -123,7 +123,7 @@ impl Drop for WatchedLock {
 }
 
 /// Waits until the lock is free, and makes the job due. Returns early if the job does not wait any more.
-async fn make_due_when_free(watched: &WatchedLock, name: &str) -> Result<(), Failure> {
+async fn make_due_when_free(watched: &WatchedLock, name: &str) -> Result<(), BackendError> {
     let (client, id) = (&watched.watches.client, watched.id);
     let mut subscription = client.backend().subscribe(SubscribeTo::Release(name));
     loop {
@@ -158,7 +158,7 @@ async fn make_due_when_free(watched: &WatchedLock, name: &str) -> Result<(), Fai
 }
 
 /// Returns true if the job still waits. It may have been cancelled, or run by another worker.
-async fn is_waiting(client: &JobStoreClient, id: Uuid) -> Result<bool, Failure> {
+async fn is_waiting(client: &JobStoreClient, id: Uuid) -> Result<bool, BackendError> {
     let found = client
         .request(
             RetryLimits::FOR_CALLER,

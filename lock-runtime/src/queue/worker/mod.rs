@@ -141,7 +141,7 @@ impl Worker {
                 self.lease
             ));
         }
-        if self.manager.0.shared.shutdown_started.is_cancelled() {
+        if self.manager.0.context.shutdown_started.is_cancelled() {
             return Err(LockError::ShutDown { key: None });
         }
         let functions = Functions::of_this_program()?;

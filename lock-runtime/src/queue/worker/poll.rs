@@ -21,7 +21,7 @@ use super::free_lock_watch::LockWatches;
 use crate::backend::job_store::{
     LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_UNSUPPORTED_TIME, UnsupportedJob,
 };
-use crate::backend::{BoxFuture, Failure, SubscribeTo};
+use crate::backend::{BackendError, BoxFuture, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
 use crate::mutex::Mutex;
@@ -44,7 +44,7 @@ const POLL_DEBOUNCE: Duration = Duration::from_millis(10);
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, client: JobStoreClient, stop: F) {
-    let shared = Arc::clone(client.shared());
+    let manager = Arc::clone(client.context());
     let mut subscription = client.backend().subscribe(SubscribeTo::Jobs(client.store().channel()));
     let (leases, _heartbeat) = JobLeases::new(client.clone(), worker.lease);
     let watches = LockWatches::new(client, MAX_WATCHED_LOCKS);
@@ -71,7 +71,7 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
         tokio::select! {
             biased;
             _ = stop.as_mut() => break,
-            () = shared.shutdown_started.cancelled() => break,
+            () = manager.shutdown_started.cancelled() => break,
             Some(reply) = poller.next_reply() => {
                 for (lease, job) in reply.leased {
                     running.spawn(boxed(run_job(Arc::clone(&context), lease, job)));
@@ -87,7 +87,7 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
             }
             () = leases.slot_freed() => {}
             _ = subscription.notified(), if room > 0 => poller.poll_soon(LookAhead::Latest(NEWEST_WATCHED)),
-            () = until(next_poll) => poller.poll(poller.room(running.len()).min(JOBS_PER_POLL), &shared.owner),
+            () = until(next_poll) => poller.poll(poller.room(running.len()).min(JOBS_PER_POLL), &manager.owner),
         }
     }
     leases.stop();
@@ -124,7 +124,7 @@ async fn until(at: Option<Instant>) {
     }
 }
 
-type PollReply = Result<(LeasedJobs, Vec<(JobLease, LeasedJob)>), Failure>;
+type PollReply = Result<(LeasedJobs, Vec<(JobLease, LeasedJob)>), BackendError>;
 
 /// Decides when to lease jobs, and for what to ask.
 struct Poller<'a> {
@@ -244,9 +244,9 @@ impl<'a> Poller<'a> {
         Some(match self.in_flight.next().await? {
             (request, Ok((reply, leased))) => self.record_reply(&request, reply, leased),
             (request, Err(failure)) => {
-                let shared = self.leases.client().shared();
+                let context = self.leases.client().context();
                 self.outage
-                    .get_or_insert_with(|| FailureGuard::new(shared, FailingOperation::Poll));
+                    .get_or_insert_with(|| FailureGuard::new(context, FailingOperation::Poll));
                 self.leases.client().record_failure(&failure);
                 self.leases.set_backlog(false);
                 // Polls that fail together count once.

@@ -19,7 +19,7 @@ use super::super::job_store::{
     Cancellation, DeadJobAction, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState, JobStore,
     LeaseJobsRequest, LeasedJobs, NewJob, SettleReply,
 };
-use super::super::{BoxFuture, Failure};
+use super::super::{BackendError, BoxFuture};
 use super::locks::LockTable;
 use super::ready;
 use crate::background::clock::{BootInstant, Clock};
@@ -108,13 +108,13 @@ impl JobStore for MemoryJobStore {
         format!("{}:{id}", self.channel)
     }
 
-    fn enqueue<'a>(&'a self, job: &'a NewJob, _timeout: Duration) -> BoxFuture<'a, Result<EnqueueReply, Failure>> {
+    fn enqueue<'a>(&'a self, job: &'a NewJob, _timeout: Duration) -> BoxFuture<'a, Result<EnqueueReply, BackendError>> {
         ready(Ok(
             self.step(|table, now, notifications| table.enqueue(job, now, notifications))
         ))
     }
 
-    fn has_unfinished<'a>(&'a self, group: &'a str, _timeout: Duration) -> BoxFuture<'a, Result<bool, Failure>> {
+    fn has_unfinished<'a>(&'a self, group: &'a str, _timeout: Duration) -> BoxFuture<'a, Result<bool, BackendError>> {
         ready(Ok(self.table().groups.get(group).is_some_and(|jobs| !jobs.is_empty())))
     }
 
@@ -122,7 +122,7 @@ impl JobStore for MemoryJobStore {
         &'a self,
         request: &'a LeaseJobsRequest,
         _timeout: Duration,
-    ) -> BoxFuture<'a, Result<LeasedJobs, Failure>> {
+    ) -> BoxFuture<'a, Result<LeasedJobs, BackendError>> {
         ready(Ok(self.step(|table, now, notifications| {
             table.lease(request, now, notifications)
         })))
@@ -133,7 +133,7 @@ impl JobStore for MemoryJobStore {
         leases: &'a [(Uuid, Uuid)],
         lease: Duration,
         _timeout: Duration,
-    ) -> BoxFuture<'a, Result<Vec<bool>, Failure>> {
+    ) -> BoxFuture<'a, Result<Vec<bool>, BackendError>> {
         ready(Ok(self.step(|table, now, _| {
             let until = now.saturating_add(millis(lease));
             leases
@@ -149,7 +149,7 @@ impl JobStore for MemoryJobStore {
         token: Uuid,
         lease: Duration,
         _timeout: Duration,
-    ) -> BoxFuture<'_, Result<bool, Failure>> {
+    ) -> BoxFuture<'_, Result<bool, BackendError>> {
         ready(Ok(self.step(|table, now, _| {
             table.start(id, token, now.saturating_add(millis(lease)))
         })))
@@ -162,7 +162,7 @@ impl JobStore for MemoryJobStore {
         result: &'a JobResult,
         notify: bool,
         _timeout: Duration,
-    ) -> BoxFuture<'a, Result<SettleReply, Failure>> {
+    ) -> BoxFuture<'a, Result<SettleReply, BackendError>> {
         ready(Ok(self.step(|table, now, notifications| {
             let settled = table.settle(id, token, result, now, notifications);
             notifications.jobs_changed &= notify;
@@ -170,12 +170,12 @@ impl JobStore for MemoryJobStore {
         })))
     }
 
-    fn make_due(&self, id: Uuid, _timeout: Duration) -> BoxFuture<'_, Result<(), Failure>> {
+    fn make_due(&self, id: Uuid, _timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>> {
         self.step(|table, now, notifications| table.make_due(id, now, notifications));
         ready(Ok(()))
     }
 
-    fn count(&self, _timeout: Duration) -> BoxFuture<'_, Result<JobCounts, Failure>> {
+    fn count(&self, _timeout: Duration) -> BoxFuture<'_, Result<JobCounts, BackendError>> {
         ready(Ok(self.step(|table, now, _| table.count(now))))
     }
 
@@ -185,26 +185,26 @@ impl JobStore for MemoryJobStore {
         offset: u64,
         limit: u32,
         _timeout: Duration,
-    ) -> BoxFuture<'_, Result<Vec<JobRecord>, Failure>> {
+    ) -> BoxFuture<'_, Result<Vec<JobRecord>, BackendError>> {
         ready(Ok(self.step(|table, now, _| table.list(state, offset, limit, now))))
     }
 
-    fn find(&self, id: Uuid, _timeout: Duration) -> BoxFuture<'_, Result<FindReply, Failure>> {
+    fn find(&self, id: Uuid, _timeout: Duration) -> BoxFuture<'_, Result<FindReply, BackendError>> {
         ready(Ok(self.step(|table, now, _| table.find(id, now))))
     }
 
-    fn cancel(&self, id: Uuid, _timeout: Duration) -> BoxFuture<'_, Result<Cancellation, Failure>> {
+    fn cancel(&self, id: Uuid, _timeout: Duration) -> BoxFuture<'_, Result<Cancellation, BackendError>> {
         ready(Ok(
             self.step(|table, now, notifications| table.cancel(id, now, notifications))
         ))
     }
 
-    fn withdraw(&self, id: Uuid, _timeout: Duration) -> BoxFuture<'_, Result<(), Failure>> {
+    fn withdraw(&self, id: Uuid, _timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>> {
         self.step(|table, now, notifications| table.withdraw(id, now, notifications));
         ready(Ok(()))
     }
 
-    fn retry(&self, id: Uuid, _request: Uuid, _timeout: Duration) -> BoxFuture<'_, Result<bool, Failure>> {
+    fn retry(&self, id: Uuid, _request: Uuid, _timeout: Duration) -> BoxFuture<'_, Result<bool, BackendError>> {
         ready(Ok(
             self.step(|table, now, notifications| table.retry(id, now, notifications))
         ))
@@ -216,7 +216,7 @@ impl JobStore for MemoryJobStore {
         limit: u32,
         action: DeadJobAction,
         _timeout: Duration,
-    ) -> BoxFuture<'_, Result<u64, Failure>> {
+    ) -> BoxFuture<'_, Result<u64, BackendError>> {
         ready(Ok(self.step(|table, now, notifications| {
             let swept = table.dead_until(until, limit);
             for id in &swept {

@@ -236,11 +236,11 @@ impl JobTable {
             self.leave_group(id, now, notifications);
         }
         self.jobs.remove(&id);
-        self.remember(id, end, now);
+        self.store_result(id, end, now);
         notifications.ended.push(id);
     }
 
-    fn remember(&mut self, id: Uuid, end: FindReply, now: u64) {
+    fn store_result(&mut self, id: Uuid, end: FindReply, now: u64) {
         while let Some(&(_, old)) = self.forget_queue.front().filter(|(until, _)| *until <= now) {
             self.ended.remove(&old);
             self.forget_queue.pop_front();
@@ -252,7 +252,7 @@ impl JobTable {
 
     pub(super) fn withdraw(&mut self, id: Uuid, now: u64, notifications: &mut Notifications) {
         if self.cancel(id, now, notifications) == Cancellation::NotFound && !self.ended.contains_key(&id) {
-            self.remember(id, FindReply::Cancelled, now);
+            self.store_result(id, FindReply::Cancelled, now);
         }
     }
 

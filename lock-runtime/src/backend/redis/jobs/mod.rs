@@ -26,7 +26,7 @@ use super::super::job_store::{
     SettleReply, UNSUPPORTED_ERROR,
 };
 use super::super::release_retries::runtime_ended;
-use super::super::{BoxFuture, Failure};
+use super::super::{BackendError, BoxFuture};
 use super::script_routing::Topology;
 use super::scripts::{LuaScript, ScriptCall};
 use crate::background::runtime::{Deadline, RuntimeRef};
@@ -88,7 +88,7 @@ impl RedisJobStore {
     }
 
     /// Runs a script on the node that has the keys. One key is enough to find it. After an eviction, it waits for the repair.
-    async fn run(&self, call: &ScriptCall, timeout: Duration) -> Result<Value, Failure> {
+    async fn run(&self, call: &ScriptCall, timeout: Duration) -> Result<Value, BackendError> {
         let background = self.background.get().ok_or_else(runtime_ended)?;
         let deadline = Deadline::after(&background, timeout);
         loop {
@@ -108,7 +108,7 @@ impl RedisJobStore {
         call: ScriptCall,
         timeout: Duration,
         read: impl FnOnce(&Value) -> Option<T> + Send,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, BackendError> {
         let reply = self.run(&call, timeout).await?;
         read(&reply).ok_or_else(|| reply::unexpected(name))
     }
@@ -138,14 +138,14 @@ impl JobStore for RedisJobStore {
         format!("{}:{id}", self.channel)
     }
 
-    fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> BoxFuture<'a, Result<EnqueueReply, Failure>> {
+    fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> BoxFuture<'a, Result<EnqueueReply, BackendError>> {
         let call = (job.id.to_string(), &job.group, &job.payload);
         let limits = (millis(job.delay), job.max_attempts, job.limit.min(MAX_COUNT));
         let script = self.call(&ENQUEUE).arg(call).arg(limits);
         Box::pin(self.request("enqueue", script, timeout, reply::enqueued))
     }
 
-    fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BoxFuture<'a, Result<bool, Failure>> {
+    fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BoxFuture<'a, Result<bool, BackendError>> {
         Box::pin(async move {
             let script = self.call(&HAS_UNFINISHED).arg(group);
             let background = self.background.get().ok_or_else(runtime_ended)?;
@@ -169,7 +169,7 @@ impl JobStore for RedisJobStore {
         &'a self,
         request: &'a LeaseJobsRequest,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<LeasedJobs, Failure>> {
+    ) -> BoxFuture<'a, Result<LeasedJobs, BackendError>> {
         let (upcoming, which) = match request.upcoming {
             LookAhead::Nothing => (0, "soonest"),
             LookAhead::Soonest(most) => (most, "soonest"),
@@ -197,13 +197,19 @@ impl JobStore for RedisJobStore {
         leases: &'a [(Uuid, Uuid)],
         lease: Duration,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Vec<bool>, Failure>> {
+    ) -> BoxFuture<'a, Result<Vec<bool>, BackendError>> {
         let claims = leases.iter().map(|(id, token)| (id.to_string(), token.to_string()));
         let script = self.call(&EXTEND).arg(lease_millis(lease)).args(claims);
         Box::pin(self.request("extend", script, timeout, |reply| reply::extended(reply, leases.len())))
     }
 
-    fn start(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BoxFuture<'_, Result<bool, Failure>> {
+    fn start(
+        &self,
+        id: Uuid,
+        token: Uuid,
+        lease: Duration,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<bool, BackendError>> {
         let script = self
             .call(&START)
             .arg((id.to_string(), token.to_string(), lease_millis(lease)));
@@ -217,7 +223,7 @@ impl JobStore for RedisJobStore {
         result: &'a JobResult,
         notify: bool,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<SettleReply, Failure>> {
+    ) -> BoxFuture<'a, Result<SettleReply, BackendError>> {
         let script = self
             .call(&SETTLE)
             .arg((id.to_string(), token.to_string(), flag(notify)));
@@ -239,13 +245,13 @@ impl JobStore for RedisJobStore {
         Box::pin(self.request("settle", script, timeout, reply::settled))
     }
 
-    fn make_due(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<(), Failure>> {
+    fn make_due(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>> {
         let script = self.call(&MAKE_DUE).arg(id.to_string());
         Box::pin(self.request("make_due", script, timeout, |reply| reply::flag(reply).map(drop)))
     }
 
     #[cfg(feature = "cli-core")]
-    fn announce(&self, change: String, timeout: Duration) -> BoxFuture<'_, Result<(), Failure>> {
+    fn announce(&self, change: String, timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(async move {
             let background = self.background.get().ok_or_else(runtime_ended)?;
             let deadline = Deadline::after(&background, timeout);
@@ -257,7 +263,7 @@ impl JobStore for RedisJobStore {
         })
     }
 
-    fn count(&self, timeout: Duration) -> BoxFuture<'_, Result<JobCounts, Failure>> {
+    fn count(&self, timeout: Duration) -> BoxFuture<'_, Result<JobCounts, BackendError>> {
         Box::pin(self.request("count", self.call(&COUNT), timeout, reply::counts))
     }
 
@@ -267,28 +273,28 @@ impl JobStore for RedisJobStore {
         offset: u64,
         limit: u32,
         timeout: Duration,
-    ) -> BoxFuture<'_, Result<Vec<JobRecord>, Failure>> {
+    ) -> BoxFuture<'_, Result<Vec<JobRecord>, BackendError>> {
         let range = (offset.min(MAX_COUNT), limit.min(MAX_LISTED));
         let script = self.call(&LIST).arg(reply::state_name(state)).arg(range);
         Box::pin(self.request("list", script, timeout, move |reply| reply::listed(reply, state)))
     }
 
-    fn find(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<FindReply, Failure>> {
+    fn find(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<FindReply, BackendError>> {
         let script = self.call(&FIND).arg(id.to_string());
         Box::pin(self.request("find", script, timeout, move |reply| reply::found(reply, id)))
     }
 
-    fn cancel(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<Cancellation, Failure>> {
+    fn cancel(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<Cancellation, BackendError>> {
         let script = self.call(&CANCEL).arg(id.to_string()).arg(flag(false));
         Box::pin(self.request("cancel", script, timeout, reply::cancelled))
     }
 
-    fn withdraw(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<(), Failure>> {
+    fn withdraw(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>> {
         let script = self.call(&CANCEL).arg(id.to_string()).arg(flag(true));
         Box::pin(self.request("cancel", script, timeout, |reply| reply::cancelled(reply).map(drop)))
     }
 
-    fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> BoxFuture<'_, Result<bool, Failure>> {
+    fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> BoxFuture<'_, Result<bool, BackendError>> {
         let script = self.call(&RETRY).arg(id.to_string()).arg(request.to_string());
         Box::pin(self.request("retry", script, timeout, reply::flag))
     }
@@ -299,7 +305,7 @@ impl JobStore for RedisJobStore {
         limit: u32,
         action: DeadJobAction,
         timeout: Duration,
-    ) -> BoxFuture<'_, Result<u64, Failure>> {
+    ) -> BoxFuture<'_, Result<u64, BackendError>> {
         let options = (
             until.min(MAX_COUNT),
             limit.min(MAX_SWEPT),

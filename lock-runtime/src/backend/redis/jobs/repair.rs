@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 use tokio::sync::Mutex;
 use uuid::Uuid;
 
-use super::super::super::Failure;
+use super::super::super::BackendError;
 use super::super::script_routing::Topology;
 use super::super::scripts::ScriptCall;
 use super::reply::repair_status;
@@ -35,7 +35,7 @@ pub(super) struct Repair {
     /// the turn of the old one to expire.
     client: Uuid,
     /// The task holds the mutex while it runs. It leaves a failure there that no retry changes.
-    failure: Arc<Mutex<Option<Failure>>>,
+    failure: Arc<Mutex<Option<BackendError>>>,
 }
 
 impl Repair {
@@ -54,7 +54,7 @@ impl Repair {
         key: &str,
         step: ScriptCall,
         deadline: &Deadline,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BackendError> {
         if let Ok(mut failure) = Arc::clone(&self.failure).try_lock_owned() {
             let (servers, key, step) = (Arc::clone(servers), key.to_owned(), step.arg(self.client.to_string()));
             let background = Arc::downgrade(deadline.runtime());
@@ -65,7 +65,7 @@ impl Repair {
         }
         match deadline.limit(self.failure.lock()).await {
             Ok(failure) => failure.as_ref().map_or(Ok(()), |failure| Err(failure.without_source())),
-            Err(_) => Err(Failure::transient(
+            Err(_) => Err(BackendError::transient(
                 "Redis has evicted a part of the queue, and its repair is not complete yet; try again, and set \
                  `maxmemory-policy noeviction`",
             )),
@@ -79,7 +79,7 @@ async fn repair(
     key: &str,
     step: &ScriptCall,
     background: &Weak<BackgroundRuntime>,
-) -> Result<(), Failure> {
+) -> Result<(), BackendError> {
     while let Some(background) = background.upgrade() {
         let deadline = Deadline::after(&background, STEP_TIMEOUT);
         let steps = (0..STEPS_PER_ROUND_TRIP).map(|_| servers.run(key, step, None, &deadline));

@@ -9,13 +9,13 @@ use super::super::super::job_store::{
     Cancellation, EnqueueReply, FindReply, JobCounts, JobRecord, JobState, LeasedJob, LeasedJobs, QueueCounts,
     SettleReply, UnsupportedJob, UpcomingJob,
 };
-use super::super::super::{Applied, Failure, FailureKind};
+use super::super::super::{Applied, BackendError, BackendErrorKind};
 use super::repair::RepairStatus;
 
 /// The error does not contain the reply, which may be megabytes of the user's data.
-pub(super) fn unexpected(script: &str) -> Failure {
-    Failure::new(
-        FailureKind::Permanent,
+pub(super) fn unexpected(script: &str) -> BackendError {
+    BackendError::new(
+        BackendErrorKind::Permanent,
         Applied::Unknown,
         format!("the server sent an unexpected reply to the script `{script}`"),
     )

@@ -202,7 +202,7 @@ async fn a_lock_of_another_type_is_an_error_for_waiters_too() {
     )
     .await;
     let failure = reply.unwrap_err();
-    assert_eq!(failure.kind, crate::backend::FailureKind::WrongType);
+    assert_eq!(failure.kind, crate::backend::BackendErrorKind::WrongType);
     assert!(queue_keys(&server).is_empty());
 }
 

@@ -289,7 +289,7 @@ const COMMANDS: [&str; 10] = [
 ];
 
 /// Uses every operation of the store, as a user who may not run the command `missing`.
-async fn use_every_operation(missing: Option<&str>) -> Result<(), Failure> {
+async fn use_every_operation(missing: Option<&str>) -> Result<(), BackendError> {
     let server = Server::start();
     let mut rules = vec![
         "ACL",
