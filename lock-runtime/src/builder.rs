@@ -8,16 +8,17 @@ use std::time::Duration;
 use tokio::task::unconstrained;
 use tracing::instrument::WithSubscriber;
 
-use crate::backend::credentials_callback::Credentials;
-use crate::backend::open_url::{self, BackendAddress, BackendSettings};
-use crate::backend::tls::Tls;
+use crate::backend::net::credentials::Credentials;
 #[cfg(feature = "simulation")]
-use crate::backend::transport::Network;
+use crate::backend::net::stream::Network;
+use crate::backend::net::tls::Tls;
+use crate::backend::settings::BackendSettings;
+use crate::backend::url::{self, BackendAddress};
+use crate::context::{ManagerContext, default_owner};
 use crate::error::LockError;
 use crate::key::Key;
 use crate::manager::{LockManager, ManagerInner};
 use crate::options::{MAX_DURATION, check_ttl};
-use crate::shared::{ManagerContext, default_owner};
 
 /// How long [`LockManagerBuilder::connect`] waits for the backend; its documentation promises an answer within 5 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -327,7 +328,7 @@ impl LockManagerBuilder {
                 "it is missing; write `.url(\"redis://127.0.0.1:6379\")`",
             ));
         };
-        let (backend, clock_source) = open_url::open(&address, &self.settings)?;
+        let (backend, clock_source) = url::open(&address, &self.settings)?;
         // Here, because the thread that creates the manager is mostly the main thread; the first call may come from another.
         crate::background::exit::wait_at_thread_exit();
         let mut context = ManagerContext::new(

@@ -5,7 +5,7 @@ use std::fmt;
 use crate::error::LockError;
 use crate::fence::Fence;
 use crate::lease::Lease;
-use crate::lease::lease_owner::LeaseHandle;
+use crate::lease::handle::LeaseHandle;
 use crate::lease::release::{PendingRelease, ReleaseOutcome};
 
 /// Holds a lock until it is released or dropped. The lease is renewed in the background meanwhile.

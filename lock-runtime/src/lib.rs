@@ -37,9 +37,11 @@ mod background;
 mod builder;
 #[cfg(feature = "queue")]
 mod cached_result;
+mod call;
 #[cfg(feature = "cli-core")]
 #[doc(hidden)]
 pub mod cli;
+mod context;
 #[cfg(feature = "queue")]
 mod encoding;
 mod error;
@@ -51,9 +53,7 @@ pub mod guide;
 mod holder;
 mod key;
 mod lease;
-mod macro_support;
 mod manager;
-mod metrics;
 mod mutex;
 mod options;
 #[cfg(feature = "postgres")]
@@ -63,14 +63,12 @@ mod queue;
 #[cfg(feature = "queue")]
 mod queue_settings;
 mod request;
-#[cfg(test)]
-mod scripted_backend;
-mod shared;
 mod shield;
 mod telemetry;
 
-pub use backend::tls::Tls;
+pub use backend::net::tls::Tls;
 pub use builder::LockManagerBuilder;
+pub use call::return_type::Skipped;
 pub use error::{LockError, LostReason};
 pub use fence::Fence;
 pub use guard::LockGuard;
@@ -99,7 +97,6 @@ pub use lease::reentrancy::current;
 ///
 #[cfg(feature = "macros")]
 pub use lock_macros::distributed_lock;
-pub use macro_support::return_type::Skipped;
 pub use manager::LockManager;
 pub use manager::holders::Holders;
 #[cfg(feature = "queue")]
@@ -118,7 +115,7 @@ pub use shield::{Shield, shield};
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod simulation {
-    pub use crate::backend::transport::{Connecting, Network, Stream};
+    pub use crate::backend::net::stream::{Connecting, Network, Stream};
 }
 
 /// What the attribute's expansion calls. Not for use by hand: it may change with every version.
@@ -126,11 +123,11 @@ pub mod simulation {
 pub mod __private {
     #[cfg(feature = "queue")]
     pub use crate::cached_result::{Fingerprint, fingerprint};
-    pub use crate::macro_support::call::{BodyOutcome, Call, Complete, call, call_or_skip};
-    pub use crate::macro_support::key_template::{IntoKey, KeyValue, ManagerRef, Template, key};
+    pub use crate::call::annotated::{BodyOutcome, Call, Complete, call, call_or_skip};
+    pub use crate::call::key_template::{IntoKey, KeyValue, ManagerRef, Template, key};
     #[cfg(feature = "queue")]
-    pub use crate::macro_support::once::{Cacheable, Once, result_codec};
-    pub use crate::macro_support::return_type::{
+    pub use crate::call::once::{Cacheable, Once, result_codec};
+    pub use crate::call::return_type::{
         CarriesLockError, Fallible, FallibleOrSkipped, Lockable, Returns, Skippable, convert, failed, never, returns,
         returns_by, returns_or_skips, returns_or_skips_by,
     };

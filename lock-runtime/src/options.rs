@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::error::LockError;
 use crate::key::Key;
-use crate::metrics::LockMetrics;
+use crate::telemetry::metrics::LockMetrics;
 
 /// The shortest ttl. With a shorter one, a single slow reply would end the lease.
 pub(crate) const MIN_TTL: Duration = Duration::from_millis(100);

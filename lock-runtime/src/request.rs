@@ -11,15 +11,15 @@ use tokio::task::unconstrained;
 use crate::background::backoff::JitteredBackoff;
 #[cfg(feature = "queue")]
 use crate::cached_result::{Fingerprint, ResultSpec, fingerprint};
+#[cfg(feature = "queue")]
+use crate::call::once::result_codec;
+use crate::context::outage_log::LogThrottle;
 use crate::error::LockError;
 use crate::guard::LockGuard;
 use crate::key::{Key, Keys};
 use crate::lease::{Lease, run};
-#[cfg(feature = "queue")]
-use crate::macro_support::once::result_codec;
 use crate::manager::LockManager;
 use crate::options::{CallOptions, Caller};
-use crate::shared::outage_log::LogThrottle;
 use crate::telemetry;
 
 /// The bounds of the delay before `lead` asks a backend again that has refused it.

@@ -67,7 +67,7 @@ const GROUPS: [Group; 3] = [
         without: &[
             "lock-macros/**",
             "lock-runtime/src/*.rs",
-            "lock-runtime/src/{acquire,background,lease,macro_support,manager}/**",
+            "lock-runtime/src/{acquire,background,lease,call,manager}/**",
         ],
         stages: &[
             UNITS,

@@ -6,18 +6,18 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use uuid::Uuid;
 
-use crate::acquire::{Acquirer, several};
+use crate::acquire::{Acquirer, multi_key};
 use crate::backend::{
     AcquireRequest, Acquired, Applied, BackendError, BackendErrorKind, Claim, Fences, OwnerToken, REPLY_TIMEOUT,
 };
 use crate::background::clock::BootInstant;
+use crate::context::ManagerContext;
+use crate::context::outage_log::{FailingOperation, FailureGuard};
 use crate::holder::{StoredLock, permits_of, whole_millis};
 use crate::key::{Key, Keys};
 use crate::lease::release;
 use crate::lease::state::{HandOffBudget, NewLease, deadline, next_renewal};
 use crate::options::{Caller, LeaseOptions, LockMode, ResolvedOptions};
-use crate::shared::ManagerContext;
-use crate::shared::outage_log::{FailingOperation, FailureGuard};
 use crate::telemetry::Telemetry;
 
 /// Shorter failures are not reported as an outage: servers and proxies close idle connections.
@@ -139,7 +139,7 @@ impl<'a> Attempt<'a> {
         let sent = clock.now();
         let reply = if claim.keys.are_several() {
             let timeout = || self.timeout.min(until.since(clock.now()));
-            Box::pin(several::acquire(
+            Box::pin(multi_key::acquire(
                 self.acquirer,
                 claim,
                 *request,

@@ -2,11 +2,11 @@
 
 pub(crate) mod attempt;
 pub(crate) mod limits;
-pub(crate) mod position;
+mod multi_key;
 mod reservation;
-mod several;
 pub(crate) mod task;
 mod turns;
+pub(crate) mod wait_entry;
 mod wait_queue;
 pub(crate) mod waiter;
 pub(crate) mod waiters;
@@ -18,19 +18,19 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::acquire::attempt::{Attempt, NotGranted, new_claim};
 use crate::acquire::limits::{Limit, Permit};
-use crate::acquire::position::{REPLY_GRACE, WaitEntry};
+use crate::acquire::wait_entry::{REPLY_GRACE, WaitEntry};
 use crate::acquire::waiter::Waiter;
 use crate::acquire::waiters::Waiters;
 use crate::backend::{AcquireRequest, BackendErrorKind, BoxFuture};
 use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::runtime::BackgroundRuntime;
+use crate::context::ManagerContext;
 use crate::error::LockError;
 use crate::key::{Key, Keys};
-use crate::lease::keeper::{ActiveLeases, HandOff};
-use crate::lease::lease_owner::LeaseHandle;
+use crate::lease::active_leases::{ActiveLeases, HandOff};
+use crate::lease::handle::LeaseHandle;
 use crate::options::{LockMode, ResolvedOptions, WaitLimits};
-use crate::shared::ManagerContext;
 use crate::telemetry::Telemetry;
 
 /// The time that a call without `wait` has for all its requests; the contract allows 5 s.

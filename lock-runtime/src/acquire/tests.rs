@@ -8,8 +8,8 @@ use crate::fence::Fence;
 use crate::holder::StoredLock;
 use crate::key::Key;
 use crate::manager::ManagerInner;
+use crate::manager::mock_backend::{AT_ONCE, MockBackend, Request, failed, ms, unknown, unsent};
 use crate::options::{CallOptions, Caller, DEFAULT_TTL};
-use crate::scripted_backend::{AT_ONCE, MockBackend, Request, failed, ms, unknown, unsent};
 
 /// Longer than every background retry.
 const LONG: Duration = Duration::from_secs(100);

@@ -17,14 +17,14 @@ use crate::acquire::turns::Turns;
 use crate::acquire::wait_queue::{WaitQueue, Wake};
 use crate::acquire::waiter::Waiter;
 use crate::background::clock::BootInstant;
+use crate::context::ManagerContext;
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
 use crate::key::{Key, Keys};
-use crate::lease::keeper::{ActiveLeases, HandOff};
+use crate::lease::active_leases::{ActiveLeases, HandOff};
 use crate::lease::state::{HandOffBudget, LeaseInner, NewLease, next_renewal};
 use crate::mutex::Mutex;
 use crate::options::{Caller, LockMode};
-use crate::shared::ManagerContext;
 
 /// The fences that each grant of a waiting claim has: the longest row of leases from one grant.
 pub(crate) const FENCES_PER_GRANT: u64 = 64;

@@ -4,51 +4,43 @@
 //! it changes anything. Its result is one of three: done, not done, or unknown ([`BackendError::applied`]).
 //!
 //! A backend knows no policy, no waiting call and no body. A new one is a folder here that implements [`Backend`], and a scheme in
-//! `open_url.rs`.
+//! `url.rs`.
 
 pub(crate) mod backlog;
 mod capability;
-pub(crate) mod credentials_callback;
+mod claim;
+mod error;
 #[cfg(feature = "queue")]
 pub(crate) mod job_store;
 pub(crate) mod memory;
-pub(crate) mod open_url;
+pub(crate) mod net;
+mod notifier;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
 pub(crate) mod redis;
-pub(crate) mod redlock;
 mod release_retries;
 pub(crate) mod retry;
-mod socket;
-pub(crate) mod tls;
-mod topic;
-#[cfg_attr(
-    not(feature = "simulation"),
-    allow(unreachable_pub, reason = "public for simulations only")
-)]
-pub(crate) mod transport;
+pub(crate) mod settings;
+mod subscription;
+pub(crate) mod url;
 
-use std::borrow::Cow;
-use std::error::Error;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::select_all;
 use futures_util::stream::BoxStream;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use uuid::Uuid;
 
 pub(crate) use self::capability::Capability;
-use crate::background::join::join_all;
+pub(crate) use self::claim::{Claim, OwnerToken};
+pub(crate) use self::error::{Applied, BackendError, BackendErrorKind, invalid, runtime_ended};
+pub(crate) use self::subscription::{AnyOf, Notification, SubscribeTo, Subscription};
 use crate::background::runtime::BackgroundRuntime;
 use crate::error::LockError;
 use crate::fence::Fence;
 pub(crate) use crate::holder::{HeldLock, StoredLock};
-use crate::key::{Key, Keys};
-use crate::options::LockMode;
 
 /// The timeout of a request whose caller sets none. A dead connection does not take so long: the backend notices it, and fails its
 /// requests.
@@ -57,100 +49,6 @@ pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_millis(4_500);
 pub(crate) const RENEWAL_WINDOW: Duration = Duration::from_millis(40);
 
 pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
-
-/// A lock, and the token with which one caller holds it or wants to hold it. Or several locks, which it gets together.
-#[derive(Debug, Clone)]
-pub(crate) struct Claim {
-    /// Include the namespace.
-    pub(crate) keys: Keys,
-    pub(crate) value: OwnerToken,
-    /// Others probably wait for the lock: the claim has waited itself, or has held it for long.
-    pub(crate) is_contended: bool,
-}
-
-impl Claim {
-    /// The first key.
-    pub(crate) fn key(&self) -> &Key {
-        self.keys.first()
-    }
-
-    /// The name of the first key in the backend: namespace and key.
-    pub(crate) fn name(&self) -> &str {
-        self.key().name()
-    }
-
-    /// A claim for each key, with the same token.
-    pub(crate) fn parts(&self) -> Cow<'_, [Self]> {
-        if !self.keys.are_several() {
-            return Cow::Borrowed(std::slice::from_ref(self));
-        }
-        let part = |key: &Key| Self {
-            keys: key.clone().into(),
-            value: self.value.clone(),
-            is_contended: self.is_contended,
-        };
-        self.keys.all().iter().map(part).collect()
-    }
-
-    /// Returns true for one lock that nobody else may hold at the same time. Most claims are so.
-    pub(crate) fn is_plain(&self) -> bool {
-        self.value.mode == LockMode::Exclusive && !self.keys.are_several()
-    }
-}
-
-/// The value that the backend stores for a lease. It becomes a text only when it is sent, to save memory while the
-/// lease lives.
-///
-/// The token alone identifies the claim. The rest is for operators.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct OwnerToken {
-    /// Unique for each lease.
-    pub(crate) token: Uuid,
-    /// The manager's owner label.
-    pub(crate) owner: Arc<str>,
-    /// The function that wants the lock.
-    pub(crate) function: &'static str,
-    /// The time of the request, in milliseconds since 1970.
-    pub(crate) since: u64,
-    /// The scripts read it from the stored text.
-    pub(crate) mode: LockMode,
-}
-
-impl OwnerToken {
-    #[cfg(test)]
-    pub(crate) fn for_test(token: u128, owner: &str) -> Self {
-        Self {
-            token: Uuid::from_u128(token),
-            owner: owner.into(),
-            function: "shop::ship",
-            since: 1_797_621_638_209,
-            mode: LockMode::Exclusive,
-        }
-    }
-
-    /// The stored text: token, space, owner label, tab, function, tab, time. If others may hold the lock, too: tab, and `shared`
-    /// or the number of permits.
-    pub(crate) fn text(&self) -> String {
-        self.with_parts(|parts| parts.concat())
-    }
-
-    /// Passes the parts of [`text`](Self::text) to `take`.
-    pub(crate) fn with_parts<T>(&self, take: impl FnOnce([&str; 8]) -> T) -> T {
-        let mut token = Uuid::encode_buffer();
-        let token: &str = self.token.hyphenated().encode_lower(&mut token);
-        let since = self.since.to_string();
-        let permits;
-        let mode = match self.mode {
-            LockMode::Exclusive => "",
-            LockMode::Shared => "\tshared",
-            LockMode::Permits(count) => {
-                permits = format!("\t{count}");
-                &permits
-            }
-        };
-        take([token, " ", &self.owner, "\t", self.function, "\t", &since, mode])
-    }
-}
 
 /// The reply to an acquire.
 #[derive(Debug, PartialEq, Eq)]
@@ -264,175 +162,6 @@ pub(crate) enum Released {
     Missing,
     /// The key has another value, and was not changed.
     Taken,
-}
-
-/// An operation without a usable reply.
-#[derive(Debug)]
-pub(crate) struct BackendError {
-    pub(crate) kind: BackendErrorKind,
-    pub(crate) applied: Applied,
-    /// The end of the error's text: what happened, and what to do.
-    pub(crate) reason: String,
-    pub(crate) source: Option<Box<dyn Error + Send + Sync>>,
-}
-
-impl BackendError {
-    /// Nothing was applied, and another attempt may succeed.
-    pub(crate) fn transient(reason: impl Into<String>) -> Self {
-        Self::new(BackendErrorKind::Transient, Applied::No, reason)
-    }
-
-    /// The lock is taken by a claim under which no body runs, so a call with `"skip"` must not take that for a conflict.
-    fn releasing() -> Self {
-        let reason = "an earlier request of this process has locked the key, and its release has no reply yet";
-        Self::new(BackendErrorKind::Releasing, Applied::No, reason)
-    }
-
-    /// Nothing was applied, and nothing will be until somebody changes the settings.
-    pub(crate) fn permanent(reason: impl Into<String>) -> Self {
-        Self::new(BackendErrorKind::Permanent, Applied::No, reason)
-    }
-
-    pub(crate) fn new(kind: BackendErrorKind, applied: Applied, reason: impl Into<String>) -> Self {
-        Self {
-            kind,
-            applied,
-            reason: reason.into(),
-            source: None,
-        }
-    }
-
-    /// The same failure for another caller. A source cannot be cloned.
-    pub(crate) fn without_source(&self) -> Self {
-        Self::new(self.kind, self.applied, self.reason.clone())
-    }
-
-    /// The failure of a later step: an earlier one has changed something.
-    pub(crate) fn in_later_step(mut self) -> Self {
-        self.applied = Applied::Unknown;
-        self
-    }
-
-    /// The same as the error of a call for the lock `key`.
-    pub(crate) fn into_lock_error(self, key: &Key) -> LockError {
-        match self.kind {
-            BackendErrorKind::WrongType => LockError::WrongType { key: key.clone() },
-            BackendErrorKind::Transient
-            | BackendErrorKind::Releasing
-            | BackendErrorKind::Split
-            | BackendErrorKind::Unconfirmed
-            | BackendErrorKind::Permanent => LockError::Unavailable {
-                key: Some(key.clone()),
-                reason: self.reason,
-                source: self.source,
-            },
-        }
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum BackendErrorKind {
-    /// The backend cannot be reached, or refuses at present. Another attempt may succeed.
-    Transient,
-    /// A claim that this manager has given up still has the lock. Its release is on its way, so another attempt may succeed.
-    Releasing,
-    /// The servers' votes were split between several claims. Another attempt may succeed.
-    Split,
-    /// Too few replicas confirmed the lease in time, and it was released. Another attempt may succeed; it takes as
-    /// long.
-    Unconfirmed,
-    /// The backend refuses until somebody changes its settings or ours: a wrong password, a missing permission.
-    Permanent,
-    /// The key holds a value of another Redis type.
-    WrongType,
-}
-
-impl BackendErrorKind {
-    /// Returns true if another attempt would fail, too.
-    pub(crate) const fn is_final(self) -> bool {
-        matches!(self, Self::Permanent | Self::WrongType)
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Applied {
-    No,
-    /// The request was not sent, because there was no connection in time, or no room on it. There may be soon.
-    NotSent,
-    Unknown,
-}
-
-/// What a subscription is about.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum SubscribeTo<'a> {
-    /// The release of the lock with this name.
-    Release(&'a str),
-    /// The release of each of the claim's locks, and its grant to this claim.
-    Grant(&'a Claim),
-    /// A channel of the [`JobStore`](job_store::JobStore).
-    #[cfg(feature = "queue")]
-    Jobs(&'a str),
-}
-
-impl<'a> SubscribeTo<'a> {
-    pub(crate) fn name(self) -> &'a str {
-        match self {
-            Self::Release(name) => name,
-            Self::Grant(claim) => claim.name(),
-            #[cfg(feature = "queue")]
-            Self::Jobs(channel) => channel,
-        }
-    }
-}
-
-/// Notifies a waiter. A notification can come without a reason, and it can get lost, so waiters use a timer, too.
-pub(crate) trait Subscription: Send {
-    /// Resolves when the subscription is active. From then on, the release of the present holder is not missed. Call
-    /// it again after each notification. Cancel safe.
-    fn ready(&mut self) -> BoxFuture<'_, ()>;
-    /// Resolves at the next notification. Cancel safe.
-    fn notified(&mut self) -> BoxFuture<'_, Notification>;
-}
-
-/// Several subscriptions in one, for a claim for several locks.
-pub(crate) struct AnyOf(Vec<Box<dyn Subscription>>);
-
-impl AnyOf {
-    /// Subscribes to the release of each lock of the claim.
-    pub(crate) fn each_lock(
-        claim: &Claim,
-        subscribe: impl Fn(&Claim) -> Box<dyn Subscription>,
-    ) -> Box<dyn Subscription> {
-        Box::new(Self(claim.parts().iter().map(subscribe).collect()))
-    }
-}
-
-impl Subscription for AnyOf {
-    fn ready(&mut self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            join_all(self.0.iter_mut().map(|subscription| subscription.ready())).await;
-        })
-    }
-
-    fn notified(&mut self) -> BoxFuture<'_, Notification> {
-        Box::pin(async move {
-            let each = self.0.iter_mut().map(|subscription| subscription.notified());
-            select_all(each).await.0
-        })
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Notification {
-    /// Something may have changed: the waiter should send another request.
-    Changed,
-    /// The claim got the lock for [`QueueRequest::grant_ttl`]. That time has begun already, and the lock may have been
-    /// released since.
-    Granted {
-        fence: Fence,
-        /// The [`QueueRequest::request_number`] of the claim's last request before the grant.
-        request_number: u64,
-    },
 }
 
 /// What [`AllNamespaces::search`] must find.

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use uuid::Uuid;
 
-use super::{AfterRelease, Applied, BackendError, BackendErrorKind, BoxFuture, REPLY_TIMEOUT, Released};
+use super::{AfterRelease, Applied, BackendError, BackendErrorKind, BoxFuture, REPLY_TIMEOUT, Released, runtime_ended};
 use crate::background::backoff::doubling_delays;
 use crate::background::exit;
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
@@ -271,10 +271,6 @@ impl AfterRelease {
             Self::TakenFor(_) | Self::Nothing => Self::Nothing,
         }
     }
-}
-
-pub(super) fn runtime_ended() -> BackendError {
-    BackendError::permanent("the manager has ended")
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::output::{Output, age, duration, printable};
-use super::server::Target;
+use super::target::Target;
 use super::{CliError, Outcome};
 use crate::holder::{HeldLock, Holder};
 use crate::key::{Key, RESERVED_PREFIX};

@@ -5,7 +5,7 @@ mod output;
 mod queue;
 mod release;
 mod serve;
-mod server;
+mod target;
 mod watch;
 
 use std::ffi::OsString;
@@ -16,7 +16,7 @@ use std::time::Duration;
 use clap::{Parser, Subcommand};
 
 use self::output::Output;
-use self::server::TargetArgs;
+use self::target::TargetArgs;
 use crate::backend::postgres::schema::SCHEMA;
 use crate::error::LockError;
 use crate::queue::Ticket;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::output::{Output, age, duration, printable};
-use super::server::Target;
+use super::target::Target;
 use super::{CliError, Outcome, QueueChange};
 use crate::backend::job_store::{Cancellation, QueueCounts};
 use crate::queue::Job;

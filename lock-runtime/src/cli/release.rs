@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal, Write};
 
 use super::holders::{Held, owner_and_others, say_free};
 use super::output::{Output, duration};
-use super::server::Target;
+use super::target::Target;
 use super::{CliError, Outcome};
 
 pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Output) -> Result<Outcome, CliError> {

@@ -28,7 +28,7 @@ use tokio::time::timeout;
 use super::holders::Held;
 use super::output::Output;
 use super::queue::{counts_json, dead_letter_json, is_empty};
-use super::server::Target;
+use super::target::Target;
 use super::watch::oldest;
 use super::{CliError, Outcome};
 use crate::error::LockError;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::holders::{Held, print, sort};
 use super::output::Output;
-use super::server::Target;
+use super::target::Target;
 use super::{CliError, Outcome};
 
 const INTERVAL: Duration = Duration::from_secs(1);

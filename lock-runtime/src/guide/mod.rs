@@ -5,13 +5,13 @@
 //! | [`attribute`] | all options of `#[distributed_lock]`, its errors, and where to write it beside other attributes |
 //! | [`keys`] | which calls exclude each other |
 //! | [`policies`] | what a call does when somebody else holds the lock |
-//! | [`ways_to_hold`] | several keys, permits, shared locks, jobs that run once |
+//! | [`lock_modes`] | several keys, permits, shared locks, jobs that run once |
 //! | [`lost_leases`] | what happens when a lock is lost, and how fences protect your data |
 //! | [`cancellation`] | clients that hang up, and timeouts: `shield` and `ShieldLayer` |
 //! | [`transactions`] | database transactions inside a locked function |
 //! | [`reentrancy`] | a locked function that calls another one with the same lock |
 //! | [`jobs`] | calls that a worker runs later |
-//! | [`without_attribute`] | guards and requests |
+//! | [`guards`] | guards and requests |
 //! | [`servers`] | URLs, TLS, passwords, the rights of the Redis user |
 //! | [`postgres`] | locks in PostgreSQL: poolers, permissions, the schema |
 //! | [`deploying`] | how a service stops |
@@ -21,7 +21,7 @@
 //! | [`operating`] | who holds a lock, metrics, alerts, and a program for people on call |
 //! | [`troubleshooting`] | error texts, log lines and behaviour: what they mean, what to do |
 //! | [`events`] | all spans and events |
-//! | [`coming_from`] | for users of Redisson, ShedLock and rslock |
+//! | [`migration`] | for users of Redisson, ShedLock and rslock |
 //!
 //! All examples run as tests; those for sqlx and diesel-async in `examples/accounts`.
 
@@ -40,8 +40,8 @@ pub mod policies {}
 #[doc(alias = "semaphore")]
 #[doc(alias = "rwlock")]
 #[doc(alias = "once")]
-#[doc = include_str!("ways_to_hold.md")]
-pub mod ways_to_hold {}
+#[doc = include_str!("lock_modes.md")]
+pub mod lock_modes {}
 
 #[doc = include_str!("lost_leases.md")]
 pub mod lost_leases {}
@@ -58,8 +58,8 @@ pub mod reentrancy {}
 #[doc = include_str!("jobs.md")]
 pub mod jobs {}
 
-#[doc = include_str!("without_attribute.md")]
-pub mod without_attribute {}
+#[doc = include_str!("guards.md")]
+pub mod guards {}
 
 #[doc = include_str!("servers.md")]
 pub mod servers {}
@@ -94,11 +94,11 @@ pub mod operating {}
 #[doc = include_str!("troubleshooting.md")]
 pub mod troubleshooting {}
 
-#[doc = include_str!("../events.md")]
+#[doc = include_str!("../telemetry/events.md")]
 pub mod events {}
 
 #[doc(alias = "redisson")]
 #[doc(alias = "shedlock")]
 #[doc(alias = "rslock")]
-#[doc = include_str!("coming_from.md")]
-pub mod coming_from {}
+#[doc = include_str!("migration.md")]
+pub mod migration {}

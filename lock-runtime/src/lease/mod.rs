@@ -1,15 +1,13 @@
 //! One held lock, or several that are held together, as their user sees them. [`state`] has the states of a lease, [`renewal`] renews it, [`release`] releases
 //! it.
 
-pub(crate) mod keeper;
-pub(crate) mod lease_owner;
+pub(crate) mod active_leases;
+pub(crate) mod handle;
 pub(crate) mod reentrancy;
 pub(crate) mod release;
 pub(crate) mod renewal;
 pub(crate) mod run;
 pub(crate) mod state;
-#[cfg(feature = "postgres")]
-pub(crate) mod tie;
 pub(crate) mod timer;
 
 use std::fmt;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use tokio::task;
 
+use crate::context::ManagerContext;
 use crate::key::{Key, Keys};
 use crate::lease::Lease;
-use crate::lease::lease_owner::LeaseHandle;
+use crate::lease::handle::LeaseHandle;
 use crate::options::{Caller, LockMode};
-use crate::shared::ManagerContext;
 
 thread_local! {
     /// Has owners only while a body is polled, from the outermost to the innermost body.

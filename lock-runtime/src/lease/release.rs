@@ -10,9 +10,9 @@ use crate::backend::{AfterRelease, BackendError, BoxFuture, Claim, Released};
 use crate::background::join::join_all;
 use crate::background::latency::STALL_TIMEOUT;
 use crate::background::runtime::{BackgroundRuntime, RunToEnd};
+use crate::context::ManagerContext;
 use crate::error::LostReason;
 use crate::lease::state::LeaseInner;
-use crate::shared::ManagerContext;
 
 /// Waiters gather during a hold of this length.
 const LONG_HOLD: Duration = Duration::from_millis(100);
@@ -264,9 +264,9 @@ mod tests {
     use tokio::time::sleep;
 
     use crate::backend::{AfterRelease, Released};
-    use crate::lease::lease_owner::LeaseHandle;
+    use crate::lease::handle::LeaseHandle;
+    use crate::manager::mock_backend::{AT_ONCE, MockBackend, Request, active_leases, lease, ms};
     use crate::options::CallOptions;
-    use crate::scripted_backend::{AT_ONCE, MockBackend, Request, active_leases, lease, ms};
 
     /// A held lease, and the backend that will confirm its release.
     fn held(options: &CallOptions) -> (std::sync::Arc<MockBackend>, LeaseHandle) {

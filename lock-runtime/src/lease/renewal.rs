@@ -20,7 +20,7 @@ use crate::lease::timer::LeaseTimer;
 const LEASES_PER_RENEWAL: usize = 250;
 
 /// Renews the leases of `timer` until its runtime ends or the manager is shut down.
-/// [`ActiveLeases::watch`](crate::lease::keeper::ActiveLeases::watch) starts it with the first lease.
+/// [`ActiveLeases::watch`](crate::lease::active_leases::ActiveLeases::watch) starts it with the first lease.
 pub(crate) fn run(
     timer: Arc<LeaseTimer>,
     background: &Arc<BackgroundRuntime>,
@@ -281,9 +281,9 @@ mod tests {
 
     use super::*;
     use crate::backend::RENEWAL_WINDOW;
-    use crate::metrics::HoldEnd;
+    use crate::manager::mock_backend::{AT_ONCE, MockBackend, active_leases, lease, ms, unwatched};
     use crate::options::CallOptions;
-    use crate::scripted_backend::{AT_ONCE, MockBackend, active_leases, lease, ms, unwatched};
+    use crate::telemetry::metrics::HoldEnd;
     use crate::{LostReason, backend};
 
     const SECOND: Duration = Duration::from_secs(1);

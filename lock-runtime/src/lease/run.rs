@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use crate::backend::BoxFuture;
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
-use crate::lease::lease_owner::LeaseHandle;
+use crate::lease::handle::LeaseHandle;
 use crate::lease::reentrancy;
 use crate::lease::release::PendingRelease;
 use crate::options::OnLost;

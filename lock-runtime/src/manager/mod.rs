@@ -1,6 +1,8 @@
 //! The manager of the locks in one backend: connecting, inspecting, shutting down.
 
 pub(crate) mod holders;
+#[cfg(test)]
+pub(crate) mod mock_backend;
 #[cfg(feature = "queue")]
 pub(crate) mod results;
 
@@ -23,19 +25,19 @@ use crate::backend::memory::MemoryBackend;
 use crate::backend::{Backend, BackendError, BoxFuture};
 use crate::background::clock::{Clock, ClockSource};
 use crate::background::runtime::BackgroundRuntime;
+use crate::context::{ManagerContext, default_owner};
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
 use crate::holder::Holder;
 use crate::key::{Key, Keys};
-use crate::lease::lease_owner::LeaseHandle;
+use crate::lease::handle::LeaseHandle;
 use crate::lease::reentrancy::{self, SurroundingLease};
 use crate::manager::holders::Holders;
-use crate::metrics::{AcquireMetrics, HoldEnd};
 use crate::mutex::Mutex;
 use crate::options::{CallOptions, Caller, DEFAULT_TTL};
-use crate::shared::{ManagerContext, default_owner};
 use crate::shield::scope;
 use crate::telemetry;
+use crate::telemetry::metrics::{AcquireMetrics, HoldEnd};
 
 /// The timeout of [`LockManager::inspect`] and [`LockManager::force_release`].
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -341,7 +343,7 @@ impl fmt::Debug for LockManager {
 impl ManagerInner {
     pub(crate) fn new(context: ManagerContext, clock_source: ClockSource) -> Self {
         #[cfg(feature = "metrics")]
-        crate::metrics::describe();
+        crate::telemetry::metrics::describe();
         Self {
             context: Arc::new(context),
             clock_source,

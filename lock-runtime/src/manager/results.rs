@@ -17,11 +17,11 @@ use crate::cached_result::{PendingResult, ResultSpec};
 use crate::encoding::{EncodingError, ReadBack};
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
-use crate::lease::lease_owner::LeaseHandle;
+use crate::lease::handle::LeaseHandle;
 use crate::lease::run::{run_while_held, wait_released};
 use crate::manager::{INSPECT_TIMEOUT, LockManager};
-use crate::metrics::LockMetrics;
 use crate::options::{CallOptions, Caller, MAX_DURATION, WaitLimits};
+use crate::telemetry::metrics::LockMetrics;
 
 /// The time that a call waits for its first read of the result before it asks for the lock, too.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(200);

@@ -11,11 +11,11 @@ use super::job_run::{JobRun, RunReport};
 #[cfg(feature = "postgres")]
 use super::prepared_job::{self, PreparedJob};
 use super::return_type::QueueReturns;
+use crate::call::annotated::{self, BodyOutcome};
+use crate::call::key_template::{KeyValue, ManagerRef};
+use crate::call::return_type::Returns;
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
-use crate::macro_support::call::{self, BodyOutcome};
-use crate::macro_support::key_template::{KeyValue, ManagerRef};
-use crate::macro_support::return_type::Returns;
 use crate::manager::LockManager;
 use crate::options::{CallOptions, MAX_DURATION};
 
@@ -24,9 +24,9 @@ const MAX_WAIT_IN_QUEUE: Duration = Duration::from_secs(1);
 
 /// One call of an annotated function, made by the user's code or by a worker.
 ///
-/// The expansion declares it before the body, as every [`call::Call`], so that the body is dropped before the lock is released.
+/// The expansion declares it before the body, as every [`annotated::Call`], so that the body is dropped before the lock is released.
 pub struct Call<R> {
-    inner: call::Call<R>,
+    inner: annotated::Call<R>,
     returns: QueueReturns<R>,
     function: &'static Function,
     /// The option `delay`, if its value is not a constant.
@@ -55,7 +55,7 @@ impl<R> Call<R> {
     pub fn new(spec: &'static CallOptions, returns: QueueReturns<R>, function: &'static Function) -> Self {
         let refused = returns.refused;
         Self {
-            inner: call::Call::new(spec, Returns { refused, skipped: None }),
+            inner: annotated::Call::new(spec, Returns { refused, skipped: None }),
             returns,
             function,
             delay: None,
@@ -70,12 +70,12 @@ impl<R> Call<R> {
         self.inner.key(key);
     }
 
-    /// The same as [`call::Call::text`].
+    /// The same as [`annotated::Call::text`].
     pub fn text(&mut self, text: &str) {
         self.inner.text(text);
     }
 
-    /// The same as [`call::Call::part`].
+    /// The same as [`annotated::Call::part`].
     pub fn part<V: KeyValue + ?Sized>(&mut self, text: &str, value: &V) {
         self.inner.part(text, value);
     }
@@ -88,7 +88,7 @@ impl<R> Call<R> {
         }
     }
 
-    /// The same as [`call::Call::set`].
+    /// The same as [`annotated::Call::set`].
     pub fn set(&mut self, option: fn(CallOptions, Duration) -> CallOptions, value: Duration) {
         self.inner.set(option, value);
     }

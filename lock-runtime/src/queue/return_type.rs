@@ -1,8 +1,8 @@
 //! The return types of functions whose calls may be stored.
 
 use super::Ticket;
+use crate::call::return_type::{CarriesLockError, Fallible, Lockable};
 use crate::error::LockError;
-use crate::macro_support::return_type::{CarriesLockError, Fallible, Lockable};
 
 /// A return value that can say: "the call was stored, and a worker will run it later".
 ///

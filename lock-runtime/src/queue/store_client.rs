@@ -12,10 +12,10 @@ use crate::backend::{Applied, Backend, BackendError, BackendErrorKind, BoxFuture
 use crate::background::backoff::doubling_delays;
 use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
+use crate::context::ManagerContext;
 use crate::error::LockError;
 use crate::key::Key;
 use crate::manager::LockManager;
-use crate::shared::ManagerContext;
 use crate::telemetry::Telemetry;
 
 /// For how long a request is repeated. `None`: without a limit.

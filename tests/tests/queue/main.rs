@@ -12,7 +12,7 @@
     reason = "a test that cannot go on fails, and says why"
 )]
 
-mod acting;
+mod admin;
 mod attempts;
 mod blocking;
 mod callers;
@@ -30,7 +30,7 @@ mod faults_replies;
 mod faults_restart;
 mod functions;
 mod limits;
-mod looking;
+mod listing;
 mod order;
 mod payload;
 mod permissions;

@@ -1,6 +1,6 @@
 //! `compensate`: which parameters it gets, and that the body is gone when it runs.
 
-use crate::double::{LostReason, Noted, Refused, events, lose_the_next_lease, note};
+use crate::mock_runtime::{LostReason, Noted, Refused, events, lose_the_next_lease, note};
 use crate::run;
 use lock_runtime::distributed_lock;
 use std::future::pending;
@@ -18,7 +18,7 @@ async fn refund(id: u64, reason: &LostReason) -> Result<String, Refused> {
 
 #[test]
 fn its_output_is_the_functions() {
-    #[distributed_lock(key = "k", compensate = refund(id, &reason), crate = crate::double)]
+    #[distributed_lock(key = "k", compensate = refund(id, &reason), crate = crate::mock_runtime)]
     async fn locked(id: u64) -> Result<String, Refused> {
         pending::<()>().await;
         Ok(format!("shipped {id}"))
@@ -28,7 +28,7 @@ fn its_output_is_the_functions() {
 
 #[test]
 fn it_does_not_run_when_the_body_finished() {
-    #[distributed_lock(key = "k", compensate = refund(id, &reason), crate = crate::double)]
+    #[distributed_lock(key = "k", compensate = refund(id, &reason), crate = crate::mock_runtime)]
     async fn locked(id: u64) -> Result<String, Refused> {
         Ok(format!("shipped {id}"))
     }
@@ -37,13 +37,13 @@ fn it_does_not_run_when_the_body_finished() {
 
 #[test]
 fn it_runs_after_the_body_and_the_lock_are_gone() {
-    #[distributed_lock(key = "k", compensate = undo(), crate = crate::double)]
+    #[distributed_lock(key = "k", compensate = undo(), crate = crate::mock_runtime)]
     async fn locked(_a: Noted) -> Result<(), Refused> {
         let _local = Noted("local");
         pending().await
     }
     async fn undo() -> Result<(), Refused> {
-        note(if crate::double::current().is_none() {
+        note(if crate::mock_runtime::current().is_none() {
             "undone"
         } else {
             "locked"
@@ -56,7 +56,7 @@ fn it_runs_after_the_body_and_the_lock_are_gone() {
 
 #[test]
 fn it_may_use_neither_parameters_nor_the_reason() {
-    #[distributed_lock(key = "k", compensate = nothing(), crate = crate::double)]
+    #[distributed_lock(key = "k", compensate = nothing(), crate = crate::mock_runtime)]
     async fn locked(_unclonable: Noted) -> Result<(), Refused> {
         pending().await
     }
@@ -68,7 +68,7 @@ fn it_may_use_neither_parameters_nor_the_reason() {
 
 #[test]
 fn parameters_that_it_does_not_name_need_no_clone() {
-    #[distributed_lock(key = "k", compensate = refund(order.id, &reason), crate = crate::double)]
+    #[distributed_lock(key = "k", compensate = refund(order.id, &reason), crate = crate::mock_runtime)]
     async fn locked(_id: Noted, order: Order, _value: &mut Vec<u8>) -> Result<String, Refused> {
         let _moved = order;
         pending().await
@@ -91,7 +91,7 @@ fn a_field_or_a_path_with_the_name_of_a_parameter_is_not_that_parameter() {
     struct Account {
         id: u64,
     }
-    #[distributed_lock(key = "k", compensate = refund(account.id + note::ID, &reason), crate = crate::double)]
+    #[distributed_lock(key = "k", compensate = refund(account.id + note::ID, &reason), crate = crate::mock_runtime)]
     async fn locked(account: &Account, id: Noted, note: Noted) -> Result<String, Refused> {
         let _used = (account, id, note);
         pending().await
@@ -107,7 +107,7 @@ fn parameters_inside_format_strings_are_named() {
     async fn say(text: String) -> Result<String, Refused> {
         Ok(text)
     }
-    #[distributed_lock(key = "k", compensate = say(format!("{id:?} {name} {{x}} {reason:?}")), crate = crate::double)]
+    #[distributed_lock(key = "k", compensate = say(format!("{id:?} {name} {{x}} {reason:?}")), crate = crate::mock_runtime)]
     async fn locked(id: u64, name: String, x: Noted) -> Result<String, Refused> {
         drop((name, x, id));
         pending().await
@@ -120,7 +120,7 @@ fn references_and_bindings_of_patterns_are_kept() {
     async fn say(name: &str, x: u8, rest: &[u8], y: String) -> Result<String, Refused> {
         Ok(format!("{name} {x} {rest:?} {y}"))
     }
-    #[distributed_lock(key = "k", compensate = say(name, *x, rest, y), crate = crate::double)]
+    #[distributed_lock(key = "k", compensate = say(name, *x, rest, y), crate = crate::mock_runtime)]
     async fn locked(name: &str, [x, rest @ ..]: &[u8; 3], (y, _): (String, Noted)) -> Result<String, Refused> {
         drop((name, x, rest, y));
         pending().await
@@ -139,24 +139,24 @@ impl Shop {
         Ok(self.0 + more)
     }
 
-    #[distributed_lock(key = "k", compensate = self.undo(more), crate = crate::double)]
+    #[distributed_lock(key = "k", compensate = self.undo(more), crate = crate::mock_runtime)]
     async fn by_reference(&self, more: u64) -> Result<u64, Refused> {
         let _ = more;
         pending().await
     }
 
-    #[distributed_lock(key = "k", compensate = self.undo(more), crate = crate::double)]
+    #[distributed_lock(key = "k", compensate = self.undo(more), crate = crate::mock_runtime)]
     async fn by_value(self, more: u64) -> Result<u64, Refused> {
         let _ = more;
         pending().await
     }
 
-    #[distributed_lock(key = "k", compensate = Self::undo(&self, vec![self.0, more][1]), crate = crate::double)]
+    #[distributed_lock(key = "k", compensate = Self::undo(&self, vec![self.0, more][1]), crate = crate::mock_runtime)]
     async fn by_arc(self: Arc<Self>, more: u64) -> Result<u64, Refused> {
         pending().await
     }
 
-    #[distributed_lock(key = "k", compensate = Self(1).undo(more), crate = crate::double)]
+    #[distributed_lock(key = "k", compensate = Self(1).undo(more), crate = crate::mock_runtime)]
     async fn exclusively(&mut self, more: u64) -> Result<u64, Refused> {
         self.0 += more;
         pending().await
@@ -179,7 +179,7 @@ fn under_async_trait_it_works_the_same() {
     }
     #[async_trait::async_trait]
     impl Ship for Shop {
-        #[distributed_lock(key = "k:<id>", compensate = self.undo(id + a), crate = crate::double)]
+        #[distributed_lock(key = "k:<id>", compensate = self.undo(id + a), crate = crate::mock_runtime)]
         async fn ship(&self, id: u64, (a, _): (u64, String)) -> Result<u64, Refused> {
             let _ = (a, id);
             pending().await
@@ -192,7 +192,7 @@ fn under_async_trait_it_works_the_same() {
 fn the_name_reason_is_the_one_that_the_user_wrote() {
     macro_rules! locked {
         ($name:ident, $compensate:expr) => {
-            #[distributed_lock(key = "k", compensate = $compensate, crate = crate::double)]
+            #[distributed_lock(key = "k", compensate = $compensate, crate = crate::mock_runtime)]
             async fn $name() -> Result<LostReason, Refused> {
                 pending().await
             }

@@ -1,7 +1,7 @@
 //! The body's locals and all parameters are dropped before the lock is given back, whether the body
 //! ends, panics or is dropped in the middle.
 
-use crate::double::{Noted, Refused, events, note};
+use crate::mock_runtime::{Noted, Refused, events, note};
 use lock_runtime::distributed_lock;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
@@ -56,7 +56,7 @@ fn a_plain_function_drops_in_this_order() {
 
 #[test]
 fn parameters_are_dropped_in_the_same_order_and_before_the_lock() {
-    #[distributed_lock(key = "k", crate = crate::double)]
+    #[distributed_lock(key = "k", crate = crate::mock_runtime)]
     async fn locked(a: Noted, b: Noted, _: Noted, _c: Noted, t: (Noted, Noted), how: End) -> Result<(), Refused> {
         let _local = Noted("local");
         drop(b);
@@ -73,7 +73,7 @@ fn parameters_are_dropped_in_the_same_order_and_before_the_lock() {
 
 #[test]
 fn a_parameter_that_nobody_uses_is_dropped_before_the_lock() {
-    #[distributed_lock(key = "k", crate = crate::double)]
+    #[distributed_lock(key = "k", crate = crate::mock_runtime)]
     #[allow(unused_variables)]
     async fn locked(unused: Noted, how: End) -> Result<(), Refused> {
         end(how).await
@@ -89,7 +89,7 @@ fn what_a_pattern_binds_and_what_it_leaves_is_dropped_before_the_lock() {
         x: Noted,
         y: Noted,
     }
-    #[distributed_lock(key = "k", crate = crate::double)]
+    #[distributed_lock(key = "k", crate = crate::mock_runtime)]
     async fn locked((a, _): (Noted, Noted), Pair { x, .. }: Pair, how: End) -> Result<(), Refused> {
         let _local = Noted("local");
         let _used = (&a, &x);
@@ -108,7 +108,7 @@ fn what_a_pattern_binds_and_what_it_leaves_is_dropped_before_the_lock() {
 
 #[test]
 fn a_pattern_that_binds_by_reference_is_dropped_before_the_lock() {
-    #[distributed_lock(key = "k", crate = crate::double)]
+    #[distributed_lock(key = "k", crate = crate::mock_runtime)]
     #[allow(clippy::toplevel_ref_arg)]
     async fn locked(ref a: Noted, ref b @ (ref c, _): (Noted, Noted), how: End) -> Result<(), Refused> {
         let _used = (a, b, c);
@@ -126,7 +126,7 @@ fn a_pattern_that_binds_by_reference_is_dropped_before_the_lock() {
 fn self_by_value_is_dropped_before_the_lock() {
     struct Owner(Noted);
     impl Owner {
-        #[distributed_lock(key = "k", crate = crate::double)]
+        #[distributed_lock(key = "k", crate = crate::mock_runtime)]
         async fn locked(self, how: End) -> Result<(), Refused> {
             end(how).await
         }
@@ -139,7 +139,7 @@ fn self_by_value_is_dropped_before_the_lock() {
 
 #[test]
 fn a_temporary_of_the_last_expression_is_dropped_before_the_lock() {
-    #[distributed_lock(key = "k", crate = crate::double)]
+    #[distributed_lock(key = "k", crate = crate::mock_runtime)]
     async fn locked() -> Result<usize, Refused> {
         Ok(Noted("temporary").0.len())
     }
@@ -155,7 +155,7 @@ fn methods_under_async_trait_drop_everything_before_the_lock() {
     struct Shop;
     #[async_trait::async_trait]
     impl Ship for Shop {
-        #[distributed_lock(key = "k:<b>", crate = crate::double)]
+        #[distributed_lock(key = "k:<b>", crate = crate::mock_runtime)]
         async fn ship(&self, a: Noted, (b, _): (Noted, Noted), _: Noted, how: End) -> Result<(), Refused> {
             let _local = Noted("local");
             let _used = (&a, &b);
@@ -174,7 +174,7 @@ fn methods_under_async_trait_drop_everything_before_the_lock() {
 
 #[test]
 fn a_key_that_panics_leaves_no_lock_behind() {
-    #[distributed_lock(key = panics(), crate = crate::double)]
+    #[distributed_lock(key = panics(), crate = crate::mock_runtime)]
     async fn locked(_a: Noted) -> Result<(), Refused> {
         note("body");
         Ok(())
@@ -187,7 +187,7 @@ fn a_key_that_panics_leaves_no_lock_behind() {
 
 #[test]
 fn a_future_that_is_never_polled_does_nothing() {
-    #[distributed_lock(key = "k", crate = crate::double)]
+    #[distributed_lock(key = "k", crate = crate::mock_runtime)]
     async fn locked(_a: Noted) -> Result<(), Refused> {
         note("body");
         Ok(())

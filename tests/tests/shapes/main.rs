@@ -5,8 +5,6 @@
 
 mod body;
 mod compensation;
-mod double;
-pub mod double_queue;
 mod drop_order;
 #[path = "../../ui/ok/every_option.rs"]
 #[allow(
@@ -28,6 +26,8 @@ mod every_queue;
 mod every_shape;
 mod future_size;
 mod hygiene;
+pub mod mock_queue;
+mod mock_runtime;
 mod once;
 mod options;
 mod other_attributes;

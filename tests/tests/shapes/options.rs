@@ -1,7 +1,7 @@
 //! Every option arrives at the runtime as it was written.
 
-use crate::double::__private::{keys, specs};
-use crate::double::{Refused, events};
+use crate::mock_runtime::__private::{keys, specs};
+use crate::mock_runtime::{Refused, events};
 use crate::run;
 use lock_runtime::distributed_lock;
 
@@ -26,7 +26,7 @@ macro_rules! options {
     ($($name:ident: ($($option:tt)*) => $expected:literal;)*) => {
         $(#[test]
         fn $name() {
-            #[distributed_lock(key = "k", crate = crate::double, $($option)*)]
+            #[distributed_lock(key = "k", crate = crate::mock_runtime, $($option)*)]
             async fn locked() -> Result<(), Refused> {
                 Ok(())
             }
@@ -37,15 +37,15 @@ macro_rules! options {
 
 #[test]
 fn the_runtime_learns_the_template_and_the_path_of_the_function() {
-    #[distributed_lock(key = "order:<id>", crate = crate::double)]
+    #[distributed_lock(key = "order:<id>", crate = crate::mock_runtime)]
     async fn by_template(id: u64) -> Result<(), Refused> {
         Ok(())
     }
-    #[distributed_lock(key = id.to_string(), crate = crate::double)]
+    #[distributed_lock(key = id.to_string(), crate = crate::mock_runtime)]
     async fn by_expression(id: u64) -> Result<(), Refused> {
         Ok(())
     }
-    #[distributed_lock(key = ["order:<id>", id.to_string(), "stock"], crate = crate::double)]
+    #[distributed_lock(key = ["order:<id>", id.to_string(), "stock"], crate = crate::mock_runtime)]
     async fn by_a_list(id: u64) -> Result<(), Refused> {
         Ok(())
     }
@@ -107,7 +107,7 @@ fn a_template_is_filled_with_parameters_their_fields_and_their_methods() {
             self.id * 10
         }
     }
-    #[distributed_lock(key = "order:<order.id>/<order.lines.1.0>#<order.total()>|<name.len()>", crate = crate::double)]
+    #[distributed_lock(key = "order:<order.id>/<order.lines.1.0>#<order.total()>|<name.len()>", crate = crate::mock_runtime)]
     async fn locked(order: &Order, name: &str) -> Result<(), Refused> {
         let _ = (order, name);
         Ok(())
@@ -126,7 +126,7 @@ fn a_template_is_filled_with_parameters_their_fields_and_their_methods() {
 
 #[test]
 fn doubled_brackets_stand_for_themselves() {
-    #[distributed_lock(key = "a<<b>>:<<<id>>>", crate = crate::double)]
+    #[distributed_lock(key = "a<<b>>:<<<id>>>", crate = crate::mock_runtime)]
     async fn locked(id: u8) -> Result<u8, Refused> {
         Ok(id)
     }
@@ -138,20 +138,20 @@ fn doubled_brackets_stand_for_themselves() {
 #[test]
 fn any_other_expression_is_the_key() {
     const NAME: &str = "constant";
-    #[distributed_lock(key = NAME, crate = crate::double)]
+    #[distributed_lock(key = NAME, crate = crate::mock_runtime)]
     async fn constant() -> Result<(), Refused> {
         Ok(())
     }
-    #[distributed_lock(key = concat!("a", "<b>"), crate = crate::double)]
+    #[distributed_lock(key = concat!("a", "<b>"), crate = crate::mock_runtime)]
     async fn macro_call() -> Result<(), Refused> {
         Ok(())
     }
-    #[distributed_lock(key = format!("{a}-{}", b + 1), crate = crate::double)]
+    #[distributed_lock(key = format!("{a}-{}", b + 1), crate = crate::mock_runtime)]
     async fn parameters(a: &str, b: u8) -> Result<(), Refused> {
         let _ = (a, b);
         Ok(())
     }
-    #[distributed_lock(key = if cached { "x" } else { "y" }, crate = crate::double)]
+    #[distributed_lock(key = if cached { "x" } else { "y" }, crate = crate::mock_runtime)]
     async fn branch(cached: bool) -> Result<bool, Refused> {
         Ok(cached)
     }
@@ -171,11 +171,11 @@ fn the_manager_is_any_expression_over_the_parameters() {
         locks: (u8, u8),
     }
     impl Shop {
-        #[distributed_lock(key = "k", manager = self.locks, crate = crate::double)]
+        #[distributed_lock(key = "k", manager = self.locks, crate = crate::mock_runtime)]
         async fn field(&self) -> Result<(), Refused> {
             Ok(())
         }
-        #[distributed_lock(key = "k", manager = *locks, crate = crate::double)]
+        #[distributed_lock(key = "k", manager = *locks, crate = crate::mock_runtime)]
         async fn dereferenced(locks: &u8) -> Result<u8, Refused> {
             Ok(*locks)
         }

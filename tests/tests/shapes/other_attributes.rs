@@ -1,6 +1,6 @@
 //! `#[distributed_lock]` above other attributes: they see the function as if they stood alone.
 
-use crate::double::{Noted, Refused, events};
+use crate::mock_runtime::{Noted, Refused, events};
 use crate::run;
 use lock_runtime::{LockError, distributed_lock};
 use tracing::instrument;
@@ -57,7 +57,7 @@ fn names_in_patterns_are_there_for_other_attributes() {
 
 #[test]
 fn parameters_are_dropped_before_the_lock_also_under_another_attribute() {
-    #[distributed_lock(key = "k", crate = crate::double)]
+    #[distributed_lock(key = "k", crate = crate::mock_runtime)]
     #[instrument(skip_all)]
     async fn locked(a: Noted, _: Noted, (b, _): (Noted, Noted), Path(c): Path<Noted>) -> Result<(), Refused> {
         // In another order than they are declared in.

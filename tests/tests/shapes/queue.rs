@@ -1,8 +1,8 @@
 //! What a function with `on_conflict = "queue"` stores, and how a worker calls it.
 
-use crate::double::__private::queue::{JobRun, called, take_the_lock};
-use crate::double::__private::{keys, specs};
-use crate::double::{self, Noted, Refused, current, events, lose_the_next_lease, note};
+use crate::mock_runtime::__private::queue::{JobRun, called, take_the_lock};
+use crate::mock_runtime::__private::{keys, specs};
+use crate::mock_runtime::{self, Noted, Refused, current, events, lose_the_next_lease, note};
 use crate::{every_queue, locked, run};
 use lock_runtime::{LockError, LockManager, Outcome, distributed_lock};
 use lock_tests::traces::{Traced, Traces};
@@ -20,7 +20,7 @@ struct Db(&'static str);
 
 #[distributed_lock(
     key = "order:<id>", on_conflict = "queue", delay = "2s", attempts = 7, ttl = "9s", formerly = ["shop::send"],
-    crate = crate::double
+    crate = crate::mock_runtime
 )]
 async fn ship(
     #[state] db: &Db,
@@ -32,7 +32,7 @@ async fn ship(
 ) -> Result<(), Refused> {
     assert!(current().is_some());
     r#type += 1;
-    double::note(format!("{} {id} {note} {copies:?} {a} {type}", db.0));
+    mock_runtime::note(format!("{} {id} {note} {copies:?} {a} {type}", db.0));
     if id == 0 { Err(Refused) } else { Ok(()) }
 }
 
@@ -99,7 +99,7 @@ fn what_cannot_be_read_is_told_and_nothing_is_called() {
 
 #[test]
 fn a_parameter_may_have_the_functions_name() {
-    #[distributed_lock(key = "<again>", on_conflict = "queue", crate = crate::double)]
+    #[distributed_lock(key = "<again>", on_conflict = "queue", crate = crate::mock_runtime)]
     async fn again(again: u8) -> Result<(), Refused> {
         note(format!("{again}"));
         Ok(())
@@ -111,13 +111,13 @@ fn a_parameter_may_have_the_functions_name() {
 
 #[test]
 fn a_compensation_has_the_states_and_the_arguments() {
-    #[distributed_lock(key = "k", on_conflict = "queue", compensate = undo(db, id, &reason), crate = crate::double)]
+    #[distributed_lock(key = "k", on_conflict = "queue", compensate = undo(db, id, &reason), crate = crate::mock_runtime)]
     async fn pending(#[state] db: &Db, id: u8) -> Result<(), Refused> {
         let _db = db;
         note(format!("{id}"));
         std::future::pending().await
     }
-    async fn undo(db: &Db, id: u8, reason: &double::LostReason) -> Result<(), Refused> {
+    async fn undo(db: &Db, id: u8, reason: &mock_runtime::LostReason) -> Result<(), Refused> {
         note(format!("{} {id} {reason:?}", db.0));
         Err(Refused)
     }
@@ -153,7 +153,7 @@ impl Clone for Dropped {
 
 #[test]
 fn parameters_are_dropped_before_the_lock() {
-    #[distributed_lock(key = "k", on_conflict = "queue", crate = crate::double)]
+    #[distributed_lock(key = "k", on_conflict = "queue", crate = crate::mock_runtime)]
     async fn unused(_first: Dropped, second: Dropped, fails: bool) -> Result<(), Refused> {
         let _local = Noted("local");
         if fails { Err(Refused) } else { Ok(()) }

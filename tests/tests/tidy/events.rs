@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::{File, files, read};
 
-const LIST: &str = "lock-runtime/src/events.md";
+const LIST: &str = "lock-runtime/src/telemetry/events.md";
 
 #[test]
 fn every_span_and_event_is_listed_with_its_level_and_fields() {

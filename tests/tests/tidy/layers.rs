@@ -12,7 +12,7 @@ const LAYERS: [&[&str]; 15] = [
     &["cli", "postgres"],
     &["queue"],
     &["request", "guard"],
-    &["macro_support"],
+    &["call"],
     &["builder"],
     &["manager"],
     &["acquire"],

@@ -5,7 +5,7 @@ use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, Replication, SentinelG
 use tracing::Level;
 
 use crate::collector::{self, a_warning, an_event};
-use crate::forger::{behind_by, forged, of_version};
+use crate::rewriting_proxy::{behind_by, forged, of_version};
 use crate::support::{ANSWER, manager, works};
 
 /// The server may throw locks away when its memory is full.

@@ -5,7 +5,7 @@ use lock_tests::server::unused_port;
 use lock_tests::{RedisServer, RedlockGroup, within};
 
 use crate::collector;
-use crate::forger::forged;
+use crate::rewriting_proxy::forged;
 use crate::support::{ANSWER, SOON, works, works_again};
 
 async fn refused(url: &str) -> LockError {

@@ -11,10 +11,10 @@ use super::*;
 use crate::backend::{Acquired, Fences, Released};
 use crate::holder::StoredLock;
 use crate::key::Key;
-use crate::lease::lease_owner::LeaseHandle;
+use crate::lease::handle::LeaseHandle;
+use crate::manager::mock_backend::{AT_ONCE, MockBackend, Request, ms};
 use crate::manager::{LockManager, ManagerInner};
 use crate::options::{CallOptions, DEFAULT_TTL, ResolvedOptions};
-use crate::scripted_backend::{AT_ONCE, MockBackend, Request, ms};
 
 const LONG: Duration = Duration::from_secs(100);
 const BUSY: Acquired = Acquired::Busy(None);

@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::{BackendError, BoxFuture};
+use crate::backend::{BackendError, BoxFuture};
 
 /// The longest delay between two attempts, unless the first delay is longer.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -295,7 +295,7 @@ pub(crate) enum DeadJobAction {
 ///
 /// Every operation returns a [`BackendError`] if there is no reply within `timeout`.
 pub(crate) trait JobStore: Send + Sync + 'static {
-    /// The channel for [`Backend::subscribe`](super::Backend::subscribe). A message means: there may be jobs to lease.
+    /// The channel for [`Backend::subscribe`](crate::backend::Backend::subscribe). A message means: there may be jobs to lease.
     fn channel(&self) -> &str;
 
     /// The channel on which the end or the death of one job is announced.

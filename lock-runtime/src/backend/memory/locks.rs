@@ -7,10 +7,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use uuid::Uuid;
 
-use super::super::topic::{Notifier, NotifierSubscription};
-use super::super::{AcquireRequest, Acquired, AfterRelease, Claim, Fences, OwnerToken, Released, Renewed};
 #[cfg(feature = "queue")]
 use super::jobs::NamespaceJobs;
+use crate::backend::notifier::{Notifier, NotifierSubscription};
+use crate::backend::{AcquireRequest, Acquired, AfterRelease, Claim, Fences, OwnerToken, Released, Renewed};
 use crate::background::clock::{BootInstant, Clock};
 use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
@@ -527,9 +527,9 @@ impl Lock {
 mod tests {
     use futures_util::FutureExt;
 
-    use super::super::super::QueueRequest;
     use super::*;
     use crate::Key;
+    use crate::backend::QueueRequest;
 
     const TTL: Duration = Duration::from_secs(1);
     const REQUEST: AcquireRequest = AcquireRequest::new(TTL);

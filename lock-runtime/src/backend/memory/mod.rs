@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::stream::{self, BoxStream};
 
 use self::locks::LockTable;
-use super::{
+use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, AnyOf, Backend, BackendError, BoxFuture, Claim, HeldLock, Released,
     Renewed, SubscribeTo, Subscription,
 };
@@ -206,7 +206,7 @@ impl Backend for MemoryBackend {
     }
 
     #[cfg(feature = "queue")]
-    fn jobs(&self, namespace: &str) -> Option<Arc<dyn super::job_store::JobStore>> {
+    fn jobs(&self, namespace: &str) -> Option<Arc<dyn crate::backend::job_store::JobStore>> {
         Some(Arc::new(jobs::MemoryJobStore::new(Arc::clone(&self.store), namespace)))
     }
 }

@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::endpoint::Endpoint;
 use super::error::{classify, no_reply, unreadable_reply, wrong_part};
 use super::statement::{Batch, STATEMENTS};
-use super::topics::Topics;
+use super::subscriptions::Topics;
 use crate::backend::{Applied, BackendError, BackendErrorKind, REPLY_TIMEOUT};
 
 /// The timeout for the stream, the login and the first reply. `connect` must answer within 5 s.

@@ -9,12 +9,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_postgres::Config;
 use tokio_postgres::config::{Host, SslMode};
 
-use crate::backend::BackendError;
-use crate::backend::credentials_callback::Credentials;
-use crate::backend::open_url::{BackendSettings, invalid};
-use crate::backend::socket::{self, TcpError};
-use crate::backend::tls::{self, TlsClient};
-use crate::backend::transport::Stream;
+use crate::backend::net::credentials::Credentials;
+use crate::backend::net::socket::{self, TcpError};
+use crate::backend::net::stream::Stream;
+use crate::backend::net::tls::{self, TlsClient};
+use crate::backend::settings::BackendSettings;
+use crate::backend::{BackendError, invalid};
 use crate::error::LockError;
 
 const DEFAULT_PORT: u16 = 5432;

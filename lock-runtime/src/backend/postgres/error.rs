@@ -6,7 +6,8 @@ use tokio_postgres::Error;
 use tokio_postgres::error::Severity;
 
 use crate::backend::BackendErrorKind::{Permanent, Transient};
-use crate::backend::{Applied, BackendError, tls};
+use crate::backend::net::tls;
+use crate::backend::{Applied, BackendError};
 
 /// The failure of a statement, or of a login.
 pub(super) fn classify(error: Error) -> BackendError {

@@ -292,11 +292,11 @@ fn read_leased(reply: &Value) -> Option<LeasedJobs> {
 mod tests {
     use lock_test_postgres::TestDatabase;
 
-    use super::super::PostgresBackend;
     use super::*;
     use crate::backend::Backend;
     use crate::backend::job_store::tests::{StoreFixture, conformance};
-    use crate::backend::open_url::BackendSettings;
+    use crate::backend::postgres::PostgresBackend;
+    use crate::backend::settings::BackendSettings;
     use crate::background::runtime::BackgroundRuntime;
 
     conformance!(fixture);

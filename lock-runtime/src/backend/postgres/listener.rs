@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
+use super::batcher::Connector;
 use super::connection::{Connection, OPEN_TIMEOUT};
 use super::endpoint::Endpoint;
 use super::error::{classify, no_reply};
-use super::session::Connector;
 use crate::backend::{Applied, BackendError};
 use crate::background::backoff::JitteredBackoff;
 

@@ -1,5 +1,6 @@
 //! Locks in PostgreSQL (`postgres://`). Each operation is a request to a function in `sql/`.
 
+mod batcher;
 mod connection;
 mod endpoint;
 mod error;
@@ -7,9 +8,8 @@ pub(crate) mod jobs;
 pub(crate) mod json;
 mod listener;
 pub(crate) mod schema;
-mod session;
 mod statement;
-mod topics;
+mod subscriptions;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -22,14 +22,14 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::batcher::{Batcher, Connector, PendingReply};
 use self::endpoint::Endpoint;
-use self::session::{Batcher, Connector, PendingReply};
-use super::job_store::JobStore;
-use super::open_url::{BackendSettings, invalid};
-use super::release_retries::{LateRequest, ReleaseRetries, SendRelease, runtime_ended};
-use super::{
+use crate::backend::job_store::JobStore;
+use crate::backend::release_retries::{LateRequest, ReleaseRetries, SendRelease};
+use crate::backend::settings::BackendSettings;
+use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, Applied, Backend, BackendError, BoxFuture, Capability, Claim, Fences,
-    HeldLock, REPLY_TIMEOUT, Released, Renewed, StoredLock, SubscribeTo, Subscription,
+    HeldLock, REPLY_TIMEOUT, Released, Renewed, StoredLock, SubscribeTo, Subscription, invalid, runtime_ended,
 };
 use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
 use crate::error::LockError;
@@ -503,7 +503,7 @@ impl Backend for PostgresBackend {
     }
 
     #[cfg(feature = "cli-core")]
-    fn all_namespaces(&self) -> Option<Box<dyn super::AllNamespaces>> {
+    fn all_namespaces(&self) -> Option<Box<dyn crate::backend::AllNamespaces>> {
         Some(Box::new(self.clone()))
     }
 
@@ -543,27 +543,30 @@ impl Backend for PostgresBackend {
 }
 
 #[cfg(feature = "cli-core")]
-impl super::AllNamespaces for PostgresBackend {
-    fn search(&self, wanted: super::Search) -> BoxStream<'static, Result<super::SearchPage, BackendError>> {
+impl crate::backend::AllNamespaces for PostgresBackend {
+    fn search(
+        &self,
+        wanted: crate::backend::Search,
+    ) -> BoxStream<'static, Result<crate::backend::SearchPage, BackendError>> {
         use futures_util::stream::{StreamExt, TryStreamExt};
 
         let namespaces = stream::once(self.database.reports.request(
             json!({"do": "register"}),
             LIST_TIMEOUT,
             |reply| {
-                Some(super::SearchPage {
+                Some(crate::backend::SearchPage {
                     namespaces: json::array(reply, json::text)?,
                     names: Vec::new(),
                 })
             },
         ));
-        let locks = self.list("").map_ok(|held| super::SearchPage {
+        let locks = self.list("").map_ok(|held| crate::backend::SearchPage {
             namespaces: Vec::new(),
             names: held.into_iter().map(|lock| lock.name).collect(),
         });
         match wanted {
-            super::Search::Namespaces => Box::pin(namespaces),
-            super::Search::Everything => Box::pin(namespaces.chain(locks)),
+            crate::backend::Search::Namespaces => Box::pin(namespaces),
+            crate::backend::Search::Everything => Box::pin(namespaces.chain(locks)),
         }
     }
 

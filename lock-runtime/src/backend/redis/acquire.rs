@@ -4,19 +4,18 @@ use std::time::Duration;
 
 use redis::{ToRedisArgs, Value, cmd};
 
-use super::super::backlog::Sheddable;
-use super::super::release_retries::LateRequest;
-use super::super::{AcquireRequest, Acquired, AfterRelease, Applied, BackendError, Claim, Fences, QueueRequest};
-use super::batch::{Operation, command};
-use super::connection::{CommandError, Connection};
-use super::quorum_member::Wake;
-use super::release::{is_forbidden, release_script};
-use super::replication::ReplicaConfirmation;
-use super::script_routing::unsplit;
-use super::scripts::{
-    ACQUIRE, ACQUIRE_OR_WAIT, ACQUIRE_TOGETHER, Merge, NEXT_FENCE, RAISE_STREAM, ScriptCall, TokenArg,
-};
+use super::client::batch::{Operation, command};
+use super::client::connection::{CommandError, Connection};
+use super::client::error::is_forbidden;
+use super::client::replication::ReplicaConfirmation;
+use super::client::script::{Merge, ScriptCall};
+use super::client::topology::unsplit;
+use super::release::{Wake, release_script};
+use super::scripts::{ACQUIRE, ACQUIRE_OR_WAIT, ACQUIRE_TOGETHER, NEXT_FENCE, RAISE_STREAM, TokenArg};
 use super::{RedisBackend, millis, reply};
+use crate::backend::backlog::Sheddable;
+use crate::backend::release_retries::LateRequest;
+use crate::backend::{AcquireRequest, Acquired, AfterRelease, Applied, BackendError, Claim, Fences, QueueRequest};
 use crate::background::runtime::Deadline;
 use crate::fence::Fence;
 use crate::holder::is_shared;
@@ -349,6 +348,7 @@ impl RedisBackend {
             };
             ReplicaConfirmation {
                 replicas: self.0.min_replicas,
+                has_written: |reply| matches!(reply::acquired(reply, 1), Ok(None | Some(Acquired::Granted { .. }))),
                 undo,
             }
         })

@@ -8,7 +8,7 @@
 
 use uuid::Uuid;
 
-use super::hash_slot::{slot, tag_of};
+use super::client::hash_slot::{slot, tag_of};
 use crate::key::RESERVED_PREFIX;
 
 /// Creates the names in one namespace.

@@ -7,14 +7,15 @@ use std::time::Duration;
 use futures_util::stream::{self, BoxStream, TryStreamExt};
 use redis::{Value, cmd};
 
-use super::super::{BackendError, BackendErrorKind};
-use super::batch::Operation;
-use super::release::is_forbidden;
-use super::replication::ReplicatedServer;
-use super::script_routing::Topology;
-use super::scripts::{INSPECT, ScriptCall};
+use super::client::batch::Operation;
+use super::client::error::is_forbidden;
+use super::client::replication::ReplicatedServer;
+use super::client::script::ScriptCall;
+use super::client::topology::Topology;
+use super::scripts::INSPECT;
 use super::{RedisBackend, reply};
 use crate::backend::retry::retry;
+use crate::backend::{BackendError, BackendErrorKind};
 use crate::background::runtime::Deadline;
 use crate::holder::HeldLock;
 use crate::key::RESERVED_PREFIX;
@@ -47,7 +48,7 @@ impl RedisBackend {
     }
 
     /// The names of all locks that begin with `prefix`. One may come twice if locks come or go meanwhile.
-    pub(in crate::backend) fn scan(&self, prefix: &str) -> BoxStream<'static, Result<Vec<String>, BackendError>> {
+    pub(super) fn scan(&self, prefix: &str) -> BoxStream<'static, Result<Vec<String>, BackendError>> {
         let reserved = [&self.0.namespace, RESERVED_PREFIX].concat();
         let names = self.scan_keys(format!("{}*", escape(prefix)));
         Box::pin(names.map_ok(move |mut page| {
@@ -57,10 +58,7 @@ impl RedisBackend {
     }
 
     /// The names of all keys that match the pattern. One may come twice if keys come or go meanwhile.
-    pub(in crate::backend) fn scan_keys(
-        &self,
-        pattern: String,
-    ) -> BoxStream<'static, Result<Vec<String>, BackendError>> {
+    pub(super) fn scan_keys(&self, pattern: String) -> BoxStream<'static, Result<Vec<String>, BackendError>> {
         let scan = Scan {
             backend: self.clone(),
             pattern,
@@ -71,7 +69,7 @@ impl RedisBackend {
     }
 
     /// Reads these locks. `None`: the lock is free by now.
-    pub(in crate::backend) async fn read_locks(&self, names: &[String]) -> Result<Vec<Option<HeldLock>>, BackendError> {
+    pub(super) async fn read_locks(&self, names: &[String]) -> Result<Vec<Option<HeldLock>>, BackendError> {
         let mut locks = Vec::with_capacity(names.len());
         let Some((first, rest)) = names.split_first() else {
             return Ok(locks);
@@ -175,7 +173,7 @@ impl Scan {
 }
 
 /// Leaves out the names that came before, and pages without a new one.
-pub(in crate::backend) fn new_names(
+pub(super) fn new_names(
     names: BoxStream<'static, Result<Vec<String>, BackendError>>,
 ) -> BoxStream<'static, Result<Vec<String>, BackendError>> {
     // Hashes, because there may be millions of names.

@@ -10,42 +10,31 @@
 //! **Waiters** of all processes stand in a queue on the server, in the order of their requests. A release grants the lock to the
 //! first one and sends it a message. If a lock is free without a release (it expired, or another client deleted it), the next
 //! request of a waiter does the same. A waiter that misses its message learns of the grant by its next request. A waiter without
-//! requests loses its queue position, so a crash leaves nothing behind. `scripts/lib/wait_queues.lua` describes what is stored.
+//! requests loses its queue position, so a crash leaves nothing behind. `lua/lib/wait_queues.lua` describes what is stored.
 
 mod acquire;
-mod batch;
-mod cluster;
-mod connection;
-mod connections;
-mod endpoint;
-mod error;
-mod hash_slot;
+pub(super) mod client;
 #[cfg(feature = "queue")]
 mod jobs;
 mod key_names;
 mod list;
 mod moving_slot;
+#[cfg(feature = "cli-core")]
+mod namespaces;
 mod queue_hints;
-mod quorum_member;
+pub(super) mod redlock;
 mod release;
-mod replication;
+mod renew;
 mod reply;
-mod restart_guard;
 #[cfg(feature = "queue")]
 mod results;
-mod script_routing;
 mod scripts;
-#[cfg(feature = "cli-core")]
-pub(super) mod search;
-mod sentinel;
 mod server_check;
-mod server_version;
 mod subscriptions;
 #[cfg(test)]
 mod test_server;
 #[cfg(test)]
 mod tests;
-mod url;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,31 +46,25 @@ use redis::{Cmd, Value, cmd};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use self::cluster::Cluster;
-pub(super) use self::connection::Connection;
-pub(super) use self::endpoint::{Endpoint, ServerLocator};
-use self::hash_slot::slot;
+use self::client::cluster::Cluster;
+use self::client::endpoint::ServerLocator;
+use self::client::hash_slot::slot;
+use self::client::replication::ReplicatedServer;
+use self::client::sentinel::SentinelLocator;
+use self::client::topology::Topology;
+use self::client::url;
 use self::key_names::KeyNames;
-pub(super) use self::list::new_names;
 use self::queue_hints::QueueHints;
-pub(super) use self::quorum_member::{QuorumRequest, Wake};
-use self::replication::ReplicatedServer;
-pub(super) use self::reply::Vote;
-pub(super) use self::restart_guard::RestartGuard;
-use self::script_routing::Topology;
 use self::scripts::{INSPECT, WATCH};
-use self::sentinel::SentinelLocator;
 use self::server_check::{CheckSettings, HealthChecked};
-pub(super) use self::subscriptions::ChannelSubscription;
-use self::subscriptions::Subscriptions;
-pub(super) use self::url::endpoint;
-use super::release_retries::{ReleaseRetries, runtime_ended};
-use super::retry::retry;
-use super::{
+use self::subscriptions::{ChannelSubscription, Subscriptions};
+use crate::backend::release_retries::ReleaseRetries;
+use crate::backend::retry::retry;
+use crate::backend::settings::BackendSettings;
+use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, AnyOf, Backend, BackendError, BoxFuture, Claim, Notification,
-    REPLY_TIMEOUT, Released, Renewed, SubscribeTo, Subscription,
+    REPLY_TIMEOUT, Released, Renewed, SubscribeTo, Subscription, runtime_ended,
 };
-use crate::backend::open_url::BackendSettings;
 use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
 use crate::error::LockError;
 use crate::fence::Fence;
@@ -247,7 +230,7 @@ impl RedisBackend {
     }
 
     /// Subscribes to the channel on which each release of `name` is published.
-    pub(super) fn subscribe_release(&self, name: &str) -> ChannelSubscription {
+    fn subscribe_release(&self, name: &str) -> ChannelSubscription {
         Subscriptions::subscribe(&self.0.subscriptions, self.names().free_channel(name))
     }
 
@@ -303,7 +286,7 @@ impl Backend for RedisBackend {
     fn steps(&self, claim: &Claim) -> Vec<Claim> {
         let parts = claim.parts();
         if self.0.min_replicas > 0 {
-            return super::in_order(parts.into_owned());
+            return crate::backend::in_order(parts.into_owned());
         }
         if !self.names().by_slot {
             return vec![claim.clone()];
@@ -355,7 +338,7 @@ impl Backend for RedisBackend {
     ) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>> {
         Box::pin(async move {
             match self.deadline(timeout) {
-                Ok(deadline) => self.0.topology.renew(claims, &deadline).await,
+                Ok(deadline) => self.renew_all(claims, &deadline).await,
                 Err(failure) => reply::renewed(Err(failure), claims.len()),
             }
         })
@@ -394,7 +377,7 @@ impl Backend for RedisBackend {
     }
 
     #[cfg(feature = "cli-core")]
-    fn all_namespaces(&self) -> Option<Box<dyn super::AllNamespaces>> {
+    fn all_namespaces(&self) -> Option<Box<dyn crate::backend::AllNamespaces>> {
         Some(Box::new(self.clone()))
     }
 
@@ -511,16 +494,19 @@ impl Backend for RedisBackend {
     }
 
     #[cfg(feature = "queue")]
-    fn jobs(&self, namespace: &str) -> Option<Arc<dyn super::job_store::JobStore>> {
+    fn jobs(&self, namespace: &str) -> Option<Arc<dyn crate::backend::job_store::JobStore>> {
         let (topology, background) = (Arc::clone(&self.0.topology), self.0.background.clone());
         Some(Arc::new(jobs::RedisJobStore::new(topology, background, namespace)))
     }
 }
 
 #[cfg(feature = "cli-core")]
-impl super::AllNamespaces for RedisBackend {
-    fn search(&self, wanted: super::Search) -> BoxStream<'static, Result<super::SearchPage, BackendError>> {
-        search::pages(new_names(self.scan_keys(search::pattern(wanted))))
+impl crate::backend::AllNamespaces for RedisBackend {
+    fn search(
+        &self,
+        wanted: crate::backend::Search,
+    ) -> BoxStream<'static, Result<crate::backend::SearchPage, BackendError>> {
+        namespaces::pages(list::new_names(self.scan_keys(namespaces::pattern(wanted))))
     }
 
     fn read<'a>(

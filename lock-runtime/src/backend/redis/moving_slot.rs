@@ -9,18 +9,16 @@ use std::time::Duration;
 use redis::Value;
 use uuid::Uuid;
 
-use super::super::release_retries::LateRequest;
-use super::super::{AfterRelease, BackendError, BoxFuture, Claim, Released, Renewed};
 use super::key_names::KeyNames;
-use super::quorum_member::Wake;
-use super::release::{release_script, remaining_ms};
-use super::script_routing::Topology;
+use super::release::{Wake, release_script, remaining_ms};
 use super::scripts::{EXTEND_SHARED, SET_HOLDER_END, TokenArg};
 use super::{RedisBackend, millis, reply};
+use crate::backend::release_retries::LateRequest;
+use crate::backend::{AfterRelease, BackendError, BoxFuture, Claim, Released, Renewed};
 use crate::background::runtime::Deadline;
 use crate::holder::is_shared;
 
-impl Topology {
+impl RedisBackend {
     pub(super) async fn renew_in_steps(
         &self,
         claim: &Claim,
@@ -41,6 +39,8 @@ impl Topology {
 
     async fn extend_shared(&self, name: &str, ms: u64, deadline: &Deadline) -> Result<Renewed, BackendError> {
         let reply = self
+            .0
+            .topology
             .run(name, &EXTEND_SHARED.keys(1).arg((name, ms)), None, deadline)
             .await;
         reply::renewed(reply, 1).pop().unwrap_or(Ok(Renewed::Missing))
@@ -49,7 +49,7 @@ impl Topology {
     async fn set_holder_end(&self, claim: &Claim, ms: u64, deadline: &Deadline) -> Result<Holders, BackendError> {
         let holders = KeyNames::new(claim.key().namespace()).holders(claim.name());
         let script = SET_HOLDER_END.keys(1).arg((holders, TokenArg(&claim.value), ms));
-        let reply = self.run(claim.name(), &script, None, deadline).await?;
+        let reply = self.0.topology.run(claim.name(), &script, None, deadline).await?;
         match reply.as_sequence() {
             Some([Value::Int(found), Value::Int(left)]) => Ok(Holders {
                 was_holder: *found == 1,
@@ -81,7 +81,7 @@ impl RedisBackend {
             Some(value) if !is_shared(value) => return Ok(Released::Taken),
             Some(value) => value,
         };
-        let holders = topology.set_holder_end(claim, stay_ms, deadline).await?;
+        let holders = self.set_holder_end(claim, stay_ms, deadline).await?;
         if holders.is_empty {
             let delete = release_script(self.names(), name, value, AfterRelease::Nothing, Wake::Waiters);
             topology
@@ -90,8 +90,7 @@ impl RedisBackend {
                 .map_err(BackendError::in_later_step)?;
         } else if holders.was_holder {
             if stay_ms > 0 {
-                topology
-                    .extend_shared(name, stay_ms, deadline)
+                self.extend_shared(name, stay_ms, deadline)
                     .await
                     .map_err(BackendError::in_later_step)?;
             }

@@ -5,15 +5,24 @@ use std::time::Duration;
 
 use redis::Value;
 
-use super::super::release_retries::SendRelease;
-use super::super::{AfterRelease, Applied, BackendError, BackendErrorKind, Claim, REPLY_TIMEOUT, Released};
-use super::connection::Connection;
+use super::client::connection::Connection;
+use super::client::error::is_forbidden;
+use super::client::script::{Merge, ScriptCall};
 use super::key_names::KeyNames;
-use super::quorum_member::Wake;
-use super::scripts::{Merge, RELEASE, RELEASE_HOLDER, RELEASE_WITHOUT_QUEUE, ScriptCall};
+use super::scripts::{RELEASE, RELEASE_HOLDER, RELEASE_WITHOUT_QUEUE};
 use super::{RedisBackend, millis, reply};
+use crate::backend::release_retries::SendRelease;
+use crate::backend::{AfterRelease, BackendError, Claim, REPLY_TIMEOUT, Released};
 use crate::background::runtime::Deadline;
 use crate::options::LockMode;
+
+/// The waiters that a release notifies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wake {
+    Waiters,
+    /// The claim never held the lock. A notification would only cause useless attempts.
+    Nobody,
+}
 
 impl RedisBackend {
     /// Sends releases of `claim`, over whatever connection there is.
@@ -149,10 +158,4 @@ pub(super) fn remaining_ms(after: AfterRelease) -> u64 {
         // Rounded up, because the option promises a minimum.
         AfterRelease::TakenFor(remaining) => millis(remaining) + 1,
     }
-}
-
-/// Returns true if the script may succeed without the queue. The user may lack a permission for the queue only. In a
-/// cluster, the keys of a moving slot are on two nodes.
-pub(super) fn is_forbidden(failure: &BackendError) -> bool {
-    failure.kind == BackendErrorKind::Permanent && failure.applied == Applied::No
 }

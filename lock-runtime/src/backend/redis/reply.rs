@@ -5,57 +5,17 @@ use std::time::Duration;
 use redis::Value;
 use uuid::Uuid;
 
-use super::super::{Acquired, Applied, BackendError, BackendErrorKind, Fences, Notification, Released, Renewed};
+pub(super) use super::client::reply::{text, unexpected};
+use crate::backend::{Acquired, BackendError, Fences, Notification, Released, Renewed};
 use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
 
-/// What a waiter appends to the value of a lock (`scripts/lib/mark.lua`).
+/// What a waiter appends to the value of a lock (`lua/lib/mark.lua`).
 const MARK: &[u8] = b"\t-waited";
 
 /// Returns the value that a holder has stored.
 pub(super) fn without_mark(value: &[u8]) -> &[u8] {
     value.strip_suffix(MARK).unwrap_or(value)
-}
-
-/// One server's reply to a claim.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::backend) enum Vote {
-    /// Granted. The proposed fence was above the server's counter, which has that value now.
-    Counted {
-        /// The server's time, in microseconds.
-        time: u64,
-    },
-    /// Granted, but the proposed fence does not count.
-    Ahead {
-        /// The server's fence counter.
-        counter: u64,
-        time: u64,
-    },
-    /// Another claim holds the lock.
-    Busy {
-        remaining: Option<Duration>,
-        holder: Vec<u8>,
-    },
-}
-
-pub(super) fn vote(reply: &Value) -> Result<Vote, BackendError> {
-    let number = |number: &i64| u64::try_from(*number).map_err(|_| unexpected(reply));
-    let parts = match reply {
-        Value::Int(time) => return Ok(Vote::Counted { time: number(time)? }),
-        Value::Array(parts) => parts.as_slice(),
-        _ => return Err(unexpected(reply)),
-    };
-    match parts {
-        [Value::Int(counter), Value::Int(time)] => Ok(Vote::Ahead {
-            counter: number(counter)?,
-            time: number(time)?,
-        }),
-        [Value::Int(0), Value::Int(pttl), Value::BulkString(holder)] => Ok(Vote::Busy {
-            remaining: remaining(*pttl),
-            holder: holder.clone(),
-        }),
-        _ => Err(unexpected(reply)),
-    }
 }
 
 /// Parses the reply to an acquire that wanted `count` fences. `None`: the claim has the lock, and needs fences from another
@@ -93,15 +53,6 @@ pub(super) fn acquired(reply: &Value, count: u64) -> Result<Option<Acquired>, Ba
     }
 }
 
-/// Returns false if the claim does not hold the lock on this server.
-pub(super) fn fence_raised(reply: &Value) -> Result<bool, BackendError> {
-    match reply {
-        Value::Int(-1) => Ok(false),
-        Value::Int(0..) => Ok(true),
-        _ => Err(unexpected(reply)),
-    }
-}
-
 pub(super) fn fence(reply: &Value) -> Result<Fence, BackendError> {
     let fence = match reply {
         Value::Int(fence) => u64::try_from(*fence).ok(),
@@ -109,20 +60,6 @@ pub(super) fn fence(reply: &Value) -> Result<Fence, BackendError> {
         _ => None,
     };
     fence.map(Fence::from).ok_or_else(|| unexpected(reply))
-}
-
-/// Replaces the id that XADD has returned by its fence, as `scripts/lib/fences.lua` makes it. Nil if a script must draw the fence: the id's second part has
-/// more than three digits. Other replies stay as they are.
-pub(super) fn id_to_fence(reply: &mut Value) {
-    if let Value::BulkString(id) = reply
-        && let Some((ms, number)) = str::from_utf8(id).ok().and_then(|id| id.split_once('-'))
-        && let (Ok(ms), Ok(number)) = (ms.parse::<i64>(), number.parse::<i64>())
-    {
-        *reply = match number {
-            0..1_000 => Value::Int(ms.saturating_mul(1_000).saturating_add(number)),
-            _ => Value::Nil,
-        };
-    }
 }
 
 /// Parses a message to a waiter: the token of its claim, and the notification.
@@ -263,32 +200,16 @@ pub(super) fn raw_value(reply: &Value) -> Result<Option<&[u8]>, BackendError> {
     }
 }
 
-/// The text of a reply, if it is one.
-pub(in crate::backend) fn text(reply: &Value) -> Option<String> {
-    match reply {
-        Value::BulkString(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
-        Value::SimpleString(text) | Value::VerbatimString { text, .. } => Some(text.clone()),
-        _ => None,
-    }
-}
-
 /// Parses a PTTL. A negative one means that the key has no ttl.
-fn remaining(pttl: i64) -> Option<Duration> {
+pub(super) fn remaining(pttl: i64) -> Option<Duration> {
     u64::try_from(pttl).ok().map(Duration::from_millis)
-}
-
-/// The failure for a reply in an unknown format. Nothing is known about the lock then.
-pub(super) fn unexpected(reply: &Value) -> BackendError {
-    BackendError::new(
-        BackendErrorKind::Permanent,
-        Applied::Unknown,
-        format!("the server sent an unexpected reply to a script: {reply:?}"),
-    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backend::redis::client::reply::id_to_fence;
+    use crate::backend::{Applied, BackendErrorKind};
 
     #[test]
     fn the_id_of_a_stream_entry_is_a_fence_unless_its_second_part_has_four_digits() {

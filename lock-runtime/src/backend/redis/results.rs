@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use redis::{Value, cmd};
 
-use super::super::{AfterRelease, Backend, BackendError, Claim, Renewed};
-use super::batch::command;
-use super::release::{is_forbidden, remaining_ms};
+use super::client::batch::command;
+use super::client::error::is_forbidden;
+use super::release::remaining_ms;
 use super::scripts::{RELEASE_WITH_RESULT, TokenArg};
 use super::{RedisBackend, millis, reply};
+use crate::backend::{AfterRelease, Backend, BackendError, Claim, Renewed};
 use crate::background::runtime::Deadline;
 use crate::cached_result::NewResult;
 
@@ -55,7 +56,7 @@ impl RedisBackend {
     ) -> Result<bool, BackendError> {
         let (name, names, topology) = (claim.name(), self.names(), &self.0.topology);
         // The renewal shows that the claim holds the lock, and keeps it until the result is stored.
-        if topology.renew(&[(claim, ttl)], deadline).await.pop().transpose()? != Some(Renewed::Extended) {
+        if self.renew_all(&[(claim, ttl)], deadline).await.pop().transpose()? != Some(Renewed::Extended) {
             return Ok(self.read_result(name, deadline.left()).await?.as_ref() == Some(&result.record));
         }
         let mut set = cmd("SET");

@@ -11,18 +11,17 @@ use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::super::{Applied, BackendError, BoxFuture};
-use super::connection::{CommandError, parse_error};
-use super::endpoint::{Endpoint, ServerLocator};
-use super::error::no_reply;
-use super::hash_slot::SLOTS;
+use super::client::connection::{CommandError, parse_error};
+use super::client::endpoint::{Endpoint, ServerLocator};
+use super::client::error::{is_forbidden, no_reply};
+use super::client::hash_slot::SLOTS;
+use super::client::reply::text;
+use super::client::topology::Topology;
+use super::client::url;
 use super::key_names::KeyNames;
-use super::release::is_forbidden;
-use super::reply::text;
-use super::script_routing::Topology;
 use super::scripts::{DELETE_ALL, RENEW};
-use super::url;
-use crate::backend::open_url::BackendSettings;
+use crate::backend::settings::BackendSettings;
+use crate::backend::{Applied, BackendError, BoxFuture};
 use crate::background::join::join_all;
 use crate::background::runtime::Deadline;
 use crate::error::LockError;
@@ -290,7 +289,7 @@ async fn server_info(connection: &MultiplexedConnection) -> Result<ServerInfo, B
     let reply = send_with_timeout(connection, cmd("INFO")).await?;
     text(&reply)
         .map(ServerInfo)
-        .ok_or_else(|| super::reply::unexpected(&reply))
+        .ok_or_else(|| crate::backend::redis::reply::unexpected(&reply))
 }
 
 fn check_server_info(server: &str, info: &ServerInfo) -> Result<(), BackendError> {
@@ -334,7 +333,7 @@ async fn clock_difference(connection: &MultiplexedConnection) -> Result<Duration
     let before = SystemTime::now();
     let reply = send_with_timeout(connection, cmd("TIME")).await?;
     let after = SystemTime::now();
-    let server_time = parse_time(&reply).ok_or_else(|| super::reply::unexpected(&reply))?;
+    let server_time = parse_time(&reply).ok_or_else(|| crate::backend::redis::reply::unexpected(&reply))?;
     // The server read its clock between `before` and `after`.
     let behind = before.duration_since(server_time).unwrap_or_default();
     let ahead = server_time.duration_since(after).unwrap_or_default();

@@ -15,10 +15,10 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, interval_at, sleep, timeout};
 use uuid::Uuid;
 
-use super::super::topic::{Notifier, NotifierSubscription};
-use super::super::{BackendError, BoxFuture, Claim, Notification, REPLY_TIMEOUT, Subscription};
-use super::endpoint::ServerLocator;
+use super::client::endpoint::ServerLocator;
 use super::reply::grant_message;
+use crate::backend::notifier::{Notifier, NotifierSubscription};
+use crate::backend::{BackendError, BoxFuture, Claim, Notification, REPLY_TIMEOUT, Subscription};
 use crate::background::runtime::RuntimeRef;
 use crate::mutex::Mutex;
 
@@ -328,7 +328,7 @@ async fn update_subscriptions(
 }
 
 /// A subscription to one channel.
-pub(in crate::backend) struct ChannelSubscription {
+pub(super) struct ChannelSubscription {
     subscriptions: Arc<Subscriptions>,
     topic: NotifierSubscription,
     name: String,

@@ -16,7 +16,7 @@ use crate::background::runtime::BackgroundRuntime;
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts a backend on the runtime of the test, for the rest of its process.
-pub(in crate::backend::redis) fn started(backend: RedisBackend) -> RedisBackend {
+pub(super) fn started(backend: RedisBackend) -> RedisBackend {
     let background = Arc::new(BackgroundRuntime::on_caller_runtime(Handle::current()));
     backend.start(&background);
     // The backend has only a weak reference.
@@ -25,13 +25,13 @@ pub(in crate::backend::redis) fn started(backend: RedisBackend) -> RedisBackend 
 }
 
 /// Has no persistence, and listens on a Unix socket in a temporary folder. Dropping it ends the server.
-pub(in crate::backend::redis) struct Server {
+pub(super) struct Server {
     process: Child,
     folder: TempDir,
 }
 
 impl Server {
-    pub(in crate::backend::redis) fn start() -> Self {
+    pub(super) fn start() -> Self {
         let folder = tempfile::Builder::new().prefix("lock").tempdir().unwrap();
         let program = std::env::var_os("REDIS_SERVER").unwrap_or_else(|| "redis-server".into());
         let mut command = Command::new(program);
@@ -68,7 +68,7 @@ impl Server {
         self.folder.path().join(name)
     }
 
-    pub(in crate::backend::redis) fn url(&self) -> String {
+    pub(super) fn url(&self) -> String {
         format!("unix://{}", self.path("redis.sock").display())
     }
 
@@ -77,7 +77,7 @@ impl Server {
     }
 
     /// Runs one command.
-    pub(in crate::backend::redis) fn run<T: FromRedisValue>(&self, words: &[&str]) -> T {
+    pub(super) fn run<T: FromRedisValue>(&self, words: &[&str]) -> T {
         let mut command = Cmd::new();
         command.arg(words);
         command.query(&mut self.connection().unwrap()).unwrap()

@@ -13,16 +13,16 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use crate::backend::{BackendError, BackendErrorKind, Claim, Renewed};
 use crate::background::clock::{BootInstant, Clock, nanos};
 use crate::background::timer::TimerKey;
+use crate::context::ManagerContext;
+use crate::context::outage_log::{FailingOperation, FailureGuard};
 use crate::error::LostReason;
 use crate::fence::Fence;
 use crate::key::Key;
-use crate::metrics::HoldMetrics;
 use crate::mutex::Mutex;
 use crate::options::{LeaseOptions, StoppedBy};
-use crate::shared::ManagerContext;
-use crate::shared::outage_log::{FailingOperation, FailureGuard};
 use crate::shield::scope::ShieldToken;
 use crate::telemetry::Telemetry;
+use crate::telemetry::metrics::HoldMetrics;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LeaseState {

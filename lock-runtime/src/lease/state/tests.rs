@@ -8,8 +8,8 @@ use super::*;
 use crate::backend::memory::MemoryBackend;
 use crate::backend::{Applied, BackendError, BackendErrorKind, Renewed};
 use crate::background::clock::Clock;
+use crate::manager::mock_backend::unknown;
 use crate::options::{CallOptions, DEFAULT_TTL, ResolvedOptions};
-use crate::scripted_backend::unknown;
 
 const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(10);
@@ -21,7 +21,7 @@ fn lease(options: &CallOptions) -> LeaseInner {
     let context = ManagerContext::new(backend, String::new(), "owner".to_owned(), DEFAULT_TTL, None, false);
     let key = Key::from("k");
     let resolved = ResolvedOptions::new(options, TTL, None, &key).unwrap();
-    let claim = crate::scripted_backend::claim("token");
+    let claim = crate::manager::mock_backend::claim("token");
     let now = Clock::Paused.now();
     let telemetry = Telemetry::capture(false);
     let grant = NewLease {

@@ -165,7 +165,7 @@ async fn report_counts(manager: LockManager) {
     struct Counted;
     impl Drop for Counted {
         fn drop(&mut self) {
-            crate::metrics::queue(None);
+            crate::telemetry::metrics::queue(None);
         }
     }
     let _counted = Counted;
@@ -183,7 +183,7 @@ async fn report_counts(manager: LockManager) {
                 counts.unsupported,
                 counts.dead,
             ];
-            crate::metrics::queue(Some((calls, counts.oldest_due.unwrap_or_default())));
+            crate::telemetry::metrics::queue(Some((calls, counts.oldest_due.unwrap_or_default())));
         }
     }
 }

@@ -24,8 +24,8 @@ use crate::backend::job_store::{
 use crate::backend::{BackendError, BoxFuture, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
+use crate::context::outage_log::{FailingOperation, FailureGuard};
 use crate::mutex::Mutex;
-use crate::shared::outage_log::{FailingOperation, FailureGuard};
 
 /// The server does nothing else for the queue while it leases, and Redis leases no more in one request.
 const JOBS_PER_POLL: usize = 100;

@@ -20,8 +20,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use super::super::Backend;
-use super::{
+use crate::backend::Backend;
+use crate::backend::job_store::{
     EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState, JobStore, LeaseJobsRequest, LeasedJob,
     LeasedJobs, LookAhead, MAX_WORKER_DEATHS, NewJob, SettleReply,
 };

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::super::super::job_store::{FindReply, JobCounts, JobRecord, JobState, QueueCounts};
 use super::table::{JobPhase, JobTable, Order};
+use crate::backend::job_store::{FindReply, JobCounts, JobRecord, JobState, QueueCounts};
 
 impl JobTable {
     pub(super) fn count(&mut self, now: u64) -> JobCounts {

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::super::super::job_store::{
+use super::millis;
+use super::table::{JobPhase, JobTable, Notifications, StoredJob};
+use crate::backend::job_store::{
     FindReply, JobResult, LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_STALLS, MAX_WORKER_DEATHS,
     SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob, retry_delay,
 };
-use super::millis;
-use super::table::{JobPhase, JobTable, Notifications, StoredJob};
 
 /// A worker without a request for so long is taken for dead: unsupported jobs do not wait for its check any more.
 const WORKER_MEMORY_MS: u64 = 60_000;

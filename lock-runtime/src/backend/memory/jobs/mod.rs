@@ -15,13 +15,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use uuid::Uuid;
 
 use self::table::{JobTable, Notifications};
-use super::super::job_store::{
+use crate::backend::job_store::{
     Cancellation, DeadJobAction, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState, JobStore,
     LeaseJobsRequest, LeasedJobs, NewJob, SettleReply,
 };
-use super::super::{BackendError, BoxFuture};
-use super::locks::LockTable;
-use super::ready;
+use crate::backend::memory::locks::LockTable;
+use crate::backend::memory::ready;
+use crate::backend::{BackendError, BoxFuture};
 use crate::background::clock::{BootInstant, Clock};
 use crate::key::RESERVED_PREFIX;
 use crate::mutex::Mutex;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::super::super::job_store::{Cancellation, ENDED_JOB_MEMORY, EnqueueReply, FindReply, NewJob};
 use super::millis;
+use crate::backend::job_store::{Cancellation, ENDED_JOB_MEMORY, EnqueueReply, FindReply, NewJob};
 
 /// The notifications that an operation causes.
 #[derive(Default)]

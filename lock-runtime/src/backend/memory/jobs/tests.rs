@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::locks::LockTable;
 use crate::backend::Backend;
 use crate::backend::job_store::tests::{StoreFixture, call, conformance};
 use crate::backend::memory::MemoryBackend;
+use crate::backend::memory::locks::LockTable;
 
 conformance!(fixture);
 

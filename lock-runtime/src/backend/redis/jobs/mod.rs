@@ -7,7 +7,7 @@ mod repair;
 mod reply;
 mod scripts;
 #[cfg(test)]
-pub(in crate::backend) mod tests;
+pub(super) mod tests;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,15 +20,14 @@ use self::scripts::{
     CANCEL, COUNT, ENQUEUE, EXTEND, FIND, HAS_UNFINISHED, LEASE, LIST, MAKE_DUE, REPAIR, RETRY, SETTLE, START,
     SWEEP_DEAD,
 };
-use super::super::job_store::{
+use crate::backend::job_store::{
     Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState,
     JobStore, LeaseJobsRequest, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_STALLS, MAX_WORKER_DEATHS, NewJob,
     SettleReply, UNSUPPORTED_ERROR,
 };
-use super::super::release_retries::runtime_ended;
-use super::super::{BackendError, BoxFuture};
-use super::script_routing::Topology;
-use super::scripts::{LuaScript, ScriptCall};
+use crate::backend::redis::client::script::{LuaScript, ScriptCall};
+use crate::backend::redis::client::topology::Topology;
+use crate::backend::{BackendError, BoxFuture, runtime_ended};
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::key::RESERVED_PREFIX;
 

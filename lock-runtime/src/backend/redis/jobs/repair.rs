@@ -7,10 +7,10 @@ use futures_util::future::try_join_all;
 use tokio::sync::Mutex;
 use uuid::Uuid;
 
-use super::super::super::BackendError;
-use super::super::script_routing::Topology;
-use super::super::scripts::ScriptCall;
 use super::reply::repair_status;
+use crate::backend::BackendError;
+use crate::backend::redis::client::script::ScriptCall;
+use crate::backend::redis::client::topology::Topology;
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 
 /// So that a distant server idles less. A request for a lock waits behind at most this many.

@@ -5,12 +5,12 @@ use std::time::Duration;
 use redis::Value;
 use uuid::Uuid;
 
-use super::super::super::job_store::{
+use super::repair::RepairStatus;
+use crate::backend::job_store::{
     Cancellation, EnqueueReply, FindReply, JobCounts, JobRecord, JobState, LeasedJob, LeasedJobs, QueueCounts,
     SettleReply, UnsupportedJob, UpcomingJob,
 };
-use super::super::super::{Applied, BackendError, BackendErrorKind};
-use super::repair::RepairStatus;
+use crate::backend::{Applied, BackendError, BackendErrorKind};
 
 /// The error does not contain the reply, which may be megabytes of the user's data.
 pub(super) fn unexpected(script: &str) -> BackendError {

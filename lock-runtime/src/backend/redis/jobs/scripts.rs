@@ -1,8 +1,6 @@
 //! The scripts of the job store. Each has the texts of `lib.lua` and `repair.lua` in front.
 
-use redis::Script;
-
-use super::super::scripts::LuaScript;
+use crate::backend::redis::client::script::LuaScript;
 
 macro_rules! script {
     (@text $($part:expr),+) => {
@@ -13,7 +11,7 @@ macro_rules! script {
         script!(@whole "local damage = repair() if damage then return damage end\n", include_str!($file))
     };
     (@whole $($part:expr),+) => {
-        LuaScript::new(|| Script::new(script!(@text $($part),+)), script!(@text $($part),+))
+        LuaScript::new(script!(@text $($part),+))
     };
 }
 

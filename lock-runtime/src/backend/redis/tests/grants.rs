@@ -59,7 +59,7 @@ async fn a_claim_that_missed_its_grant_finds_it_by_an_acquire() {
     } = next;
     drop(subscription);
     holder.release().await;
-    let reply = super::acquire(&backend, &claim, REQUEST).await;
+    let reply = crate::backend::redis::tests::acquire(&backend, &claim, REQUEST).await;
     assert!(matches!(reply, Acquired::Granted { .. }), "{reply:?}");
 }
 
@@ -151,7 +151,7 @@ async fn the_first_waiter_gets_the_lock_from_a_server_without_memory() {
     assert!(next.holds(&server) && fence_of_grant > last);
     assert!(fence(&next.acquire().await) > fence_of_grant);
     assert_eq!(next.release().await, Released::Done);
-    assert_eq!(super::holder(&server), None);
+    assert_eq!(crate::backend::redis::tests::holder(&server), None);
 }
 
 #[tokio::test]
@@ -196,6 +196,6 @@ async fn many_processes_exclude_each_other_and_no_grant_is_lost() {
         });
     }
     futures_util::future::join_all(tasks).await;
-    assert_eq!(super::holder(&server), None);
+    assert_eq!(crate::backend::redis::tests::holder(&server), None);
     assert!(queue_keys(&server).is_empty());
 }

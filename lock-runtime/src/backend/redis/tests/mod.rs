@@ -10,12 +10,12 @@ use ::url::Url;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
-use super::super::{
+use crate::backend::redis::test_server::{Server, started};
+use crate::backend::redis::{BackendSettings, RedisBackend};
+use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, Backend, Claim, Notification, OwnerToken, QueueRequest, Released,
     SubscribeTo, Subscription,
 };
-use super::test_server::{Server, started};
-use super::{BackendSettings, RedisBackend};
 use crate::fence::Fence;
 use crate::key::Key;
 

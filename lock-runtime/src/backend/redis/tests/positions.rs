@@ -62,7 +62,10 @@ async fn a_dead_waiter_delays_the_next_one_by_its_grant_ttl() {
     next.join_queue().await;
     holder.release().await;
     assert!(dead.holds(&server));
-    until("the end of the grant", || super::holder(&server).is_none()).await;
+    until("the end of the grant", || {
+        crate::backend::redis::tests::holder(&server).is_none()
+    })
+    .await;
     // Its acquire grants the lock to the first waiter.
     let late = Process::new(&server).await;
     late.join_queue().await;
@@ -112,7 +115,7 @@ async fn a_claim_that_gives_up_leaves_the_queue_and_releases_its_grant() {
     assert!(gone.holds(&server));
     assert_eq!(gone.release().await, Released::Done);
     assert_eq!(gone.release().await, Released::Missing);
-    assert_eq!(super::holder(&server), None);
+    assert_eq!(crate::backend::redis::tests::holder(&server), None);
     assert!(queue_keys(&server).is_empty());
 }
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use ::url::Url;
 
-use super::super::hash_slot::slot;
-use super::super::test_server::{Server, started};
-use super::super::{BackendSettings, RedisBackend};
-use super::repair::RepairStatus;
 use super::*;
 use crate::backend::job_store::tests::{StoreFixture, conformance};
+use crate::backend::redis::client::hash_slot::slot;
+use crate::backend::redis::jobs::repair::RepairStatus;
+use crate::backend::redis::test_server::{Server, started};
+use crate::backend::redis::{BackendSettings, RedisBackend};
 use crate::backend::{Applied, Backend};
 use crate::background::runtime::BackgroundRuntime;
 

@@ -1,0 +1,103 @@
+//! A claim: the locks that one caller wants or holds, and the token that identifies it on the server.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use uuid::Uuid;
+
+use crate::key::{Key, Keys};
+use crate::options::LockMode;
+
+/// A lock, and the token with which one caller holds it or wants to hold it. Or several locks, which it gets together.
+#[derive(Debug, Clone)]
+pub(crate) struct Claim {
+    /// Include the namespace.
+    pub(crate) keys: Keys,
+    pub(crate) value: OwnerToken,
+    /// Others probably wait for the lock: the claim has waited itself, or has held it for long.
+    pub(crate) is_contended: bool,
+}
+
+impl Claim {
+    /// The first key.
+    pub(crate) fn key(&self) -> &Key {
+        self.keys.first()
+    }
+
+    /// The name of the first key in the backend: namespace and key.
+    pub(crate) fn name(&self) -> &str {
+        self.key().name()
+    }
+
+    /// A claim for each key, with the same token.
+    pub(crate) fn parts(&self) -> Cow<'_, [Self]> {
+        if !self.keys.are_several() {
+            return Cow::Borrowed(std::slice::from_ref(self));
+        }
+        let part = |key: &Key| Self {
+            keys: key.clone().into(),
+            value: self.value.clone(),
+            is_contended: self.is_contended,
+        };
+        self.keys.all().iter().map(part).collect()
+    }
+
+    /// Returns true for one lock that nobody else may hold at the same time. Most claims are so.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.value.mode == LockMode::Exclusive && !self.keys.are_several()
+    }
+}
+
+/// The value that the backend stores for a lease. It becomes a text only when it is sent, to save memory while the
+/// lease lives.
+///
+/// The token alone identifies the claim. The rest is for operators.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct OwnerToken {
+    /// Unique for each lease.
+    pub(crate) token: Uuid,
+    /// The manager's owner label.
+    pub(crate) owner: Arc<str>,
+    /// The function that wants the lock.
+    pub(crate) function: &'static str,
+    /// The time of the request, in milliseconds since 1970.
+    pub(crate) since: u64,
+    /// The scripts read it from the stored text.
+    pub(crate) mode: LockMode,
+}
+
+impl OwnerToken {
+    #[cfg(test)]
+    pub(crate) fn for_test(token: u128, owner: &str) -> Self {
+        Self {
+            token: Uuid::from_u128(token),
+            owner: owner.into(),
+            function: "shop::ship",
+            since: 1_797_621_638_209,
+            mode: LockMode::Exclusive,
+        }
+    }
+
+    /// The stored text: token, space, owner label, tab, function, tab, time. If others may hold the lock, too: tab, and `shared`
+    /// or the number of permits.
+    pub(crate) fn text(&self) -> String {
+        self.with_parts(|parts| parts.concat())
+    }
+
+    /// Passes the parts of [`text`](Self::text) to `take`.
+    pub(crate) fn with_parts<T>(&self, take: impl FnOnce([&str; 8]) -> T) -> T {
+        let mut token = Uuid::encode_buffer();
+        let token: &str = self.token.hyphenated().encode_lower(&mut token);
+        let since = self.since.to_string();
+        let permits;
+        let mode = match self.mode {
+            LockMode::Exclusive => "",
+            LockMode::Shared => "\tshared",
+            LockMode::Permits(count) => {
+                permits = format!("\t{count}");
+                &permits
+            }
+        };
+        take([token, " ", &self.owner, "\t", self.function, "\t", &since, mode])
+    }
+}

@@ -1,0 +1,11 @@
+//! What all backends need to reach a server: URLs, sockets, TLS and credentials.
+
+pub(crate) mod credentials;
+pub(crate) mod socket;
+#[cfg_attr(
+    not(feature = "simulation"),
+    allow(unreachable_pub, reason = "public for simulations only")
+)]
+pub(crate) mod stream;
+pub(crate) mod tls;
+pub(crate) mod url;

@@ -1,0 +1,332 @@
+//! The TLS client, built on rustls. It installs no crypto provider for the process, and needs none installed.
+
+use std::error::Error as StdError;
+use std::io;
+use std::sync::Arc;
+
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::client::{WebPkiServerVerifier, verify_server_name};
+use tokio_rustls::rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio_rustls::rustls::server::ParsedCertificate;
+use tokio_rustls::rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+};
+
+use super::{Tls, missing_feature};
+use crate::backend::net::stream::Stream;
+use crate::error::LockError;
+
+/// Opens TLS streams.
+#[derive(Clone)]
+pub(crate) struct TlsClient(TlsConnector);
+
+impl TlsClient {
+    /// Reads the certificates of `tls`, or those of the operating system.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidOption`] if a certificate cannot be used, [`LockError::InvalidUrl`] if there is no crypto
+    /// provider.
+    pub(crate) fn new(tls: Option<&Tls>) -> Result<Self, LockError> {
+        let provider = crypto_provider().ok_or_else(|| {
+            missing_feature(
+                "this program has no crypto provider for rustls: call `CryptoProvider::install_default` first, or use ours",
+            )
+        })?;
+        let (default, tls) = (Tls::default(), tls);
+        let tls = tls.unwrap_or(&default);
+        let trusted = if tls.accepts_any_certificate {
+            tracing::warn!(
+                "any certificate is accepted: an attacker between this process and the server can read and change everything"
+            );
+            None
+        } else {
+            Some(TrustedAuthorities::new(tls.ca.as_deref(), &provider)?)
+        };
+        Self::with(tls, trusted, provider)
+    }
+
+    /// A client that encrypts and checks no certificate, as `sslmode=prefer` of PostgreSQL means. `None`: there is no crypto provider.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn unverified() -> Option<Self> {
+        Self::with(&Tls::default(), None, crypto_provider()?).ok()
+    }
+
+    fn with(tls: &Tls, trusted: Option<TrustedAuthorities>, provider: Arc<CryptoProvider>) -> Result<Self, LockError> {
+        let verifier = Arc::new(Verifier {
+            trusted,
+            provider: Arc::clone(&provider),
+        });
+        let config = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(|error| invalid(format!("the crypto provider cannot be used: {error}")))?
+            .dangerous()
+            .with_custom_certificate_verifier(verifier);
+        let config = match &tls.client {
+            None => config.with_no_client_auth(),
+            Some((certificate, key)) => {
+                let is_encrypted = key.windows(9).any(|word| word == b"ENCRYPTED");
+                let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| {
+                    if is_encrypted {
+                        invalid(
+                            "the client's private key is encrypted; decrypt it with `openssl pkey -in client.key`"
+                                .to_owned(),
+                        )
+                    } else {
+                        invalid_pem("client's private key")
+                    }
+                })?;
+                config
+                    .with_client_auth_cert(parse_certificates(certificate, "client's certificate")?, key)
+                    .map_err(|error| invalid(format!("the client's certificate and key: {error}")))?
+            }
+        };
+        Ok(Self(Arc::new(config).into()))
+    }
+
+    /// Does the TLS handshake with `host` over `stream`.
+    ///
+    /// # Errors
+    ///
+    /// The error of rustls; [`advice`] says what to do about it.
+    pub(crate) async fn connect(&self, host: &str, stream: Box<dyn Stream>) -> io::Result<Box<dyn Stream>> {
+        let name = ServerName::try_from(host.to_owned()).map_err(|_| {
+            io::Error::other("no certificate can contain this host name; write another name of the server")
+        })?;
+        match self.0.connect(name, stream).await {
+            Ok(stream) => Ok(Box::new(stream)),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Says what to do about an error of rustls. `None`: it is another error, or there is no advice.
+pub(crate) fn advice(error: &(dyn StdError + 'static)) -> Option<&'static str> {
+    let inner = error.downcast_ref::<io::Error>()?.get_ref()?;
+    Some(match inner.downcast_ref::<Error>()? {
+        Error::InvalidCertificate(error) => certificate_advice(error),
+        Error::AlertReceived(_) => {
+            "TLS: the server refused this client; set a certificate that it accepts with `Tls::client`"
+        }
+        Error::InvalidMessage(_) => {
+            "the server does not speak TLS there; begin the URL with `redis` instead of `rediss`"
+        }
+        Error::PeerIncompatible(_) => "TLS: the server and this client have no version or cipher in common",
+        _ => return None,
+    })
+}
+
+/// The error of rustls follows in the text, and has the details.
+fn certificate_advice(error: &CertificateError) -> &'static str {
+    match error {
+        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+            "TLS: the server's certificate is not for this host name; write a name of the certificate into the URL, or give the server another certificate"
+        }
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
+            "TLS: the server's certificate has expired; renew it, or set this machine's clock"
+        }
+        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
+            "TLS: the server's certificate is not valid yet; check this machine's clock"
+        }
+        // `BadSignature`: another authority with the same name is trusted, for example the one before a change.
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+            "TLS: the server's certificate is not trusted; pass its certificate authority to `Tls::ca`, or the certificate itself if it is self-signed"
+        }
+        // An error of webpki, which is not one of our dependencies.
+        CertificateError::Other(other) if other.to_string().contains("CaUsedAsEndEntity") => {
+            "TLS: the server's certificate is self-signed; pass that certificate to `Tls::ca`"
+        }
+        _ => "TLS: the server's certificate cannot be used",
+    }
+}
+
+/// The provider that the program has installed, or else the one of our feature, or else one that is linked.
+fn crypto_provider() -> Option<Arc<CryptoProvider>> {
+    CryptoProvider::get_default()
+        .cloned()
+        .or_else(|| linked::provider().map(Arc::new))
+}
+
+/// The crypto providers that are compiled into rustls, by our features or by those of another crate.
+mod linked {
+    use tokio_rustls::rustls::crypto::CryptoProvider;
+
+    #[cfg(feature = "tls-aws-lc-rs")]
+    pub(super) fn provider() -> Option<CryptoProvider> {
+        Some(tokio_rustls::rustls::crypto::aws_lc_rs::default_provider())
+    }
+
+    #[cfg(all(feature = "tls-ring", not(feature = "tls-aws-lc-rs")))]
+    #[allow(
+        deprecated,
+        reason = "it has no post-quantum algorithms; whoever chooses `tls-ring` accepts that"
+    )]
+    pub(super) fn provider() -> Option<CryptoProvider> {
+        Some(tokio_rustls::rustls::crypto::ring::default_provider())
+    }
+
+    #[cfg(not(any(feature = "tls-ring", feature = "tls-aws-lc-rs")))]
+    pub(super) use by_name::provider;
+
+    /// Finds the providers that other crates have enabled. rustls has a module for each of them. The glob import below
+    /// brings `aws_lc_rs` and `ring` into scope if they exist; otherwise the names mean the modules at the end.
+    #[cfg(not(any(feature = "tls-ring", feature = "tls-aws-lc-rs")))]
+    mod by_name {
+        use super::CryptoProvider;
+
+        #[allow(unused_imports, deprecated, reason = "depends on the features of rustls")]
+        pub(in super::super) fn provider() -> Option<CryptoProvider> {
+            use tokio_rustls::rustls::crypto::*;
+            Found::provider(aws_lc_rs::default_provider()).or_else(|| Found::provider(ring::default_provider()))
+        }
+
+        trait Found {
+            fn provider(self) -> Option<CryptoProvider>;
+        }
+
+        impl Found for CryptoProvider {
+            fn provider(self) -> Option<CryptoProvider> {
+                Some(self)
+            }
+        }
+
+        #[allow(dead_code, reason = "depends on the features of rustls")]
+        struct Missing;
+
+        impl Found for Missing {
+            fn provider(self) -> Option<CryptoProvider> {
+                None
+            }
+        }
+
+        #[allow(dead_code, reason = "depends on the features of rustls")]
+        mod aws_lc_rs {
+            pub(super) fn default_provider() -> super::Missing {
+                super::Missing
+            }
+        }
+
+        #[allow(dead_code, reason = "depends on the features of rustls")]
+        mod ring {
+            pub(super) fn default_provider() -> super::Missing {
+                super::Missing
+            }
+        }
+    }
+}
+
+/// Trusts certificates that one of the authorities has signed, and the certificates of `ca` themselves.
+#[derive(Debug)]
+struct TrustedAuthorities {
+    authorities: Arc<WebPkiServerVerifier>,
+    /// The certificates of `ca`. Empty if the system's authorities are used.
+    named: Vec<CertificateDer<'static>>,
+}
+
+impl TrustedAuthorities {
+    fn new(ca: Option<&[u8]>, provider: &Arc<CryptoProvider>) -> Result<Self, LockError> {
+        let mut roots = RootCertStore::empty();
+        let named = match ca {
+            Some(pem) => parse_certificates(pem, "authority's certificate (`ca`)")?,
+            None => Vec::new(),
+        };
+        for certificate in &named {
+            roots
+                .add(certificate.clone())
+                .map_err(|error| invalid(format!("the authority's certificate (`ca`): {error}")))?;
+        }
+        if ca.is_none() {
+            let system = rustls_native_certs::load_native_certs();
+            // Every system has some certificates that rustls cannot parse.
+            let (added, _) = roots.add_parsable_certificates(system.certs);
+            if added == 0 {
+                let errors: Vec<String> = system.errors.iter().map(ToString::to_string).collect();
+                return Err(invalid(format!(
+                    "this system trusts no certificate authority; install its package `ca-certificates`, or pass the server's authority to `Tls::ca` {}",
+                    errors.join("; ")
+                )));
+            }
+        }
+        let authorities = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
+            .build()
+            .map_err(|error| invalid(format!("the authorities' certificates cannot be used: {error}")))?;
+        Ok(Self { authorities, named })
+    }
+}
+
+/// Checks a server's certificate, and that the server has its private key.
+#[derive(Debug)]
+struct Verifier {
+    /// `None`: every certificate is accepted.
+    trusted: Option<TrustedAuthorities>,
+    provider: Arc<CryptoProvider>,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let Some(TrustedAuthorities { authorities, named }) = &self.trusted else {
+            return Ok(ServerCertVerified::assertion());
+        };
+        match authorities.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
+            // webpki takes a self-signed certificate for an authority, and refuses it as a server's. It has checked the
+            // validity period before.
+            Err(Error::InvalidCertificate(CertificateError::Other(_))) if named.contains(end_entity) => {
+                verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
+                Ok(ServerCertVerified::assertion())
+            }
+            verified => verified,
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.provider.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+fn parse_certificates(pem: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>, LockError> {
+    match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
+        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
+        _ => Err(invalid_pem(what)),
+    }
+}
+
+fn invalid_pem(what: &str) -> LockError {
+    invalid(format!("the {what} is not PEM text; it begins with `-----BEGIN`"))
+}
+
+/// The reason must not contain a part of a certificate or key.
+fn invalid(reason: String) -> LockError {
+    LockError::InvalidOption {
+        key: None,
+        option: "tls",
+        reason,
+    }
+}

@@ -1,0 +1,114 @@
+//! TLS: the certificates that the user sets, and the client that uses them.
+
+#[cfg(feature = "tls")]
+mod client;
+
+use std::fmt;
+
+#[cfg(feature = "tls")]
+pub(crate) use self::client::{TlsClient, advice};
+use crate::backend::invalid;
+use crate::error::LockError;
+
+/// TLS certificates for [`LockManagerBuilder::tls`](crate::LockManagerBuilder::tls), as PEM text.
+///
+/// Without [`ca`](Self::ca), the client trusts the certificate authorities of the operating system. It checks the
+/// server's certificate and host name, unless [`danger_accept_any_certificate`](Self::danger_accept_any_certificate)
+/// turns that off.
+#[derive(Clone, Default)]
+#[must_use = "certificates do nothing before they are given to a builder"]
+pub struct Tls {
+    pub(crate) ca: Option<Vec<u8>>,
+    /// The client's certificate and private key.
+    pub(crate) client: Option<(Vec<u8>, Vec<u8>)>,
+    pub(crate) accepts_any_certificate: bool,
+}
+
+impl Tls {
+    /// Trusts the certificate authorities of the operating system. Sends no client certificate.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Trusts only servers whose certificate was signed by one of these certificate authorities. For a self-signed
+    /// server certificate, pass that certificate.
+    pub fn ca(mut self, certificates: impl Into<Vec<u8>>) -> Self {
+        self.ca = Some(certificates.into());
+        self
+    }
+
+    /// The certificate and private key that this client shows to a server that asks for one.
+    pub fn client(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
+        self.client = Some((certificate.into(), key.into()));
+        self
+    }
+
+    /// Accepts every server certificate, for every host name. An attacker between this process and the server can then
+    /// read the password and all keys. Use it in tests or to find a mistake, never in production. Each manager with
+    /// this setting logs a warning when it connects.
+    pub fn danger_accept_any_certificate(mut self) -> Self {
+        self.accepts_any_certificate = true;
+        self
+    }
+}
+
+// Not derived: `client` contains a private key.
+impl fmt::Debug for Tls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tls")
+            .field("ca", &self.ca.is_some())
+            .field("client", &self.client.is_some())
+            .field("accepts_any", &self.accepts_any_certificate)
+            .finish()
+    }
+}
+
+/// An error that says what to write in Cargo.toml.
+fn missing_feature(what: &str) -> LockError {
+    invalid(
+        "scheme",
+        format!("{what}; in Cargo.toml, add `features = [\"tls-ring\"]` (or `tls-aws-lc-rs`) to `lock-runtime`"),
+    )
+}
+
+/// Cannot be created without the feature `tls`.
+#[cfg(not(feature = "tls"))]
+#[derive(Clone)]
+#[allow(dead_code, reason = "never made")]
+pub(crate) struct TlsClient;
+
+#[cfg(not(feature = "tls"))]
+impl TlsClient {
+    pub(crate) fn new(_tls: Option<&Tls>) -> Result<Self, LockError> {
+        Err(missing_feature("TLS is not compiled in"))
+    }
+
+    #[cfg(feature = "postgres")]
+    pub(crate) fn unverified() -> Option<Self> {
+        None
+    }
+
+    pub(crate) async fn connect(
+        &self,
+        _host: &str,
+        _stream: Box<dyn crate::backend::net::stream::Stream>,
+    ) -> std::io::Result<Box<dyn crate::backend::net::stream::Stream>> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
+}
+
+#[cfg(not(feature = "tls"))]
+pub(crate) fn advice(_error: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
+    None
+}
+
+#[cfg(all(test, not(feature = "tls")))]
+mod tests {
+    use crate::LockManager;
+
+    #[tokio::test]
+    async fn without_the_feature_tls_the_error_says_what_to_write_in_cargo_toml() {
+        let error = LockManager::connect("rediss://localhost").await.unwrap_err();
+        assert!(error.to_string().contains("features = [\"tls-ring\"]"), "{error}");
+    }
+}

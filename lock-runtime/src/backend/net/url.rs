@@ -1,0 +1,40 @@
+//! Parses URLs, with errors that name the wrong part and never contain the password.
+
+use url::{ParseError, Url};
+
+use crate::backend::invalid;
+use crate::error::LockError;
+
+/// Finds a `/`, `?` or `#` in the user or password. A URL parser takes it for the end of the host, and would name the
+/// port, the path or the query as the wrong part.
+pub(crate) fn check_login(url: &str) -> Result<(), LockError> {
+    let (scheme, rest) = url.split_once("://").unwrap_or_default();
+    let (authority, after) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    let has_login = !["memory", "unix"].contains(&&*scheme.to_ascii_lowercase());
+    if !has_login || authority.contains('@') || !after.contains('@') || after.contains("sentinel_password=") {
+        return Ok(());
+    }
+    Err(invalid(
+        "user and password",
+        "there is a `/`, `?` or `#` in them, which ends them too early; write `%2F` for `/`, `%3F` for `?` and `%23` for `#`",
+    ))
+}
+
+pub(crate) fn parse(url: &str) -> Result<Url, LockError> {
+    Url::parse(url).map_err(|error| match error {
+        ParseError::EmptyHost => invalid("host", "it is missing; write for example `redis://127.0.0.1:6379`"),
+        ParseError::InvalidPort if url.contains(',') => invalid(
+            "port",
+            "it is no number; several servers are named by `redis+sentinel://`, `redis+cluster://` or `redlock://`",
+        ),
+        ParseError::InvalidPort => invalid("port", "it is no number from 1 to 65535"),
+        ParseError::IdnaError
+        | ParseError::InvalidIpv4Address
+        | ParseError::InvalidIpv6Address
+        | ParseError::InvalidDomainCharacter => invalid("host", format!("{error}; write a name or an address")),
+        error => invalid(
+            "URL",
+            format!("{error}; write for example `redis://user:password@host:6379/0`"),
+        ),
+    })
+}

@@ -1,0 +1,521 @@
+//! Sends requests over one connection, in their order, and replaces the connection when it fails.
+//!
+//! The requests that come while a statement runs go into the next one together. So they share one flush of the disk, and a few
+//! connections do the work of a pool. If the server is far away, the next statement does not wait for the reply to the last one.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::future::{OptionFuture, join3};
+use futures_util::stream::{FuturesOrdered, StreamExt};
+use serde_json::Value;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::connection::{Connection, OPEN_TIMEOUT};
+use super::endpoint::Endpoint;
+use super::error::{no_reply, unreadable_reply};
+use super::json::escape;
+use super::schema;
+use super::statement::Batch;
+use super::subscriptions::Topics;
+use crate::backend::backlog::{Backlog, Sheddable, overloaded};
+use crate::backend::{Applied, BackendError, BoxFuture, runtime_ended};
+use crate::background::latency::{Latency, STALL_GRACE, STALL_TIMEOUT};
+use crate::background::runtime::{Deadline, RuntimeRef};
+
+/// Each name in a request takes an advisory lock, and a server has room for 64 for each of its connections (`max_locks_per_transaction`).
+const MAX_BATCH_NAMES: usize = 64;
+/// Also for one name, so that the requests of a crowd wait in the backlog, where others can pass them.
+const MAX_BATCH_REQUESTS: usize = 128;
+/// A batch ends with the request that exceeds this size, so that it takes milliseconds.
+const MAX_BATCH_BYTES: usize = 64 * 1024;
+/// The renewal of a short lease has a shorter timeout, but that says nothing about the connection.
+const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_millis(250);
+/// If a statement takes longer than this, the next ones do not wait for replies.
+const FAR_AWAY: Duration = Duration::from_millis(8);
+/// They are sent when they are full, or so often in one round-trip time of the network.
+const STATEMENTS_PER_ROUND_TRIP: u32 = 12;
+/// But at most so often in the time that the server takes for one. More would wait for each other, at a slow disk for example.
+const STATEMENTS_PER_SERVER_TIME: u32 = 4;
+/// Under overload, a call with `once` has asked for the lock by then, and reads its result under that.
+const MAX_RECALL_DELAY: Duration = Duration::from_millis(250);
+/// The most statements without a reply.
+const MAX_PIPELINED: usize = 16;
+
+/// Opens the connections of one backend.
+pub(super) struct Connector {
+    pub(super) endpoints: Vec<Endpoint>,
+    /// `None`: the program of an operator, which creates nothing.
+    pub(super) namespace: Option<String>,
+    pub(super) topics: Arc<Topics>,
+    pub(super) background: RuntimeRef,
+    /// Counts the connections that replace another one: there may have been a failover.
+    pub(super) data_loss_epoch: watch::Sender<u64>,
+    /// The last attempt to connect timed out, so the next one has twice the time.
+    pub(super) has_timed_out: AtomicBool,
+}
+
+impl Connector {
+    async fn connect(&self) -> Result<Connection, BackendError> {
+        let latency = self
+            .background
+            .get()
+            .map(|background| background.latency.get())
+            .unwrap_or_default();
+        let is_patient = self.has_timed_out.swap(false, Ordering::Relaxed);
+        // TCP, TLS, a password and the check take up to eight round trips.
+        let (longest, started) = (
+            (OPEN_TIMEOUT * (1 + u32::from(is_patient))).max(latency * 9),
+            Instant::now(),
+        );
+        let connection = Connection::open(&self.endpoints, &self.topics, longest)
+            .await
+            .inspect_err(|_| {
+                self.has_timed_out
+                    .store(!is_patient && started.elapsed() >= longest, Ordering::Relaxed);
+            })?;
+        match timeout(longest, self.prepare(&connection)).await {
+            Ok(prepared) => prepared.map(|()| connection),
+            Err(_) => {
+                connection.abandon(1);
+                Err(no_reply(Applied::No))
+            }
+        }
+    }
+
+    async fn prepare(&self, connection: &Connection) -> Result<(), BackendError> {
+        let mut register = serde_json::json!({"do": "register", "namespace": self.namespace});
+        escape(&mut register);
+        // In one round trip.
+        let begin = || {
+            join3(
+                schema::is_current(connection),
+                connection.run(Batch::new([(register.clone(), register.to_string())])),
+                connection.prepare(),
+            )
+        };
+        if connection.had_schema {
+            let (is_current, registered, prepared) = begin().await;
+            if is_current? {
+                return registered.and(prepared);
+            }
+        }
+        if self.namespace.is_none() {
+            return Err(BackendError::permanent(
+                "no program of this version has used locks in this database; check the database in the URL, and that this program is not newer than the services",
+            ));
+        }
+        schema::install(connection).await?;
+        let (_, registered, prepared) = begin().await;
+        registered.and(prepared)
+    }
+
+    /// Returns a new connection when it shows that a stalled one is dead: the server replies, and does not work on a request.
+    async fn replacement(&self, stalled: &Connection) -> Connection {
+        loop {
+            if let Ok(connection) = self.connect().await {
+                while let Ok(Ok(is_slow)) = timeout(OPEN_TIMEOUT, connection.is_server_slow(stalled)).await {
+                    if !is_slow {
+                        sleep(STALL_GRACE).await;
+                        return connection;
+                    }
+                    sleep(STALL_TIMEOUT.1).await;
+                }
+            }
+            sleep(MIN_STATEMENT_TIMEOUT).await;
+        }
+    }
+}
+
+pub(super) struct Batcher {
+    connector: Arc<Connector>,
+    /// The first request starts the task that has the connection. The drop of this sender ends it.
+    requests: OnceLock<mpsc::UnboundedSender<Request>>,
+}
+
+struct Request {
+    /// Escaped. `Null`: it only waits for the connection.
+    fields: Value,
+    /// `fields` as JSON.
+    text: String,
+    /// The lock that it releases. Its waiters in this process ask for it in the same statement.
+    releases: Option<String>,
+    timeout: Duration,
+    /// `Some`: under overload it waits in the backlog, and requests with `None` pass it. Those finish work that has begun.
+    sheddable: Option<Sheddable>,
+    /// The session sets this when it sends the request, and the caller when it gives up. The first of the two decides.
+    is_taken: Arc<AtomicBool>,
+    reply: oneshot::Sender<Result<Value, BackendError>>,
+}
+
+/// A request in the queue of a session, or on the server.
+pub(super) struct PendingReply {
+    deadline: Deadline,
+    is_taken: Arc<AtomicBool>,
+    reply: oneshot::Receiver<Result<Value, BackendError>>,
+}
+
+impl Batcher {
+    pub(super) fn new(connector: &Arc<Connector>) -> Self {
+        Self {
+            connector: Arc::clone(connector),
+            requests: OnceLock::new(),
+        }
+    }
+
+    /// Queues a request. It is sent also if nobody waits for its reply.
+    pub(super) fn send(&self, mut request: Value, timeout: Duration) -> Result<PendingReply, BackendError> {
+        let background = self.connector.background.get().ok_or_else(runtime_ended)?;
+        let requests = self.requests.get_or_init(|| {
+            let (sender, receiver) = mpsc::unbounded_channel();
+            background.spawn(serve(Arc::clone(&self.connector), receiver));
+            sender
+        });
+        let ((sender, reply), is_taken) = (oneshot::channel(), Arc::default());
+        let deadline = Deadline::after(&background, timeout);
+        let sheddable = match request["do"].as_str() {
+            Some("acquire" | "inspect" | "forget") => request["names"][0].as_str().map(|name| (name, deadline.clone())),
+            Some("has_unfinished") => request["key"].as_str().map(|key| (key, deadline.clone())),
+            Some("recall") if request["is_after_acquire"] != true => request["key"]
+                .as_str()
+                .map(|key| (key, deadline.within(MAX_RECALL_DELAY))),
+            _ => None,
+        };
+        let sheddable = sheddable.map(|(name, deadline)| Sheddable::new(name.as_bytes(), &deadline));
+        let releases = request["names"][0]
+            .as_str()
+            .filter(|_| request["do"] == "release")
+            .map(str::to_owned);
+        escape(&mut request);
+        let request = Request {
+            text: request.to_string(),
+            fields: request,
+            releases,
+            sheddable,
+            timeout,
+            is_taken: Arc::clone(&is_taken),
+            reply: sender,
+        };
+        requests.send(request).map_err(|_| runtime_ended())?;
+        Ok(PendingReply {
+            deadline,
+            is_taken,
+            reply,
+        })
+    }
+
+    /// Opens the connection.
+    pub(super) async fn connect(&self, timeout: Duration) -> Result<(), BackendError> {
+        self.request(Value::Null, timeout, |_| Some(())).await
+    }
+
+    /// Queues a request at once. The future converts its reply with `read`.
+    pub(super) fn request<T, R: FnOnce(&Value) -> Option<T>>(
+        &self,
+        request: Value,
+        timeout: Duration,
+        read: R,
+    ) -> impl Future<Output = Result<T, BackendError>> + use<T, R> {
+        let pending = self.send(request, timeout);
+        async move { read(&pending?.wait().await?).ok_or_else(unreadable_reply) }
+    }
+}
+
+impl PendingReply {
+    /// Cancel safe. Works on every executor.
+    pub(super) async fn wait(&mut self) -> Result<Value, BackendError> {
+        match self.deadline.limit(&mut self.reply).await {
+            Ok(Ok(reply)) => reply,
+            _ if self.withdraw() => Err(no_reply(Applied::NotSent)),
+            _ => Err(no_reply(Applied::Unknown)),
+        }
+    }
+
+    /// Returns true if the request was not sent. Then it never will be.
+    pub(super) fn withdraw(&self) -> bool {
+        !self.is_taken.swap(true, Ordering::AcqRel)
+    }
+}
+
+async fn serve(connector: Arc<Connector>, requests: mpsc::UnboundedReceiver<Request>) {
+    let mut queue = RequestQueue {
+        requests,
+        next: None,
+        backlog: Backlog::default(),
+    };
+    let (mut replacement, mut was_connected) = (None, false);
+    while queue.wait().await {
+        let connection = match replacement.take() {
+            Some(connection) => Ok(connection),
+            None => connector.connect().await,
+        };
+        match connection {
+            Ok(connection) => {
+                let is_replaced = std::mem::replace(&mut was_connected, true);
+                replacement = Statements::new(&connector, is_replaced)
+                    .run(connection, &mut queue)
+                    .await;
+            }
+            Err(failure) => fail(
+                std::iter::from_fn(|| queue.pop()).collect(),
+                BackendError {
+                    applied: Applied::No,
+                    ..failure
+                },
+            ),
+        }
+    }
+}
+
+/// The requests that are not sent yet.
+struct RequestQueue {
+    requests: mpsc::UnboundedReceiver<Request>,
+    next: Option<Request>,
+    backlog: Backlog<Request>,
+}
+
+impl RequestQueue {
+    /// Waits for a request. Returns false if the session has ended. Cancel safe.
+    async fn wait(&mut self) -> bool {
+        if self.next.is_none() && self.backlog.len() == 0 {
+            self.next = self.requests.recv().await;
+        }
+        self.next.is_some() || self.backlog.len() > 0
+    }
+
+    fn len(&self) -> usize {
+        usize::from(self.next.is_some()) + self.requests.len() + self.backlog.len()
+    }
+
+    fn pop(&mut self) -> Option<Request> {
+        while let Some(request) = self.next.take().or_else(|| self.requests.try_recv().ok()) {
+            match request.sheddable {
+                Some(sheddable) if self.backlog.len() > 0 || self.len() >= MAX_BATCH_NAMES => {
+                    self.backlog.push(sheddable, request);
+                }
+                _ => return Some(request),
+            }
+        }
+        self.backlog.pop(|shed| drop(shed.reply.send(Err(overloaded()))))
+    }
+
+    async fn next_batch(&mut self, topics: &Topics) -> Vec<Request> {
+        let (mut batch, mut names, mut bytes, mut has_woken) = (Vec::<Request>::new(), 0, 0, false);
+        while names < MAX_BATCH_NAMES && batch.len() < MAX_BATCH_REQUESTS && bytes <= MAX_BATCH_BYTES {
+            let Some(request) = self.pop() else {
+                if !std::mem::take(&mut has_woken) {
+                    break;
+                }
+                // The waiters run on this thread.
+                tokio::task::yield_now().await;
+                continue;
+            };
+            if request.is_taken.swap(true, Ordering::AcqRel) {
+                continue;
+            }
+            if request.fields.is_null() {
+                drop(request.reply.send(Ok(Value::Null)));
+                continue;
+            }
+            has_woken |= request
+                .releases
+                .as_deref()
+                .is_some_and(|name| topics.release_is_sent(name));
+            names += match request.fields["names"].as_array() {
+                // The requests of a crowd need the same advisory locks.
+                Some(_)
+                    if batch
+                        .last()
+                        .is_some_and(|last| last.fields["names"] == request.fields["names"]) =>
+                {
+                    0
+                }
+                Some(names) => names.len(),
+                None => 1,
+            };
+            bytes += request.text.len();
+            batch.push(request);
+        }
+        batch
+    }
+}
+
+/// The statements of one connection that have no reply yet.
+struct Statements<'a> {
+    connector: &'a Connector,
+    /// The requests of each, and when it was sent.
+    running: VecDeque<(Vec<Request>, Instant)>,
+    last_reply: Instant,
+    latency: Latency,
+    /// The time between two statements. `None`: each waits for the reply to the last one.
+    interval: Option<Duration>,
+    /// The connection replaces another one, and has had no success yet.
+    is_replaced: bool,
+}
+
+impl<'a> Statements<'a> {
+    fn new(connector: &'a Connector, is_replaced: bool) -> Self {
+        Self {
+            connector,
+            running: VecDeque::new(),
+            last_reply: Instant::now(),
+            latency: Latency::default(),
+            interval: None,
+            is_replaced,
+        }
+    }
+
+    /// Uses the connection until it fails. A new one then finds a new primary, and checks the schema. Returns that if it is open already.
+    async fn run(mut self, connection: Connection, queue: &mut RequestQueue) -> Option<Connection> {
+        let replacement = self.until_failure(&connection, queue).await;
+        if !self.running.is_empty() {
+            connection.abandon(self.running.len());
+        }
+        fail(
+            self.running.into_iter().flat_map(|(batch, _)| batch).collect(),
+            no_reply(Applied::Unknown),
+        );
+        replacement
+    }
+
+    async fn until_failure(&mut self, connection: &Connection, queue: &mut RequestQueue) -> Option<Connection> {
+        let mut replies = FuturesOrdered::new();
+        let mut replacement: Option<BoxFuture<'_, Connection>> = None;
+        loop {
+            let send_at = self.next_send(queue).filter(|_| replacement.is_none());
+            let may_send = async {
+                if let Some(at) = send_at.filter(|at| *at > Instant::now()) {
+                    sleep_until(at).await;
+                }
+                queue.wait().await
+            };
+            let (stalled_at, deadline) = self.timeouts().unzip();
+            let stalled_at = stalled_at.filter(|_| replacement.is_none());
+            // All branches are cancel safe.
+            tokio::select! {
+                biased;
+                Some(reply) = replies.next() => {
+                    replacement = None;
+                    self.finish_first(reply, connection.round_trip)?;
+                }
+                Some(other) = OptionFuture::from(replacement.as_mut()) => return Some(other),
+                Some(()) = OptionFuture::from(deadline.map(sleep_until)) => return None,
+                Some(()) = OptionFuture::from(stalled_at.map(sleep_until)) => replacement = Some(Box::pin(self.connector.replacement(connection))),
+                has_request = may_send, if send_at.is_some() => {
+                    if !has_request || connection.client.is_closed() {
+                        return None;
+                    }
+                    let mut batch = queue.next_batch(&self.connector.topics).await;
+                    if !batch.is_empty() {
+                        let requests = batch.iter_mut().map(|request| (request.fields.take(), std::mem::take(&mut request.text)));
+                        replies.push_back(connection.run(Batch::new(requests)));
+                        self.running.push_back((batch, Instant::now()));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns when the next statement may be sent. `None`: after a reply.
+    fn next_send(&self, queue: &RequestQueue) -> Option<Instant> {
+        let Some((_, last_sent)) = self.running.back() else {
+            return Some(self.last_reply);
+        };
+        let interval = self.interval.filter(|_| self.running.len() < MAX_PIPELINED)?;
+        Some(if queue.len() >= MAX_BATCH_NAMES {
+            *last_sent
+        } else {
+            *last_sent + interval
+        })
+    }
+
+    /// Returns when the connection is stalled, and when nobody waits for a reply any more. `None`: no statement runs.
+    fn timeouts(&self) -> Option<(Instant, Instant)> {
+        let longest = |batch: &[Request]| {
+            batch
+                .iter()
+                .map(|request| request.timeout)
+                .fold(MIN_STATEMENT_TIMEOUT, Duration::max)
+        };
+        let (first, sent) = self.running.front()?;
+        let stalled_at = self.last_reply.max(*sent) + self.latency.stall_timeout(longest(first));
+        Some((
+            stalled_at,
+            self.running.iter().map(|(batch, sent)| *sent + longest(batch)).max()?,
+        ))
+    }
+
+    /// `None`: the statement has failed.
+    fn finish_first(&mut self, reply: Result<Vec<Value>, BackendError>, round_trip: Duration) -> Option<()> {
+        let (batch, sent) = self.running.pop_front()?;
+        let replies = match reply {
+            Ok(replies) => replies,
+            Err(failure) => {
+                fail(batch, failure);
+                return None;
+            }
+        };
+        self.last_reply = Instant::now();
+        let latency = self.last_reply - sent;
+        self.latency.record(latency);
+        self.connector.background.get()?.latency.record(latency);
+        let network = round_trip.min(latency);
+        self.interval = (latency > FAR_AWAY).then(|| {
+            (network / STATEMENTS_PER_ROUND_TRIP).max(latency.saturating_sub(network) / STATEMENTS_PER_SERVER_TIME)
+        });
+        for (request, reply) in batch.into_iter().zip(replies) {
+            // An error means that the caller has given up.
+            drop(request.reply.send(Ok(reply)));
+        }
+        // Only after a success. Otherwise each renewal that fails would cause the next one at once.
+        if std::mem::take(&mut self.is_replaced) {
+            self.connector.data_loss_epoch.send_modify(|count| *count += 1);
+        }
+        Some(())
+    }
+}
+
+/// The first request gets the source of the failure, which cannot be cloned.
+fn fail(batch: Vec<Request>, mut failure: BackendError) {
+    for request in batch {
+        let copy = failure.without_source();
+        drop(request.reply.send(Err(std::mem::replace(&mut failure, copy))));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::background::runtime::BackgroundRuntime;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_release_and_another_key_pass_a_crowd() {
+        let runtime = Arc::new(BackgroundRuntime::on_caller_runtime(tokio::runtime::Handle::current()));
+        let deadline = Deadline::after(&runtime, Duration::from_secs(4));
+        let (sender, requests) = mpsc::unbounded_channel();
+        for text in ["crowd"; 1_000].into_iter().chain(["other", "release"]) {
+            let request = Request {
+                text: text.to_owned(),
+                releases: None,
+                fields: serde_json::json!({"names": [text]}),
+                timeout: deadline.left(),
+                sheddable: (text != "release").then(|| Sheddable::new(text.as_bytes(), &deadline)),
+                is_taken: Arc::default(),
+                reply: oneshot::channel().0,
+            };
+            assert!(sender.send(request).is_ok());
+        }
+        let mut queue = RequestQueue {
+            requests,
+            next: None,
+            backlog: Backlog::default(),
+        };
+        let batch = queue.next_batch(&Topics::default()).await;
+        let first: Vec<_> = batch.iter().take(4).map(|request| &request.text).collect();
+        assert_eq!(first, ["release", "crowd", "other", "crowd"]);
+        assert_eq!(batch.len(), MAX_BATCH_REQUESTS);
+    }
+}

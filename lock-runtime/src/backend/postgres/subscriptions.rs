@@ -1,0 +1,142 @@
+//! The subscribers of this process. Messages of the server wake them, and so does a timer.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::json;
+use crate::backend::notifier::{Notifier, NotifierSubscription};
+use crate::backend::{AnyOf, BoxFuture, Notification, SubscribeTo, Subscription};
+use crate::background::clock::BootInstant;
+use crate::background::runtime::RuntimeRef;
+use crate::mutex::Mutex;
+
+/// Waiters ask so often to keep their positions (`position_ttl` in `locks.sql`), and workers to find the calls that a user's
+/// transaction has stored.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A worker may watch 1,000 locks. Without a listener, it reads one in this time.
+const POLL_INTERVAL_PER_WATCH: Duration = Duration::from_millis(5);
+
+#[derive(Default)]
+pub(super) struct Topics {
+    /// A std mutex, held for a map operation. Nobody is woken under it.
+    by_name: Mutex<HashMap<String, Weak<Notifier>>>,
+    /// True while a connection receives the messages of all processes.
+    is_listening: AtomicBool,
+}
+
+impl Topics {
+    pub(super) fn subscribe(self: &Arc<Self>, to: SubscribeTo<'_>, background: &RuntimeRef) -> Box<dyn Subscription> {
+        let name = match to {
+            SubscribeTo::Grant(claim) => {
+                let granted = self.subscribe_topic(format!("waiter {}", claim.value.token), false, background);
+                let released_here = Box::new(self.topic(format!("local {}", claim.name())).subscribe());
+                return Box::new(AnyOf(vec![granted, released_here]));
+            }
+            SubscribeTo::Release(name) => format!("lock {name}"),
+            SubscribeTo::Jobs(channel) => channel.to_owned(),
+        };
+        self.subscribe_topic(name, matches!(to, SubscribeTo::Release(_)), background)
+    }
+
+    fn topic(&self, name: String) -> Arc<Notifier> {
+        let mut by_name = self.by_name.lock();
+        // Before the map grows, so the cost for each subscription is constant.
+        if by_name.len() == by_name.capacity() {
+            by_name.retain(|_, topic| topic.strong_count() > 0);
+        }
+        let topic = by_name.get(&name).and_then(Weak::upgrade).unwrap_or_default();
+        by_name.insert(name, Arc::downgrade(&topic));
+        topic
+    }
+
+    fn subscribe_topic(
+        self: &Arc<Self>,
+        name: String,
+        is_watch: bool,
+        background: &RuntimeRef,
+    ) -> Box<dyn Subscription> {
+        Box::new(PollingSubscription {
+            messages: self.topic(name).subscribe(),
+            watch: is_watch.then(|| Arc::clone(self)),
+            background: background.clone(),
+            next_poll: None,
+        })
+    }
+
+    /// Wakes the waiter of this process for the lock `name`, whose release is about to be sent. Returns false if there is none.
+    pub(super) fn release_is_sent(&self, name: &str) -> bool {
+        let topic = self
+            .by_name
+            .lock()
+            .get(&format!("local {name}"))
+            .and_then(Weak::upgrade);
+        topic.inspect(|topic| topic.notify()).is_some()
+    }
+
+    /// A message is a topic, and a note of an operator or `null`.
+    pub(super) fn deliver(&self, message: &Value) {
+        let topic = json::text(&message[0]).and_then(|name| self.by_name.lock().get(&name)?.upgrade());
+        if let Some(topic) = topic {
+            if let Some(change) = json::text(&message[1]) {
+                tracing::info!(%change, "an operator changed stored calls");
+            }
+            topic.notify();
+        }
+    }
+
+    pub(super) fn is_listening(&self) -> bool {
+        self.is_listening.load(Ordering::Acquire)
+    }
+
+    /// Notifies all subscribers, because they may have missed a message.
+    pub(super) fn set_listening(&self, is_listening: bool) {
+        self.is_listening.store(is_listening, Ordering::Release);
+        let topics: Vec<_> = self.by_name.lock().values().filter_map(Weak::upgrade).collect();
+        topics.iter().for_each(|topic| topic.notify());
+    }
+}
+
+struct PollingSubscription {
+    messages: NotifierSubscription,
+    /// `Some` if a worker watches a lock. That needs the timer only while there is no listener.
+    watch: Option<Arc<Topics>>,
+    background: RuntimeRef,
+    /// Kept here, so that a cancelled wait does not begin again.
+    next_poll: Option<BootInstant>,
+}
+
+impl PollingSubscription {
+    fn interval(&self) -> Option<Duration> {
+        let Some(topics) = &self.watch else {
+            return Some(POLL_INTERVAL);
+        };
+        // Each watch has one reference.
+        let watches = u32::try_from(Arc::strong_count(topics)).unwrap_or(u32::MAX);
+        (!topics.is_listening()).then(|| POLL_INTERVAL.max(POLL_INTERVAL_PER_WATCH * watches))
+    }
+}
+
+impl Subscription for PollingSubscription {
+    /// A listener that starts later notifies all subscribers.
+    fn ready(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
+    fn notified(&mut self) -> BoxFuture<'_, Notification> {
+        Box::pin(async move {
+            match (self.interval(), self.background.get()) {
+                (Some(interval), Some(background)) if !background.is_stopped() => {
+                    let next_poll = *self.next_poll.get_or_insert(background.clock.now().plus(interval));
+                    let _message_or_timer = background.timeout_at(next_poll, self.messages.changed()).await;
+                    self.next_poll = None;
+                }
+                _ => self.messages.changed().await,
+            }
+            Notification::Changed
+        })
+    }
+}

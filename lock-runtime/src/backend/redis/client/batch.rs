@@ -1,0 +1,568 @@
+//! Sends the requests of one scheduler turn as one pipeline.
+//!
+//! Under load this saves a write for each request, and on the server a fence for each acquire and a script for each release. The next
+//! pipeline does not wait for the replies to the last one.
+
+use std::future::{Future, poll_fn};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::task::Poll;
+
+use futures_util::FutureExt;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use redis::aio::MultiplexedConnection;
+use redis::{Cmd, Pipeline, RedisError, Value};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::unconstrained;
+
+use super::reply;
+use super::script::{DELETE_IF_EQUAL, words};
+use crate::backend::BoxFuture;
+use crate::backend::backlog::{Backlog, Sheddable};
+use crate::backend::redis::scripts::{merge_acquires, merge_releases};
+
+/// The most operations in one pipeline. The server works on it while the client makes the next one.
+const MAX_OPERATIONS: usize = 32;
+/// Further acquires wait in the [`Backlog`]. That allows 50,000 a second at a round-trip time of 80 ms.
+const MAX_ACQUIRES_IN_FLIGHT: usize = 4_096;
+/// After so many acquires without a conflict, a batch does not ask for the ttl of other holders. That saves the server a fifth of its
+/// time, and costs the next conflict a second round trip.
+const GRANTS_BEFORE_OPTIMISM: usize = 1_000;
+
+pub(crate) enum Operation {
+    /// `set`: `SET key value NX GET PX ttl`. The replies are that of `set`, a [fence](reply::id_to_fence) from `stream`, and perhaps that of PTTL.
+    Acquire {
+        set: Cmd,
+        stream: Arc<str>,
+    },
+    /// Deletes the key if it has this value, on a server without such a command. The reply is 1 if it did.
+    Delete {
+        key: String,
+        value: String,
+    },
+    /// A call of `acquire_together.lua` for one claim that does not wait.
+    AcquireTogether(Cmd),
+    /// A call of `release_holder.lua` for one claim.
+    ReleaseHolder(Cmd),
+    Command(Cmd),
+    /// There is a reply for each.
+    Commands(Vec<Cmd>),
+}
+
+/// The replies to one operation. A few need no allocation, which another thread would have to free.
+#[derive(Default)]
+pub(crate) struct Replies {
+    first: [Option<Value>; 3],
+    rest: Vec<Value>,
+}
+
+impl Replies {
+    fn one(reply: Option<Value>) -> Self {
+        Self {
+            first: [reply, None, None],
+            rest: Vec::new(),
+        }
+    }
+
+    pub(crate) fn into_values(self) -> impl Iterator<Item = Value> {
+        self.first.into_iter().flatten().chain(self.rest)
+    }
+}
+
+type ReplySender = oneshot::Sender<Result<Option<Replies>, RedisError>>;
+
+struct Request {
+    operation: Operation,
+    sheddable: Option<Sheddable>,
+    /// `None`: it was shed.
+    replies: ReplySender,
+}
+
+/// Sends the operations of one connection.
+pub(crate) struct Batcher {
+    requests: mpsc::UnboundedSender<Request>,
+    shared: Arc<BatcherShared>,
+}
+
+#[derive(Default)]
+struct BatcherShared {
+    /// The operations that wait for their batch.
+    unsent: AtomicUsize,
+    /// The batches that have their replies, whether or not anybody has waited for them.
+    answered: AtomicU64,
+    grants_in_a_row: AtomicUsize,
+    /// The server has run [`DELETE_IF_EQUAL`], so its hash is enough.
+    knows_delete_script: AtomicBool,
+}
+
+impl Batcher {
+    /// Returns the task that makes the batches, too. It ends when the batcher is dropped.
+    pub(crate) fn new(connection: MultiplexedConnection) -> (Self, impl Future<Output = ()>) {
+        let ((requests, receiver), shared) = (mpsc::unbounded_channel(), Arc::<BatcherShared>::default());
+        let task = run(connection, receiver, Arc::clone(&shared));
+        (Self { requests, shared }, task)
+    }
+
+    /// Returns true if a request that is sent without a batch would pass an earlier one.
+    pub(crate) fn has_unsent(&self) -> bool {
+        self.shared.unsent.load(Ordering::Acquire) > 0
+    }
+
+    /// Returns how many batches have their replies.
+    pub(crate) fn answered(&self) -> u64 {
+        self.shared.answered.load(Ordering::Relaxed)
+    }
+
+    /// Sends the operation with the next batch. If it is `sheddable`, later ones may pass it, and `None` means that it was shed.
+    pub(crate) fn send(
+        &self,
+        operation: Operation,
+        sheddable: Option<Sheddable>,
+    ) -> impl Future<Output = Result<Option<Replies>, RedisError>> + use<> {
+        let (sender, replies) = oneshot::channel();
+        self.shared.unsent.fetch_add(1, Ordering::AcqRel);
+        // After an error the sender of the replies is dropped.
+        drop(self.requests.send(Request {
+            operation,
+            sheddable,
+            replies: sender,
+        }));
+        replies.map(|replies| replies.map_err(|_| runtime_ended())?)
+    }
+
+    /// Sends the operation now, in a pipeline of its own.
+    pub(crate) async fn send_alone(
+        &self,
+        mut connection: MultiplexedConnection,
+        operation: Operation,
+    ) -> Result<Replies, RedisError> {
+        let mut batch = Batch::new([operation], true, &self.shared);
+        let replies = batch.send(&mut connection, &self.shared).await?;
+        Ok(batch.split(replies).next().unwrap_or_default())
+    }
+}
+
+fn runtime_ended() -> RedisError {
+    io::Error::from(io::ErrorKind::BrokenPipe).into()
+}
+
+/// The requests that are not sent yet.
+struct RequestQueue<'a> {
+    requests: mpsc::UnboundedReceiver<Request>,
+    next: Option<Request>,
+    backlog: Backlog<Request>,
+    /// The sheddable requests that have left this queue, and have no reply yet.
+    acquires_in_flight: usize,
+    unsent: &'a AtomicUsize,
+}
+
+impl RequestQueue<'_> {
+    fn has_ready(&self) -> bool {
+        self.next.is_some() || (self.backlog.len() > 0 && self.acquires_in_flight < MAX_ACQUIRES_IN_FLIGHT)
+    }
+
+    fn pop(&mut self) -> Option<Request> {
+        let has_room = self.acquires_in_flight < MAX_ACQUIRES_IN_FLIGHT;
+        loop {
+            let request = match self.next.take().or_else(|| self.requests.try_recv().ok()) {
+                Some(request) => match request.sheddable {
+                    Some(sheddable) if !has_room || self.backlog.len() > 0 => {
+                        self.backlog.push(sheddable, request);
+                        continue;
+                    }
+                    _ => request,
+                },
+                None if has_room => self.backlog.pop(|shed| {
+                    self.unsent.fetch_sub(1, Ordering::AcqRel);
+                    drop(shed.replies.send(Ok(None)));
+                })?,
+                None => return None,
+            };
+            // The release of a caller that has given up may have passed this acquire.
+            if request.sheddable.is_none() || !request.replies.is_closed() {
+                return Some(request);
+            }
+            self.unsent.fetch_sub(1, Ordering::AcqRel);
+        }
+    }
+}
+
+async fn run(
+    connection: MultiplexedConnection,
+    requests: mpsc::UnboundedReceiver<Request>,
+    shared: Arc<BatcherShared>,
+) {
+    let mut queue = RequestQueue {
+        requests,
+        next: None,
+        backlog: Backlog::default(),
+        acquires_in_flight: 0,
+        unsent: &shared.unsent,
+    };
+    let (mut in_flight, mut left_over) = (FuturesUnordered::new(), None);
+    loop {
+        while left_over.is_none() && !queue.has_ready() {
+            // Both branches are cancel safe.
+            tokio::select! {
+                biased;
+                Some(acquires) = in_flight.next() => queue.acquires_in_flight -= acquires,
+                request = queue.requests.recv() => match request {
+                    None => return,
+                    request => queue.next = request,
+                },
+            }
+        }
+        // Otherwise replies would wait for as long as there is something to send.
+        while let Some(Some(acquires)) = in_flight.next().now_or_never() {
+            queue.acquires_in_flight -= acquires;
+        }
+        yield_once().await;
+        let (mut operations, mut senders, mut acquires) = (Vec::<Operation>::new(), Vec::new(), 0);
+        while let Some(request) = left_over.take().or_else(|| queue.pop()) {
+            // Two holders of one key must not get the same fence.
+            let key = request.operation.acquired_key();
+            let is_repeated = key.is_some() && operations.iter().any(|other| other.acquired_key() == key);
+            if is_repeated || operations.len() == MAX_OPERATIONS {
+                left_over = Some(request);
+                break;
+            }
+            acquires += usize::from(request.sheddable.is_some());
+            operations.push(request.operation);
+            senders.push(request.replies);
+        }
+        let count = operations.len();
+        if count == 0 {
+            continue;
+        }
+        let asks_ttl = count == 1 || shared.grants_in_a_row.load(Ordering::Relaxed) < GRANTS_BEFORE_OPTIMISM;
+        let batch = Batch::new(operations, asks_ttl, &shared);
+        // Its first poll gives the pipeline its place among the requests of the connection.
+        let delivery = deliver(batch, senders, connection.clone(), &shared).map(move |()| acquires);
+        let mut delivery: BoxFuture<'_, usize> = Box::pin(unconstrained(delivery));
+        if delivery.as_mut().now_or_never().is_none() {
+            queue.acquires_in_flight += acquires;
+            in_flight.push(delivery);
+        }
+        shared.unsent.fetch_sub(count, Ordering::AcqRel);
+    }
+}
+
+/// Lets the tasks run that are ready. Not `yield_now` of tokio, which also waits for a poll of the sockets.
+async fn yield_once() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+async fn deliver(
+    mut batch: Batch,
+    senders: Vec<ReplySender>,
+    mut connection: MultiplexedConnection,
+    shared: &BatcherShared,
+) {
+    // An error of `send` means that the caller has given up.
+    match batch.send(&mut connection, shared).await {
+        Ok(replies) => {
+            shared.answered.fetch_add(1, Ordering::Relaxed);
+            for (sender, replies) in senders.into_iter().zip(batch.split(replies)) {
+                drop(sender.send(Ok(Some(replies))));
+            }
+        }
+        Err(error) => {
+            for sender in senders {
+                drop(sender.send(Err(error.clone())));
+            }
+        }
+    }
+}
+
+impl Operation {
+    pub(crate) fn acquired_key(&self) -> Option<&[u8]> {
+        match self {
+            Self::Acquire { set, .. } => key_of(set),
+            _ => None,
+        }
+    }
+}
+
+fn key_of(set: &Cmd) -> Option<&[u8]> {
+    words(set).nth(1)
+}
+
+/// The pipeline of some operations: a script for all deletes, one for all releases of holders, then the others in their order, then
+/// an XADD for each stream. Calls of `acquire_together.lua` that follow each other there are one call.
+struct Batch {
+    commands: Pipeline,
+    /// Where the replies to each operation are.
+    places: Vec<Place>,
+    has_deletes: bool,
+    asks_ttl: bool,
+    /// The index of the first XADD.
+    first_fence: usize,
+}
+
+#[derive(Clone, Copy)]
+enum Place {
+    Acquire { set: usize, stream: usize },
+    Delete { bit: usize },
+    Merged { script: usize, claim: usize },
+    Command(usize),
+    Commands { first: usize, count: usize },
+}
+
+impl Batch {
+    fn new<O>(operations: O, asks_ttl: bool, shared: &BatcherShared) -> Self
+    where
+        O: AsRef<[Operation]> + IntoIterator<Item = Operation>,
+    {
+        let count = operations.as_ref().len();
+        let (mut commands, mut places) = (Pipeline::with_capacity(count + 2), Vec::with_capacity(count));
+        let deletes = operations.as_ref().iter().filter_map(|operation| match operation {
+            Operation::Delete { key, value } => Some((key, value)),
+            _ => None,
+        });
+        let has_deletes = deletes.clone().next().is_some();
+        if has_deletes {
+            let script = DELETE_IF_EQUAL.keys(deletes.clone().count());
+            let script = script
+                .args(deletes.clone().map(|(key, _)| key))
+                .args(deletes.map(|(_, value)| value));
+            let is_known = shared.knows_delete_script.load(Ordering::Relaxed);
+            commands.add_command(if is_known {
+                script.into_command()
+            } else {
+                script.with_source()
+            });
+        }
+        let releases = operations.as_ref().iter().filter_map(|operation| match operation {
+            Operation::ReleaseHolder(call) => Some(call),
+            _ => None,
+        });
+        let script = commands.len();
+        if releases.clone().next().is_some() {
+            commands.add_command(merge_releases(releases));
+        }
+        let (mut streams, mut bit, mut claim) = (Vec::<Arc<str>>::new(), 0, 0);
+        let mut acquires = Vec::new();
+        for operation in operations {
+            // An acquire must not pass a release before it, and the release of a caller that gives up must not pass its acquire.
+            if matches!(
+                operation,
+                Operation::Acquire { .. } | Operation::Command(_) | Operation::Commands(_)
+            ) {
+                add_acquires(&mut commands, &mut acquires);
+            }
+            let first = commands.len();
+            match operation {
+                Operation::AcquireTogether(call) => {
+                    places.push(Place::Merged {
+                        script: first,
+                        claim: acquires.len(),
+                    });
+                    acquires.push(call);
+                }
+                Operation::Acquire { set, stream } => {
+                    let pttl = asks_ttl.then(|| command(("PTTL", key_of(&set))));
+                    commands.add_command(set);
+                    if let Some(pttl) = pttl {
+                        commands.add_command(pttl);
+                    }
+                    let known = streams.iter().position(|other| *other == stream);
+                    places.push(Place::Acquire {
+                        set: first,
+                        stream: known.unwrap_or(streams.len()),
+                    });
+                    streams.extend(known.is_none().then_some(stream));
+                }
+                Operation::Delete { .. } => {
+                    places.push(Place::Delete { bit });
+                    bit += 1;
+                }
+                Operation::ReleaseHolder(_) => {
+                    places.push(Place::Merged { script, claim });
+                    claim += 1;
+                }
+                Operation::Command(command) => {
+                    places.push(Place::Command(first));
+                    commands.add_command(command);
+                }
+                Operation::Commands(each) => {
+                    places.push(Place::Commands {
+                        first,
+                        count: each.len(),
+                    });
+                    for command in each {
+                        commands.add_command(command);
+                    }
+                }
+            }
+        }
+        add_acquires(&mut commands, &mut acquires);
+        let first_fence = commands.len();
+        // After the last SET, so that each fence is larger than that of the holder before. Only a script starts a stream: its first id
+        // must be above those of a stream that was deleted just now. `lib/fences.lua` says which streams keep entries.
+        for stream in streams {
+            let kept = if stream.ends_with('}') { "0" } else { "1" };
+            commands.add_command(command((
+                "XADD",
+                &*stream,
+                "NOMKSTREAM",
+                "MAXLEN",
+                "~",
+                kept,
+                "*",
+                "f",
+                "",
+            )));
+        }
+        Self {
+            commands,
+            places,
+            has_deletes,
+            asks_ttl,
+            first_fence,
+        }
+    }
+
+    async fn send(
+        &mut self,
+        connection: &mut MultiplexedConnection,
+        shared: &BatcherShared,
+    ) -> Result<Vec<Value>, RedisError> {
+        let replies = connection
+            .send_packed_commands(&self.commands, 0, self.commands.len())
+            .await?;
+        if self.has_deletes {
+            let has_run = matches!(replies.first(), Some(Value::Int(_)));
+            shared.knows_delete_script.store(has_run, Ordering::Relaxed);
+        }
+        let mut grants = shared.grants_in_a_row.load(Ordering::Relaxed);
+        for place in &self.places {
+            if let Place::Acquire { set, .. } = place {
+                grants = if replies.get(*set) == Some(&Value::Nil) {
+                    grants.saturating_add(1)
+                } else {
+                    0
+                };
+            }
+        }
+        shared.grants_in_a_row.store(grants, Ordering::Relaxed);
+        Ok(replies)
+    }
+
+    /// Returns the replies to each operation. The library returns one for each command.
+    fn split(&self, mut replies: Vec<Value>) -> impl Iterator<Item = Replies> {
+        replies.iter_mut().skip(self.first_fence).for_each(reply::id_to_fence);
+        self.places.iter().map(move |place| match *place {
+            Place::Acquire { set, stream } => Replies {
+                first: [
+                    replies.get_mut(set).map(std::mem::take),
+                    replies.get(self.first_fence + stream).cloned(),
+                    replies.get(set + 1).filter(|_| self.asks_ttl).cloned(),
+                ],
+                rest: Vec::new(),
+            },
+            Place::Delete { bit } => Replies::one(match replies.first() {
+                Some(Value::Int(bits)) => Some(Value::Int(bits >> bit & 1)),
+                error => error.cloned(),
+            }),
+            Place::Merged { script, claim } => Replies::one(match replies.get_mut(script) {
+                Some(Value::Array(each)) => each.get_mut(claim).map(std::mem::take),
+                only_reply_or_error => only_reply_or_error.cloned(),
+            }),
+            Place::Command(index) => Replies::one(replies.get_mut(index).map(std::mem::take)),
+            Place::Commands { first, count } => Replies {
+                rest: replies.iter_mut().skip(first).take(count).map(std::mem::take).collect(),
+                ..Replies::default()
+            },
+        })
+    }
+}
+
+/// Moves `acquires` into the pipeline, as one call.
+fn add_acquires(commands: &mut Pipeline, acquires: &mut Vec<Cmd>) {
+    if !acquires.is_empty() {
+        commands.add_command(merge_acquires(acquires));
+        acquires.clear();
+    }
+}
+
+/// A command with room for common lengths.
+pub(crate) fn command(words: impl redis::ToRedisArgs) -> Cmd {
+    let mut command = Cmd::with_capacity(7, 256);
+    command.arg(words);
+    command
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::background::runtime::{BackgroundRuntime, Deadline};
+
+    #[test]
+    fn acquires_are_merged_unless_another_command_is_between_them() {
+        let acquire = |key| Operation::AcquireTogether(command(("EVALSHA", "hash", 1, key, "value", 9, 1, 0)));
+        let delete = Operation::Delete {
+            key: "c".into(),
+            value: "value".into(),
+        };
+        let operations = vec![
+            acquire("a"),
+            Operation::Command(command(("DEL", "b"))),
+            acquire("b"),
+            delete,
+            acquire("c"),
+        ];
+        let batch = Batch::new(operations, false, &BatcherShared::default());
+        let is_key = |word: &&[u8]| matches!(*word, b"a" | b"b" | b"c");
+        let keys: Vec<_> = batch
+            .commands
+            .cmd_iter()
+            .map(|call| words(call).filter(is_key).collect::<Vec<_>>().concat())
+            .collect();
+        assert_eq!(keys, [&b"c"[..], b"a", b"b", b"bc"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_connection_sends_releases_and_later_only_the_acquires_that_are_still_wanted() {
+        let runtime = Arc::new(BackgroundRuntime::on_caller_runtime(tokio::runtime::Handle::current()));
+        let deadline = Deadline::after(&runtime, Duration::from_secs(4));
+        let ((sender, requests), shared) = (mpsc::unbounded_channel(), Arc::<BatcherShared>::default());
+        let batcher = Batcher {
+            requests: sender,
+            shared,
+        };
+        let acquire = |key: &str| {
+            let (set, stream) = (command(("SET", key)), "fences".into());
+            batcher.send(
+                Operation::Acquire { set, stream },
+                Some(Sheddable::new(key.as_bytes(), &deadline)),
+            )
+        };
+        drop(acquire("cancelled"));
+        let _wanted = acquire("wanted");
+        drop(batcher.send(Operation::Commands(Vec::new()), None));
+        let mut queue = RequestQueue {
+            requests,
+            next: None,
+            backlog: Backlog::default(),
+            acquires_in_flight: MAX_ACQUIRES_IN_FLIGHT,
+            unsent: &batcher.shared.unsent,
+        };
+        assert_eq!(queue.pop().unwrap().operation.acquired_key(), None);
+        assert!(queue.pop().is_none() && !queue.has_ready());
+        queue.acquires_in_flight -= 1;
+        assert!(queue.has_ready());
+        assert_eq!(queue.pop().unwrap().operation.acquired_key(), Some(&b"wanted"[..]));
+        assert!(queue.pop().is_none());
+    }
+}

@@ -1,0 +1,460 @@
+//! Redis Cluster: finds the node that has a slot, also while slots move.
+//!
+//! The cluster client of the `redis` crate is not used: it sends commands again after their timeout (measured with
+//! redis 1.8.1: one call was applied five times), and it stays with a node that hangs. Here each node has a connection
+//! like a single server, and each operation has a deadline.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use redis::{Value, cmd};
+use tokio::sync::watch;
+
+use super::connection::{CommandError, Connection};
+use super::endpoint::{Endpoint, NamedBy, ServerLocator};
+use super::error::add_address;
+use super::hash_slot::SLOTS;
+use super::replication::{ReplicaConfirmation, ReplicatedServer};
+use super::reply::text;
+use super::script::ScriptCall;
+use crate::backend::redis::server_check::{CheckSettings, HealthChecked};
+use crate::backend::settings::BackendSettings;
+use crate::backend::{Applied, BackendError, BackendErrorKind, BoxFuture, REPLY_TIMEOUT};
+use crate::background::runtime::{Deadline, RuntimeRef};
+use crate::mutex::Mutex;
+
+/// If a node has not replied to CLUSTER SLOTS after this time, the next one is asked, too.
+const NEXT_NODE_DELAY: Duration = Duration::from_millis(500);
+/// The bounds of the random delay before an operation is repeated that was not applied, in milliseconds.
+const RETRY_DELAY_MS: (u64, u64) = (5, 40);
+
+pub(crate) struct Cluster(Arc<ClusterShared>);
+
+struct ClusterShared {
+    this: Weak<Self>,
+    seeds: Vec<Endpoint>,
+    settings: CheckSettings,
+    data_loss_epoch: Arc<watch::Sender<u64>>,
+    background: RuntimeRef,
+    /// A std mutex, held for map operations.
+    map: Mutex<SlotMap>,
+    /// Locked while the map is read from a node, so that many callers cause one request. A tokio mutex, because it is
+    /// held across awaits.
+    refresh_lock: tokio::sync::Mutex<()>,
+}
+
+#[derive(Default)]
+struct SlotMap {
+    /// `host:port` of each slot's master. Empty before the first reply.
+    masters: Vec<Option<Arc<str>>>,
+    /// The known nodes, by `host:port`.
+    nodes: HashMap<Arc<str>, (Endpoint, ReplicatedServer)>,
+    /// Incremented by each update.
+    version: u64,
+}
+
+impl Cluster {
+    pub(crate) fn new(
+        seeds: Vec<Endpoint>,
+        settings: &BackendSettings,
+        data_loss_epoch: Arc<watch::Sender<u64>>,
+        background: &RuntimeRef,
+    ) -> Self {
+        Self(Arc::new_cyclic(|this| ClusterShared {
+            this: Weak::clone(this),
+            seeds,
+            settings: CheckSettings::new(settings),
+            data_loss_epoch,
+            background: background.clone(),
+            map: Mutex::default(),
+            refresh_lock: tokio::sync::Mutex::default(),
+        }))
+    }
+
+    /// A connection to the node that has `slot`, as far as this knows.
+    pub(crate) async fn connection(&self, slot: u16, deadline: &Deadline) -> Result<Connection, CommandError> {
+        match deadline.limit(self.0.node_for_slot(slot, deadline)).await {
+            Ok(found) => found?.0.connection(deadline).await,
+            Err(_) => Err(no_node().into()),
+        }
+    }
+
+    /// Runs a script on the node that has `slot`. If a node is unavailable or refuses, it has applied nothing; then
+    /// this finds another one until the deadline.
+    pub(crate) async fn run_script(
+        &self,
+        slot: u16,
+        call: &ScriptCall,
+        confirmation: Option<&ReplicaConfirmation>,
+        deadline: &Deadline,
+    ) -> Result<Value, CommandError> {
+        let mut ask_address: Option<String> = None;
+        let mut redirects = 0;
+        loop {
+            let (node, version) = match deadline.limit(self.0.node_for_slot(slot, deadline)).await {
+                Ok(Ok(found)) => found,
+                Ok(Err(failure)) if failure.kind == BackendErrorKind::Permanent || !can_wait(deadline) => {
+                    return Err(failure.into());
+                }
+                Ok(Err(_)) => {
+                    retry_delay(deadline).await;
+                    continue;
+                }
+                Err(_) => return Err(no_node().into()),
+            };
+            let (node, with_asking) = match ask_address.take() {
+                None => (node, false),
+                Some(other) => (self.0.node(&other)?, true),
+            };
+            let reply = node.run_script(call, with_asking, confirmation, deadline).await;
+            match reply {
+                Err(CommandError::Moved(address)) => {
+                    self.0.record_moved(slot, &address);
+                    // Other slots have moved, too.
+                    self.refresh_in_background(version, deadline);
+                    redirects += 1;
+                    if redirects > 1 {
+                        // Two nodes may redirect to each other for a moment, while a slot moves.
+                        retry_delay(deadline).await;
+                    }
+                }
+                Err(CommandError::Ask(address)) => ask_address = Some(address),
+                // A failover is in progress, or the slot has a new master.
+                Err(CommandError::Unavailable(failure)) => {
+                    if failure.kind == BackendErrorKind::Permanent || !can_wait(deadline) {
+                        self.refresh_in_background(version, deadline);
+                        return Err(CommandError::Unavailable(failure));
+                    }
+                    retry_delay(deadline).await;
+                    self.0.refresh(version, deadline).await;
+                }
+                Err(CommandError::Other(failure)) if failure.kind == BackendErrorKind::Transient => {
+                    // The script may have run, so the caller decides about a retry. That should find the new master.
+                    self.refresh_in_background(version, deadline);
+                    return Err(CommandError::Other(failure));
+                }
+                reply => return reply,
+            }
+        }
+    }
+
+    /// Updates the slot map in a task of its own.
+    fn refresh_in_background(&self, version: u64, deadline: &Deadline) {
+        let (shared, runtime) = (Arc::clone(&self.0), Arc::clone(deadline.runtime()));
+        let refresh = async move { shared.refresh(version, &Deadline::after(&runtime, REPLY_TIMEOUT)).await };
+        deadline.runtime().spawn(refresh);
+    }
+
+    /// All masters of the cluster.
+    pub(crate) async fn masters(&self, deadline: &Deadline) -> Result<Vec<ReplicatedServer>, BackendError> {
+        let mut last = no_node();
+        loop {
+            match deadline.limit(self.0.read_slots(deadline)).await {
+                Ok(Ok(())) => break,
+                // The connection is still being opened. The next read uses it.
+                Ok(Err(failure)) if failure.applied != Applied::No && can_wait(deadline) => {
+                    last = failure;
+                    retry_delay(deadline).await;
+                }
+                Ok(Err(failure)) => return Err(failure),
+                Err(_) => return Err(last),
+            }
+        }
+        let map = self.0.map.lock();
+        let mut addresses: Vec<_> = map.masters.iter().flatten().collect();
+        addresses.sort_unstable();
+        addresses.dedup();
+        Ok(addresses
+            .into_iter()
+            .filter_map(|address| map.nodes.get(address).map(|(_, node)| node.clone()))
+            .collect())
+    }
+
+    /// For subscriptions: a message that is published on one node reaches all nodes.
+    pub(crate) fn any_node(&self) -> Arc<dyn ServerLocator> {
+        Arc::new(AnyNode(Arc::clone(&self.0)))
+    }
+}
+
+struct AnyNode(Arc<ClusterShared>);
+
+impl ServerLocator for AnyNode {
+    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>> {
+        let endpoints = self.0.endpoints();
+        // Random: if the node is down, the next attempt may find another one.
+        let endpoint = fastrand::choice(endpoints).ok_or_else(no_node);
+        Box::pin(std::future::ready(endpoint))
+    }
+}
+
+struct NodeLocator {
+    endpoint: Endpoint,
+    cluster: Weak<ClusterShared>,
+}
+
+impl ServerLocator for NodeLocator {
+    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>> {
+        self.endpoint.endpoint()
+    }
+
+    fn superseded(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            let address = self.endpoint.address();
+            let is_master = |cluster: &ClusterShared| {
+                cluster
+                    .map
+                    .lock()
+                    .masters
+                    .iter()
+                    .flatten()
+                    .any(|master| **master == *address)
+            };
+            // A seed need not be a master.
+            let Some(cluster) = self.cluster.upgrade().filter(|cluster| is_master(cluster)) else {
+                return std::future::pending().await;
+            };
+            while let Some(background) = cluster.background.get() {
+                let version = cluster.map.lock().version;
+                cluster
+                    .refresh(version, &Deadline::after(&background, REPLY_TIMEOUT))
+                    .await;
+                if !is_master(&cluster) {
+                    return;
+                }
+                tokio::time::sleep(NEXT_NODE_DELAY).await;
+            }
+        })
+    }
+}
+
+impl ClusterShared {
+    /// The node that has `slot`, and the version of the map.
+    async fn node_for_slot(&self, slot: u16, deadline: &Deadline) -> Result<(ReplicatedServer, u64), BackendError> {
+        if let Some(found) = self.map.lock().node_for_slot(slot) {
+            return Ok(found);
+        }
+        self.read_slots(deadline).await?;
+        self.map.lock().node_for_slot(slot).ok_or_else(|| {
+            BackendError::transient(format!(
+                "no node of the Redis Cluster has the slot {slot}; the cluster is down or being set up"
+            ))
+        })
+    }
+
+    fn node(&self, address: &str) -> Result<ReplicatedServer, BackendError> {
+        let mut map = self.map.lock();
+        self.get_or_add_node(&mut map, address).map(|(_, node)| node)
+    }
+
+    /// Returns the node with this address. A new one connects at its first request.
+    fn get_or_add_node(&self, map: &mut SlotMap, address: &str) -> Result<(Endpoint, ReplicatedServer), BackendError> {
+        if let Some(known) = map.nodes.get(address) {
+            return Ok(known.clone());
+        }
+        let (host, port) = address
+            .rsplit_once(':')
+            .filter(|(host, _)| !is_unnamed(host.as_bytes()))
+            .and_then(|(host, port)| Some((host, port.parse().ok()?)))
+            .ok_or_else(no_node)?;
+        let seed = self.seeds.first().ok_or_else(no_node)?;
+        let endpoint = seed.with_address(host, port, NamedBy::Cluster);
+        let locator = NodeLocator {
+            endpoint: endpoint.clone(),
+            cluster: Weak::clone(&self.this),
+        };
+        let node = ReplicatedServer::new(
+            HealthChecked::new(Arc::new(locator), &self.settings, None),
+            &self.data_loss_epoch,
+            &self.background,
+            // Each runtime would need a connection to each node.
+            false,
+        );
+        map.nodes.insert(Arc::from(address), (endpoint.clone(), node.clone()));
+        Ok((endpoint, node))
+    }
+
+    /// Records that a node redirected us to `address` for this slot.
+    fn record_moved(&self, slot: u16, address: &str) {
+        let mut map = self.map.lock();
+        if self.get_or_add_node(&mut map, address).is_err() {
+            // The address cannot be parsed. The next operation reads the whole map again.
+            map.masters.clear();
+            return;
+        }
+        if let Some(master) = map.masters.get_mut(usize::from(slot)) {
+            *master = Some(Arc::from(address));
+        }
+    }
+
+    /// Updates the slot map, unless its version has changed since. A failure is only logged: the next operation reports
+    /// it.
+    async fn refresh(&self, version: u64, deadline: &Deadline) {
+        if self.map.lock().version == version
+            && let Ok(Err(failure)) = deadline.limit(self.read_slots(deadline)).await
+        {
+            tracing::debug!(
+                reason = failure.reason,
+                "the slots of the Redis Cluster could not be read"
+            );
+        }
+    }
+
+    /// Reads the slot map from the first node that replies.
+    async fn read_slots(&self, deadline: &Deadline) -> Result<(), BackendError> {
+        let before = self.map.lock().version;
+        let _refreshing = self.refresh_lock.lock().await;
+        if self.map.lock().version != before {
+            return Ok(());
+        }
+        let mut endpoints = self.endpoints();
+        // In random order: the node that replied last time may be cut off from the others.
+        fastrand::shuffle(&mut endpoints);
+        let (mut endpoints, mut reads, mut last) = (endpoints.iter(), FuturesUnordered::new(), no_node());
+        loop {
+            reads.extend(
+                endpoints
+                    .next()
+                    .map(|endpoint| self.read_masters(endpoint.address(), deadline)),
+            );
+            match deadline.within(NEXT_NODE_DELAY).limit(reads.next()).await {
+                Ok(Some(Ok(masters))) => {
+                    self.update(masters);
+                    return Ok(());
+                }
+                Ok(Some(Err(failure))) if failure.kind == BackendErrorKind::Permanent => return Err(failure),
+                Ok(Some(Err(failure))) => last = failure,
+                Err(_) if !deadline.left().is_zero() => {}
+                Ok(None) | Err(_) => return Err(last),
+            }
+        }
+    }
+
+    async fn read_masters(&self, address: String, deadline: &Deadline) -> Result<Vec<Option<Arc<str>>>, BackendError> {
+        let read = async {
+            let connection = self.node(&address)?.connection(deadline).await?;
+            parse_masters(
+                &connection.run_command(cmd("CLUSTER").arg("SLOTS"), deadline).await?,
+                &address,
+            )
+        };
+        read.await.map_err(|failure| match failure.kind {
+            BackendErrorKind::Permanent => failure,
+            _ => BackendError {
+                reason: add_address(failure.reason, &address),
+                ..failure
+            },
+        })
+    }
+
+    fn update(&self, masters: Vec<Option<Arc<str>>>) {
+        let mut map = self.map.lock();
+        let changed = !map.masters.is_empty() && map.masters != masters;
+        for address in masters.iter().flatten() {
+            if self.get_or_add_node(&mut map, address).is_err() {
+                tracing::debug!(%address, "a node of the Redis Cluster has an address that cannot be used");
+            }
+        }
+        // The seeds stay, because a removed node is connected and checked again at the next read.
+        let seeds: Vec<String> = self.seeds.iter().map(Endpoint::address).collect();
+        map.nodes.retain(|address, _| {
+            seeds.iter().any(|seed| **seed == **address) || masters.iter().flatten().any(|master| master == address)
+        });
+        map.masters = masters;
+        map.version += 1;
+        drop(map);
+        if changed {
+            self.data_loss_epoch.send_modify(|count| *count += 1);
+        }
+    }
+
+    /// The endpoints of the seeds and of all known nodes.
+    fn endpoints(&self) -> Vec<Endpoint> {
+        let map = self.map.lock();
+        let known = map.nodes.values().map(|(endpoint, _)| endpoint.clone());
+        let mut endpoints: Vec<Endpoint> = self.seeds.iter().cloned().chain(known).collect();
+        endpoints.sort_by_key(Endpoint::address);
+        endpoints.dedup_by_key(|endpoint| endpoint.address());
+        endpoints
+    }
+}
+
+impl SlotMap {
+    fn node_for_slot(&self, slot: u16) -> Option<(ReplicatedServer, u64)> {
+        let address = self.masters.get(usize::from(slot))?.as_ref()?;
+        let (_, node) = self.nodes.get(address)?;
+        Some((node.clone(), self.version))
+    }
+}
+
+/// Parses the reply to CLUSTER SLOTS: for each range the first slot, the last slot and its nodes, beginning with the
+/// master.
+fn parse_masters(reply: &Value, ask_address: &str) -> Result<Vec<Option<Arc<str>>>, BackendError> {
+    let unexpected = || crate::backend::redis::client::reply::unexpected(reply);
+    let Value::Array(ranges) = reply else {
+        return Err(unexpected());
+    };
+    let mut masters = vec![None; usize::from(SLOTS)];
+    for range in ranges {
+        let Value::Array(parts) = range else {
+            return Err(unexpected());
+        };
+        let [Value::Int(first), Value::Int(last), Value::Array(master), ..] = parts.as_slice() else {
+            return Err(unexpected());
+        };
+        let [host, Value::Int(port), more @ ..] = master.as_slice() else {
+            return Err(unexpected());
+        };
+        let named = |host: &Value| match host {
+            Value::BulkString(host) if !is_unnamed(host) => Some(String::from_utf8_lossy(host).into_owned()),
+            _ => None,
+        };
+        // No host in the reply means the host that was asked (documentation of CLUSTER SLOTS).
+        let same = || {
+            ask_address
+                .rsplit_once(':')
+                .map_or(ask_address, |(host, _)| host)
+                .to_owned()
+        };
+        let host = named(host).or_else(|| named(announced_ip(more)?)).unwrap_or_else(same);
+        let address: Arc<str> = Arc::from(format!("{host}:{port}"));
+        let (Ok(first), Ok(last)) = (usize::try_from(*first), usize::try_from(*last)) else {
+            return Err(unexpected());
+        };
+        for slot in masters.iter_mut().take(last + 1).skip(first) {
+            *slot = Some(Arc::clone(&address));
+        }
+    }
+    Ok(masters)
+}
+
+/// Returns true if a node announces no host name, although `cluster-preferred-endpoint-type` demands one.
+fn is_unnamed(host: &[u8]) -> bool {
+    matches!(host, b"" | b"?")
+}
+
+/// Finds the IP address of a node. `more`: the parts after its port, which are its id and, since Redis 7, a list of
+/// names.
+fn announced_ip(more: &[Value]) -> Option<&Value> {
+    let Some(Value::Array(names)) = more.get(1) else {
+        return None;
+    };
+    let pair = names
+        .chunks_exact(2)
+        .find(|pair| text(&pair[0]).as_deref() == Some("ip"))?;
+    Some(&pair[1])
+}
+
+fn can_wait(deadline: &Deadline) -> bool {
+    deadline.left() > Duration::from_millis(RETRY_DELAY_MS.1 * 2)
+}
+
+async fn retry_delay(deadline: &Deadline) {
+    let delay = Duration::from_millis(fastrand::u64(RETRY_DELAY_MS.0..RETRY_DELAY_MS.1));
+    deadline.sleep(delay).await;
+}
+
+fn no_node() -> BackendError {
+    BackendError::transient("no node of the Redis Cluster replies; are they running, and can this host reach them?")
+}

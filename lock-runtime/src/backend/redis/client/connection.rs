@@ -1,0 +1,348 @@
+//! One connection to a server, with many requests in flight.
+
+use std::future::Future;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+
+use futures_util::future::{Either, select};
+use redis::aio::MultiplexedConnection;
+use redis::{Cmd, RedisError, Value};
+use tokio_util::sync::CancellationToken;
+
+use super::batch::{Batcher, Operation};
+use super::connections::ConnectionsShared;
+use super::endpoint::Opened;
+use super::error::{classify, code, is_forbidden, no_reply};
+use super::script::{Merge, ScriptCall};
+use super::server_version::PlainCommands;
+use crate::backend::backlog::{Sheddable, overloaded};
+use crate::backend::{Applied, BackendError};
+use crate::background::clock::BootInstant;
+use crate::background::latency::{Latency, STALL_TIMEOUT};
+use crate::background::runtime::Deadline;
+
+/// With fewer requests in flight, each one is written at once: few gain nothing by waiting for others.
+const MAX_UNBATCHED: usize = 4;
+
+/// Cheap to clone. Requests arrive at the server in the order in which they were sent.
+#[derive(Clone)]
+pub(crate) struct Connection {
+    pub(crate) state: Arc<ConnectionState>,
+}
+
+// Each call changes the reference count, which must not share a cache line with fields that other threads read.
+#[repr(align(64))]
+pub(crate) struct ConnectionState {
+    multiplexed: MultiplexedConnection,
+    batcher: Batcher,
+    /// Gone when the task has ended that reads and writes the socket.
+    driver: Weak<()>,
+    /// The epoch in which it was opened. In a later one it leads to an old master.
+    pub(crate) failover_epoch: u64,
+    pub(crate) opened_at: BootInstant,
+    /// Replaces this connection when it is dead.
+    connections: Weak<ConnectionsShared>,
+    /// The commands that the server has in place of scripts.
+    plain_commands: Option<PlainCommands>,
+    in_flight: AtomicUsize,
+    /// How many callers have got their replies.
+    replies: AtomicU64,
+    latency: Latency,
+    /// No reply has come for a while. The connection gets no new requests until one comes.
+    is_stalled: AtomicBool,
+    /// Cancelled when its requests should not wait any longer, because another connection works.
+    pub(crate) dead: CancellationToken,
+}
+
+impl Connection {
+    pub(crate) fn new(
+        opened: Opened,
+        plain_commands: Option<PlainCommands>,
+        connections: &Arc<ConnectionsShared>,
+        failover_epoch: u64,
+    ) -> Self {
+        let state = ConnectionState {
+            multiplexed: opened.connection,
+            batcher: opened.batcher,
+            driver: opened.driver,
+            failover_epoch,
+            opened_at: connections.now(),
+            connections: Arc::downgrade(connections),
+            plain_commands,
+            in_flight: AtomicUsize::new(0),
+            replies: AtomicU64::new(0),
+            latency: Latency::default(),
+            is_stalled: AtomicBool::new(false),
+            dead: CancellationToken::new(),
+        };
+        Self { state: Arc::new(state) }
+    }
+
+    pub(crate) fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.state, &other.state)
+    }
+
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.state.is_stalled.load(Ordering::Acquire)
+    }
+
+    /// Returns a number that grows with the replies, also with those to requests that have timed out.
+    pub(crate) fn progress(&self) -> u64 {
+        self.state.replies.load(Ordering::Relaxed) + self.state.batcher.answered()
+    }
+
+    /// Lets a stalled connection have requests again, because it got a reply.
+    pub(crate) fn recover(&self) {
+        if self.is_stalled()
+            && !self.state.dead.is_cancelled()
+            && let Some(connections) = self.state.connections.upgrade()
+        {
+            self.state.is_stalled.store(false, Ordering::Release);
+            connections.recovered.notify_waiters();
+        }
+    }
+
+    pub(crate) fn has_requests(&self) -> bool {
+        self.state.in_flight.load(Ordering::Relaxed) > 0
+    }
+
+    /// Returns true if the server can acquire and release without scripts.
+    pub(crate) fn has_plain_commands(&self) -> bool {
+        self.state.plain_commands.is_some()
+    }
+
+    /// The operation that deletes a key with this value.
+    pub(crate) fn delete_if_equal(&self, key: &str, value: String) -> Operation {
+        match self
+            .state
+            .plain_commands
+            .and_then(|plain| plain.delete_if_equal(key, &value))
+        {
+            Some(command) => Operation::Command(command),
+            None => Operation::Delete {
+                key: key.to_owned(),
+                value,
+            },
+        }
+    }
+
+    /// Returns false if the runtime of the connection has ended, or the server has closed it.
+    pub(crate) fn is_open(&self) -> bool {
+        self.state.driver.strong_count() > 0
+    }
+
+    /// Runs a script. If the server does not know it (after a restart, a failover or SCRIPT FLUSH), a second round trip
+    /// sends its source.
+    pub(crate) async fn run_script(&self, call: &ScriptCall, deadline: &Deadline) -> Result<Value, CommandError> {
+        let batched = match call.merge() {
+            Some(Merge::Acquires) => Operation::AcquireTogether,
+            Some(Merge::Releases) => Operation::ReleaseHolder,
+            None => Operation::Command,
+        };
+        let again = match self.send(call.by_hash(), batched, call.sheddable(), deadline).await {
+            Err(CommandError::NoScript) => call.with_source(),
+            // The server checks the permissions for all keys before a script runs, and those of another claim may be missing.
+            Err(CommandError::Other(failure)) if call.merge().is_some() && is_forbidden(&failure) => call.with_source(),
+            reply => return reply,
+        };
+        Box::pin(self.send(&again, Operation::Command, call.sheddable(), deadline)).await
+    }
+
+    /// Sends one command.
+    pub(crate) async fn run_command(&self, command: &Cmd, deadline: &Deadline) -> Result<Value, CommandError> {
+        self.send(command, Operation::Command, None, deadline).await
+    }
+
+    /// `batched`: what the command becomes in a batch.
+    async fn send(
+        &self,
+        command: &Cmd,
+        batched: fn(Cmd) -> Operation,
+        sheddable: Option<Sheddable>,
+        deadline: &Deadline,
+    ) -> Result<Value, CommandError> {
+        let reply = pin!(async {
+            if self.is_busy() {
+                let replies = self.state.batcher.send(batched(command.clone()), sheddable).await?;
+                return Ok(replies.map(|replies| replies.into_values().next().unwrap_or_default()));
+            }
+            let mut multiplexed = self.state.multiplexed.clone();
+            Box::pin(async move { multiplexed.send_packed_command(command).await })
+                .await
+                .map(Some)
+        });
+        let reply = self.exchange(reply, deadline).await?;
+        self.check(reply.ok_or_else(overloaded)?)
+    }
+
+    /// Sends the commands of an operation together, and returns its replies.
+    pub(crate) async fn run(
+        &self,
+        operation: Operation,
+        deadline: &Deadline,
+    ) -> Result<impl Iterator<Item = Result<Value, CommandError>> + use<'_>, CommandError> {
+        let batcher = &self.state.batcher;
+        // The larger future is boxed, because under load it would only be copied.
+        let replies = pin!(async {
+            if self.is_busy() {
+                let sheddable = operation.acquired_key().map(|key| Sheddable::new(key, deadline));
+                return batcher.send(operation, sheddable).await;
+            }
+            Box::pin(batcher.send_alone(self.state.multiplexed.clone(), operation))
+                .await
+                .map(Some)
+        });
+        let replies = self.exchange(replies, deadline).await?.ok_or_else(overloaded)?;
+        Ok(replies.into_values().map(|reply| self.check(reply)))
+    }
+
+    fn is_busy(&self) -> bool {
+        self.state.in_flight.load(Ordering::Relaxed) > MAX_UNBATCHED || self.state.batcher.has_unsent()
+    }
+
+    fn check(&self, reply: Value) -> Result<Value, CommandError> {
+        match reply {
+            Value::ServerError(error) => Err(self.command_error(error.into())),
+            reply => Ok(reply),
+        }
+    }
+
+    /// `reply` is a pointer, because a future that is passed by value makes the caller's future several times as large.
+    async fn exchange<T>(
+        &self,
+        mut reply: Pin<&mut impl Future<Output = Result<T, RedisError>>>,
+        deadline: &Deadline,
+    ) -> Result<T, CommandError> {
+        let (state, runtime) = (&*self.state, deadline.runtime());
+        let _in_flight = InFlight::new(&state.in_flight);
+        let (sent, progress) = (runtime.clock.now(), self.progress());
+        let stalled_at = sent.plus(state.latency.stall_timeout(deadline.at().since(sent)));
+        // Not `match`, which would keep room for the first result in this future.
+        let reply = if let Ok(reply) = runtime.timeout_at(stalled_at.min(deadline.at()), reply.as_mut()).await {
+            reply
+        } else {
+            match select(reply, Box::pin(self.until_hopeless(sent, progress, deadline))).await {
+                Either::Left((reply, _)) => reply,
+                Either::Right(_) => return Err(no_reply("waiting for a reply from", Applied::Unknown).into()),
+            }
+        };
+        let reply = reply.map_err(|error| self.command_error(error))?;
+        let latency = runtime.clock.now().since(sent);
+        state.latency.record(latency);
+        runtime.latency.record(latency);
+        state.replies.fetch_add(1, Ordering::Relaxed);
+        self.recover();
+        Ok(reply)
+    }
+
+    /// Resolves at the deadline, or when this connection has turned out to be dead. The library would keep such a connection for ever.
+    /// `progress`: its value when the request was sent.
+    async fn until_hopeless(&self, sent: BootInstant, mut progress: u64, deadline: &Deadline) {
+        let state = &*self.state;
+        // A shorter timeout says nothing about the connection.
+        if deadline.runtime().clock.now().since(sent) < STALL_TIMEOUT.0 {
+            return;
+        }
+        loop {
+            let before = std::mem::replace(&mut progress, self.progress());
+            if progress == before
+                && !state.is_stalled.swap(true, Ordering::AcqRel)
+                && let Some(connections) = state.connections.upgrade()
+            {
+                deadline.runtime().spawn(connections.replace_unless_slow(self.clone()));
+            }
+            let next_check = deadline.within(state.latency.stall_timeout(deadline.left()));
+            if next_check.limit(state.dead.cancelled()).await.is_ok() || deadline.left().is_zero() {
+                return;
+            }
+        }
+    }
+
+    fn command_error(&self, error: RedisError) -> CommandError {
+        let (error, is_broken) = parse_error(error);
+        if is_broken {
+            // An unavailable server may have a successor at the same address, but not at once.
+            self.discard(matches!(error, CommandError::Unavailable(_)));
+        }
+        error
+    }
+
+    /// Replaces the connection. `same_server`: a new one would most probably lead to the same server, and not help yet.
+    fn discard(&self, same_server: bool) {
+        if let Some(connections) = self.state.connections.upgrade() {
+            connections.discard(self, same_server);
+        }
+    }
+}
+
+/// Counts a request until it has a reply or is dropped.
+struct InFlight<'a>(&'a AtomicUsize);
+
+impl<'a> InFlight<'a> {
+    fn new(count: &'a AtomicUsize) -> Self {
+        count.fetch_add(1, Ordering::Relaxed);
+        Self(count)
+    }
+}
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Classifies an error. The bool is true if the connection should be replaced.
+pub(crate) fn parse_error(error: RedisError) -> (CommandError, bool) {
+    let code = code(&error).map(str::to_owned);
+    let (address, _) = error.redirect_node().unwrap_or_default();
+    match code.as_deref() {
+        Some("NOSCRIPT") => (CommandError::NoScript, false),
+        Some("MOVED") if !address.is_empty() => (CommandError::Moved(address.to_owned()), false),
+        Some("ASK") if !address.is_empty() => (CommandError::Ask(address.to_owned()), false),
+        Some("TRYAGAIN" | "CROSSSLOT") => (CommandError::SeveralSlots(classify(error)), false),
+        Some("CLUSTERDOWN") => (CommandError::Unavailable(classify(error)), false),
+        // This connection leads to an old master; the address may lead to the new one. A master without enough replicas
+        // may have a successor, too.
+        Some("READONLY" | "MASTERDOWN" | "NOREPLICAS") => (CommandError::Unavailable(classify(error)), true),
+        // The server, or a proxy before it, ended the login. Only a new connection logs in again.
+        Some("NOAUTH") => (CommandError::Other(classify(error)), true),
+        Some(_) => (CommandError::Other(classify(error)), false),
+        // Not an error reply: the connection broke.
+        None => (CommandError::Other(classify(error)), true),
+    }
+}
+
+/// Why a command got no usable reply.
+pub(crate) enum CommandError {
+    NoScript,
+    /// Another node of the cluster, with this address, has the slot.
+    Moved(String),
+    /// The slot is moving to the node with this address, which may have the key already.
+    Ask(String),
+    /// The keys are in several slots, or in a slot that is moving, and so on several nodes.
+    SeveralSlots(BackendError),
+    /// Nothing was applied: the server cannot be reached, or it is not the master.
+    Unavailable(BackendError),
+    Other(BackendError),
+}
+
+impl From<BackendError> for CommandError {
+    fn from(failure: BackendError) -> Self {
+        Self::Other(failure)
+    }
+}
+
+impl From<CommandError> for BackendError {
+    fn from(error: CommandError) -> Self {
+        match error {
+            CommandError::Other(failure) | CommandError::SeveralSlots(failure) | CommandError::Unavailable(failure) => {
+                failure
+            }
+            CommandError::NoScript => Self::transient("the server forgot a script that it had just been sent"),
+            CommandError::Moved(_) | CommandError::Ask(_) => Self::permanent(
+                "this is a node of a Redis Cluster, which is reached by redis+cluster://host:port,host:port",
+            ),
+        }
+    }
+}

@@ -1,0 +1,417 @@
+//! The endpoint of a server: address, credentials, TLS. Opens connections to it.
+
+use std::error::Error;
+use std::future::Future;
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use std::{fmt, io};
+
+use futures_util::future::join;
+use redis::aio::{MultiplexedConnection, PubSub};
+use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisError};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::batch::Batcher;
+use super::error::{classify, is_login_refused, no_reply};
+use crate::backend::net::credentials::Credentials;
+use crate::backend::net::socket::{self, TcpError};
+use crate::backend::net::stream::{Network, Stream};
+use crate::backend::net::tls::{self, TlsClient};
+use crate::backend::{Applied, BackendError, BackendErrorKind, BoxFuture};
+use crate::background::runtime::boxed;
+
+/// The timeout for opening a connection, with its handshake. An operation with a shorter timeout gives up earlier; the
+/// next one uses the connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The first delay before the credentials are fetched again after the server refused them; doubled each time. A new
+/// password may be valid on the server a moment before `credentials` returns it.
+const CREDENTIALS_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// A new connection for commands. It is closed when all of this is dropped.
+pub(crate) struct Opened {
+    pub(crate) connection: MultiplexedConnection,
+    pub(crate) batcher: Batcher,
+    /// Gone when the task has ended that reads and writes the socket.
+    pub(crate) driver: Weak<()>,
+}
+
+/// Opens connections to one address.
+#[derive(Clone)]
+pub(crate) struct Endpoint {
+    address: Address,
+    named_by: NamedBy,
+    /// `None`: the connection is not encrypted.
+    tls: Option<TlsClient>,
+    /// Database, protocol, and the user and password of the URL.
+    login: RedisConnectionInfo,
+    /// Called for user and password at each new connection.
+    credentials: Option<Credentials>,
+    /// `None`: the network of the operating system.
+    network: Option<Arc<dyn Network>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Address {
+    Tcp {
+        host: String,
+        port: u16,
+    },
+    #[cfg_attr(not(unix), allow(dead_code, reason = "the URL is refused there"))]
+    Unix(PathBuf),
+}
+
+/// The source of an address. An error names it, because the address must be corrected there.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum NamedBy {
+    Url,
+    Sentinels,
+    Cluster,
+}
+
+fn connection_config() -> AsyncConnectionConfig {
+    AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        // Every caller has a timeout. The library's own one costs 3 % (measured).
+        .set_response_timeout(None)
+        // Requests keep the order of their first polls only while this buffer has room.
+        .set_pipeline_buffer_size(1 << 16)
+}
+
+impl Endpoint {
+    /// An endpoint with an address of the URL.
+    pub(crate) fn new(
+        address: Address,
+        tls: Option<TlsClient>,
+        login: RedisConnectionInfo,
+        credentials: Option<Credentials>,
+        network: Option<Arc<dyn Network>>,
+    ) -> Self {
+        Self {
+            address,
+            named_by: NamedBy::Url,
+            tls,
+            login,
+            credentials,
+            network,
+        }
+    }
+
+    /// The same settings and credentials, for another server.
+    pub(crate) fn with_address(&self, host: &str, port: u16, named_by: NamedBy) -> Self {
+        let host = host.to_owned();
+        Self {
+            address: Address::Tcp { host, port },
+            named_by,
+            ..self.clone()
+        }
+    }
+
+    /// The same address, with another login.
+    pub(crate) fn with_login(&self, login: RedisConnectionInfo) -> Self {
+        Self {
+            login,
+            credentials: None,
+            ..self.clone()
+        }
+    }
+
+    pub(crate) fn without_database(&self) -> Self {
+        let login = self.login.clone().set_db(0);
+        Self { login, ..self.clone() }
+    }
+
+    pub(crate) fn has_password(&self) -> bool {
+        self.credentials.is_some() || self.login.password().is_some()
+    }
+
+    /// `host:port`, or the path of the socket. Contains no secret.
+    pub(crate) fn address(&self) -> String {
+        self.address.to_string()
+    }
+
+    /// A hint for a connection that failed at its first use, perhaps because the URL has the wrong scheme. A server
+    /// with TLS closes a plain connection; a server without TLS does not reply to a handshake.
+    pub(crate) fn scheme_hint(&self, failure: &BackendError) -> &'static str {
+        let error = failure.source.as_ref().and_then(|error| error.downcast_ref());
+        let is_closed = error.is_some_and(|error: &RedisError| error.is_connection_dropped());
+        match (&self.address, &self.tls) {
+            (Address::Tcp { .. }, None) if is_closed => {
+                "; if the server speaks TLS there, begin the URL with `rediss` instead of `redis`"
+            }
+            (_, Some(_)) if failure.applied == Applied::NotSent => {
+                "; if the server does not speak TLS there, begin the URL with `redis` instead of `rediss`"
+            }
+            _ => "",
+        }
+    }
+
+    /// The user of the URL, and true if the URL has a password. `None`: the login comes from `credentials`.
+    pub(crate) fn url_login(&self) -> Option<(&str, bool)> {
+        let user = self.login.username().unwrap_or("default");
+        self.credentials
+            .is_none()
+            .then(|| (user, self.login.password().is_some()))
+    }
+
+    /// Opens a connection for commands.
+    pub(crate) async fn open(&self) -> Result<Opened, BackendError> {
+        let deadline = Instant::now() + CONNECT_TIMEOUT;
+        let mut delay = CREDENTIALS_RETRY_DELAY;
+        loop {
+            let opened = match self
+                .login_with_timeout(deadline.saturating_duration_since(Instant::now()))
+                .await
+            {
+                Ok(login) => self.open_multiplexed(&login, Some(deadline)).await,
+                Err(failure) => Err(failure),
+            };
+            match opened {
+                Err(failure)
+                    if self.credentials.is_some()
+                        && is_login_refused(&failure)
+                        && Instant::now() + delay * 2 < deadline =>
+                {
+                    sleep(delay).await;
+                    delay *= 2;
+                }
+                opened => return opened,
+            }
+        }
+    }
+
+    /// Opens a connection for subscriptions. Has no timeout.
+    pub(crate) async fn subscribe(&self) -> Result<PubSub, BackendError> {
+        let login = self.login().await?;
+        let stream = self.open_stream(None).await?;
+        PubSub::new(&login, stream)
+            .await
+            .map_err(|error| self.login_failure(error))
+    }
+
+    /// The login for a connection that the caller opens.
+    pub(crate) async fn login(&self) -> Result<RedisConnectionInfo, BackendError> {
+        self.login_with_timeout(CONNECT_TIMEOUT).await
+    }
+
+    async fn login_with_timeout(&self, timeout: Duration) -> Result<RedisConnectionInfo, BackendError> {
+        let Some(credentials) = &self.credentials else {
+            return Ok(self.login.clone());
+        };
+        let (user, password) = credentials
+            .fetch(timeout)
+            .await
+            .map_err(|error| self.connect_failure("", "there are no credentials", error))?;
+        let login = self.login.clone().set_password(password);
+        // No user means the default user, as in a URL.
+        Ok(if user.is_empty() {
+            login
+        } else {
+            login.set_username(user)
+        })
+    }
+
+    /// Opens a connection that runs on the current tokio runtime. `deadline`: `None` on a runtime that may have no timer.
+    pub(crate) async fn open_multiplexed(
+        &self,
+        login: &RedisConnectionInfo,
+        deadline: Option<Instant>,
+    ) -> Result<Opened, BackendError> {
+        let stream = self.open_stream(deadline).await?;
+        let connecting = async {
+            let connected = MultiplexedConnection::new_with_config(login, stream, connection_config()).await;
+            connected.map_err(|error| self.login_failure(error))
+        };
+        let (connection, driver) = with_deadline(deadline, connecting, || self.connect_timeout()).await?;
+        let ((batcher, batches), is_running) = (Batcher::new(connection.clone()), Arc::new(()));
+        let opened = Opened {
+            connection,
+            batcher,
+            driver: Arc::downgrade(&is_running),
+        };
+        // It ends when the last clone of the connection is dropped.
+        let driver = async move {
+            driver.await;
+            drop(is_running);
+        };
+        // One task, so that a batch is written without a change of threads.
+        tokio::spawn(boxed(async move {
+            join(batches, driver).await;
+        }));
+        Ok(opened)
+    }
+
+    async fn open_stream(&self, deadline: Option<Instant>) -> Result<Box<dyn Stream>, BackendError> {
+        let stream = with_deadline(deadline, self.open_socket(), || self.connect_timeout()).await?;
+        let (Some(tls), Address::Tcp { host, .. }) = (&self.tls, &self.address) else {
+            return Ok(stream);
+        };
+        // For an address of the URL, `advice` says what to correct.
+        let origin = match self.named_by {
+            NamedBy::Url => "",
+            NamedBy::Sentinels | NamedBy::Cluster => self.origin(),
+        };
+        let handshake = async {
+            let secured = tls.connect(host, stream).await;
+            secured.map_err(|error| self.connect_failure(origin, tls::advice(&error).unwrap_or("TLS failed"), error))
+        };
+        let on_timeout = || BackendError {
+            reason: format!(
+                "cannot connect to {}: the server did not reply to the TLS handshake; if it does not speak TLS there, begin the URL with `redis` instead of `rediss`",
+                self.address
+            ),
+            ..no_reply("connecting to", Applied::No)
+        };
+        with_deadline(deadline, handshake, on_timeout).await
+    }
+
+    async fn open_socket(&self) -> Result<Box<dyn Stream>, BackendError> {
+        match &self.address {
+            Address::Tcp { host, port } => {
+                let connected = match &self.network {
+                    Some(network) => network.connect(host, *port).await.map_err(TcpError::Unreachable),
+                    None => socket::tcp(host, *port).await,
+                };
+                connected.map_err(|error| match error {
+                    TcpError::UnknownHost(error) => {
+                        self.connect_failure(self.origin(), "no address is known for the host", error)
+                    }
+                    TcpError::Unreachable(error) => self.connect_failure(self.origin(), socket_advice(&error), error),
+                })
+            }
+            Address::Unix(_) if self.network.is_some() => {
+                let error = io::Error::from(io::ErrorKind::Unsupported);
+                Err(self.connect_failure("", "a simulated network has no Unix sockets", error))
+            }
+            Address::Unix(path) => {
+                let connected = socket::unix(path).await;
+                connected.map_err(|error| self.connect_failure(self.origin(), socket_advice(&error), error))
+            }
+        }
+    }
+
+    /// Says where to correct the address if no server is there.
+    fn origin(&self) -> &'static str {
+        match (self.named_by, &self.address) {
+            (NamedBy::Url, Address::Unix(_)) => " (path of the URL)",
+            (NamedBy::Url, Address::Tcp { .. }) => " (host and port of the URL)",
+            (NamedBy::Sentinels, _) => {
+                " (the sentinels name the master by this address; if this machine cannot reach it, set another one in `sentinel monitor`, and in `replica-announce-ip` of the servers)"
+            }
+            (NamedBy::Cluster, _) => {
+                " (the nodes of the cluster name this node by this address; if this machine cannot reach it, set `cluster-announce-ip` on them)"
+            }
+        }
+    }
+
+    fn connect_failure(&self, origin: &str, what: &str, error: impl Error + Send + Sync + 'static) -> BackendError {
+        BackendError {
+            kind: BackendErrorKind::Transient,
+            // No operation was sent on this connection yet.
+            applied: Applied::No,
+            reason: format!("cannot connect to {}{origin}: {what} ({error})", self.address),
+            source: Some(Box::new(error)),
+        }
+    }
+
+    /// The failure of a connection whose login the server refused.
+    fn login_failure(&self, error: RedisError) -> BackendError {
+        let failure = classify(error);
+        let may_recover = self.credentials.is_some() && is_login_refused(&failure);
+        BackendError {
+            // `credentials` may return valid ones next time.
+            kind: if may_recover {
+                BackendErrorKind::Transient
+            } else {
+                failure.kind
+            },
+            applied: Applied::No,
+            reason: format!(
+                "cannot connect to {}: {}{}",
+                self.address,
+                failure.reason,
+                if may_recover {
+                    "; they came from `credentials`"
+                } else {
+                    ""
+                }
+            ),
+            source: failure.source,
+        }
+    }
+
+    fn connect_timeout(&self) -> BackendError {
+        let failure = no_reply("connecting to", Applied::No);
+        let reason = format!(
+            "cannot connect to {}{}: {}",
+            self.address,
+            self.origin(),
+            failure.reason
+        );
+        BackendError { reason, ..failure }
+    }
+}
+
+/// Says what to check if a socket cannot be opened.
+fn socket_advice(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => "nothing listens there; is it running?",
+        io::ErrorKind::PermissionDenied => {
+            "this process has no permission; for a Unix socket, see `unixsocketperm` and the group of the server's user"
+        }
+        _ => "it cannot be reached",
+    }
+}
+
+async fn with_deadline<T>(
+    deadline: Option<Instant>,
+    step: impl Future<Output = Result<T, BackendError>>,
+    on_timeout: impl FnOnce() -> BackendError,
+) -> Result<T, BackendError> {
+    match deadline {
+        None => step.await,
+        Some(deadline) => timeout_at(deadline, step).await.unwrap_or_else(|_| Err(on_timeout())),
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp { host, port } => write!(f, "{host}:{port}"),
+            Self::Unix(path) => write!(f, "{}", path.display()),
+        }
+    }
+}
+
+/// Finds the server of a connection: a fixed address, or the current master.
+pub(crate) trait ServerLocator: Send + Sync + 'static {
+    /// The endpoint of the current server.
+    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>>;
+
+    /// Checks the server of a new connection, before the first operation.
+    fn check_server<'a>(
+        &'a self,
+        _endpoint: &'a Endpoint,
+        _connection: &'a mut MultiplexedConnection,
+    ) -> BoxFuture<'a, Result<(), BackendError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Resolves when another server has taken the place of the current one. Polled only while that one does not reply.
+    fn superseded(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
+    }
+
+    /// Counts failovers. A connection from an earlier epoch leads to an old master. `None`: the server cannot change.
+    fn failover_epoch(&self) -> Option<watch::Receiver<u64>> {
+        None
+    }
+}
+
+/// A fixed address.
+impl ServerLocator for Endpoint {
+    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>> {
+        Box::pin(std::future::ready(Ok(self.clone())))
+    }
+}

@@ -1,0 +1,245 @@
+//! Classifies errors of the `redis` crate: was the command applied, and can another attempt succeed?
+
+use std::error::Error;
+use std::sync::Arc;
+
+use redis::{ErrorKind, RedisError};
+
+use crate::backend::{Applied, BackendError, BackendErrorKind};
+
+/// All permissions that a user may need. `guide/servers.md` lists them for each topology.
+const PERMISSIONS: &str = "the Redis user lacks a permission; it needs EVAL, EVALSHA, GET, SET, DEL, PTTL, PEXPIRE, XADD, PUBLISH, SUBSCRIBE, UNSUBSCRIBE; for the queue of waiters TIME, EXISTS, RPUSH, LPOP, LINDEX, LRANGE, LSET, LREM; for `shared`, `permits` and several keys also LPUSH, LINSERT, ZADD, ZREM, ZSCORE, ZCARD, ZRANGE, ZRANGEBYSCORE, ZREVRANGE, ZREMRANGEBYSCORE; to save time DELIFEQ (Valkey 9.0) or DELEX (Redis 8.4); for a database other than 0 SELECT; with `min_replicas` WAIT; behind sentinels ROLE; in a cluster CLUSTER|SLOTS, ASKING; on independent servers (redlock) INFO, TIME, PUBSUB|NUMSUB; for stored calls (`on_conflict = \"queue\"`) HGET, HSET, HDEL, HLEN, HSCAN, ZSCAN, ZADD, ZREM, ZSCORE, ZCARD, ZCOUNT, ZRANGE, ZRANGEBYSCORE; to list locks SCAN, GETRANGE; all on the keys and channels of its namespace, `lock:*` unless set";
+
+pub(crate) fn classify(error: RedisError) -> BackendError {
+    let (kind, applied, advice) = classify_parts(&error);
+    let advice = tls_advice(&error).unwrap_or(advice);
+    BackendError {
+        kind,
+        applied,
+        reason: format!("{advice} ({error})"),
+        source: Some(Box::new(error)),
+    }
+}
+
+/// Advice for a TLS error. A server that refuses the client's certificate reports it after the handshake, at the first
+/// read.
+fn tls_advice(error: &RedisError) -> Option<&'static str> {
+    // The `redis` crate stores an error of the stream in this type.
+    let inner = error.source()?.downcast_ref::<Arc<dyn Error + Send + Sync>>()?;
+    crate::backend::net::tls::advice(&**inner)
+}
+
+/// Returns true if the server refused the user or the password, or requires one.
+pub(crate) fn is_login_refused(failure: &BackendError) -> bool {
+    let error = failure
+        .source
+        .as_ref()
+        .and_then(|error| error.downcast_ref::<RedisError>());
+    error.is_some_and(|error| {
+        error.kind() == ErrorKind::AuthenticationFailed || matches!(error.code(), Some("NOAUTH" | "WRONGPASS"))
+    })
+}
+
+/// Returns true if the script may succeed without the queue. The user may lack a permission for the queue only. In a
+/// cluster, the keys of a moving slot are on two nodes.
+pub(crate) fn is_forbidden(failure: &BackendError) -> bool {
+    failure.kind == BackendErrorKind::Permanent && failure.applied == Applied::No
+}
+
+/// Adds the server's address to the text, unless it is there.
+pub(crate) fn add_address(reason: String, address: &str) -> String {
+    if reason.contains(address) {
+        reason
+    } else {
+        format!("the server at {address}: {reason}")
+    }
+}
+
+/// The failure of an operation that timed out. `doing`: the step that took too long, for the text.
+pub(crate) fn no_reply(doing: &str, applied: Applied) -> BackendError {
+    BackendError {
+        kind: BackendErrorKind::Transient,
+        applied,
+        reason: format!("timed out while {doing} the Redis server; it hangs, is overloaded, or the network is down"),
+        source: None,
+    }
+}
+
+fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static str) {
+    use Applied::{No, Unknown};
+    use BackendErrorKind::{Permanent, Transient, WrongType};
+
+    if error.is_connection_refusal() {
+        return (
+            Transient,
+            No,
+            "nothing listens at the Redis server's address; is it running?",
+        );
+    }
+    if detail_contains(error, "unknown command") {
+        return (Permanent, No, unknown_command(error));
+    }
+    let Some(code) = code(error) else {
+        return match error.kind() {
+            ErrorKind::AuthenticationFailed => (Permanent, No, "the Redis server refused the user or the password"),
+            ErrorKind::InvalidClientConfig => (Permanent, No, "the connection's settings cannot work"),
+            // The error is the same whether the command was sent or not (`closed_connection_error`).
+            _ => (Transient, Unknown, "the connection to the Redis server broke"),
+        };
+    };
+    // An error reply means that nothing was applied: our scripts undo their writes before they return one.
+    match code {
+        "READONLY" => (
+            Transient,
+            No,
+            "the Redis server is a read-only replica; connect to the master",
+        ),
+        "LOADING" => (Transient, No, "the Redis server is still loading its data"),
+        "MASTERDOWN" => (Transient, No, "the Redis server is a replica that has lost its master"),
+        "NOPERM" => (Permanent, No, PERMISSIONS),
+        "MOVED" | "ASK" | "CROSSSLOT" => (
+            Permanent,
+            No,
+            "this is a node of a Redis Cluster, which is reached by redis+cluster://host:port,host:port",
+        ),
+        "CLUSTERDOWN" => (
+            Transient,
+            No,
+            "the Redis Cluster is down: the slot has no master at present",
+        ),
+        "TRYAGAIN" => (Transient, No, "the slot is moving to another node of the Redis Cluster"),
+        "WRONGTYPE" => (WrongType, No, "the key holds a value of another type"),
+        "OOM" => (Transient, No, "the Redis server is out of memory (maxmemory)"),
+        "NOAUTH" => (
+            Permanent,
+            No,
+            "the Redis server requires a password; put it into the URL",
+        ),
+        "WRONGPASS" => (Permanent, No, "the Redis server refused the user or the password"),
+        "NOREPLICAS" => (
+            Transient,
+            No,
+            "the Redis server refuses writes, because it has too few replicas",
+        ),
+        "MISCONF" => (
+            Transient,
+            No,
+            "the Redis server cannot write to its disk and refuses writes",
+        ),
+        "BUSY" => (Transient, No, "the Redis server is busy with a script"),
+        _ => (
+            Transient,
+            applied_of_unknown(error),
+            "the Redis server, or a proxy before it, refused the command",
+        ),
+    }
+}
+
+/// The code of an error reply. `None`: the error is no reply.
+///
+/// An error inside a script has another format: Redis 6.2 puts the line number before the code (`@user_script: 1:
+/// -READONLY You …`). A missing permission has no code, and its text depends on the server.
+pub(crate) fn code(error: &RedisError) -> Option<&str> {
+    let code = error.code()?;
+    if detail_contains(error, "user executing the script can't") || detail_contains(error, "ACL failure in script") {
+        return Some("NOPERM");
+    }
+    let (ERR | SCRIPT_ERROR) = code else { return Some(code) };
+    let behind = error.detail().and_then(|detail| detail.split_once(": -"));
+    let word = behind.and_then(|(_, text)| text.split(' ').next());
+    Some(word.unwrap_or(code))
+}
+
+const ERR: &str = "ERR";
+const SCRIPT_ERROR: &str = "@user_script:";
+
+/// Guesses why the server does not know a command.
+fn unknown_command(error: &RedisError) -> &'static str {
+    if detail_contains(error, "SENTINEL") {
+        "this is a Redis server, not a sentinel; sentinels usually listen on port 26379"
+    } else if detail_contains(error, "EVAL") {
+        "the server has no scripts; if it is a sentinel, connect by redis+sentinel://host:port,host:port/service"
+    } else {
+        "the Redis server is too old, or a command that this library needs is renamed or disabled"
+    }
+}
+
+/// For an error with an unknown code. If the error comes from inside a script, nothing was applied. A proxy may report
+/// an error after the server has applied the command.
+fn applied_of_unknown(error: &RedisError) -> Applied {
+    if error.code() == Some(SCRIPT_ERROR) || detail_contains(error, "script") {
+        Applied::No
+    } else {
+        Applied::Unknown
+    }
+}
+
+fn detail_contains(error: &RedisError, what: &str) -> bool {
+    error.detail().is_some_and(|detail| detail.contains(what))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn server(code: &str) -> RedisError {
+        redis::make_extension_error(code.to_owned(), None)
+    }
+
+    #[test]
+    fn an_error_reply_means_that_nothing_was_applied() {
+        for code in ["OOM", "NOREPLICAS", "MISCONF", "BUSY", "NOAUTH", "WRONGTYPE"] {
+            assert_eq!(classify(server(code)).applied, Applied::No, "{code}");
+        }
+    }
+
+    #[test]
+    fn errors_inside_a_script_are_recognized_from_every_server() {
+        let refused = |code: &str, text: &str| redis::make_extension_error(code.to_owned(), Some(text.to_owned()));
+        for (code, text, means) in [
+            // Redis 6.2.5, 7.0.15, Valkey 8.1.8.
+            (
+                "@user_script:",
+                "1: -READONLY You can't write against a read only replica.",
+                "READONLY",
+            ),
+            (
+                "@user_script:",
+                "1: -OOM command not allowed when used memory > 'maxmemory'.",
+                "OOM",
+            ),
+            (
+                "@user_script:",
+                "1: The user executing the script can't run this command or subcommand",
+                "NOPERM",
+            ),
+            (
+                "ERR",
+                "The user executing the script can't run this command or subcommand script: 62",
+                "NOPERM",
+            ),
+            (
+                "ERR",
+                "ACL failure in script: User locker has no permissions to run the 'get' command",
+                "NOPERM",
+            ),
+        ] {
+            let error = refused(code, text);
+            assert_eq!(super::code(&error), Some(means), "{text}");
+            assert_eq!(classify(error).applied, Applied::No, "{text}");
+        }
+    }
+
+    #[test]
+    fn after_an_error_of_a_proxy_the_result_is_unknown() {
+        assert_eq!(classify(server("UPSTREAM")).applied, Applied::Unknown);
+    }
+
+    #[test]
+    fn after_a_broken_connection_the_result_is_unknown() {
+        let broken = RedisError::from(std::io::Error::from(std::io::ErrorKind::BrokenPipe));
+        assert_eq!(classify(broken).applied, Applied::Unknown);
+        let refused = RedisError::from(std::io::Error::from(std::io::ErrorKind::ConnectionRefused));
+        assert_eq!(classify(refused).applied, Applied::No);
+    }
+}

@@ -1,0 +1,67 @@
+//! The hash slot of a key in Redis Cluster, and a hash tag for each slot.
+
+pub(crate) const SLOTS: u16 = 16_384;
+
+/// The slot of a key: the CRC16 of its hash tag, or of the whole key if it has none (Redis cluster specification).
+pub(crate) fn slot(key: &str) -> u16 {
+    let key = key.as_bytes();
+    crc16(tag(key).unwrap_or(key)) % SLOTS
+}
+
+/// The CRC16 of the specification (XMODEM). Divides by x¹⁶ + x¹² + x⁵ + 1, eight bits at a time.
+fn crc16(bytes: &[u8]) -> u16 {
+    bytes.iter().fold(0_u16, |crc, &byte| {
+        let mut crc = crc.swap_bytes() ^ u16::from(byte);
+        crc ^= (crc & 0xFF) >> 4;
+        crc ^= crc << 12;
+        crc ^ ((crc & 0xFF) << 5)
+    })
+}
+
+/// The hash tag: the text between the first `{` and the next `}`, unless it is empty.
+fn tag(key: &[u8]) -> Option<&[u8]> {
+    let open = key.iter().position(|&byte| byte == b'{')?;
+    let rest = &key[open + 1..];
+    let close = rest.iter().position(|&byte| byte == b'}')?;
+    (close > 0).then(|| &rest[..close])
+}
+
+/// Returns a hash tag for `slot`: six octal digits.
+///
+/// A CRC is linear: for texts of the same length, the XOR of their CRCs is the CRC of their XOR. So each bit of the
+/// slot number has a pattern of digits that flips only this bit.
+pub(crate) fn tag_of(slot: u16) -> String {
+    /// The slot of `000000`.
+    const OF_ZEROS: u16 = 14_824;
+    const DIGITS: [u32; 14] = [
+        0o240_607, 0o061_230, 0o041_324, 0o042_553, 0o200_233, 0o201_162, 0o221_743, 0o041_320, 0o001_104, 0o041_657,
+        0o240_717, 0o061_010, 0o041_764, 0o240_571,
+    ];
+    let changed = slot ^ OF_ZEROS;
+    let bits = DIGITS.iter().enumerate().filter(|(bit, _)| changed >> bit & 1 == 1);
+    let digits = bits.fold(0, |digits, (_, bit)| digits ^ bit);
+    format!("{digits:06o}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slots_are_those_of_the_specification() {
+        // Appendix A of the specification: the reference value of the CRC.
+        assert_eq!(crc16(b"123456789"), 0x31C3);
+        assert_eq!(slot("foo"), 12_182);
+        assert_eq!(slot("a{foo}b{bar}"), slot("foo"));
+        assert_eq!(slot("foo{}{bar}"), slot("foo{}{bar}"));
+        assert_ne!(slot("foo{}{bar}"), slot("bar"));
+        assert_eq!(slot("foo{{bar}}zap"), slot("{bar"));
+    }
+
+    #[test]
+    fn every_slot_has_a_tag() {
+        for number in 0..SLOTS {
+            assert_eq!(slot(&tag_of(number)), number);
+        }
+    }
+}

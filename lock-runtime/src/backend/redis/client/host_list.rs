@@ -1,0 +1,85 @@
+//! URLs with several hosts, for Sentinel, Cluster and Redlock.
+
+use url::Url;
+
+use crate::backend::invalid;
+use crate::backend::net::url::parse;
+use crate::error::LockError;
+
+/// A URL with several `host:port`. The standard for URLs does not allow that, so it is split here.
+pub(crate) struct HostList<'a> {
+    /// The scheme of the URL for one host.
+    scheme: &'static str,
+    /// `user:password@`, or empty.
+    credentials: &'a str,
+    hosts: Vec<&'a str>,
+    pub(crate) path: &'a str,
+    /// The query and the fragment, with their `?` and `#`, or empty.
+    rest: &'a str,
+}
+
+impl<'a> HostList<'a> {
+    pub(crate) fn split(url: &'a str) -> Result<Self, LockError> {
+        let (scheme, rest) = url.split_once("://").unwrap_or_default();
+        let scheme = if scheme.to_ascii_lowercase().starts_with("rediss") {
+            "rediss"
+        } else {
+            "redis"
+        };
+        let (authority, rest) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+        let (path, rest) = rest.split_at(rest.find(['?', '#']).unwrap_or(rest.len()));
+        let (credentials, hosts) = authority.split_at(authority.rfind('@').map_or(0, |at| at + 1));
+        if credentials.trim_end_matches('@').contains('@') {
+            return Err(invalid(
+                "user and password",
+                "they stand once, before the first host, for all of them; in a password write `%40` for `@`",
+            ));
+        }
+        let hosts: Vec<&str> = hosts.split(',').map(str::trim).collect();
+        if let Some(index) = hosts.iter().position(|host| host.is_empty()) {
+            return Err(invalid(
+                "host",
+                format!("number {} is empty; write `host:port,host:port,host:port`", index + 1),
+            ));
+        }
+        Ok(Self {
+            scheme,
+            credentials,
+            hosts,
+            path,
+            rest,
+        })
+    }
+
+    /// Splits the service name from the path.
+    pub(crate) fn service(self) -> Result<(Self, String), LockError> {
+        let path = self.path.trim_start_matches('/');
+        let (service, path) = path.split_at(path.find('/').unwrap_or(path.len()));
+        if service.is_empty() {
+            return Err(invalid(
+                "service",
+                "the name of the master is missing; write for example `redis+sentinel://host:26379,host:26379/mymaster`",
+            ));
+        }
+        let service = percent_encoding::percent_decode_str(service)
+            .decode_utf8()
+            .map_err(|_| invalid("service", "it is no text"))?
+            .into_owned();
+        Ok((Self { path, ..self }, service))
+    }
+
+    /// One URL for each host.
+    pub(crate) fn urls(&self) -> Result<Vec<Url>, LockError> {
+        let Self {
+            scheme,
+            credentials,
+            path,
+            rest,
+            ..
+        } = self;
+        self.hosts
+            .iter()
+            .map(|host| parse(&format!("{scheme}://{credentials}{host}{path}{rest}")))
+            .collect()
+    }
+}

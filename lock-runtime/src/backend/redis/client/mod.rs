@@ -1,0 +1,20 @@
+//! A Redis client: connections, pipelines, Sentinel, Cluster and replicas. It knows nothing of locks.
+//!
+//! The `redis` crate (1.8.1) provides only the protocol. Its own clients have one retry budget for redirects and lost replies, do not
+//! reconnect after a timeout, and do not follow a failover.
+
+pub(crate) mod batch;
+pub(crate) mod cluster;
+pub(crate) mod connection;
+pub(crate) mod connections;
+pub(crate) mod endpoint;
+pub(crate) mod error;
+pub(crate) mod hash_slot;
+pub(crate) mod host_list;
+pub(crate) mod replication;
+pub(crate) mod reply;
+pub(crate) mod script;
+pub(crate) mod sentinel;
+pub(crate) mod server_version;
+pub(crate) mod topology;
+pub(crate) mod url;

@@ -1,0 +1,129 @@
+//! Calls of Lua scripts. A call sends a script's hash, and its source if the server does not know it.
+
+use std::sync::OnceLock;
+
+use redis::{Cmd, Script, ToRedisArgs, cmd};
+
+use crate::backend::backlog::Sheddable;
+
+pub(crate) static COMMAND: LuaScript = LuaScript::new(include_str!("command.lua"));
+pub(crate) static DELETE_IF_EQUAL: LuaScript = LuaScript::new(include_str!("delete_if_equal.lua"));
+
+/// The source of a script, and its hash, which is computed at the first call.
+pub(crate) struct LuaScript {
+    text: &'static str,
+    script: OnceLock<Script>,
+}
+
+/// A call of a script, with its keys and arguments.
+pub(crate) struct ScriptCall {
+    script: &'static LuaScript,
+    by_hash: Cmd,
+    sheddable: Option<Sheddable>,
+    merge: Option<Merge>,
+}
+
+/// The scripts that can serve several claims of a batch in one call.
+#[derive(Clone, Copy)]
+pub(crate) enum Merge {
+    /// [`ACQUIRE_TOGETHER`], for a claim that does not wait.
+    Acquires,
+    /// [`RELEASE_HOLDER`].
+    Releases,
+}
+
+impl LuaScript {
+    pub(crate) const fn new(text: &'static str) -> Self {
+        Self {
+            text,
+            script: OnceLock::new(),
+        }
+    }
+
+    /// Starts a call with `count` keys. The keys follow as the first arguments.
+    pub(crate) fn keys(&'static self, count: usize) -> ScriptCall {
+        // Room for common lengths.
+        let mut by_hash = Cmd::with_capacity(2 * count + 8, 128 * count + 256);
+        by_hash.arg((
+            "EVALSHA",
+            self.script.get_or_init(|| Script::new(self.text)).get_hash(),
+            count,
+        ));
+        ScriptCall {
+            script: self,
+            by_hash,
+            sheddable: None,
+            merge: None,
+        }
+    }
+}
+
+impl ScriptCall {
+    pub(crate) fn arg(mut self, arg: impl ToRedisArgs) -> Self {
+        self.by_hash.arg(arg);
+        self
+    }
+
+    pub(crate) fn args(mut self, args: impl Iterator<Item: ToRedisArgs>) -> Self {
+        for arg in args {
+            self.by_hash.arg(arg);
+        }
+        self
+    }
+
+    /// Marks an acquire that may wait in the backlog of its connection.
+    pub(crate) fn with_sheddable(self, sheddable: Sheddable) -> Self {
+        Self {
+            sheddable: Some(sheddable),
+            ..self
+        }
+    }
+
+    pub(crate) fn sheddable(&self) -> Option<Sheddable> {
+        self.sheddable
+    }
+
+    /// Lets a call for one claim be merged with others of its batch. All keys of those must be on one server.
+    pub(crate) fn with_merge(self, merge: Option<Merge>) -> Self {
+        Self { merge, ..self }
+    }
+
+    pub(crate) fn merge(&self) -> Option<Merge> {
+        self.merge
+    }
+
+    pub(crate) fn by_hash(&self) -> &Cmd {
+        &self.by_hash
+    }
+
+    /// Sends the source at once, which saves a round trip if the server does not know the script.
+    pub(crate) fn always_with_source(self) -> Self {
+        Self {
+            by_hash: self.with_source(),
+            ..self
+        }
+    }
+
+    pub(crate) fn into_command(self) -> Cmd {
+        self.by_hash
+    }
+
+    /// The same call with the script's source. The server stores the script. Not SCRIPT LOAD, which a cluster client
+    /// sends to all nodes: one that hangs would fail the call.
+    pub(crate) fn with_source(&self) -> Cmd {
+        let mut full = cmd("EVAL");
+        full.arg(self.script.text);
+        for word in words(&self.by_hash).skip(2) {
+            full.arg(word);
+        }
+        full
+    }
+}
+
+/// The name and the arguments of a command.
+pub(crate) fn words(command: &Cmd) -> impl Iterator<Item = &[u8]> {
+    command.args_iter().filter_map(|word| match word {
+        redis::Arg::Simple(word) => Some(word),
+        _ => None,
+    })
+}

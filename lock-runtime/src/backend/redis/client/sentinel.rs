@@ -1,0 +1,265 @@
+//! Finds the master that sentinels name, for each new connection, and checks that it is one.
+//!
+//! The sentinel client of the `redis` crate is not used: it stays with the old master after a failover (redis#1438),
+//! and writes to it when it comes back (measured: 40 writes in 10 s).
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use ::url::Url;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use redis::aio::MultiplexedConnection;
+use redis::{Value, cmd};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::endpoint::{Endpoint, NamedBy, ServerLocator};
+use super::error::{classify, is_login_refused, no_reply};
+use super::reply::text;
+use super::url::{self, Sentinel};
+use crate::backend::settings::BackendSettings;
+use crate::backend::{Applied, BackendError, BackendErrorKind, BoxFuture, REPLY_TIMEOUT};
+use crate::background::runtime::boxed;
+use crate::error::LockError;
+use crate::mutex::Mutex;
+
+/// How long the other sentinels have to name the master after the first one.
+const LATE_VOTE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the first sentinel has. `connect` must have time left to report that none replied.
+const FIRST_VOTE_TIMEOUT: Duration = Duration::from_millis(3_500);
+/// The delay before the next subscription to a sentinel after one broke.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+struct Sentinels {
+    service: String,
+    sentinels: Vec<Sentinel>,
+    /// The settings and credentials for the master. Its address is replaced.
+    master: Endpoint,
+    /// Incremented by each failover.
+    failover_epoch: Arc<watch::Sender<u64>>,
+    /// Incremented, too: the new master may lack the last writes.
+    data_loss_epoch: Arc<watch::Sender<u64>>,
+    /// The master of the last connection. A std mutex, held for a comparison.
+    current: Mutex<Option<(String, u16)>>,
+    is_watching: AtomicBool,
+}
+
+impl SentinelLocator {
+    /// # Errors
+    ///
+    /// [`LockError::InvalidUrl`] with the part that is wrong.
+    pub(crate) fn new(
+        urls: &[Url],
+        service: &str,
+        settings: &BackendSettings,
+        data_loss_epoch: Arc<watch::Sender<u64>>,
+    ) -> Result<Self, LockError> {
+        let (mut sentinels, mut master) = (Vec::new(), None);
+        for url in urls {
+            let (sentinel, its_master) = url::sentinel(url, settings)?;
+            sentinels.push(sentinel);
+            master = Some(its_master);
+        }
+        Ok(Self(Arc::new(Sentinels {
+            service: service.to_owned(),
+            sentinels,
+            master: master.ok_or_else(|| crate::backend::invalid("host", "there is no sentinel"))?,
+            failover_epoch: Arc::new(watch::Sender::new(0)),
+            data_loss_epoch,
+            current: Mutex::default(),
+            is_watching: AtomicBool::new(false),
+        })))
+    }
+}
+
+impl Sentinels {
+    /// Returns the master that most sentinels name, so that a stale sentinel or one that hangs does not decide alone.
+    async fn master(&self) -> Result<(String, u16), BackendError> {
+        let mut deadline = Instant::now() + FIRST_VOTE_TIMEOUT;
+        let mut replies: FuturesUnordered<_> = self
+            .sentinels
+            .iter()
+            .map(|sentinel| query_master(sentinel, &self.service))
+            .collect();
+        let mut votes: HashMap<Option<(String, u16)>, usize> = HashMap::new();
+        let mut last = None;
+        while let Ok(Some(reply)) = timeout_at(deadline, replies.next()).await {
+            match reply {
+                Err(failure) => last = Some(failure),
+                Ok(reply) => {
+                    deadline = deadline.min(Instant::now() + LATE_VOTE_TIMEOUT);
+                    let count = votes.entry(reply).or_default();
+                    *count += 1;
+                    if *count > self.sentinels.len() / 2 {
+                        break;
+                    }
+                }
+            }
+        }
+        let known = votes.iter().filter(|(reply, _)| reply.is_some());
+        match known.max_by_key(|(_, count)| **count) {
+            Some((Some(address), _)) => Ok(address.clone()),
+            _ if votes.is_empty() => {
+                let last = last.unwrap_or_else(|| no_reply("connecting to", Applied::NotSent));
+                let hint = if is_login_refused(&last) {
+                    "; sentinels have a user and a password of their own, `?sentinel_user=…&sentinel_password=…` in the URL"
+                } else {
+                    self.master.scheme_hint(&last)
+                };
+                let addresses = self.addresses();
+                let reason = format!("none of the sentinels {addresses} replied: {}{hint}", last.reason);
+                Err(BackendError {
+                    source: last.source,
+                    ..BackendError::transient(reason)
+                })
+            }
+            _ => Err(BackendError::permanent(format!(
+                "the sentinels {} know no master `{}`",
+                self.addresses(),
+                self.service
+            ))),
+        }
+    }
+
+    fn addresses(&self) -> String {
+        let addresses: Vec<String> = self
+            .sentinels
+            .iter()
+            .map(|sentinel| sentinel.with_own_login.address())
+            .collect();
+        addresses.join(", ")
+    }
+
+    /// Subscribes to every sentinel, at the first call.
+    fn watch_failovers(self: &Arc<Self>) {
+        if !self.is_watching.swap(true, Ordering::Relaxed) {
+            for sentinel in &self.sentinels {
+                tokio::spawn(boxed(watch_sentinel(sentinel.clone(), Arc::downgrade(self))));
+            }
+        }
+    }
+
+    /// Records a failover if the sentinels name another master now.
+    async fn check_master(&self) {
+        match self.master().await {
+            Ok(master) if self.current.lock().as_ref() != Some(&master) => self.record_failover(),
+            Ok(_) => {}
+            Err(failure) => tracing::debug!(reason = failure.reason, "the sentinels did not name the master"),
+        }
+    }
+
+    fn record_failover(&self) {
+        // In this order: the renewals after a data loss must go to the new master.
+        self.failover_epoch.send_modify(|count| *count += 1);
+        self.data_loss_epoch.send_modify(|count| *count += 1);
+    }
+}
+
+pub(crate) struct SentinelLocator(Arc<Sentinels>);
+
+impl Sentinel {
+    fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
+        std::iter::once(&self.with_own_login).chain(&self.with_master_login)
+    }
+}
+
+impl ServerLocator for SentinelLocator {
+    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>> {
+        Box::pin(async {
+            self.0.watch_failovers();
+            let (host, port) = self.0.master().await?;
+            let endpoint = self.0.master.with_address(&host, port, NamedBy::Sentinels);
+            let before = self.0.current.lock().replace((host.clone(), port));
+            if before.is_some_and(|before| before != (host, port)) {
+                // Other connections still lead to the old master.
+                self.0.record_failover();
+            }
+            Ok(endpoint)
+        })
+    }
+
+    fn check_server<'a>(
+        &'a self,
+        endpoint: &'a Endpoint,
+        connection: &'a mut MultiplexedConnection,
+    ) -> BoxFuture<'a, Result<(), BackendError>> {
+        Box::pin(async move {
+            let reply = connection.send_packed_command(&cmd("ROLE")).await;
+            let role = match reply.map(|reply| reply.extract_error()) {
+                Ok(Ok(Value::Array(parts))) => parts.first().and_then(text),
+                Ok(Ok(other)) => return Err(crate::backend::redis::client::reply::unexpected(&other)),
+                Ok(Err(error)) => return Err(classify(error)),
+                Err(error) => return Err(classify(error)),
+            };
+            match role.as_deref() {
+                Some("master") => Ok(()),
+                _ => Err(BackendError::transient(format!(
+                    "the sentinels name {} as the master, but it is a replica; a failover is in progress",
+                    endpoint.address()
+                ))),
+            }
+        })
+    }
+
+    fn failover_epoch(&self) -> Option<watch::Receiver<u64>> {
+        Some(self.0.failover_epoch.subscribe())
+    }
+}
+
+/// Asks one sentinel for the address of the master. `None`: it does not know the service.
+async fn query_master(sentinel: &Sentinel, service: &str) -> Result<Option<(String, u16)>, BackendError> {
+    let mut last = BackendError::transient("");
+    for endpoint in sentinel.endpoints() {
+        match query_endpoint(endpoint, service).await {
+            // The sentinel wants a login. The next endpoint has that of the master.
+            Err(failure) if failure.kind == BackendErrorKind::Permanent => last = failure,
+            reply => return reply,
+        }
+    }
+    Err(last)
+}
+
+async fn query_endpoint(sentinel: &Endpoint, service: &str) -> Result<Option<(String, u16)>, BackendError> {
+    let mut connection = sentinel.open().await?.connection;
+    let request = cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(service).to_owned();
+    let reply = connection.send_packed_command(&request).await.map_err(classify)?;
+    match reply.extract_error().map_err(classify)? {
+        Value::Nil => Ok(None),
+        Value::Array(parts) => {
+            let mut parts = parts.iter().filter_map(text);
+            match (parts.next(), parts.next().and_then(|port| port.parse().ok())) {
+                (Some(host), Some(port)) => Ok(Some((host, port))),
+                _ => Ok(None),
+            }
+        }
+        other => Err(crate::backend::redis::client::reply::unexpected(&other)),
+    }
+}
+
+/// Follows the failover messages of one sentinel, until the backend is dropped.
+async fn watch_sentinel(sentinel: Sentinel, sentinels: Weak<Sentinels>) {
+    while sentinels.strong_count() > 0 {
+        for endpoint in sentinel.endpoints() {
+            if let Ok(Ok(mut connection)) = timeout(REPLY_TIMEOUT, endpoint.subscribe()).await
+                && let Ok(Ok(())) = timeout(REPLY_TIMEOUT, connection.subscribe("+switch-master")).await
+            {
+                let mut messages = connection.on_message();
+                loop {
+                    // Also before the first message: there may have been a failover before the subscription. A failover
+                    // of another service does no harm.
+                    match sentinels.upgrade() {
+                        Some(sentinels) => sentinels.check_master().await,
+                        None => return,
+                    }
+                    if messages.next().await.is_none() {
+                        break;
+                    }
+                }
+            }
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}

@@ -1,0 +1,88 @@
+//! The commands of newer servers that replace scripts, known from the server's reply to HELLO.
+
+use redis::aio::MultiplexedConnection;
+use redis::{Cmd, Value, cmd};
+
+use super::reply::text;
+
+/// A server with `SET … NX GET` (Redis 7.0). `None` for older ones, and for proxies that do not know HELLO.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct PlainCommands {
+    /// `None`: a script deletes a key with a certain value.
+    conditional_delete: Option<ConditionalDelete>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ConditionalDelete {
+    /// `DELIFEQ key value`, from Valkey 9.0 on.
+    DelIfEq,
+    /// `DELEX key IFEQ value`, from Redis 8.4 on.
+    DelEx,
+}
+
+impl PlainCommands {
+    /// Asks the server of a new connection. Every user may do that, whatever permissions it has.
+    pub(crate) async fn of(connection: &mut MultiplexedConnection) -> Option<Self> {
+        let reply = connection.send_packed_command(&cmd("HELLO")).await.ok()?;
+        let fields: Vec<Value> = match reply {
+            Value::Array(fields) => fields,
+            Value::Map(fields) => fields.into_iter().flat_map(|(name, value)| [name, value]).collect(),
+            _ => return None,
+        };
+        let field = |name: &str| {
+            let mut pairs = fields.chunks_exact(2);
+            pairs.find_map(|pair| (text(&pair[0])? == name).then(|| text(&pair[1]))?)
+        };
+        Self::of_version(&field("server")?, &field("version")?)
+    }
+
+    fn of_version(server: &str, version: &str) -> Option<Self> {
+        let mut parts = version.split('.').map(|part| part.parse::<u32>().unwrap_or_default());
+        let version = (parts.next()?, parts.next().unwrap_or_default());
+        let conditional_delete = match server {
+            "valkey" if version >= (9, 0) => Some(ConditionalDelete::DelIfEq),
+            "redis" if version >= (8, 4) => Some(ConditionalDelete::DelEx),
+            // Other servers that are compatible may have other commands.
+            "valkey" | "redis" => None,
+            _ => return None,
+        };
+        (version >= (7, 0)).then_some(Self { conditional_delete })
+    }
+
+    /// The command that deletes `key` if it has this value. `None`: the server has none.
+    pub(crate) fn delete_if_equal(self, key: &str, value: &str) -> Option<Cmd> {
+        let mut delete = Cmd::with_capacity(4, 256);
+        match self.conditional_delete? {
+            ConditionalDelete::DelIfEq => delete.arg(("DELIFEQ", key, value)),
+            ConditionalDelete::DelEx => delete.arg(("DELEX", key, "IFEQ", value)),
+        };
+        Some(delete)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_commands_follow_from_the_server_and_its_version() {
+        let with = |conditional_delete| Some(PlainCommands { conditional_delete });
+        for (server, version, expected) in [
+            ("redis", "6.2.5", None),
+            ("redis", "7.0.15", with(None)),
+            ("redis", "8.2.9", with(None)),
+            ("redis", "8.4.0", with(Some(ConditionalDelete::DelEx))),
+            ("redis", "10.0.0", with(Some(ConditionalDelete::DelEx))),
+            ("valkey", "8.1.3", with(None)),
+            ("valkey", "9.1.2", with(Some(ConditionalDelete::DelIfEq))),
+            ("another", "9.1.2", None),
+            ("redis", "", None),
+        ] {
+            assert_eq!(
+                PlainCommands::of_version(server, version),
+                expected,
+                "{server} {version}"
+            );
+        }
+    }
+}

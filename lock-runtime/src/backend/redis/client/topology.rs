@@ -1,0 +1,120 @@
+//! Sends each operation to the right server: the only one, or a node of a cluster.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use redis::{Cmd, Value};
+
+use super::cluster::Cluster;
+use super::connection::{CommandError, Connection};
+use super::hash_slot::slot;
+use super::replication::{ReplicaConfirmation, ReplicatedServer};
+use super::script::{COMMAND, ScriptCall, words};
+use crate::backend::BackendError;
+use crate::background::runtime::Deadline;
+
+pub(crate) enum Topology {
+    Single {
+        node: ReplicatedServer,
+        /// True if the server refuses a script with keys of several slots: then several servers are behind one address.
+        is_sharded: Arc<AtomicBool>,
+    },
+    Cluster(Cluster),
+}
+
+impl Topology {
+    pub(crate) fn single(node: ReplicatedServer, is_sharded: Arc<AtomicBool>) -> Self {
+        Self::Single { node, is_sharded }
+    }
+
+    /// Returns true if all keys of a script must be in one slot.
+    pub(crate) fn is_sharded(&self) -> bool {
+        match self {
+            Self::Single { is_sharded, .. } => is_sharded.load(Ordering::Relaxed),
+            Self::Cluster(_) => true,
+        }
+    }
+
+    pub(crate) fn is_cluster(&self) -> bool {
+        matches!(self, Self::Cluster(_))
+    }
+
+    /// A connection to the server that has `key`. In a cluster, the slot may move at any time.
+    pub(crate) async fn connection(&self, key: &str, deadline: &Deadline) -> Result<Connection, BackendError> {
+        Ok(match self {
+            Self::Single { node, .. } => node.connection(deadline).await?,
+            Self::Cluster(cluster) => Box::pin(cluster.connection(slot(key), deadline)).await?,
+        })
+    }
+
+    /// Closes the connections on the callers' runtimes.
+    pub(crate) fn close(&self) {
+        if let Self::Single { node, .. } = self {
+            node.connections.close();
+        }
+    }
+
+    /// Runs a script on the server that has `key`. All keys of the script must be in its slot.
+    pub(crate) async fn run(
+        &self,
+        key: &str,
+        call: &ScriptCall,
+        confirmation: Option<&ReplicaConfirmation>,
+        deadline: &Deadline,
+    ) -> Result<Value, BackendError> {
+        Ok(self.send(key, call, confirmation, deadline).await?)
+    }
+
+    /// Runs a command whose first argument is its only key, in the slot of `key`. It follows the redirects of a cluster.
+    pub(crate) async fn run_command(
+        &self,
+        key: &str,
+        command: &Cmd,
+        deadline: &Deadline,
+    ) -> Result<Value, BackendError> {
+        if !self.is_cluster() {
+            return Ok(self
+                .connection(key, deadline)
+                .await?
+                .run_command(command, deadline)
+                .await?);
+        }
+        let mut words = words(command);
+        let (name, own_key) = (words.next(), words.next());
+        let script = COMMAND.keys(1).arg((own_key, name)).args(words);
+        Box::pin(self.run(key, &script, None, deadline)).await
+    }
+
+    async fn send(
+        &self,
+        key: &str,
+        call: &ScriptCall,
+        confirmation: Option<&ReplicaConfirmation>,
+        deadline: &Deadline,
+    ) -> Result<Value, CommandError> {
+        match self {
+            Self::Single { node, .. } => node.run_script(call, false, confirmation, deadline).await,
+            Self::Cluster(cluster) => Box::pin(cluster.run_script(slot(key), call, confirmation, deadline)).await,
+        }
+    }
+
+    /// Like [`run`](Self::run). `None`: the script's keys are on several nodes, and nothing was done.
+    pub(crate) async fn run_unsplit(
+        &self,
+        key: &str,
+        call: &ScriptCall,
+        confirmation: Option<&ReplicaConfirmation>,
+        deadline: &Deadline,
+    ) -> Result<Option<Value>, BackendError> {
+        unsplit(self.send(key, call, confirmation, deadline).await)
+    }
+}
+
+/// `None`: the keys of the script are on several nodes, and nothing was done.
+pub(crate) fn unsplit(reply: Result<Value, CommandError>) -> Result<Option<Value>, BackendError> {
+    match reply {
+        Ok(reply) => Ok(Some(reply)),
+        Err(CommandError::SeveralSlots(_)) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,0 +1,324 @@
+//! Creates an endpoint from a URL, and finds the part of the URL that caused a failure to connect.
+
+use std::borrow::Cow;
+
+use percent_encoding::percent_decode_str;
+use redis::{ProtocolVersion, RedisConnectionInfo};
+use url::{Host, Url};
+
+use super::endpoint::{Address, Endpoint};
+use super::error::{add_address, is_login_refused};
+use crate::backend::settings::BackendSettings;
+use crate::backend::{Applied, BackendError, BackendErrorKind, invalid};
+use crate::error::LockError;
+
+/// The default of Redis.
+const DEFAULT_PORT: u16 = 6379;
+
+/// Checks each part of the URL, and creates the endpoint.
+///
+/// # Errors
+///
+/// [`LockError::InvalidUrl`] with the part that is wrong, [`LockError::InvalidOption`] for certificates and credentials.
+pub(crate) fn endpoint(url: &Url, settings: &BackendSettings) -> Result<Endpoint, LockError> {
+    let (address, login) = if url.scheme() == "unix" {
+        unix(url)?
+    } else {
+        (tcp_address(url)?, tcp_login(url)?)
+    };
+    if url.fragment().is_some() {
+        return Err(invalid(
+            "fragment",
+            "`#…` is not supported; to accept any certificate, see `Tls::danger_accept_any_certificate`",
+        ));
+    }
+    if settings.credentials.is_some() && (login.username().is_some() || login.password().is_some()) {
+        return Err(LockError::InvalidOption {
+            key: None,
+            option: "credentials",
+            reason: "the URL has a user or a password as well; leave them out there".to_owned(),
+        });
+    }
+    let tls = if url.scheme() == "rediss" {
+        Some(settings.tls_client()?)
+    } else if settings.tls.is_some() {
+        // A user who passes certificates expects an encrypted connection.
+        return Err(invalid(
+            "scheme",
+            "certificates were given (`tls`), but this URL does not use TLS; begin it with `rediss`",
+        ));
+    } else {
+        None
+    };
+    let (credentials, network) = (settings.credentials.clone(), settings.network.clone());
+    Ok(Endpoint::new(address, tls, login, credentials, network))
+}
+
+fn tcp_address(url: &Url) -> Result<Address, LockError> {
+    let host = match url.host() {
+        Some(Host::Domain(host)) if !host.is_empty() => host.to_owned(),
+        // Without the brackets of a URL.
+        Some(Host::Ipv6(address)) => address.to_string(),
+        Some(Host::Ipv4(address)) => address.to_string(),
+        _ => {
+            return Err(invalid(
+                "host",
+                "it is missing; write for example `redis://127.0.0.1:6379`",
+            ));
+        }
+    };
+    if host == "0.0.0.0" || host == "::" {
+        return Err(invalid(
+            "host",
+            format!("{host} is an address to listen on, not to connect to; write `127.0.0.1` for this machine"),
+        ));
+    }
+    let port = url.port().unwrap_or(DEFAULT_PORT);
+    Ok(Address::Tcp { host, port })
+}
+
+fn tcp_login(url: &Url) -> Result<RedisConnectionInfo, LockError> {
+    let mut login = without_login().set_db(database(url.path().trim_matches('/'))?);
+    if !url.username().is_empty() {
+        login = login.set_username(decoded("user", url.username())?);
+    }
+    if let Some(password) = url.password() {
+        login = login.set_password(decoded("password", password)?);
+    }
+    for (name, value) in query(url)? {
+        match &*name {
+            "protocol" => login = login.set_protocol(protocol(&value)?),
+            name => return Err(unknown_parameter(url, name, "there is `protocol`")),
+        }
+    }
+    Ok(login)
+}
+
+#[cfg(unix)]
+fn unix(url: &Url) -> Result<(Address, RedisConnectionInfo), LockError> {
+    if url.host_str().is_some_and(|host| !host.is_empty()) {
+        return Err(invalid(
+            "path",
+            "it must be absolute; write three slashes, `unix:///path/of/the.sock`",
+        ));
+    }
+    let path = match url.to_file_path() {
+        Ok(path) if !url.path().trim_matches('/').is_empty() => path,
+        _ => return Err(invalid("path", "it is missing; write `unix:///path/of/the.sock`")),
+    };
+    let mut login = without_login();
+    for (name, value) in query(url)? {
+        login = match &*name {
+            "protocol" => login.set_protocol(protocol(&value)?),
+            "db" => login.set_db(database(&value)?),
+            "user" => login.set_username(value),
+            "pass" => login.set_password(value),
+            name => {
+                return Err(unknown_parameter(
+                    url,
+                    name,
+                    "there are `db`, `user`, `pass` and `protocol`",
+                ));
+            }
+        };
+    }
+    Ok((Address::Unix(path), login))
+}
+
+#[cfg(not(unix))]
+fn unix(_url: &Url) -> Result<(Address, RedisConnectionInfo), LockError> {
+    Err(invalid(
+        "scheme",
+        "there are no Unix sockets on this platform; write `redis://host:port`",
+    ))
+}
+
+fn without_login() -> RedisConnectionInfo {
+    RedisConnectionInfo::default().set_skip_set_lib_name()
+}
+
+/// The endpoints of one sentinel. It may want a login of its own, or that of the master.
+#[derive(Clone)]
+pub(crate) struct Sentinel {
+    /// With its own user and password, or without any.
+    pub(crate) with_own_login: Endpoint,
+    /// With the login of the master. `None`: the sentinel has its own, or the master has no password.
+    pub(crate) with_master_login: Option<Endpoint>,
+}
+
+/// Creates the endpoints for a sentinel and its master, whose address is not known yet.
+///
+/// # Errors
+///
+/// Like [`endpoint`].
+pub(crate) fn sentinel(url: &Url, settings: &BackendSettings) -> Result<(Sentinel, Endpoint), LockError> {
+    let mut master_url = url.clone();
+    master_url.set_query(None);
+    let mut sentinel_login = without_login();
+    for (name, value) in query(url)? {
+        match &*name {
+            "sentinel_user" => sentinel_login = sentinel_login.set_username(value),
+            "sentinel_password" => sentinel_login = sentinel_login.set_password(value),
+            "protocol" => {
+                sentinel_login = sentinel_login.set_protocol(protocol(&value)?);
+                master_url.set_query(Some(&format!("protocol={value}")));
+            }
+            name => {
+                let known_names = "there are `sentinel_user`, `sentinel_password` and `protocol`";
+                return Err(unknown_parameter(url, name, known_names));
+            }
+        }
+    }
+    let master = endpoint(&master_url, settings)?;
+    let as_master = (sentinel_login.password().is_none() && master.has_password()).then(|| master.without_database());
+    let sentinel = Sentinel {
+        with_own_login: master.with_login(sentinel_login),
+        with_master_login: as_master,
+    };
+    Ok((sentinel, master))
+}
+
+/// The names and values of the query. A `+` stays a `+`, because in a password that is more probable than a space
+/// (`%20`).
+fn query(url: &Url) -> Result<Vec<(Cow<'_, str>, String)>, LockError> {
+    let pairs = url
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .filter(|pair| !pair.is_empty());
+    pairs
+        .map(|pair| {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            Ok((percent_decode_str(name).decode_utf8_lossy(), decoded("query", value)?))
+        })
+        .collect()
+}
+
+fn decoded(part: &'static str, text: &str) -> Result<String, LockError> {
+    percent_decode_str(text)
+        .decode_utf8()
+        .map(Cow::into_owned)
+        .map_err(|_| invalid(part, "it is not UTF-8 after `%…` is decoded; write `%25` for `%`"))
+}
+
+/// The error for an unknown name in the query. Does not show the name if it may be a part of a password that contains a
+/// `?`.
+fn unknown_parameter(url: &Url, name: &str, known_names: &str) -> LockError {
+    let reason = if url.query().is_some_and(|query| query.contains('@')) {
+        format!("it has an unknown name ({known_names}); in a user or a password write `%3F` for `?`")
+    } else {
+        format!("`{name}` is unknown; {known_names}")
+    };
+    invalid("query", reason)
+}
+
+fn protocol(name: &str) -> Result<ProtocolVersion, LockError> {
+    match name {
+        "2" | "resp2" => Ok(ProtocolVersion::RESP2),
+        "3" | "resp3" => Ok(ProtocolVersion::RESP3),
+        _ => Err(invalid("query", "`protocol` is `resp2` or `resp3`")),
+    }
+}
+
+fn database(number: &str) -> Result<i64, LockError> {
+    if number.is_empty() {
+        return Ok(0);
+    }
+    number.parse::<u32>().map(i64::from).map_err(|_| {
+        invalid(
+            "database",
+            "it is not a number; write for example `redis://host:6379/0`",
+        )
+    })
+}
+
+/// The error of `connect` for a failed connection.
+pub(crate) fn into_connect_error(failure: BackendError) -> LockError {
+    let unavailable = |source| LockError::Unavailable {
+        key: None,
+        reason: failure.reason,
+        source,
+    };
+    match failure.source.map(|source| source.downcast::<LockError>()) {
+        Some(Ok(error)) => *error,
+        Some(Err(source)) => unavailable(Some(source)),
+        None => unavailable(None),
+    }
+}
+
+/// The failure of an operation that needed the connection.
+fn to_failure(kind: BackendErrorKind, error: LockError) -> BackendError {
+    let (reason, source) = match error {
+        LockError::Unavailable { reason, source, .. } => (reason, source),
+        error => (error.to_string(), Some(error.into())),
+    };
+    BackendError {
+        kind,
+        applied: Applied::No,
+        reason,
+        source,
+    }
+}
+
+/// The failure of an operation for which no server was found.
+pub(crate) fn explain_missing_server(failure: BackendError) -> BackendError {
+    let kind = failure.kind;
+    if kind == BackendErrorKind::Permanent && failure.reason.contains("know no master") {
+        return to_failure(kind, invalid("service", failure.reason));
+    }
+    BackendError {
+        applied: Applied::No,
+        ..failure
+    }
+}
+
+/// The failure of an operation whose connection failed. Names the part of the URL that caused it.
+pub(crate) fn explain_connect_failure(failure: BackendError, endpoint: &Endpoint) -> BackendError {
+    to_failure(failure.kind, name_url_part(failure, endpoint))
+}
+
+fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
+    let address = endpoint.address();
+    let missing = || {
+        invalid(
+            "password",
+            format!("it is missing, and the server at {address} requires one"),
+        )
+    };
+    if is_login_refused(&failure)
+        && let Some((user, has_password)) = endpoint.url_login()
+    {
+        return if has_password {
+            let reason = format!(
+                "the server at {address} refused it, or the user `{user}`; if the server has no password, leave it out"
+            );
+            invalid("password", reason)
+        } else {
+            missing()
+        };
+    }
+    if failure.reason.contains("lead to one server") {
+        return invalid("host and port", failure.reason);
+    }
+    if failure.reason.contains("refused to switch database") {
+        if failure.reason.contains("Authentication required") {
+            return missing();
+        }
+        if failure.reason.contains("permission") {
+            return invalid(
+                "database",
+                "this user may not select one; allow it `+select`, or leave the number out",
+            );
+        }
+        return invalid(
+            "database",
+            format!("the server at {address} has no database with this number"),
+        );
+    }
+    let hint = endpoint.scheme_hint(&failure);
+    LockError::Unavailable {
+        key: None,
+        reason: add_address(failure.reason, &address) + hint,
+        source: failure.source,
+    }
+}

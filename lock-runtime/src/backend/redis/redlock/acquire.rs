@@ -1,0 +1,219 @@
+//! Acquires a lock: collects votes, and chooses the fence.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
+use super::fan_out::FanOut;
+use super::member::{QuorumRequest, Vote};
+use super::no_majority;
+use super::pending_claim::{PendingClaim, VoteRequest};
+use super::quorum::{GrantedVotes, VoteCount, VoteResult};
+use super::servers::QuorumServers;
+use crate::backend::redis::RedisBackend;
+use crate::backend::redis::client::connection::Connection;
+use crate::backend::redis::release::Wake;
+use crate::backend::{Acquired, AfterRelease, Applied, BackendError, BackendErrorKind, Claim, Fences};
+use crate::fence::Fence;
+
+/// The bounds of the time that the other servers have for their votes when a majority has replied. Between them it is a tenth of the
+/// ttl, so that a server that hangs costs little of the lease.
+const VOTE_TIMEOUT: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+
+fn vote_timeout(ttl: Duration) -> Duration {
+    (ttl / 10).clamp(VOTE_TIMEOUT.0, VOTE_TIMEOUT.1)
+}
+
+/// Asks one server for its vote. After a drop, the release of the claim deals with a vote that arrives late.
+pub(super) async fn request_vote(
+    pending_claim: Arc<PendingClaim>,
+    server: usize,
+    member: RedisBackend,
+    request: Arc<QuorumRequest>,
+    timeout: Duration,
+) -> Result<Vote, BackendError> {
+    let may_send = |connection: &Connection| pending_claim.begin_vote(server, connection);
+    let vote = member.vote(&request, timeout, may_send).await;
+    match &vote {
+        // Not sent.
+        Err(_) if matches!(pending_claim.vote(server), VoteRequest::NotSent) => {}
+        Err(failure) if failure.applied == Applied::Unknown => pending_claim.set_vote(server, VoteRequest::Lost),
+        Ok(_) | Err(_) => pending_claim.set_vote(server, VoteRequest::Answered),
+    }
+    vote
+}
+
+/// A claim without a majority yet. Its drop releases the claim on all servers.
+struct UnfinishedClaim<'a> {
+    servers: &'a Arc<QuorumServers>,
+    claim: &'a Claim,
+    ttl: Duration,
+    is_granted: bool,
+}
+
+impl Drop for UnfinishedClaim<'_> {
+    fn drop(&mut self) {
+        if !self.is_granted {
+            // Waiters are not notified, because the claim did not hold the lock.
+            let after = AfterRelease::Nothing;
+            drop(self.servers.release_all(self.claim, after, self.ttl, Wake::Nobody));
+        }
+    }
+}
+
+impl QuorumServers {
+    /// Asks all servers for their votes. If there is no majority, releases the lock on all servers.
+    pub(super) async fn acquire(
+        self: &Arc<Self>,
+        claim: &Claim,
+        ttl: Duration,
+        timeout: Duration,
+    ) -> Result<Acquired, BackendError> {
+        let background = self.background()?;
+        let (clock, started_at) = (background.clock, background.clock.now());
+        let pending_claim = self.add_claim(claim);
+        let mut unfinished = UnfinishedClaim {
+            servers: self,
+            claim,
+            ttl,
+            is_granted: false,
+        };
+        self.restart_guard.record_ttl(ttl);
+        let vote_timeout = vote_timeout(ttl).min(timeout);
+        let proposal = self.proposals.next();
+        let request = Arc::new(QuorumRequest::vote(claim, ttl, proposal));
+        let vote_of = |(server, member): (usize, &RedisBackend)| {
+            let (pending_claim, request) = (Arc::clone(&pending_claim), Arc::clone(&request));
+            request_vote(pending_claim, server, member.clone(), request, timeout)
+        };
+        let mut votes = FanOut::new(
+            self.members.iter().enumerate().map(vote_of),
+            &background,
+            self.releases.tasks(),
+        );
+        let mut count = VoteCount::new(self.members.len(), self.quorum(), proposal);
+        // Each vote has a timeout, so only the wait for the last ones needs a limit.
+        let (mut replies, mut limit) = (0, None);
+        let result = loop {
+            let vote = match limit {
+                None => Ok(votes.next().await),
+                Some(limit) => background.timeout_at(limit, votes.next()).await,
+            };
+            match vote {
+                Ok(Some(vote)) => self.count_vote(&mut count, vote),
+                Ok(None) => break count.final_result(),
+                Err(_) => self.count_vote(&mut count, Err(late_vote())),
+            }
+            replies += 1;
+            if replies == self.quorum() {
+                limit = Some(clock.now().plus(background.latency.at_least(vote_timeout)));
+            } else if replies == self.members.len() {
+                break count.result().unwrap_or_else(|| count.final_result());
+            }
+            if let Some(result) = count.result() {
+                break result;
+            }
+        };
+        let fence = match result {
+            VoteResult::Granted(grants) => {
+                let elapsed = || clock.now().since(started_at);
+                let (fence, is_known) = self.fence(&grants, proposal, elapsed() <= vote_timeout);
+                if !is_known {
+                    self.raise_fence(claim, fence, timeout.saturating_sub(elapsed()))
+                        .await?;
+                }
+                fence
+            }
+            VoteResult::Held(holder) => return Ok(Acquired::Busy(holder)),
+            VoteResult::Split => return Err(split_vote()),
+            VoteResult::Undecided => return Err(no_majority(count.failures, "voted")),
+        };
+        unfinished.is_granted = true;
+        Ok(Acquired::granted(Fences::one(fence)))
+    }
+
+    /// Returns the claim's fence, and true if a majority stores it already. `is_in_time`: false after [`vote_timeout`].
+    /// Then a second request must check that a majority still has the lock.
+    fn fence(&self, grants: &GrantedVotes, proposal: u64, is_in_time: bool) -> (Fence, bool) {
+        self.observe_votes(grants);
+        if grants.is_counted && is_in_time {
+            (Fence::from(proposal), true)
+        } else {
+            (above(Fence::from(grants.highest_fence)), false)
+        }
+    }
+
+    /// Passes the servers' time and counters on to the next proposals.
+    fn observe_votes(&self, grants: &GrantedVotes) {
+        if grants.is_too_high && !grants.is_counted {
+            self.proposals.reset(grants.time, grants.highest_fence);
+        } else {
+            self.proposals.observe_time(grants.time);
+            self.proposals.observe_fence(grants.highest_fence);
+        }
+    }
+
+    /// Sends the second request: each server that has the claim's lock raises its counter to `fence`. A majority must
+    /// do so.
+    async fn raise_fence(&self, claim: &Claim, fence: Fence, timeout: Duration) -> Result<(), BackendError> {
+        self.proposals.observe_fence(fence.get());
+        let request = QuorumRequest::raise_fence(claim, fence);
+        let raised = self.members.iter().map(|member| member.raise_fence(&request, timeout));
+        let mut replies: FuturesUnordered<_> = raised.collect();
+        let (mut missing, mut failures) = (self.quorum(), Vec::new());
+        while let Some(reply) = replies.next().await {
+            match reply {
+                Ok(true) => missing -= 1,
+                Ok(false) => failures.push(lock_lost()),
+                Err(failure) => failures.push(failure),
+            }
+            if missing == 0 {
+                return Ok(());
+            }
+        }
+        Err(no_majority(failures, "stored the fence"))
+    }
+}
+
+fn above(fence: Fence) -> Fence {
+    Fence::from(fence.get() + 1)
+}
+
+fn late_vote() -> BackendError {
+    BackendError::new(
+        BackendErrorKind::Transient,
+        Applied::Unknown,
+        "a server gave no reply in time; it hangs, is overloaded, or the network is down",
+    )
+}
+
+/// The failure of a server on which the claim does not hold the lock.
+fn lock_lost() -> BackendError {
+    BackendError::new(
+        BackendErrorKind::Transient,
+        Applied::Unknown,
+        "a server does not have the lock for this claim",
+    )
+}
+
+/// The failure if no claim has a majority. The caller tries again after a random delay, with another token.
+fn split_vote() -> BackendError {
+    BackendError::new(
+        BackendErrorKind::Split,
+        Applied::Unknown,
+        "the votes of the independent servers were split between several callers; try again",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::above;
+    use crate::Fence;
+
+    #[test]
+    fn a_new_fence_is_above_all_counters() {
+        assert!(above(Fence::from(7)) > Fence::from(7));
+    }
+}

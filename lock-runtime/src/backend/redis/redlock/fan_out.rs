@@ -1,0 +1,58 @@
+//! Sends one request to all servers. The caller polls all requests itself, without a task for each. When it is dropped, the
+//! unfinished requests go on.
+
+use std::sync::Arc;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::runtime::Handle;
+use tokio_util::task::TaskTracker;
+
+use crate::backend::BoxFuture;
+use crate::background::runtime::{BackgroundRuntime, boxed};
+
+pub(super) struct FanOut<T: Send + 'static> {
+    in_flight: FuturesUnordered<BoxFuture<'static, T>>,
+    background: Arc<BackgroundRuntime>,
+    tasks: TaskTracker,
+}
+
+impl<T: Send + 'static> FanOut<T> {
+    /// `tasks` tracks the unfinished requests after a drop.
+    pub(super) fn new(
+        requests: impl Iterator<Item: Future<Output = T> + Send + 'static>,
+        background: &Arc<BackgroundRuntime>,
+        tasks: &TaskTracker,
+    ) -> Self {
+        Self {
+            in_flight: requests
+                .map(|request| Box::pin(request) as BoxFuture<'static, T>)
+                .collect(),
+            background: Arc::clone(background),
+            tasks: tasks.clone(),
+        }
+    }
+
+    /// Returns the next reply. `None`: all servers have replied. Cancel safe.
+    pub(super) async fn next(&mut self) -> Option<T> {
+        self.in_flight.next().await
+    }
+}
+
+impl<T: Send + 'static> Drop for FanOut<T> {
+    fn drop(&mut self) {
+        if self.in_flight.is_empty() {
+            return;
+        }
+        let mut rest = std::mem::take(&mut self.in_flight);
+        let rest = self
+            .tasks
+            .track_future(async move { while rest.next().await.is_some() {} });
+        // On the caller's runtime, because a change of threads costs more than the rest of a request. If that runtime ends, a
+        // release goes on in the background, and the release of a claim deals with its votes.
+        match Handle::try_current() {
+            Ok(runtime) => drop(runtime.spawn(boxed(rest))),
+            Err(_) => drop(self.background.spawn(rest)),
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Lists the locks that a majority holds, for operators.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::ready;
+use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt, TryStreamExt};
+
+#[cfg(feature = "cli-core")]
+use super::RedlockBackend;
+#[cfg(feature = "cli-core")]
+use super::fence_proposer::FenceProposals;
+use super::servers::QuorumServers;
+use super::{no_majority, quorum};
+use crate::backend::BackendError;
+use crate::backend::redis::list::new_names;
+#[cfg(feature = "cli-core")]
+use crate::backend::redis::namespaces;
+#[cfg(feature = "cli-core")]
+use crate::backend::{AllNamespaces, Backend, BoxFuture, Search, SearchPage};
+#[cfg(feature = "cli-core")]
+use crate::background::clock::Clock;
+use crate::background::join::join_all;
+use crate::background::runtime::Deadline;
+use crate::holder::{HeldLock, WaitingProcess};
+
+/// How long to wait for the other servers when a majority has replied, but the others could change the result.
+const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
+/// The timeout for the number of waiting processes.
+const WAITING_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The held locks whose names begin with `prefix`.
+pub(super) fn list(
+    servers: &Arc<QuorumServers>,
+    prefix: &str,
+) -> BoxStream<'static, Result<Vec<HeldLock>, BackendError>> {
+    let scans = servers.members.iter().map(|member| member.scan(prefix)).collect();
+    let names = merged(servers, scans);
+    let servers = Arc::clone(servers);
+    Box::pin(new_names(names).and_then(move |names| {
+        let servers = Arc::clone(&servers);
+        async move { servers.read_page(&names).await }
+    }))
+}
+
+/// The names from the scans of all servers. Ends when enough servers have ended theirs: a majority that holds a lock has a server in
+/// common with these.
+fn merged(
+    servers: &QuorumServers,
+    scans: Vec<BoxStream<'static, Result<Vec<String>, BackendError>>>,
+) -> BoxStream<'static, Result<Vec<String>, BackendError>> {
+    let scans = scans.into_iter().map(|scan| {
+        // An empty page ends the scan of a server.
+        let end = stream::iter([Ok(Vec::new())]);
+        scan.try_filter(|page| ready(!page.is_empty())).chain(end)
+    });
+    let (mut ended, quorum, count) = (0, servers.quorum(), servers.members.len());
+    let mut failures = Vec::new();
+    let names = stream::select_all(scans).filter_map(move |page| {
+        ended += usize::from(matches!(&page, Ok(names) if names.is_empty()));
+        ready(match page {
+            Ok(_) if ended > count - quorum + failures.len() => Some(None),
+            Ok(names) => Some(Some(Ok(names))),
+            // The end of this scan follows.
+            Err(failure) => {
+                failures.push(failure);
+                let too_many = failures.len() >= quorum;
+                too_many.then(|| Some(Err(no_majority(std::mem::take(&mut failures), "listed its locks"))))
+            }
+        })
+    });
+    Box::pin(names.take_while(|page| ready(page.is_some())).filter_map(ready))
+}
+
+#[cfg(feature = "cli-core")]
+impl AllNamespaces for RedlockBackend {
+    fn search(&self, wanted: Search) -> BoxStream<'static, Result<SearchPage, BackendError>> {
+        let members = self.0.members.iter();
+        let scans = members
+            .map(|member| member.scan_keys(namespaces::pattern(wanted)))
+            .collect();
+        namespaces::pages(new_names(merged(&self.0, scans)))
+    }
+
+    fn read<'a>(
+        &'a self,
+        namespace: &'a str,
+        names: &'a [String],
+    ) -> BoxFuture<'a, Result<Vec<HeldLock>, BackendError>> {
+        Box::pin(async move { self.0.in_namespace(namespace).read_page(names).await })
+    }
+
+    fn in_namespace(&self, namespace: &str) -> Arc<dyn Backend> {
+        Arc::new(RedlockBackend(Arc::new(self.0.in_namespace(namespace))))
+    }
+}
+
+impl QuorumServers {
+    /// The same servers for another namespace, over the same connections.
+    #[cfg(feature = "cli-core")]
+    fn in_namespace(&self, namespace: &str) -> Self {
+        Self {
+            members: self
+                .members
+                .iter()
+                .map(|member| member.in_namespace(namespace))
+                .collect(),
+            restart_guard: Arc::clone(&self.restart_guard),
+            data_loss_epoch: Arc::clone(&self.data_loss_epoch),
+            background: self.background.clone(),
+            claims: Default::default(),
+            releases: self.releases.clone(),
+            proposals: FenceProposals::new(Clock::Real),
+        }
+    }
+
+    /// Reads these locks. Waits only for replies that can still change the result.
+    async fn read_page(&self, names: &[String]) -> Result<Vec<HeldLock>, BackendError> {
+        let mut requests: FuturesUnordered<_> = self.members.iter().map(|member| member.read_locks(names)).collect();
+        let (mut replies, mut failures) = (Vec::<Vec<Option<HeldLock>>>::new(), Vec::new());
+        loop {
+            let next = if replies.len() < self.quorum() {
+                requests.next().await
+            } else {
+                // A server that is away would delay each page.
+                let deadline = Deadline::after(&self.background()?, LATE_REPLY_TIMEOUT);
+                deadline.limit(requests.next()).await.unwrap_or_default()
+            };
+            match next {
+                Some(Ok(locks)) => replies.push(locks),
+                Some(Err(failure)) => failures.push(failure),
+                None => break,
+            }
+            let missing = requests.len();
+            let is_decided = |index: usize| {
+                let votes: Vec<_> = replies.iter().filter_map(|locks| locks.get(index)?.as_ref()).collect();
+                quorum::is_decided(&votes, missing, self.quorum())
+            };
+            if replies.len() >= self.quorum() && (0..names.len()).all(is_decided) {
+                break;
+            }
+        }
+        drop(requests);
+        if replies.len() < self.quorum() {
+            return Err(no_majority(failures, "answered"));
+        }
+        let mut replies: Vec<_> = replies.into_iter().map(Vec::into_iter).collect();
+        let mut held = Vec::new();
+        for _ in names {
+            let votes = replies.iter_mut().map(|locks| Ok(locks.next().flatten())).collect();
+            held.extend(quorum::held_by_majority(votes, self.quorum())?);
+        }
+        self.add_waiting(&mut held).await;
+        Ok(held)
+    }
+
+    /// Adds the processes that wait: each has a subscription on every server. Their labels are not known.
+    pub(super) async fn add_waiting(&self, held: &mut [HeldLock]) {
+        let names: Vec<&str> = held.iter().map(|held| &*held.name).collect();
+        let members = self.members.iter();
+        let timeout = self.background().map_or(WAITING_TIMEOUT, |background| {
+            background.latency.at_least(WAITING_TIMEOUT)
+        });
+        let counts = join_all(members.map(|member| member.count_subscribers(&names, timeout))).await;
+        for (index, held) in held.iter_mut().enumerate() {
+            let most = counts.iter().filter_map(|counts| counts.get(index)).max();
+            let unknown = WaitingProcess {
+                value: String::new(),
+                calls: 1,
+            };
+            held.waiting = vec![unknown; most.copied().unwrap_or_default()];
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! The requests to one of several independent servers (redlock).
+
+use std::time::Duration;
+
+use redis::{Value, cmd};
+
+use crate::backend::redis::client::connection::{CommandError, Connection};
+use crate::backend::redis::client::script::ScriptCall;
+use crate::backend::redis::key_names::KeyNames;
+use crate::backend::redis::release::{Wake, release_script};
+use crate::backend::redis::reply::{self, remaining, unexpected};
+use crate::backend::redis::scripts::{ACQUIRE_VOTE, RAISE_FENCE};
+use crate::backend::redis::{RedisBackend, millis};
+use crate::backend::{AfterRelease, BackendError, Claim, Released};
+use crate::fence::Fence;
+
+/// One server's reply to a claim.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Vote {
+    /// Granted. The proposed fence was above the server's counter, which has that value now.
+    Counted {
+        /// The server's time, in microseconds.
+        time: u64,
+    },
+    /// Granted, but the proposed fence does not count.
+    Ahead {
+        /// The server's fence counter.
+        counter: u64,
+        time: u64,
+    },
+    /// Another claim holds the lock.
+    Busy {
+        remaining: Option<Duration>,
+        holder: Vec<u8>,
+    },
+}
+
+fn parse_vote(reply: &Value) -> Result<Vote, BackendError> {
+    let number = |number: &i64| u64::try_from(*number).map_err(|_| unexpected(reply));
+    let parts = match reply {
+        Value::Int(time) => return Ok(Vote::Counted { time: number(time)? }),
+        Value::Array(parts) => parts.as_slice(),
+        _ => return Err(unexpected(reply)),
+    };
+    match parts {
+        [Value::Int(counter), Value::Int(time)] => Ok(Vote::Ahead {
+            counter: number(counter)?,
+            time: number(time)?,
+        }),
+        [Value::Int(0), Value::Int(pttl), Value::BulkString(holder)] => Ok(Vote::Busy {
+            remaining: remaining(*pttl),
+            holder: holder.clone(),
+        }),
+        _ => Err(unexpected(reply)),
+    }
+}
+
+/// Returns false if the claim does not hold the lock on this server.
+fn parse_raised(reply: &Value) -> Result<bool, BackendError> {
+    match reply {
+        Value::Int(-1) => Ok(false),
+        Value::Int(0..) => Ok(true),
+        _ => Err(unexpected(reply)),
+    }
+}
+
+/// A request that is created once and sent to all servers.
+pub(super) struct QuorumRequest(ScriptCall);
+
+impl QuorumRequest {
+    /// Asks for a vote. `proposal` is the fence that the claim proposes.
+    pub(super) fn vote(claim: &Claim, ttl: Duration, proposal: u64) -> Self {
+        let names = KeyNames::new(claim.key().namespace());
+        let keys = (claim.name(), names.fence_counter(), names.longest_ttl());
+        Self(
+            ACQUIRE_VOTE
+                .keys(3)
+                .arg(keys)
+                .arg((claim.value.text(), millis(ttl), proposal)),
+        )
+    }
+
+    /// Raises the fence counter to the claim's fence, if the claim holds the lock there.
+    pub(super) fn raise_fence(claim: &Claim, fence: Fence) -> Self {
+        let counter = KeyNames::new(claim.key().namespace()).fence_counter();
+        let options = (fence.get(), claim.value.text());
+        Self(RAISE_FENCE.keys(2).arg((counter, claim.name())).arg(options))
+    }
+
+    /// Releases the lock.
+    pub(super) fn release(claim: &Claim, leave: AfterRelease, wake: Wake) -> Self {
+        let (names, value) = (KeyNames::new(claim.key().namespace()), claim.value.text());
+        Self(release_script(names, claim.name(), value.as_bytes(), leave, wake))
+    }
+}
+
+impl RedisBackend {
+    /// Asks this server for its vote. The server also records the longest ttl. `may_send` gets the connection
+    /// right before a request is sent, and can prevent that.
+    pub(super) async fn vote(
+        &self,
+        request: &QuorumRequest,
+        timeout: Duration,
+        may_send: impl Fn(&Connection) -> bool + Send,
+    ) -> Result<Vote, BackendError> {
+        let (QuorumRequest(call), deadline) = (request, self.deadline(timeout)?);
+        let connection = self.0.topology.connection("", &deadline).await?;
+        let released = || BackendError::transient("the claim was released already");
+        let may_send = || may_send(&connection).then_some(()).ok_or_else(released);
+        may_send()?;
+        let reply = match connection.run_command(call.by_hash(), &deadline).await {
+            Err(CommandError::NoScript) => {
+                // The claim may have been released meanwhile.
+                may_send()?;
+                connection.run_command(&call.with_source(), &deadline).await
+            }
+            reply => reply,
+        };
+        parse_vote(&reply?)
+    }
+
+    /// Raises the server's fence counter, so that its later fences are larger. Returns false if the claim does not hold
+    /// the lock there.
+    pub(super) async fn raise_fence(&self, request: &QuorumRequest, timeout: Duration) -> Result<bool, BackendError> {
+        let deadline = self.deadline(timeout)?;
+        parse_raised(&self.0.topology.run("", &request.0, None, &deadline).await?)
+    }
+
+    /// Records that a lock may stay taken for this long.
+    pub(super) async fn record_ttl(&self, ttl: Duration, timeout: Duration) -> Result<(), BackendError> {
+        let call = RAISE_FENCE.keys(1).arg(self.names().longest_ttl()).arg(millis(ttl));
+        let deadline = self.deadline(timeout)?;
+        self.0.topology.run("", &call, None, &deadline).await.map(drop)
+    }
+
+    /// Returns how many managers have subscribed to the release of each of these locks. Empty if the server does not tell.
+    pub(super) async fn count_subscribers(&self, names: &[&str], timeout: Duration) -> Vec<usize> {
+        let mut command = cmd("PUBSUB");
+        command.arg("NUMSUB");
+        for name in names {
+            command.arg(self.names().free_channel(name));
+        }
+        let reply = match self.run_beside_lock("", &command, timeout).await {
+            Ok(reply) => reply,
+            Err(failure) => {
+                tracing::debug!(reason = failure.reason, "the waiters of a lock are not known");
+                return Vec::new();
+            }
+        };
+        reply::subscriber_counts(reply)
+    }
+
+    /// Releases the lock. `behind`: the connection of an earlier request, after which the release must arrive.
+    pub(super) async fn release_vote(
+        &self,
+        request: &QuorumRequest,
+        timeout: Duration,
+        behind: Option<Connection>,
+    ) -> Result<Released, BackendError> {
+        let deadline = self.deadline(timeout)?;
+        let connection = match behind {
+            Some(connection) => connection,
+            None => self.0.topology.connection("", &deadline).await?,
+        };
+        reply::released(&connection.run_script(&request.0, &deadline).await?)
+    }
+}

@@ -1,0 +1,592 @@
+//! Counts the replies of several servers, and finds the result of the majority.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use super::member::Vote;
+use super::no_majority;
+use crate::backend::{BackendError, Released, Renewed};
+use crate::holder::{HeldLock, StoredLock};
+
+/// The result of the votes on one claim.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum VoteResult {
+    /// A majority granted the lock.
+    Granted(GrantedVotes),
+    /// Another claim has a majority, or may have one. Its remaining time ends when too few of its votes are left.
+    Held(Option<StoredLock>),
+    /// No claim can have a majority.
+    Split,
+    /// Too few servers replied.
+    Undecided,
+}
+
+/// The other data of the votes that granted the lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct GrantedVotes {
+    /// True if the proposal counts on a majority.
+    pub(super) is_counted: bool,
+    /// True if a server refused the proposal because it is ahead of the server's time.
+    pub(super) is_too_high: bool,
+    /// The largest fence that these servers store.
+    pub(super) highest_fence: u64,
+    /// The earliest time of these servers, in microseconds since 1970.
+    pub(super) time: u64,
+}
+
+/// Counts the votes on one claim.
+pub(super) struct VoteCount {
+    servers: usize,
+    quorum: usize,
+    /// The fence that the claim proposes.
+    proposal: u64,
+    granted: usize,
+    counted: usize,
+    grants: GrantedVotes,
+    busy_votes: Vec<(Option<Duration>, Vec<u8>)>,
+    /// Servers that still store a claim which this manager has released.
+    released: usize,
+    pub(super) failures: Vec<BackendError>,
+}
+
+impl VoteCount {
+    pub(super) fn new(servers: usize, quorum: usize, proposal: u64) -> Self {
+        Self {
+            servers,
+            quorum,
+            proposal,
+            granted: 0,
+            counted: 0,
+            grants: GrantedVotes {
+                is_counted: false,
+                is_too_high: false,
+                highest_fence: 0,
+                time: u64::MAX,
+            },
+            busy_votes: Vec::new(),
+            released: 0,
+            failures: Vec::new(),
+        }
+    }
+
+    pub(super) fn add(&mut self, vote: Result<Vote, BackendError>) {
+        match vote {
+            Ok(Vote::Counted { time }) => {
+                self.counted += 1;
+                self.grant(self.proposal, time);
+            }
+            Ok(Vote::Ahead { counter, time }) => {
+                self.grants.is_too_high |= counter < self.proposal;
+                self.grant(counter, time);
+            }
+            Ok(Vote::Busy { remaining, holder }) => self.busy_votes.push((remaining, holder)),
+            Err(failure) => self.failures.push(failure),
+        }
+    }
+
+    /// Counts a server that still stores a claim which this manager has released: the release is on its way there, so nobody holds
+    /// the lock with this vote.
+    pub(super) fn add_released(&mut self) {
+        self.released += 1;
+    }
+
+    fn grant(&mut self, known: u64, time: u64) {
+        self.granted += 1;
+        let grants = &mut self.grants;
+        grants.is_counted = self.counted >= self.quorum;
+        grants.highest_fence = grants.highest_fence.max(known);
+        grants.time = grants.time.min(time);
+    }
+
+    /// The result, if no other vote can change it.
+    pub(super) fn result(&self) -> Option<VoteResult> {
+        if self.granted >= self.quorum {
+            return Some(VoteResult::Granted(self.grants));
+        }
+        let counted = self.answered() + self.failures.len();
+        let most = self.most_rival_votes();
+        // The missing votes can change neither the result nor the holder.
+        (counted == self.servers || most >= self.quorum).then(|| self.final_result())
+    }
+
+    /// The result without the missing votes.
+    pub(super) fn final_result(&self) -> VoteResult {
+        let answered = self.answered();
+        if self.granted >= self.quorum {
+            VoteResult::Granted(self.grants)
+        } else if answered < self.quorum {
+            VoteResult::Undecided
+        } else if self.most_rival_votes() + (self.servers - answered) >= self.quorum && !self.busy_votes.is_empty() {
+            VoteResult::Held(self.rival_votes().map(|(holder, _)| StoredLock {
+                value: String::from_utf8_lossy(holder).into_owned(),
+                remaining: self.time_until_majority_free(),
+                key_index: 0,
+            }))
+        } else {
+            VoteResult::Split
+        }
+    }
+
+    /// The number of servers that have voted.
+    fn answered(&self) -> usize {
+        self.granted + self.busy_votes.len() + self.released
+    }
+
+    /// The number of votes in [`rival_votes`](Self::rival_votes).
+    fn most_rival_votes(&self) -> usize {
+        self.rival_votes().map_or(0, |(_, votes)| votes)
+    }
+
+    /// The other claim with the most votes, and their number.
+    fn rival_votes(&self) -> Option<(&[u8], usize)> {
+        if self.busy_votes.is_empty() {
+            return None;
+        }
+        let mut counts: HashMap<&[u8], usize> = HashMap::new();
+        for (_, holder) in &self.busy_votes {
+            *counts.entry(holder).or_default() += 1;
+        }
+        counts.into_iter().max_by_key(|&(holder, votes)| (votes, holder))
+    }
+
+    /// The time until so many votes of others have expired that this claim can get a majority.
+    fn time_until_majority_free(&self) -> Option<Duration> {
+        let mut remaining: Vec<Duration> = self
+            .busy_votes
+            .iter()
+            .map(|(remaining, _)| remaining.unwrap_or(Duration::MAX))
+            .collect();
+        remaining.sort_unstable();
+        let missing = self.quorum.saturating_sub(self.granted).max(1);
+        let last = remaining.get(missing - 1).or(remaining.last()).copied();
+        last.filter(|remaining| *remaining != Duration::MAX)
+    }
+}
+
+/// Counts the replies to the renewal of one lease.
+pub(super) struct RenewalCount {
+    servers: usize,
+    quorum: usize,
+    extended: usize,
+    taken: usize,
+    /// The servers that did not have the key, by index.
+    pub(super) missing_on: Vec<usize>,
+    pub(super) failures: Vec<BackendError>,
+}
+
+impl RenewalCount {
+    pub(super) fn new(servers: usize, quorum: usize) -> Self {
+        Self {
+            servers,
+            quorum,
+            extended: 0,
+            taken: 0,
+            missing_on: Vec::new(),
+            failures: Vec::new(),
+        }
+    }
+
+    pub(super) fn add(&mut self, server: usize, reply: Result<Renewed, BackendError>) {
+        match reply {
+            Ok(Renewed::Extended) => self.extended += 1,
+            Ok(Renewed::Taken) => self.taken += 1,
+            Ok(Renewed::Missing) => self.missing_on.push(server),
+            Err(failure) => self.failures.push(failure),
+        }
+    }
+
+    /// The result, if no other reply can change it.
+    pub(super) fn result(&self) -> Option<Renewed> {
+        let against = self.taken + self.missing_on.len();
+        if self.extended >= self.quorum {
+            Some(Renewed::Extended)
+        } else if self.servers - against >= self.quorum {
+            None
+        } else if self.taken > self.missing_on.len() {
+            Some(Renewed::Taken)
+        } else {
+            Some(Renewed::Missing)
+        }
+    }
+}
+
+/// Counts the first replies to a release.
+pub(super) struct ReleaseCount {
+    servers: usize,
+    quorum: usize,
+    done: usize,
+    missing: usize,
+    taken: usize,
+    pub(super) failures: Vec<BackendError>,
+}
+
+impl ReleaseCount {
+    pub(super) fn new(servers: usize, quorum: usize) -> Self {
+        Self {
+            servers,
+            quorum,
+            done: 0,
+            missing: 0,
+            taken: 0,
+            failures: Vec::new(),
+        }
+    }
+
+    pub(super) fn add(&mut self, reply: Result<Released, BackendError>) {
+        match reply {
+            Ok(Released::Done) => self.done += 1,
+            Ok(Released::Missing) => self.missing += 1,
+            Ok(Released::Taken) => self.taken += 1,
+            Err(failure) => self.failures.push(failure),
+        }
+    }
+
+    /// The result, if no other reply can change it.
+    pub(super) fn result(&self) -> Option<Released> {
+        let certain = self.done >= self.quorum || self.missing + self.taken > self.servers - self.quorum;
+        certain.then(|| self.final_result()).flatten()
+    }
+
+    /// The result without the missing replies. `None`: too few servers replied.
+    pub(super) fn final_result(&self) -> Option<Released> {
+        if self.done + self.missing + self.taken < self.quorum {
+            None
+        } else if self.missing + self.taken <= self.servers - self.quorum {
+            // The claim may have had a majority until now.
+            Some(Released::Done)
+        } else if self.taken > self.missing {
+            Some(Released::Taken)
+        } else {
+            Some(Released::Missing)
+        }
+    }
+}
+
+/// Returns the lock that a majority stores. A claim on fewer servers does not hold the lock.
+pub(super) fn held_by_majority(
+    replies: Vec<Result<Option<HeldLock>, BackendError>>,
+    quorum: usize,
+) -> Result<Option<HeldLock>, BackendError> {
+    let (replies, failures) = split_failures(replies);
+    if replies.len() < quorum {
+        return Err(no_majority(failures, "answered"));
+    }
+    let mut holders: HashMap<String, Vec<HeldLock>> = HashMap::new();
+    for held in replies.into_iter().flatten() {
+        holders.entry(held.lock.value.clone()).or_default().push(held);
+    }
+    let votes = holders.into_values().find(|votes| votes.len() >= quorum);
+    Ok(votes.and_then(|mut votes| {
+        // The lock is held until its votes are no majority. `None` (no ttl) is the last one.
+        votes.sort_by_key(|held| held.lock.remaining.unwrap_or(Duration::MAX));
+        let over = votes.len() - quorum;
+        votes.into_iter().nth(over)
+    }))
+}
+
+/// Returns true if `missing` further replies cannot change which value a majority stores. `votes`: the lock as each server stores it.
+pub(super) fn is_decided(votes: &[&HeldLock], missing: usize, quorum: usize) -> bool {
+    let same = |value: &str| votes.iter().filter(|vote| vote.lock.value == value).count();
+    let most = votes
+        .iter()
+        .map(|vote| same(&vote.lock.value))
+        .max()
+        .unwrap_or_default();
+    most >= quorum || most + missing < quorum
+}
+
+/// Returns true if a server has deleted the lock.
+pub(super) fn any_deleted(replies: Vec<Result<bool, BackendError>>, quorum: usize) -> Result<bool, BackendError> {
+    let (replies, failures) = split_failures(replies);
+    if replies.len() < quorum {
+        return Err(no_majority(failures, "answered"));
+    }
+    Ok(replies.contains(&true))
+}
+
+fn split_failures<T>(replies: Vec<Result<T, BackendError>>) -> (Vec<T>, Vec<BackendError>) {
+    let (mut good, mut bad) = (Vec::new(), Vec::new());
+    for reply in replies {
+        match reply {
+            Ok(reply) => good.push(reply),
+            Err(failure) => bad.push(failure),
+        }
+    }
+    (good, bad)
+}
+
+#[cfg(test)]
+mod tests {
+    //! The results for three and for five servers.
+
+    use super::*;
+    use crate::backend::{Applied, BackendErrorKind};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn failure() -> BackendError {
+        BackendError::new(BackendErrorKind::Transient, Applied::Unknown, "no answer")
+    }
+
+    /// The fence that the claims of these tests propose.
+    const PROPOSAL: u64 = 5;
+
+    /// Granted by a server whose counter refuses the proposal.
+    fn granted_at(counter: u64, time: u64) -> Result<Vote, BackendError> {
+        Ok(Vote::Ahead { counter, time })
+    }
+
+    fn granted(counter: u64) -> Result<Vote, BackendError> {
+        granted_at(counter, 100)
+    }
+
+    /// Granted by a server on which the proposal counts.
+    fn counted(time: u64) -> Result<Vote, BackendError> {
+        Ok(Vote::Counted { time })
+    }
+
+    fn busy(holder: &str, seconds: Option<u32>) -> Result<Vote, BackendError> {
+        Ok(Vote::Busy {
+            remaining: seconds.map(|seconds| SECOND * seconds),
+            holder: holder.into(),
+        })
+    }
+
+    fn held_by(holder: &str, seconds: Option<u32>) -> VoteResult {
+        VoteResult::Held(Some(StoredLock {
+            value: holder.to_owned(),
+            remaining: seconds.map(|seconds| SECOND * seconds),
+            key_index: 0,
+        }))
+    }
+
+    /// No reply.
+    fn none() -> Result<Vote, BackendError> {
+        Err(failure())
+    }
+
+    fn vote_count<const N: usize>(servers: usize, votes: [Result<Vote, BackendError>; N]) -> VoteCount {
+        let mut count = VoteCount::new(servers, servers / 2 + 1, PROPOSAL);
+        votes.into_iter().for_each(|vote| count.add(vote));
+        count
+    }
+
+    fn renewal<const N: usize>(servers: usize, replies: [Result<Renewed, BackendError>; N]) -> RenewalCount {
+        let mut renewal = RenewalCount::new(servers, servers / 2 + 1);
+        for (server, reply) in replies.into_iter().enumerate() {
+            renewal.add(server, reply);
+        }
+        renewal
+    }
+
+    fn release<const N: usize>(servers: usize, replies: [Result<Released, BackendError>; N]) -> ReleaseCount {
+        let mut release = ReleaseCount::new(servers, servers / 2 + 1);
+        replies.into_iter().for_each(|reply| release.add(reply));
+        release
+    }
+
+    #[test]
+    fn a_majority_of_grants_has_the_lock_and_the_largest_fence() {
+        assert_eq!(vote_count(3, [granted(7)]).result(), None);
+        let two = vote_count(3, [granted(7), none(), granted(6)]);
+        let result = VoteResult::Granted(GrantedVotes {
+            is_counted: false,
+            is_too_high: false,
+            highest_fence: 7,
+            time: 100,
+        });
+        assert_eq!(two.result(), Some(result));
+        let VoteResult::Granted(closed) = two.final_result() else {
+            panic!("not granted");
+        };
+        assert_eq!(closed.highest_fence, 7);
+    }
+
+    fn grants<const N: usize>(servers: usize, votes: [Result<Vote, BackendError>; N]) -> GrantedVotes {
+        match vote_count(servers, votes).result() {
+            Some(VoteResult::Granted(grants)) => grants,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn the_proposal_is_the_fence_if_it_counts_on_a_majority() {
+        let all = grants(5, [counted(30), counted(10), none(), counted(20)]);
+        assert!(all.is_counted);
+        assert_eq!((all.highest_fence, all.time), (PROPOSAL, 10));
+        let too_few = grants(5, [counted(30), counted(10), granted(5)]);
+        assert!(!too_few.is_counted && !too_few.is_too_high);
+        assert_eq!((too_few.highest_fence, too_few.time), (PROPOSAL, 10));
+        assert_eq!(grants(5, [counted(30), granted(9), granted(2)]).highest_fence, 9);
+    }
+
+    #[test]
+    fn a_proposal_is_too_high_if_a_smaller_counter_refuses_it() {
+        assert!(grants(3, [counted(30), granted(4)]).is_too_high);
+        let both = grants(3, [granted_at(3, 40), granted_at(4, 50)]);
+        assert!(both.is_too_high);
+        assert_eq!((both.highest_fence, both.time), (4, 40));
+    }
+
+    #[test]
+    fn a_majority_for_another_claim_is_certain_before_all_have_voted() {
+        let two = vote_count(3, [busy("a", Some(4)), busy("a", Some(2))]);
+        assert_eq!(two.result(), Some(held_by("a", Some(4))));
+        assert_eq!(vote_count(3, [busy("a", Some(4)), granted(1)]).result(), None);
+        assert_eq!(vote_count(3, [busy("a", Some(4)), busy("b", Some(4))]).result(), None);
+    }
+
+    #[test]
+    fn votes_for_three_claims_are_a_split() {
+        let split = vote_count(3, [busy("a", Some(1)), busy("b", Some(1)), granted(1)]);
+        assert_eq!(split.result(), Some(VoteResult::Split));
+    }
+
+    #[test]
+    fn a_claim_that_may_have_a_majority_counts_as_the_holder() {
+        // The third server did not reply. It may have the second vote for `a`.
+        let unclear = vote_count(3, [busy("a", Some(3)), granted(1), none()]);
+        assert_eq!(unclear.result(), Some(held_by("a", Some(3))));
+        let five = vote_count(5, [busy("a", Some(3)), busy("b", Some(1)), granted(1), none(), none()]);
+        assert_eq!(five.result(), Some(held_by("b", Some(3))));
+        let cannot = vote_count(
+            5,
+            [busy("a", Some(3)), busy("b", Some(1)), granted(1), granted(2), none()],
+        );
+        assert_eq!(cannot.result(), Some(VoteResult::Split));
+    }
+
+    #[test]
+    fn too_few_grants_without_another_holder_are_undecided() {
+        let alone = vote_count(5, [granted(1), granted(2), none(), none()]);
+        assert_eq!(alone.result(), None);
+        assert_eq!(alone.final_result(), VoteResult::Undecided);
+        let two_of_four = vote_count(4, [granted(1), granted(2), none(), none()]);
+        assert_eq!(two_of_four.result(), Some(VoteResult::Undecided));
+    }
+
+    #[test]
+    fn too_few_replies_decide_nothing() {
+        let one = vote_count(3, [busy("a", None), none(), none()]);
+        assert_eq!(one.result(), Some(VoteResult::Undecided));
+        assert_eq!(one.failures.len(), 2);
+    }
+
+    #[test]
+    fn a_majority_is_free_when_enough_votes_of_others_have_expired() {
+        let held = |votes| vote_count(3, votes).final_result();
+        let (short, long, ever) = (Some(1), Some(9), None);
+        // This claim has one vote and needs one more: the one that expires first.
+        assert_eq!(
+            held([granted(1), busy("a", long), busy("a", short)]),
+            held_by("a", short)
+        );
+        // This claim needs two votes.
+        assert_eq!(
+            held([busy("a", ever), busy("a", long), busy("a", short)]),
+            held_by("a", long)
+        );
+        assert_eq!(
+            held([busy("a", ever), busy("a", ever), busy("a", short)]),
+            held_by("a", ever)
+        );
+    }
+
+    #[test]
+    fn a_renewal_needs_a_majority_and_fails_when_none_is_possible() {
+        use Renewed::{Extended, Missing, Taken};
+        assert_eq!(renewal(3, [Ok(Extended)]).result(), None);
+        assert_eq!(renewal(3, [Ok(Extended), Ok(Taken)]).result(), None);
+        assert_eq!(renewal(3, [Ok(Taken), Err(failure()), Err(failure())]).result(), None);
+        assert_eq!(
+            renewal(3, [Ok(Taken), Ok(Extended), Ok(Extended)]).result(),
+            Some(Extended)
+        );
+        assert_eq!(renewal(3, [Ok(Taken), Ok(Taken)]).result(), Some(Taken));
+        assert_eq!(renewal(3, [Ok(Missing), Ok(Missing)]).result(), Some(Missing));
+        assert_eq!(renewal(3, [Ok(Taken), Ok(Missing)]).result(), Some(Missing));
+        let some = renewal(5, [Ok(Missing), Ok(Extended), Err(failure()), Ok(Missing)]);
+        assert_eq!(some.missing_on, [0, 3]);
+        assert_eq!(some.result(), None);
+        assert_eq!(some.failures.len(), 1);
+    }
+
+    #[test]
+    fn a_majority_decides_the_result_of_a_release() {
+        use Released::{Done, Missing, Taken};
+        assert_eq!(release(3, [Ok(Done)]).result(), None);
+        assert_eq!(release(3, [Ok(Done)]).final_result(), None);
+        assert_eq!(release(3, [Ok(Done), Ok(Done)]).result(), Some(Done));
+        assert_eq!(release(3, [Ok(Missing), Ok(Taken)]).result(), Some(Missing));
+        assert_eq!(release(3, [Ok(Taken), Ok(Taken)]).result(), Some(Taken));
+        assert_eq!(release(3, [Ok(Missing), Ok(Missing)]).result(), Some(Missing));
+        // The missing server may have the lock, so there may be a majority.
+        let open = release(3, [Ok(Done), Ok(Missing)]);
+        assert_eq!(open.result(), None);
+        assert_eq!(open.final_result(), Some(Done));
+        let of_five = release(5, [Ok(Done), Ok(Missing), Ok(Missing)]);
+        assert_eq!(of_five.result(), None);
+        assert_eq!(of_five.final_result(), Some(Done));
+        let failed = release(3, [Ok(Done), Err(failure()), Err(failure())]);
+        assert_eq!(failed.final_result(), None);
+        assert_eq!(failed.failures.len(), 2);
+    }
+
+    #[test]
+    fn a_holder_remains_until_its_votes_are_no_majority() {
+        let at = |value: &str, seconds: Option<u32>| {
+            Ok(Some(HeldLock {
+                name: "job".to_owned(),
+                lock: StoredLock {
+                    value: value.to_owned(),
+                    remaining: seconds.map(|seconds| SECOND * seconds),
+                    key_index: 0,
+                },
+                holders: 1,
+                waiting: Vec::new(),
+            }))
+        };
+        let remaining = |replies| {
+            held_by_majority(replies, 2)
+                .map(|held| held.map(|held| held.lock.remaining))
+                .ok()
+        };
+        assert_eq!(
+            remaining(vec![at("a", Some(1)), at("a", Some(5)), at("a", Some(9))]),
+            Some(Some(Some(SECOND * 5)))
+        );
+        assert_eq!(
+            remaining(vec![at("a", None), at("a", Some(5)), Ok(None)]),
+            Some(Some(Some(SECOND * 5)))
+        );
+        assert_eq!(
+            remaining(vec![at("a", None), at("a", None), Ok(None)]),
+            Some(Some(None))
+        );
+        assert_eq!(
+            remaining(vec![at("a", Some(1)), at("b", Some(5)), Ok(None)]),
+            Some(None)
+        );
+        assert_eq!(
+            remaining(vec![at("a", Some(1)), at("a", Some(1)), Err(failure())]),
+            Some(Some(Some(SECOND)))
+        );
+        assert_eq!(remaining(vec![at("a", Some(1)), Err(failure()), Err(failure())]), None);
+    }
+
+    #[test]
+    fn a_forced_release_succeeds_if_one_server_deleted_the_lock_and_a_majority_replied() {
+        assert_eq!(
+            any_deleted(vec![Ok(false), Ok(true), Err(failure())], 2).ok(),
+            Some(true)
+        );
+        assert_eq!(
+            any_deleted(vec![Ok(false), Ok(false), Err(failure())], 2).ok(),
+            Some(false)
+        );
+        assert_eq!(
+            any_deleted(vec![Ok(true), Err(failure()), Err(failure())], 2).ok(),
+            None
+        );
+    }
+}

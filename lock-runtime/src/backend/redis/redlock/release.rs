@@ -1,0 +1,139 @@
+//! Releases a lock on all servers, also on those that did not grant it as far as we know.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::fan_out::FanOut;
+use super::member::QuorumRequest;
+use super::no_majority;
+use super::pending_claim::{PendingClaim, VoteRequest};
+use super::quorum::ReleaseCount;
+use super::servers::QuorumServers;
+use crate::backend::redis::RedisBackend;
+use crate::backend::redis::release::Wake;
+use crate::backend::release_retries::{LateRequest, SendRelease};
+use crate::backend::{AfterRelease, Applied, BackendError, Claim, Released};
+use crate::background::runtime::RunToEnd;
+
+impl QuorumServers {
+    /// Returns the result of the majority. The other releases go on.
+    pub(super) async fn release(
+        self: &Arc<Self>,
+        claim: &Claim,
+        after: AfterRelease,
+        ttl: Duration,
+    ) -> Result<Released, BackendError> {
+        let mut replies = self.release_all(claim, after, ttl, Wake::Waiters)?;
+        let mut release = ReleaseCount::new(self.members.len(), self.quorum());
+        // Needs no timeout, because each release has one.
+        while let Some(reply) = replies.next().await {
+            release.add(reply);
+            if let Some(released) = release.result() {
+                return Ok(released);
+            }
+        }
+        release.final_result().ok_or_else(|| BackendError {
+            // Some servers may have released the lock. The others are released in the background.
+            applied: Applied::Unknown,
+            ..no_majority(release.failures, "replied to the release")
+        })
+    }
+
+    /// Returns the result of each server that may have the claim. Each release runs to its end, also after a drop.
+    pub(super) fn release_all(
+        self: &Arc<Self>,
+        claim: &Claim,
+        after: AfterRelease,
+        ttl: Duration,
+        wake: Wake,
+    ) -> Result<FanOut<Result<Released, BackendError>>, BackendError> {
+        if after == AfterRelease::Nothing {
+            self.releases.record_released(claim.value.token);
+        }
+        let (background, tasks) = (self.background()?, self.releases.tasks());
+        let pending_claim = self.claims().remove(&claim.value.token);
+        let release = |(server, member): (usize, &RedisBackend)| {
+            let release = ServerRelease {
+                server,
+                member: member.clone(),
+                claim: claim.clone(),
+                ttl,
+                pending_claim: pending_claim.clone(),
+                wake,
+                servers: Arc::clone(self),
+            };
+            let releases = self.releases.clone();
+            let release = async move {
+                if release.is_needless() {
+                    return Ok(Released::Missing);
+                }
+                releases.release(after, ttl, Arc::new(release).sender()).await
+            };
+            RunToEnd::new(&background, tasks, release)
+        };
+        Ok(FanOut::new(
+            self.members.iter().enumerate().map(release),
+            &background,
+            tasks,
+        ))
+    }
+}
+
+/// The release of one claim on one server.
+struct ServerRelease {
+    server: usize,
+    member: RedisBackend,
+    claim: Claim,
+    ttl: Duration,
+    /// `None`: it was released before.
+    pending_claim: Option<Arc<PendingClaim>>,
+    wake: Wake,
+    servers: Arc<QuorumServers>,
+}
+
+impl ServerRelease {
+    /// Returns true if the server has never got a request of the claim. Mostly it cannot be reached.
+    fn is_needless(&self) -> bool {
+        self.pending_claim
+            .as_ref()
+            .is_some_and(|claim| claim.release(self.server))
+    }
+
+    fn sender(self: Arc<Self>) -> impl SendRelease {
+        move |after, timeout| {
+            let release = Arc::clone(&self);
+            Box::pin(async move { release.send(after, timeout).await })
+        }
+    }
+
+    async fn send(self: Arc<Self>, after: AfterRelease, timeout: Duration) -> Result<Released, BackendError> {
+        let request = QuorumRequest::release(&self.claim, after, self.wake);
+        if let AfterRelease::TakenFor(remaining) = after
+            && let Err(failure) = self.member.record_ttl(remaining, timeout).await
+        {
+            // The release itself reports the failure.
+            tracing::debug!(
+                reason = failure.reason,
+                "the time for which a lock stays taken could not be recorded"
+            );
+        }
+        let Some(pending_claim) = &self.pending_claim else {
+            return self.member.release_vote(&request, timeout, None).await;
+        };
+        let behind = match pending_claim.vote(self.server) {
+            VoteRequest::InFlight(connection) => Some(connection),
+            _ => None,
+        };
+        let released = self.member.release_vote(&request, timeout, behind).await;
+        match (pending_claim.vote(self.server), &released) {
+            (VoteRequest::InFlight(_), Err(_)) => pending_claim.set_vote(self.server, VoteRequest::Lost),
+            (VoteRequest::Lost, Ok(_)) => {
+                pending_claim.set_vote(self.server, VoteRequest::Answered);
+                let releases = &self.servers.releases;
+                releases.give_up(self.ttl, LateRequest::Possible, Arc::clone(&self).sender());
+            }
+            _ => {}
+        }
+        released
+    }
+}

@@ -1,0 +1,74 @@
+//! Renews leases on a majority, and restores them on servers that lost them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::acquire::request_vote;
+use super::fan_out::FanOut;
+use super::member::QuorumRequest;
+use super::no_majority;
+use super::quorum::RenewalCount;
+use super::servers::QuorumServers;
+use crate::backend::redis::RedisBackend;
+use crate::backend::{Backend, BackendError, Claim, REPLY_TIMEOUT, Renewed};
+
+impl QuorumServers {
+    /// Returns when a majority has decided on each claim.
+    pub(super) async fn renew(
+        &self,
+        claims: &[(&Claim, Duration)],
+        timeout: Duration,
+    ) -> Result<Vec<Result<Renewed, BackendError>>, BackendError> {
+        let owned: Arc<Vec<(Claim, Duration)>> =
+            Arc::new(claims.iter().map(|(claim, ttl)| ((*claim).clone(), *ttl)).collect());
+        let renewal_on = |(server, member): (usize, &RedisBackend)| {
+            let (member, owned) = (member.clone(), Arc::clone(&owned));
+            async move {
+                let claims: Vec<_> = owned.iter().map(|(claim, ttl)| (claim, *ttl)).collect();
+                (server, member.renew(&claims, timeout).await)
+            }
+        };
+        let requests = self.members.iter().enumerate().map(renewal_on);
+        let mut renewals = FanOut::new(requests, &self.background()?, self.releases.tasks());
+        let new = || RenewalCount::new(self.members.len(), self.quorum());
+        let mut counts: Vec<RenewalCount> = claims.iter().map(|_| new()).collect();
+        // Needs no timeout, because each renewal has one.
+        while counts.iter().any(|count| count.result().is_none())
+            && let Some((server, replies)) = renewals.next().await
+        {
+            for (count, reply) in counts.iter_mut().zip(replies) {
+                count.add(server, reply);
+            }
+        }
+        let results = counts.into_iter().zip(claims).map(|(count, (claim, ttl))| {
+            let result = count.result();
+            if result == Some(Renewed::Extended) {
+                self.restore_lost(claim, *ttl, &count.missing_on);
+            }
+            result.ok_or_else(|| no_majority(count.failures, "extended the lease"))
+        });
+        Ok(results.collect())
+    }
+
+    /// Restores the lock on servers that lost it, while a majority still has it. Otherwise the next loss could end the
+    /// lease (redsync#149). A server that may not vote yet does not reply.
+    fn restore_lost(&self, claim: &Claim, ttl: Duration, members: &[usize]) {
+        // Proposes no fence, because the claim has one.
+        let request = Arc::new(QuorumRequest::vote(claim, ttl, 0));
+        for &server in members {
+            let pending_claim = self.claims().get(&claim.value.token).cloned();
+            // Without one, the claim was released in the meantime.
+            if let (Some(pending_claim), Ok(background)) = (pending_claim, self.background()) {
+                let (member, request) = (self.members[server].clone(), Arc::clone(&request));
+                // The next renewal shows the result.
+                background.spawn(request_vote(
+                    pending_claim,
+                    server,
+                    member,
+                    request,
+                    ttl.min(REPLY_TIMEOUT),
+                ));
+            }
+        }
+    }
+}

@@ -1,0 +1,428 @@
+//! Decides which of several independent servers may vote. A server that lost its locks in a restart must wait first,
+//! and no server may vote twice.
+//!
+//! A server that restarted without its data would grant locks that others still hold. So it must not vote until the
+//! longest ttl in use is over (Redis documentation of distributed locks, "delayed restarts"). Each server stores that
+//! longest ttl, and a marker: the run id of the server process that may vote. A server without a valid marker waits. It
+//! need not wait if enough other servers reply and none of them knows any ttl: then no lock was ever granted.
+//!
+//! Each namespace has its own marker and its own longest ttl, so that a manager with short leases does not wait for the
+//! long leases of another one. Never use one lock through two namespaces: neither of them knows the ttl of the other.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use redis::aio::MultiplexedConnection;
+use redis::{Cmd, RedisError, Value, cmd, pipe};
+use tokio::time::{Instant, timeout};
+
+use crate::backend::redis::client::endpoint::{Endpoint, ServerLocator};
+use crate::backend::redis::client::error::classify;
+use crate::backend::redis::key_names::KeyNames;
+use crate::backend::redis::millis;
+use crate::backend::redis::scripts::RAISE_FENCE;
+use crate::backend::redis::server_check::ServerInfo;
+use crate::backend::settings::BackendSettings;
+use crate::backend::{BackendError, BoxFuture};
+use crate::background::join::join_all;
+use crate::mutex::Mutex;
+
+/// How far a fence counter may be ahead of its server's time, in microseconds (see `acquire_vote.lua`).
+const FENCE_LEAD: u64 = 10_000;
+/// The timeout for the query to another server.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest delay before a suspended server is checked again.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The independent servers of one manager.
+pub(super) struct RestartGuard {
+    /// The prefix of the locks.
+    namespace: String,
+    endpoints: Vec<Endpoint>,
+    /// The run id of each server, once it is known. A std mutex, held for a comparison.
+    run_ids: Mutex<Vec<Option<String>>>,
+    /// For each server that may not vote: when it is checked again, and why it waits. A std mutex, held for a copy.
+    suspended: Mutex<Vec<Option<(Instant, String)>>>,
+    /// Used if nobody knows the longest ttl.
+    default_ttl: Duration,
+    /// True if the manager acquires no locks: then nobody votes.
+    is_operator: bool,
+    /// The longest ttl of this manager's requests, in milliseconds. 0: there was none. The servers may have forgotten
+    /// it.
+    longest_ttl: AtomicU64,
+}
+
+impl RestartGuard {
+    pub(super) fn new(endpoints: Vec<Endpoint>, settings: &BackendSettings) -> Arc<Self> {
+        Arc::new(Self {
+            namespace: settings.namespace.clone(),
+            run_ids: Mutex::new(vec![None; endpoints.len()]),
+            suspended: Mutex::new(vec![None; endpoints.len()]),
+            endpoints,
+            default_ttl: settings.default_ttl,
+            is_operator: settings.is_operator,
+            longest_ttl: AtomicU64::new(0),
+        })
+    }
+
+    fn names(&self) -> KeyNames<'_> {
+        KeyNames::new(&self.namespace)
+    }
+
+    /// Records the ttl of a request.
+    pub(super) fn record_ttl(&self, ttl: Duration) {
+        self.longest_ttl.fetch_max(millis(ttl), Ordering::Relaxed);
+    }
+
+    fn longest_ttl(&self) -> Option<Duration> {
+        let reply = self.longest_ttl.load(Ordering::Relaxed);
+        (reply > 0).then(|| Duration::from_millis(reply))
+    }
+
+    /// One locator for each server.
+    pub(super) fn locators(self: &Arc<Self>) -> impl Iterator<Item = Arc<dyn ServerLocator>> {
+        (0..self.endpoints.len()).map(|index| {
+            let guard = Arc::clone(self);
+            Arc::new(GuardedServer { guard, index }) as Arc<dyn ServerLocator>
+        })
+    }
+
+    /// How many servers reply but may not vote yet.
+    pub(super) fn suspended_count(&self) -> usize {
+        self.suspended.lock().iter().flatten().count()
+    }
+
+    /// How long a server without a valid marker must have been up before it may vote. `None`: it may vote at once.
+    /// `others`: the servers that replied. `longest`: the longest ttl that any server or this manager knows.
+    ///
+    /// A majority granted each lock. Some servers of that majority may not reply now, and a minority may have lost
+    /// their data. If at least one of them must still be among `others`, then `longest` is right for all locks.
+    /// Otherwise there may be a longer ttl that nobody knows.
+    fn required_uptime(&self, longest: Option<Duration>, others: &[ServerMemory]) -> Option<Duration> {
+        let servers = self.endpoints.len();
+        let quorum = servers / 2 + 1;
+        let silent = servers - 1 - others.len();
+        let forgot = 1 + others.iter().filter(|memory| !memory.has_valid_marker).count();
+        let longest = if silent + forgot.min(servers - quorum) < quorum {
+            longest?
+        } else {
+            longest.unwrap_or_default().max(self.default_ttl)
+        };
+        // With the drift that a lease allows between two clocks.
+        Some(longest + longest / 100 + Duration::from_millis(2))
+    }
+
+    fn suspend(&self, index: usize, time: Duration, reason: String) {
+        self.suspended.lock()[index] = Some((Instant::now() + time, reason));
+    }
+
+    /// Records the run id of a server. Returns the address of another one with the same run id, if there is one.
+    fn record_run_id(&self, index: usize, run_id: &str) -> Option<String> {
+        let mut run_ids = self.run_ids.lock();
+        let duplicate = run_ids
+            .iter()
+            .enumerate()
+            .find(|(other, known)| *other != index && known.as_deref() == Some(run_id));
+        match duplicate {
+            Some((other, _)) => Some(self.endpoints[other].address()),
+            None => {
+                run_ids[index] = Some(run_id.to_owned());
+                None
+            }
+        }
+    }
+
+    /// Queries the other servers. Those that do not reply are left out.
+    async fn query_others(&self, index: usize) -> Vec<ServerMemory> {
+        let others = self.endpoints.iter().enumerate().filter(|(other, _)| *other != index);
+        let queries = others.map(|(_, endpoint)| async move {
+            match timeout(QUERY_TIMEOUT, query_memory(endpoint, self.names())).await {
+                Ok(Ok(memory)) => Some(memory),
+                Ok(Err(_)) | Err(_) => None,
+            }
+        });
+        join_all(queries).await.into_iter().flatten().collect()
+    }
+}
+
+/// The data that one server has stored.
+struct ServerMemory {
+    /// The server's time, in microseconds since 1970.
+    time: u64,
+    /// True if the marker names this server process: then it has lost no lock since it may vote. A server that
+    /// restarted with an old snapshot has a marker, but of an earlier process.
+    has_valid_marker: bool,
+    longest_ttl: Option<Duration>,
+    fence: Option<u64>,
+}
+
+async fn query_memory(endpoint: &Endpoint, names: KeyNames<'_>) -> Result<ServerMemory, BackendError> {
+    let mut connection = endpoint.open().await?.connection;
+    let server = server_run(&mut connection).await?;
+    read_memory(&mut connection, names, &server.run_id)
+        .await
+        .map_err(classify)
+}
+
+async fn read_memory(
+    connection: &mut MultiplexedConnection,
+    names: KeyNames<'_>,
+    run_id: &str,
+) -> Result<ServerMemory, RedisError> {
+    type Replies = (Option<String>, Option<u64>, Option<u64>, (u64, u64));
+    let (voter, longest, fence, (seconds, micros)): Replies = pipe()
+        .cmd("GET")
+        .arg(names.voter_run_id())
+        .cmd("GET")
+        .arg(names.longest_ttl())
+        .cmd("GET")
+        .arg(names.fence_counter())
+        .cmd("TIME")
+        .query_async(connection)
+        .await?;
+    Ok(ServerMemory {
+        time: seconds.saturating_mul(1_000_000).saturating_add(micros),
+        has_valid_marker: voter.as_deref() == Some(run_id),
+        longest_ttl: longest.map(Duration::from_millis),
+        fence,
+    })
+}
+
+/// One run of a server process.
+struct ServerRun {
+    run_id: String,
+    up: Duration,
+}
+
+async fn server_run(connection: &mut MultiplexedConnection) -> Result<ServerRun, BackendError> {
+    let reply: Result<String, RedisError> = cmd("INFO").arg("server").query_async(connection).await;
+    let info = ServerInfo(reply.map_err(classify)?);
+    let up = info.get("uptime_in_seconds").and_then(|seconds| seconds.parse().ok());
+    match (info.get("run_id"), up) {
+        (Some(run_id), Some(seconds)) => Ok(ServerRun {
+            run_id: run_id.to_owned(),
+            // Both times of the difference lack their fractions, so it may be almost a second too long.
+            up: Duration::from_secs(seconds).saturating_sub(Duration::from_secs(1)),
+        }),
+        _ => Err(BackendError::permanent(
+            "the server's INFO reports no run_id or no uptime",
+        )),
+    }
+}
+
+struct GuardedServer {
+    guard: Arc<RestartGuard>,
+    index: usize,
+}
+
+impl GuardedServer {
+    async fn verify(&self, address: &str, connection: &mut MultiplexedConnection) -> Result<(), BackendError> {
+        self.guard.suspended.lock()[self.index] = None;
+        let server = server_run(connection).await?;
+        if let Some(duplicate) = self.guard.record_run_id(self.index, &server.run_id) {
+            return Err(BackendError::permanent(format!(
+                "{address} and {duplicate} lead to one server, which would have two votes"
+            )));
+        }
+        if self.guard.is_operator {
+            return Ok(());
+        }
+        let names = self.guard.names();
+        let own = read_memory(connection, names, &server.run_id).await.map_err(classify)?;
+        if own.has_valid_marker {
+            return Ok(());
+        }
+        let others = self.guard.query_others(self.index).await;
+        let ttls = others.iter().chain([&own]).filter_map(|memory| memory.longest_ttl);
+        let longest = ttls.chain(self.guard.longest_ttl()).max();
+        if let Some(delay) = self.guard.required_uptime(longest, &others)
+            && server.up < delay
+        {
+            let remaining = delay.saturating_sub(server.up);
+            let reason = format!(
+                "{address} started {:?} ago and may have lost locks; it votes in {remaining:?}, when the longest ttl is over, or as soon as enough other servers confirm that there were no locks",
+                server.up
+            );
+            self.guard
+                .suspend(self.index, remaining.min(RETRY_DELAY), reason.clone());
+            return Err(BackendError::transient(reason));
+        }
+        // Before the marker: a server with a marker must have a valid counter. The server's time is at least above
+        // every proposal that was counted here (see `acquire_vote.lua`), if too few other servers replied.
+        let fences = others.iter().filter_map(|memory| memory.fence);
+        let fence = fences
+            .max()
+            .unwrap_or_default()
+            .max(own.time.saturating_add(FENCE_LEAD));
+        let raise = RAISE_FENCE.keys(1).arg(names.fence_counter()).arg(fence).with_source();
+        store(connection, &raise).await?;
+        // Before the marker, too: other servers rely on the longest ttl of a server with a marker.
+        if let Some(longest) = longest {
+            store(connection, cmd("SET").arg(names.longest_ttl()).arg(millis(longest))).await?;
+        }
+        store(connection, cmd("SET").arg(names.voter_run_id()).arg(&server.run_id)).await
+    }
+}
+
+async fn store(connection: &mut MultiplexedConnection, command: &Cmd) -> Result<(), BackendError> {
+    let stored: Result<Value, RedisError> = command.query_async(connection).await;
+    stored.map(drop).map_err(classify)
+}
+
+impl ServerLocator for GuardedServer {
+    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>> {
+        let suspended = self.guard.suspended.lock()[self.index].clone();
+        let endpoint = match suspended {
+            Some((until, reason)) if Instant::now() < until => Err(BackendError::transient(reason)),
+            _ => Ok(self.guard.endpoints[self.index].clone()),
+        };
+        Box::pin(std::future::ready(endpoint))
+    }
+
+    fn check_server<'a>(
+        &'a self,
+        endpoint: &'a Endpoint,
+        connection: &'a mut MultiplexedConnection,
+    ) -> BoxFuture<'a, Result<(), BackendError>> {
+        Box::pin(async move { self.verify(&endpoint.address(), connection).await })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    //! The decisions that need no server.
+
+    use tokio::time::advance;
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    /// The manager's default ttl.
+    const DEFAULT: Duration = Duration::from_secs(30);
+
+    fn guard(servers: u16) -> Arc<RestartGuard> {
+        let url = |number| url::Url::parse(&format!("redis://h{number}:1")).unwrap();
+        let endpoint =
+            |number| crate::backend::redis::client::url::endpoint(&url(number), &BackendSettings::default()).unwrap();
+        RestartGuard::new((0..servers).map(endpoint).collect(), &BackendSettings::default())
+    }
+
+    /// The memory of `remember` servers with a valid marker and `forgot` servers without one.
+    fn memories(remember: usize, forgot: usize) -> Vec<ServerMemory> {
+        let known = |has_valid_marker| ServerMemory {
+            time: 0,
+            has_valid_marker,
+            longest_ttl: None,
+            fence: None,
+        };
+        let remember = (0..remember).map(|_| known(true));
+        remember.chain((0..forgot).map(|_| known(false))).collect()
+    }
+
+    /// The ttl with its drift.
+    fn with_drift(ttl: Duration) -> Option<Duration> {
+        Some(ttl + ttl / 100 + Duration::from_millis(2))
+    }
+
+    #[test]
+    fn the_longest_known_ttl_counts_if_enough_servers_replied() {
+        for (servers, remember, forgot) in [
+            (1, 0, 0),
+            (3, 2, 0),
+            (3, 1, 1),
+            (3, 0, 2),
+            (5, 4, 0),
+            (5, 3, 0),
+            (5, 0, 4),
+        ] {
+            let (guard, others) = (guard(servers), memories(remember, forgot));
+            let case = format!("{servers} servers, {remember} remember, {forgot} forgot");
+            assert_eq!(
+                guard.required_uptime(None, &others),
+                None,
+                "{case}: nothing was ever locked"
+            );
+            assert_eq!(
+                guard.required_uptime(Some(SECOND), &others),
+                with_drift(SECOND),
+                "{case}"
+            );
+            assert_eq!(
+                guard.required_uptime(Some(DEFAULT * 2), &others),
+                with_drift(DEFAULT * 2),
+                "{case}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_default_ttl_counts_if_too_few_servers_replied_and_no_longer_one_is_known() {
+        for (servers, remember, forgot) in [
+            (3, 1, 0),
+            (3, 0, 1),
+            (3, 0, 0),
+            (5, 2, 1),
+            (5, 2, 0),
+            (5, 0, 3),
+            (5, 0, 0),
+        ] {
+            let (guard, others) = (guard(servers), memories(remember, forgot));
+            let case = format!("{servers} servers, {remember} remember, {forgot} forgot");
+            assert_eq!(guard.required_uptime(None, &others), with_drift(DEFAULT), "{case}");
+            assert_eq!(
+                guard.required_uptime(Some(SECOND), &others),
+                with_drift(DEFAULT),
+                "{case}"
+            );
+            assert_eq!(
+                guard.required_uptime(Some(DEFAULT * 2), &others),
+                with_drift(DEFAULT * 2),
+                "{case}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_manager_records_the_longest_ttl_of_its_requests() {
+        let guard = guard(3);
+        assert_eq!(guard.longest_ttl(), None);
+        for (ttl, longest) in [(1, 1), (3_000, 3_000), (2_000, 3_000)] {
+            guard.record_ttl(Duration::from_millis(ttl));
+            assert_eq!(guard.longest_ttl(), Some(Duration::from_millis(longest)));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_suspended_server_is_not_used_until_its_delay_is_over() {
+        let guard = guard(3);
+        let locators: Vec<_> = guard.locators().collect();
+        assert_eq!(locators.len(), 3);
+        assert_eq!(guard.suspended_count(), 0);
+        for index in [0, 2] {
+            guard.suspend(index, SECOND, "it is young".to_owned());
+        }
+        assert_eq!(guard.suspended_count(), 2);
+        advance(SECOND - Duration::from_nanos(1)).await;
+        let refused = locators[2].endpoint().await.err().unwrap();
+        assert_eq!(
+            (refused.reason.as_str(), refused.applied),
+            ("it is young", crate::backend::Applied::No)
+        );
+        assert_eq!(locators[1].endpoint().await.unwrap().address(), "h1:1");
+        advance(Duration::from_nanos(1)).await;
+        assert_eq!(locators[2].endpoint().await.unwrap().address(), "h2:1");
+    }
+
+    #[test]
+    fn two_addresses_of_one_server_are_noticed() {
+        let guard = guard(3);
+        assert_eq!(guard.record_run_id(0, "a"), None);
+        assert_eq!(guard.record_run_id(0, "a"), None, "it is itself");
+        assert_eq!(guard.record_run_id(1, "a"), Some("h0:1".to_owned()));
+        assert_eq!(guard.record_run_id(1, "b"), None);
+        assert_eq!(guard.record_run_id(0, "b"), Some("h1:1".to_owned()));
+        assert_eq!(guard.record_run_id(0, "c"), None, "it has restarted");
+        assert_eq!(guard.record_run_id(2, "a"), None);
+    }
+}

@@ -1,0 +1,60 @@
+//! The independent servers of one manager, and the claims on them.
+
+use std::collections::HashMap;
+use std::sync::{Arc, MutexGuard};
+
+use tokio::sync::watch;
+use uuid::Uuid;
+
+use super::fence_proposer::FenceProposals;
+use super::member::Vote;
+use super::pending_claim::PendingClaim;
+use super::quorum::VoteCount;
+use super::restart_guard::RestartGuard;
+use crate::backend::redis::RedisBackend;
+use crate::backend::release_retries::ReleaseRetries;
+use crate::backend::{BackendError, Claim, runtime_ended};
+use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
+use crate::mutex::Mutex;
+
+pub(super) struct QuorumServers {
+    pub(super) members: Vec<RedisBackend>,
+    /// Decides which servers may vote.
+    pub(super) restart_guard: Arc<RestartGuard>,
+    /// Counts the reconnections of all servers.
+    pub(super) data_loss_epoch: Arc<watch::Sender<u64>>,
+    pub(super) background: RuntimeRef,
+    /// The claims that are requested or held, by their tokens. A std mutex, held for a map operation.
+    pub(super) claims: Mutex<HashMap<Uuid, Arc<PendingClaim>>>,
+    pub(super) releases: ReleaseRetries,
+    pub(super) proposals: FenceProposals,
+}
+
+impl QuorumServers {
+    /// How many servers are a majority.
+    pub(super) fn quorum(&self) -> usize {
+        self.members.len() / 2 + 1
+    }
+
+    pub(super) fn background(&self) -> Result<Arc<BackgroundRuntime>, BackendError> {
+        self.background.get().ok_or_else(runtime_ended)
+    }
+
+    /// Records a claim that is being acquired. It may have been acquired before, with another ttl.
+    pub(super) fn add_claim(&self, claim: &Claim) -> Arc<PendingClaim> {
+        let new = || Arc::new(PendingClaim::new(self.members.len()));
+        Arc::clone(self.claims().entry(claim.value.token).or_insert_with(new))
+    }
+
+    pub(super) fn claims(&self) -> MutexGuard<'_, HashMap<Uuid, Arc<PendingClaim>>> {
+        self.claims.lock()
+    }
+
+    /// Adds a vote to the count. A claim that this manager has released is no rival, though a server that is late still stores it.
+    pub(super) fn count_vote(&self, count: &mut VoteCount, vote: Result<Vote, BackendError>) {
+        match &vote {
+            Ok(Vote::Busy { holder, .. }) if self.releases.is_released(holder) => count.add_released(),
+            Ok(_) | Err(_) => count.add(vote),
+        }
+    }
+}

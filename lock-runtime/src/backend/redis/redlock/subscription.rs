@@ -1,0 +1,61 @@
+//! Notifies a waiter when a majority of servers has released the lock.
+
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::timeout;
+
+use crate::backend::redis::subscriptions::ChannelSubscription;
+use crate::backend::{BoxFuture, Notification, Subscription};
+
+/// How long to wait for the other servers after the first notification. An acquire before that would meet the old lease
+/// on some of them.
+const BATCH_DELAY: Duration = Duration::from_millis(5);
+
+pub(super) struct QuorumSubscription {
+    subscriptions: Vec<ChannelSubscription>,
+    quorum: usize,
+}
+
+impl QuorumSubscription {
+    pub(super) fn new(subscriptions: Vec<ChannelSubscription>, quorum: usize) -> Self {
+        Self { subscriptions, quorum }
+    }
+}
+
+impl Subscription for QuorumSubscription {
+    fn ready(&mut self) -> BoxFuture<'_, ()> {
+        let quorum = self.quorum;
+        let mut ready: FuturesUnordered<_> = self
+            .subscriptions
+            .iter_mut()
+            .map(|subscription| subscription.ready())
+            .collect();
+        Box::pin(async move {
+            for _ in 0..quorum {
+                ready.next().await;
+            }
+        })
+    }
+
+    fn notified(&mut self) -> BoxFuture<'_, Notification> {
+        let quorum = self.quorum;
+        let mut notified: FuturesUnordered<_> = self
+            .subscriptions
+            .iter_mut()
+            .map(|subscription| subscription.notified())
+            .collect();
+        Box::pin(async move {
+            notified.next().await;
+            let others = async {
+                for _ in 1..quorum {
+                    notified.next().await;
+                }
+            };
+            // After a timeout, the acquire finds out whether the lock is free.
+            drop(timeout(BATCH_DELAY, others).await);
+            Notification::Changed
+        })
+    }
+}

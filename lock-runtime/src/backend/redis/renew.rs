@@ -1,0 +1,142 @@
+//! Renews leases, with as few scripts as the topology allows.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::client::hash_slot::slot;
+use super::client::script::ScriptCall;
+use super::key_names::KeyNames;
+use super::scripts::{RENEW, RENEW_HOLDERS, TokenArg};
+use super::{RedisBackend, millis, reply};
+use crate::backend::{BackendError, Claim, Renewed};
+use crate::background::join::join_all;
+use crate::background::runtime::Deadline;
+use crate::options::LockMode;
+
+impl RedisBackend {
+    /// Renews all claims of one server with one script, or all of one slot if the topology is sharded.
+    pub(super) async fn renew_all(
+        &self,
+        claims: &[(&Claim, Duration)],
+        deadline: &Deadline,
+    ) -> Vec<Result<Renewed, BackendError>> {
+        let is_sharded = self.0.topology.is_sharded();
+        let is_shared = |claim: &Claim| claim.value.mode != LockMode::Exclusive;
+        if !is_sharded && !claims.iter().any(|(claim, _)| is_shared(claim)) {
+            return self.renew_batch(claims, deadline).await;
+        }
+        // One request for each slot, and for each of the two scripts.
+        let mut slots: BTreeMap<(u16, bool), Vec<usize>> = BTreeMap::new();
+        for (index, (claim, _)) in claims.iter().enumerate() {
+            let slot = if is_sharded { slot(claim.name()) } else { 0 };
+            slots.entry((slot, is_shared(claim))).or_default().push(index);
+        }
+        let renewed = join_all(slots.values().map(|indices| async move {
+            let batch: Vec<(&Claim, Duration)> = indices.iter().map(|&index| claims[index]).collect();
+            self.renew_batch(&batch, deadline).await
+        }));
+        let indices = slots.values().flatten().copied();
+        let mut replies: Vec<_> = indices.zip(renewed.await.into_iter().flatten()).collect();
+        replies.sort_unstable_by_key(|(index, _)| *index);
+        replies.into_iter().map(|(_, reply)| reply).collect()
+    }
+
+    async fn renew_batch(
+        &self,
+        claims: &[(&Claim, Duration)],
+        deadline: &Deadline,
+    ) -> Vec<Result<Renewed, BackendError>> {
+        let Some((first, _)) = claims.first() else {
+            return Vec::new();
+        };
+        let reply = self
+            .0
+            .topology
+            .run_unsplit(first.name(), &renewal_script(claims), None, deadline)
+            .await;
+        if let Some(reply) = reply.transpose() {
+            return reply::renewed(reply, claims.len());
+        }
+        // The keys are in several slots, or some keys of a slot that is moving are on another node already. One script for
+        // each key finds all of them.
+        let one_by_one = claims.iter().map(|lease @ (claim, ttl)| async move {
+            if claim.value.mode != LockMode::Exclusive {
+                return vec![self.renew_in_steps(claim, *ttl, deadline).await];
+            }
+            let call = renewal_script(std::slice::from_ref(lease));
+            reply::renewed(self.0.topology.run(claim.name(), &call, None, deadline).await, 1)
+        });
+        join_all(one_by_one).await.into_iter().flatten().collect()
+    }
+}
+
+fn renewal_script(claims: &[(&Claim, Duration)]) -> ScriptCall {
+    if claims.iter().any(|(claim, _)| claim.value.mode != LockMode::Exclusive) {
+        let keys = claims
+            .iter()
+            .fold(RENEW_HOLDERS.keys(2 * claims.len()), |call, (claim, _)| {
+                let names = KeyNames::new(claim.key().namespace());
+                call.arg((claim.name(), names.holders(claim.name())))
+            });
+        return keys
+            .args(claims.iter().map(|(claim, _)| TokenArg(&claim.value)))
+            .args(claims.iter().map(|(_, ttl)| millis(*ttl)));
+    }
+    let names = || claims.iter().map(|(claim, _)| claim.name());
+    let values = || claims.iter().map(|(claim, _)| TokenArg(&claim.value));
+    let mut ttls = claims.iter().map(|(_, ttl)| *ttl);
+    let first = ttls.next();
+    // One ttl is enough if all are equal, which is common.
+    let lengths = if ttls.all(|ttl| Some(ttl) == first) {
+        1
+    } else {
+        claims.len()
+    };
+    RENEW
+        .keys(claims.len())
+        .args(names())
+        .args(values())
+        .args(claims.iter().take(lengths).map(|(_, ttl)| millis(*ttl)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Key;
+    use crate::backend;
+
+    fn claim(name: &str, owner: &str) -> Claim {
+        let value = backend::OwnerToken::for_test(7, owner);
+        Claim {
+            keys: Key::from(name).into(),
+            value,
+            is_contended: false,
+        }
+    }
+
+    /// The keys and arguments of the renewal script.
+    fn sent(claims: &[(&Claim, Duration)]) -> Vec<String> {
+        let call = renewal_script(claims);
+        let args = call.by_hash().args_iter().skip(2).map(|arg| match arg {
+            redis::Arg::Simple(arg) => String::from_utf8_lossy(arg).into_owned(),
+            _ => panic!("only simple arguments"),
+        });
+        args.collect()
+    }
+
+    #[test]
+    fn a_renewal_sends_the_keys_then_the_values_then_the_ttls_or_one_for_all() {
+        let (one, other) = (claim("a", "host 1"), claim("b", ""));
+        let (short, long) = (Duration::from_millis(100), Duration::from_secs(5));
+        let (value, bare) = (one.value.text(), other.value.text());
+        assert_eq!(
+            sent(&[(&one, short), (&other, long)]),
+            ["2", "a", "b", &value, &bare, "100", "5000"]
+        );
+        assert_eq!(
+            sent(&[(&one, long), (&other, long)]),
+            ["2", "a", "b", &value, &bare, "5000"]
+        );
+        assert_eq!(sent(&[(&one, long)]), ["1", "a", &value, "5000"]);
+    }
+}

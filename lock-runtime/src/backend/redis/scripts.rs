@@ -1,0 +1,98 @@
+//! The Lua scripts for locks.
+
+use std::io::Write as _;
+
+use redis::{Cmd, RedisWrite, ToRedisArgs};
+
+use super::client::script::{LuaScript, words};
+use crate::backend::OwnerToken;
+
+/// A script: the libraries that it needs, and the file of its entry point.
+macro_rules! script {
+    ($($file:literal),+) => {
+        LuaScript::new(concat!($(include_str!(concat!("lua/", $file))),+))
+    };
+    (with_wait_queues, $entry:literal) => {
+        script!("lib/fences.lua", "lib/mark.lua", "lib/holders.lua", "lib/wait_queues.lua", $entry)
+    };
+}
+
+pub(super) static ACQUIRE: LuaScript = script!("lib/fences.lua", "lib/mark.lua", "acquire.lua");
+pub(super) static ACQUIRE_OR_WAIT: LuaScript = script!(with_wait_queues, "acquire_or_wait.lua");
+pub(super) static NEXT_FENCE: LuaScript = script!("lib/fences.lua", "next_fence.lua");
+pub(super) static RELEASE: LuaScript = script!(with_wait_queues, "release.lua");
+pub(super) static RELEASE_WITHOUT_QUEUE: LuaScript = script!("lib/mark.lua", "release_without_queue.lua");
+#[cfg(feature = "queue")]
+pub(super) static RELEASE_WITH_RESULT: LuaScript = script!(with_wait_queues, "release_with_result.lua");
+pub(super) static WATCH: LuaScript = script!(with_wait_queues, "watch.lua");
+pub(super) static RENEW: LuaScript = script!("lib/mark.lua", "renew.lua");
+pub(super) static INSPECT: LuaScript = script!("lib/holders.lua", "inspect.lua");
+// For claims that share a lock, or want several.
+pub(super) static ACQUIRE_TOGETHER: LuaScript = script!(with_wait_queues, "acquire_together.lua");
+pub(super) static RELEASE_HOLDER: LuaScript = script!(with_wait_queues, "release_holder.lua");
+pub(super) static RAISE_STREAM: LuaScript = script!("raise_stream.lua");
+pub(super) static RENEW_HOLDERS: LuaScript = script!("lib/holders.lua", "renew_holders.lua");
+pub(super) static DELETE_ALL: LuaScript = script!("delete_all.lua");
+// For a slot that moves.
+pub(super) static SET_HOLDER_END: LuaScript = script!("set_holder_end.lua");
+pub(super) static EXTEND_SHARED: LuaScript = script!("lib/holders.lua", "extend_shared.lua");
+// For independent servers.
+pub(super) static ACQUIRE_VOTE: LuaScript = script!("acquire_vote.lua");
+pub(super) static RAISE_FENCE: LuaScript = script!("raise_fence.lua");
+
+/// In a call, the keys come after EVALSHA, the hash and their number.
+const FIRST_KEY: usize = 3;
+
+/// Makes one call of [`RELEASE_HOLDER`] from calls for one claim each.
+pub(super) fn merge_releases<'a>(calls: impl Iterator<Item = &'a Cmd> + Clone) -> Cmd {
+    const KEYS: usize = 4;
+    RELEASE_HOLDER
+        .keys(KEYS * calls.clone().count())
+        .args(calls.clone().flat_map(|call| words(call).skip(FIRST_KEY).take(KEYS)))
+        .args(calls.flat_map(|call| words(call).skip(FIRST_KEY + KEYS)))
+        .into_command()
+}
+
+/// Makes one call of [`ACQUIRE_TOGETHER`] from calls for one claim each.
+pub(super) fn merge_acquires(calls: &[Cmd]) -> Cmd {
+    const ARGUMENTS: usize = 4;
+    let keys = |call: &Cmd| call.args_iter().len() - FIRST_KEY - ARGUMENTS;
+    let mut merged = ACQUIRE_TOGETHER.keys(calls.iter().map(keys).sum());
+    for call in calls {
+        merged = merged.args(words(call).skip(FIRST_KEY).take(keys(call)));
+    }
+    merged = merged.arg("merged");
+    for call in calls {
+        merged = merged.arg(keys(call)).args(words(call).skip(FIRST_KEY + keys(call)));
+    }
+    merged.into_command()
+}
+
+/// The token and owner label of a claim, as an argument.
+pub(super) struct TokenArg<'a>(pub(super) &'a OwnerToken);
+
+impl ToRedisArgs for TokenArg<'_> {
+    fn write_redis_args<W: ?Sized + RedisWrite>(&self, out: &mut W) {
+        let mut arg = out.writer_for_next_arg();
+        self.0.with_parts(|parts| {
+            for part in parts {
+                // Writes to a buffer, which cannot fail.
+                let _ = arg.write_all(part.as_bytes());
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_full_call_has_the_same_keys_and_arguments() {
+        let call = RELEASE.keys(1).arg("name").arg("value").arg(0).arg("channel");
+        let full = call.with_source();
+        let args: Vec<_> = words(&full).map(String::from_utf8_lossy).collect();
+        assert_eq!(args[0], "EVAL");
+        assert_eq!(args[2..], ["1", "name", "value", "0", "channel"]);
+    }
+}

@@ -1,0 +1,69 @@
+//! The settings of a backend that are not part of its URL.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use super::net::credentials::Credentials;
+use super::net::stream::Network;
+use super::net::tls::{Tls, TlsClient};
+use crate::error::LockError;
+use crate::options::DEFAULT_TTL;
+
+#[derive(Clone)]
+pub(crate) struct BackendSettings {
+    /// The prefix of every key and channel.
+    pub(crate) namespace: String,
+    /// The ttl of a lock that sets none.
+    pub(crate) default_ttl: Duration,
+    pub(crate) tls: Option<Tls>,
+    /// Created from `tls` when the first address needs it, because it takes a while to read the system's certificates.
+    pub(super) tls_client: Arc<OnceLock<TlsClient>>,
+    pub(crate) credentials: Option<Credentials>,
+    /// The address of PostgreSQL without a pooler.
+    pub(crate) notifications_url: Option<String>,
+    pub(crate) min_replicas: usize,
+    /// `None`: only in the empty namespace.
+    pub(crate) turns_for_pollers: Option<bool>,
+    /// True if the backend opens a connection on each runtime that acquires locks.
+    pub(crate) runtime_connections: bool,
+    /// True if the manager acquires no locks. Its user may have fewer permissions than a program that locks.
+    pub(crate) is_operator: bool,
+    /// `None`: the network of the operating system.
+    pub(crate) network: Option<Arc<dyn Network>>,
+}
+
+impl Default for BackendSettings {
+    fn default() -> Self {
+        Self {
+            namespace: "lock:".to_owned(),
+            default_ttl: DEFAULT_TTL,
+            tls: None,
+            tls_client: Arc::default(),
+            credentials: None,
+            notifications_url: None,
+            min_replicas: 0,
+            turns_for_pollers: None,
+            // A runtime without I/O panics when a connection is opened on it. With `panic = "abort"` that would end the
+            // process.
+            runtime_connections: cfg!(panic = "unwind"),
+            is_operator: false,
+            network: None,
+        }
+    }
+}
+
+impl BackendSettings {
+    /// The TLS client, created at the first call.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidUrl`] if TLS is not compiled in or there is no crypto provider, [`LockError::InvalidOption`]
+    /// if the certificates cannot be used.
+    pub(crate) fn tls_client(&self) -> Result<TlsClient, LockError> {
+        if let Some(client) = self.tls_client.get() {
+            return Ok(client.clone());
+        }
+        let client = TlsClient::new(self.tls.as_ref())?;
+        Ok(self.tls_client.get_or_init(|| client).clone())
+    }
+}

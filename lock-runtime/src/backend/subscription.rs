@@ -1,0 +1,80 @@
+//! Subscriptions, by which a backend notifies waiters and workers.
+
+use futures_util::future::select_all;
+
+use super::{BoxFuture, Claim};
+use crate::background::join::join_all;
+use crate::fence::Fence;
+
+/// What a subscription is about.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum SubscribeTo<'a> {
+    /// The release of the lock with this name.
+    Release(&'a str),
+    /// The release of each of the claim's locks, and its grant to this claim.
+    Grant(&'a Claim),
+    /// A channel of the [`JobStore`](super::job_store::JobStore).
+    #[cfg(feature = "queue")]
+    Jobs(&'a str),
+}
+
+impl<'a> SubscribeTo<'a> {
+    pub(crate) fn name(self) -> &'a str {
+        match self {
+            Self::Release(name) => name,
+            Self::Grant(claim) => claim.name(),
+            #[cfg(feature = "queue")]
+            Self::Jobs(channel) => channel,
+        }
+    }
+}
+
+/// Notifies a waiter. A notification can come without a reason, and it can get lost, so waiters use a timer, too.
+pub(crate) trait Subscription: Send {
+    /// Resolves when the subscription is active. From then on, the release of the present holder is not missed. Call
+    /// it again after each notification. Cancel safe.
+    fn ready(&mut self) -> BoxFuture<'_, ()>;
+    /// Resolves at the next notification. Cancel safe.
+    fn notified(&mut self) -> BoxFuture<'_, Notification>;
+}
+
+/// Several subscriptions in one, for a claim for several locks.
+pub(crate) struct AnyOf(pub(super) Vec<Box<dyn Subscription>>);
+
+impl AnyOf {
+    /// Subscribes to the release of each lock of the claim.
+    pub(crate) fn each_lock(
+        claim: &Claim,
+        subscribe: impl Fn(&Claim) -> Box<dyn Subscription>,
+    ) -> Box<dyn Subscription> {
+        Box::new(Self(claim.parts().iter().map(subscribe).collect()))
+    }
+}
+
+impl Subscription for AnyOf {
+    fn ready(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            join_all(self.0.iter_mut().map(|subscription| subscription.ready())).await;
+        })
+    }
+
+    fn notified(&mut self) -> BoxFuture<'_, Notification> {
+        Box::pin(async move {
+            let each = self.0.iter_mut().map(|subscription| subscription.notified());
+            select_all(each).await.0
+        })
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Notification {
+    /// Something may have changed: the waiter should send another request.
+    Changed,
+    /// The claim got the lock for [`QueueRequest::grant_ttl`]. That time has begun already, and the lock may have been
+    /// released since.
+    Granted {
+        fence: Fence,
+        /// The [`QueueRequest::request_number`] of the claim's last request before the grant.
+        request_number: u64,
+    },
+}

@@ -1,0 +1,196 @@
+//! Creates a backend from its URL.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use url::Url;
+
+use super::memory::MemoryBackend;
+use super::net::url::{check_login, parse};
+use super::redis::RedisBackend;
+use super::redis::client::host_list::HostList;
+use super::redis::redlock::RedlockBackend;
+use super::settings::BackendSettings;
+use super::{Backend, invalid};
+use crate::background::clock::ClockSource;
+use crate::error::LockError;
+
+const SCHEMES: &str = "`memory://`, `redis://`, `rediss://`, `unix://`, `redis+sentinel://`, `redis+cluster://`, `redlock://` or `postgres://` (and `valkey` for `redis` in each)";
+
+/// The servers, as the user named them.
+#[derive(Clone)]
+pub(crate) enum BackendAddress {
+    Url(String),
+    /// The URLs of independent servers.
+    Redlock(Vec<String>),
+}
+
+/// Creates the backend, without connecting.
+///
+/// # Errors
+///
+/// [`LockError::InvalidUrl`] with the part that is wrong, or [`LockError::InvalidOption`]. No error contains the URL,
+/// because it may have a password.
+pub(crate) fn open(
+    address: &BackendAddress,
+    settings: &BackendSettings,
+) -> Result<(Arc<dyn Backend>, ClockSource), LockError> {
+    // Not the cached client: the same builder may have other certificates now.
+    let settings = &BackendSettings {
+        tls_client: Arc::default(),
+        ..settings.clone()
+    };
+    let is_postgres = matches!(address, BackendAddress::Url(url) if url.to_ascii_lowercase().starts_with("postgres"));
+    if settings.notifications_url.is_some() && !is_postgres {
+        return Err(LockError::InvalidOption {
+            key: None,
+            option: "notifications_url",
+            reason: "it is for `postgres://` only; leave it out".to_owned(),
+        });
+    }
+    let backend = match address {
+        BackendAddress::Url(url) => open_url(&replace_valkey(url), settings)?,
+        BackendAddress::Redlock(urls) => {
+            let urls = urls
+                .iter()
+                .map(|url| single_server_url(url))
+                .collect::<Result<Vec<_>, _>>()?;
+            Arc::new(RedlockBackend::new(&urls, settings)?)
+        }
+    };
+    let is_in_process = matches!(address, BackendAddress::Url(url) if url.starts_with("memory:"));
+    let clock_source = match (&settings.network, is_in_process) {
+        (Some(_), _) => ClockSource::Simulated,
+        (None, true) => ClockSource::PausedOrReal,
+        (None, false) => ClockSource::Real,
+    };
+    Ok((backend, clock_source))
+}
+
+/// Replaces `valkey` at the beginning of the scheme by `redis`, which means the same.
+fn replace_valkey(url: &str) -> Cow<'_, str> {
+    match url.split_at_checked("valkey".len()) {
+        Some((start, rest)) if start.eq_ignore_ascii_case("valkey") => Cow::Owned(format!("redis{rest}")),
+        _ => Cow::Borrowed(url),
+    }
+}
+
+fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, LockError> {
+    let scheme = match url.split_once("://") {
+        Some((scheme, _)) => scheme.to_ascii_lowercase(),
+        None => return Err(invalid("scheme", format!("there is none; begin with {SCHEMES}"))),
+    };
+    check_login(url)?;
+    match scheme.as_str() {
+        "memory" => open_memory(&parse(url)?, settings),
+        "redis" | "rediss" | "unix" => Ok(Arc::new(RedisBackend::single(&parse(url)?, settings)?)),
+        "redis+sentinel" | "rediss+sentinel" => {
+            let (hosts, service) = HostList::split(url)?.service()?;
+            Ok(Arc::new(RedisBackend::sentinel(&hosts.urls()?, &service, settings)?))
+        }
+        "redis+cluster" | "rediss+cluster" => {
+            let hosts = HostList::split(url)?;
+            if !matches!(hosts.path.trim_matches('/'), "" | "0") {
+                return Err(invalid("database", "a Redis Cluster has number 0 only; leave it out"));
+            }
+            Ok(Arc::new(RedisBackend::cluster(&hosts.urls()?, settings)?))
+        }
+        "redlock" => Ok(Arc::new(RedlockBackend::new(&HostList::split(url)?.urls()?, settings)?)),
+        #[cfg(feature = "postgres")]
+        "postgres" | "postgresql" => Ok(Arc::new(crate::backend::postgres::PostgresBackend::new(url, settings)?)),
+        #[cfg(not(feature = "postgres"))]
+        "postgres" | "postgresql" => Err(invalid(
+            "scheme",
+            "PostgreSQL is not compiled in; run `cargo add lock-runtime --features postgres`",
+        )),
+        _ => Err(invalid("scheme", format!("`{scheme}://` is unknown; use {SCHEMES}"))),
+    }
+}
+
+/// Parses the URL of one of several independent servers.
+fn single_server_url(url: &str) -> Result<Url, LockError> {
+    check_login(url)?;
+    let url = parse(&replace_valkey(url))?;
+    match url.scheme() {
+        "redis" | "rediss" | "unix" => Ok(url),
+        scheme => Err(invalid(
+            "scheme",
+            format!("`{scheme}://` is no single server; each is a `redis://`, `rediss://` or `unix://` URL"),
+        )),
+    }
+}
+
+fn open_memory(url: &Url, settings: &BackendSettings) -> Result<Arc<dyn Backend>, LockError> {
+    if settings.min_replicas > 0 {
+        return Err(LockError::InvalidOption {
+            key: None,
+            option: "min_replicas",
+            reason: "`memory://` has no replicas; leave it out".to_owned(),
+        });
+    }
+    if !url.path().trim_matches('/').is_empty() || url.query().is_some() || url.port().is_some() {
+        return Err(invalid(
+            "path",
+            "`memory://` takes nothing but a name; write `memory://` or `memory://name`",
+        ));
+    }
+    Ok(Arc::new(match url.host_str() {
+        None | Some("") => MemoryBackend::private(),
+        Some(name) => MemoryBackend::named(name),
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn part(url: &str) -> &'static str {
+        match open(&BackendAddress::Url(url.to_owned()), &BackendSettings::default()) {
+            Err(LockError::InvalidUrl { part, .. }) => part,
+            Err(other) => panic!("{url}: {other}"),
+            Ok(_) => panic!("{url} was taken"),
+        }
+    }
+
+    #[test]
+    fn each_wrong_part_is_named() {
+        assert_eq!(part("localhost:6379"), "scheme");
+        assert_eq!(part("http://localhost"), "scheme");
+        assert_eq!(part("redlock://a:1,,b:2"), "host");
+        assert_eq!(part("redlock://a:1,b:x"), "port");
+        assert_eq!(part("redlock://u:p@a:1,u:p@b:2"), "user and password");
+        assert_eq!(part("redis+sentinel://a:1,b:2"), "service");
+        assert_eq!(part("redis+sentinel://a:1,b:2/main/x"), "database");
+        assert_eq!(part("redis+sentinel://a:1/main?wait=3"), "query");
+        assert_eq!(part("redis+cluster://a:1,b:2/3"), "database");
+        assert_eq!(part("redis://localhost:99999"), "port");
+        assert_eq!(part("redis://"), "host");
+        assert_eq!(part("redis://[::1"), "host");
+        assert_eq!(part("redis://localhost/zero"), "database");
+        assert_eq!(part("redis://localhost/-1"), "database");
+        assert_eq!(part("redis://localhost/?protocol=resp9"), "query");
+        assert_eq!(part("redis://localhost/?timeout=3"), "query");
+        assert_eq!(part("rediss://localhost/#insecure"), "fragment");
+        assert_eq!(part("unix://"), "path");
+        assert_eq!(part("memory://name/path"), "path");
+    }
+
+    #[test]
+    fn no_error_shows_the_password() {
+        for url in [
+            "redis://u:s3cret@localhost:99999",
+            "redis://u:s3cret@localhost/x",
+            "what://u:s3cret@localhost",
+            // A URL parser takes `1` for the port.
+            "redis://u:1?s3cret@localhost",
+            "redis+cluster://u:1?s3cret@a:1,b:2",
+            "redis+sentinel://u:1/main?s3cret=x@a:1,b:2",
+            "unix:///path?s3cret@localhost",
+        ] {
+            let error = open(&BackendAddress::Url(url.to_owned()), &BackendSettings::default())
+                .err()
+                .expect("the URL is wrong");
+            assert!(!format!("{error} {error:?}").contains("s3cret"), "{error}");
+        }
+    }
+}

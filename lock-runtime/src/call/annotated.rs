@@ -1,0 +1,585 @@
+//! [`Call`]: one call of an annotated function.
+
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use crate::acquire::PendingAcquire;
+use crate::backend::BoxFuture;
+use crate::call::key_template::{AnyManager, KeyValue, ManagerRef, Template};
+use crate::call::return_type::{Lockable, Returns, Skippable, returns, returns_or_skips};
+use crate::error::{LockError, LostReason};
+use crate::key::Key;
+use crate::lease::handle::LeaseHandle;
+use crate::lease::release::PendingRelease;
+use crate::lease::run::{self, LossWatch, wait_released};
+use crate::manager::LockManager;
+use crate::options::{CallOptions, OnConflict};
+
+/// One call of an annotated function.
+///
+/// The expansion declares it before the body. So the body and the parameters are dropped first, and the lock is released
+/// after them, also if the caller drops the future.
+pub struct Call<R> {
+    options: &'static CallOptions,
+    returns: Returns<R>,
+    /// Set from the grant on. Its drop releases the lock, and ends the call for a shield.
+    pub(super) handle: Option<LeaseHandle>,
+    phase: CallPhase<R>,
+}
+
+/// The progress of a call.
+///
+/// Large parts are boxed, because they are part of the future of each annotated function and of all its callers. The manager
+/// is a trait object for the same reason as in a [`Lease`](crate::Lease).
+enum CallPhase<R> {
+    /// The key and the manager are being set.
+    NotStarted {
+        key: Template,
+        /// `None`: the installed manager.
+        manager: Option<Arc<dyn AnyManager>>,
+        /// Boxed, because few calls have it.
+        rare: Option<Box<RareParts>>,
+    },
+    /// Waits for the lock.
+    Acquiring(PendingAcquire),
+    /// Polls the body, and watches for a loss of the lease.
+    Running(LossWatch),
+    /// Waits for the release; then returns the output.
+    Releasing(BoxFuture<'static, ()>, Box<R>),
+    /// Returned its output.
+    Done,
+}
+
+/// The parts of a call that most calls do not have.
+struct RareParts {
+    /// With the values that are not constant.
+    options: CallOptions,
+    /// The keys before the last one, if there are several.
+    keys: Vec<Key>,
+}
+
+/// Creates a call of a function that returns `R`, for the policies `"fail"` and `"retry"`.
+#[must_use]
+pub const fn call<R: Lockable>(options: &'static CallOptions) -> Call<R> {
+    Call::new(options, returns())
+}
+
+/// Creates a call of a function that returns `R`, for the policy `"skip"`.
+#[must_use]
+pub const fn call_or_skip<R: Skippable>(options: &'static CallOptions) -> Call<R> {
+    Call::new(options, returns_or_skips())
+}
+
+impl<R> Call<R> {
+    /// Creates a call without a key.
+    #[must_use]
+    pub const fn new(options: &'static CallOptions, returns: Returns<R>) -> Self {
+        Self {
+            options,
+            returns,
+            handle: None,
+            phase: CallPhase::NotStarted {
+                key: Template::new(),
+                manager: None,
+                rare: None,
+            },
+        }
+    }
+
+    /// Sets the key.
+    pub fn key(&mut self, wanted: Key) {
+        if let CallPhase::NotStarted { key, .. } = &mut self.phase {
+            *key = Template::from_key(wanted);
+        }
+    }
+
+    /// Appends literal text of a template to the key.
+    pub fn text(&mut self, text: &str) {
+        if let Some(key) = self.template() {
+            key.text(text);
+        }
+    }
+
+    /// Appends literal text and the encoded value of the placeholder after it. One function, because most keys are one such
+    /// pair.
+    pub fn part<V: KeyValue + ?Sized>(&mut self, text: &str, value: &V) {
+        if let Some(key) = self.template() {
+            key.part(text, value);
+        }
+    }
+
+    /// Ends a key. The call wants another one, too.
+    pub fn next_key(&mut self) {
+        if let Some(key) = self.template() {
+            let key = std::mem::take(key).key();
+            if let Some(rare) = self.rare() {
+                rare.keys.push(key);
+            }
+        }
+    }
+
+    fn rare(&mut self) -> Option<&mut RareParts> {
+        match &mut self.phase {
+            CallPhase::NotStarted { rare, .. } => Some(rare.get_or_insert_with(|| {
+                Box::new(RareParts {
+                    options: *self.options,
+                    keys: Vec::new(),
+                })
+            })),
+            _ => None,
+        }
+    }
+
+    fn template(&mut self) -> Option<&mut Template> {
+        match &mut self.phase {
+            CallPhase::NotStarted { key, .. } => Some(key),
+            _ => None,
+        }
+    }
+
+    /// Sets the manager. Default: the installed one.
+    pub fn manager<M: ManagerRef + ?Sized>(&mut self, manager: &M) {
+        if let CallPhase::NotStarted { manager: chosen, .. } = &mut self.phase {
+            let LockManager(inner) = manager.manager().clone();
+            *chosen = Some(inner);
+        }
+    }
+
+    /// Sets an option that is not constant; `option` is a method of [`CallOptions`].
+    pub fn set(&mut self, option: fn(CallOptions, Duration) -> CallOptions, value: Duration) {
+        if let Some(rare) = self.rare() {
+            rare.options = option(rare.options, value);
+        }
+    }
+
+    /// Acquires the lock, unless the call holds it already, and polls `body` while it is held.
+    ///
+    /// Not an `async fn`, so that the compiler generates little code for each body.
+    pub fn run<'a, F: Future<Output = R>>(
+        &'a mut self,
+        mut body: Pin<&'a mut F>,
+    ) -> impl Future<Output = BodyOutcome<R>> {
+        poll_fn(move |context| {
+            let mut output = Poll::Pending;
+            let end = ready!(self.poll_run(body.as_mut(), context, &mut output));
+            self.body_outcome(end, output)
+        })
+    }
+
+    /// Polls a [`Complete`] once.
+    pub(crate) fn poll_complete(&mut self, body: &mut dyn BodySlot<R>, context: &mut Context<'_>) -> Poll<R> {
+        if let Some(running) = body.running() {
+            // A mutable reference, because the output may be large and a move would copy it.
+            let mut output = Poll::Pending;
+            let end = ready!(self.poll_run(running, context, &mut output));
+            body.clear();
+            self.release_after(end, &mut output);
+            if output.is_ready() {
+                return output;
+            }
+        }
+        self.poll_release(context)
+    }
+
+    /// Releases the lock after the body was dropped. Moves `output` into the phase if the call must wait for the release.
+    fn release_after(&mut self, end: BodyEnd, output: &mut Poll<R>) {
+        let lost = match end {
+            BodyEnd::Lost(reason) => self.lost(reason),
+            BodyEnd::Finished | BodyEnd::Refused => None,
+        };
+        let pending = self.handle.as_mut().and_then(LeaseHandle::release);
+        let awaited = release_to_await(pending, end);
+        if let Some(error) = lost {
+            *output = Poll::Ready((self.returns.refused)(error));
+        }
+        if let Some(pending) = awaited
+            && let Poll::Ready(output) = std::mem::replace(output, Poll::Pending)
+        {
+            self.phase = CallPhase::Releasing(Box::pin(wait_released(pending)), Box::new(output));
+        }
+    }
+
+    fn poll_release(&mut self, context: &mut Context<'_>) -> Poll<R> {
+        if let CallPhase::Releasing(releasing, _) = &mut self.phase {
+            ready!(releasing.as_mut().poll(context));
+        }
+        match std::mem::replace(&mut self.phase, CallPhase::Done) {
+            CallPhase::Releasing(_, output) => Poll::Ready(*output),
+            // Cannot happen with `.await`: the future was polled after it was ready.
+            _ => Poll::Pending,
+        }
+    }
+
+    fn poll_run(
+        &mut self,
+        body: Pin<&mut dyn Future<Output = R>>,
+        context: &mut Context<'_>,
+        output: &mut Poll<R>,
+    ) -> Poll<BodyEnd> {
+        if !matches!(self.phase, CallPhase::Running(_))
+            && let Err(error) = ready!(self.poll_acquire(context))
+        {
+            *output = Poll::Ready(self.refuse(error));
+            return Poll::Ready(BodyEnd::Refused);
+        }
+        self.poll_held(body, context, output)
+    }
+
+    /// Acquires the lock. The drop of this call releases it.
+    #[cfg(feature = "queue")]
+    pub(crate) async fn acquire(&mut self) -> Result<(), LockError> {
+        poll_fn(|context| self.poll_acquire(context)).await
+    }
+
+    /// The options of a call that has not started, with the values that are not constant.
+    #[cfg(feature = "queue")]
+    pub(crate) fn options(&self) -> CallOptions {
+        match &self.phase {
+            CallPhase::NotStarted { rare: Some(rare), .. } => rare.options,
+            _ => *self.options,
+        }
+    }
+
+    /// Ends a call that has not started, and returns its key and its manager.
+    #[cfg(feature = "queue")]
+    pub(crate) fn take_key(&mut self) -> Result<(Key, LockManager), LockError> {
+        match std::mem::replace(&mut self.phase, CallPhase::Done) {
+            CallPhase::NotStarted { key, manager, .. } => find_manager(key, manager),
+            _ => Err(no_key()),
+        }
+    }
+
+    fn poll_acquire(&mut self, context: &mut Context<'_>) -> Poll<Result<(), LockError>> {
+        if let CallPhase::Acquiring(acquiring) = &mut self.phase {
+            let outcome = ready!(acquiring.as_mut().poll(context));
+            self.phase = CallPhase::Running(LossWatch::New);
+            self.handle = Some(outcome?);
+            // The lease may have expired before the task was polled again.
+            return Poll::Ready(self.ensure_held());
+        }
+        match std::mem::replace(&mut self.phase, CallPhase::Done) {
+            CallPhase::NotStarted { key, manager, rare } => self.start(key, manager, rare, context),
+            _ => Poll::Ready(Err(no_key())),
+        }
+    }
+
+    fn start(
+        &mut self,
+        key: Template,
+        manager: Option<Arc<dyn AnyManager>>,
+        rare: Option<Box<RareParts>>,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<(), LockError>> {
+        let (key, manager) = match find_manager(key, manager) {
+            Ok(found) => found,
+            Err(error) => return Poll::Ready(Err(error)),
+        };
+        self.phase = CallPhase::Acquiring(match rare {
+            None => manager.acquire(key, self.options),
+            Some(rare) if rare.keys.is_empty() => manager.acquire(key, &rare.options),
+            Some(mut rare) => {
+                rare.keys.push(key);
+                manager.acquire(std::mem::take(&mut rare.keys), &rare.options)
+            }
+        });
+        self.poll_acquire(context)
+    }
+
+    /// Returns an error if the lease was lost.
+    pub(crate) fn ensure_held(&self) -> Result<(), LockError> {
+        let lost = self.handle.as_ref().and_then(|handle| handle.inner().loss());
+        lost.and_then(|reason| self.lost(reason)).map_or(Ok(()), Err)
+    }
+
+    /// The error for the lost lease of this call.
+    fn lost(&self, reason: LostReason) -> Option<LockError> {
+        let key = self.handle.as_ref()?.inner().key().clone();
+        Some(LockError::Lost { key, reason })
+    }
+
+    /// The key, before the call starts.
+    #[cfg(feature = "queue")]
+    pub(crate) fn requested_key(&self) -> Option<&Key> {
+        match &self.phase {
+            CallPhase::NotStarted { key, .. } => Some(key.partial_key()),
+            _ => None,
+        }
+    }
+
+    fn poll_held(
+        &mut self,
+        body: Pin<&mut dyn Future<Output = R>>,
+        context: &mut Context<'_>,
+        output: &mut Poll<R>,
+    ) -> Poll<BodyEnd> {
+        let (Some(_), CallPhase::Running(watch)) = (&self.handle, &mut self.phase) else {
+            *output = Poll::Ready(self.refuse(no_key()));
+            return Poll::Ready(BodyEnd::Refused);
+        };
+        let on_lost = self.options.on_lost;
+        let lost = ready!(run::poll(&mut self.handle, on_lost, watch, body, context, output));
+        Poll::Ready(lost.map_or(BodyEnd::Finished, BodyEnd::Lost))
+    }
+
+    /// Joins the end of the body with its output.
+    fn body_outcome(&self, end: BodyEnd, output: Poll<R>) -> Poll<BodyOutcome<R>> {
+        match end {
+            BodyEnd::Finished => output.map(BodyOutcome::Finished),
+            BodyEnd::Refused => output.map(BodyOutcome::Refused),
+            BodyEnd::Lost(reason) => Poll::Ready(match &self.handle {
+                Some(handle) => BodyOutcome::Lost {
+                    key: handle.inner().key().clone(),
+                    reason,
+                },
+                // Cannot happen: there is an owner while a body is polled.
+                None => BodyOutcome::Refused(self.refuse(no_key())),
+            }),
+        }
+    }
+
+    /// Releases the lock and returns the output of the function. If the lease was lost, this is an error.
+    pub fn end(&mut self, outcome: BodyOutcome<R>) -> impl Future<Output = R> {
+        let refused = self.returns.refused;
+        self.release(outcome, move |outcome| match outcome {
+            BodyOutcome::Finished(output) | BodyOutcome::Refused(output) => output,
+            BodyOutcome::Lost { key, reason } => refused(LockError::Lost { key, reason }),
+        })
+    }
+
+    /// Releases the lock and returns the output of the function, or the reason for which the compensation must run.
+    pub fn end_or_lost(&mut self, outcome: BodyOutcome<R>) -> impl Future<Output = Result<R, LostReason>> {
+        self.release(outcome, |outcome| match outcome {
+            BodyOutcome::Finished(output) | BodyOutcome::Refused(output) => Ok(output),
+            BodyOutcome::Lost { reason, .. } => Err(reason),
+        })
+    }
+
+    /// Not an `async fn`, because its future would contain the output twice.
+    fn release<T>(
+        &mut self,
+        outcome: BodyOutcome<R>,
+        output: impl FnOnce(BodyOutcome<R>) -> T,
+    ) -> impl Future<Output = T> {
+        let pending = self.handle.as_mut().and_then(LeaseHandle::release);
+        let mut released =
+            release_to_await(pending, outcome.without_output()).map(|pending| Box::pin(wait_released(pending)));
+        let mut rest = Some((outcome, output));
+        poll_fn(move |context| {
+            if let Some(released) = &mut released {
+                std::task::ready!(released.as_mut().poll(context));
+            }
+            match rest.take() {
+                Some((outcome, output)) => Poll::Ready(output(outcome)),
+                // Cannot happen with `.await`: the future was polled after it was ready.
+                None => Poll::Pending,
+            }
+        })
+    }
+
+    pub(crate) fn refuse(&self, error: LockError) -> R {
+        match self.returns.skipped {
+            Some(skipped) if self.options.on_conflict == OnConflict::Skip && error.is_conflict() => skipped(),
+            _ => (self.returns.refused)(error),
+        }
+    }
+}
+
+/// Returns the key, and the manager of the call, or the installed one.
+fn find_manager(key: Template, manager: Option<Arc<dyn AnyManager>>) -> Result<(Key, LockManager), LockError> {
+    let key = key.key();
+    match manager.map(AnyManager::manager).or_else(LockManager::installed) {
+        Some(manager) => Ok((key, manager)),
+        None => Err(key.check().err().unwrap_or(LockError::NoManager { key: Some(key) })),
+    }
+}
+
+/// Cannot happen: the expansion sets the key first.
+fn no_key() -> LockError {
+    LockError::InvalidKey {
+        key: Key::from(""),
+        reason: "the call was given no key".to_owned(),
+    }
+}
+
+/// Acquires the lock, polls the body, drops it together with the parameters, and releases the lock. If the lease was lost,
+/// the output is an error.
+///
+/// Its fields are public, because the compiler would generate a constructor again for each body.
+pub struct Complete<'a, R, F> {
+    /// Declared before the body.
+    pub call: &'a mut Call<R>,
+    /// Set to `None` before the lock is released.
+    pub body: Pin<&'a mut Option<F>>,
+}
+
+impl<R, F: Future<Output = R>> Future for Complete<'_, R, F> {
+    type Output = R;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<R> {
+        let Complete { call, body } = self.get_mut();
+        call.poll_complete(body, context)
+    }
+}
+
+/// A body that can be dropped in place. A trait object of this hides the type of the body, so that the code that polls it is
+/// compiled once for each output type.
+pub(crate) trait BodySlot<R> {
+    /// The body, unless it was dropped.
+    fn running(&mut self) -> Option<Pin<&mut dyn Future<Output = R>>>;
+    /// Drops the body.
+    fn clear(&mut self);
+}
+
+impl<R, F: Future<Output = R>> BodySlot<R> for Pin<&mut Option<F>> {
+    fn running(&mut self) -> Option<Pin<&mut dyn Future<Output = R>>> {
+        match self.as_mut().as_pin_mut() {
+            Some(body) => Some(body),
+            None => None,
+        }
+    }
+
+    fn clear(&mut self) {
+        self.set(None);
+    }
+}
+
+/// The end of a body.
+pub enum BodyOutcome<R> {
+    /// The body returned its output.
+    Finished(R),
+    /// The body was dropped, because the lease was lost.
+    Lost {
+        /// The lock that was lost.
+        key: Key,
+        /// Why it was lost.
+        reason: LostReason,
+    },
+    /// The body did not run; this is the output of the function.
+    Refused(R),
+}
+
+/// A [`BodyOutcome`] without the output.
+#[derive(Clone, Copy)]
+pub(crate) enum BodyEnd {
+    Finished,
+    Lost(LostReason),
+    Refused,
+}
+
+impl<R> BodyOutcome<R> {
+    pub(crate) fn without_output(&self) -> BodyEnd {
+        match self {
+            Self::Finished(_) => BodyEnd::Finished,
+            Self::Lost { reason, .. } => BodyEnd::Lost(*reason),
+            Self::Refused(_) => BodyEnd::Refused,
+        }
+    }
+}
+
+/// Returns the release if the call must wait for its reply.
+pub(crate) fn release_to_await(pending: Option<PendingRelease>, end: BodyEnd) -> Option<PendingRelease> {
+    match (pending, end) {
+        // The lease may have expired because the backend hangs, so the call does not wait for it.
+        (_, BodyEnd::Lost(LostReason::Expired))
+        // The body did not run, so the caller has no reason to wait.
+        | (_, BodyEnd::Refused)
+        // The release is over already.
+        | (Some(PendingRelease::Done(_)) | None, _) => None,
+        (pending, _) => pending,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::time::Duration;
+
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::backend::Released;
+    use crate::call::return_type::{returns, returns_or_skips};
+    use crate::manager::mock_backend::{MockBackend, lease, ms};
+
+    static FAIL: CallOptions = CallOptions::fail();
+    static SKIP: CallOptions = CallOptions::skip();
+
+    type Skippable = Result<Option<u8>, LockError>;
+
+    /// Calls a function that returns `output` under the lock `key`.
+    async fn run_call<R>(
+        options: &'static CallOptions,
+        returns: Returns<R>,
+        locks: &LockManager,
+        key: &str,
+        output: R,
+    ) -> R {
+        let mut call = Call::new(options, returns);
+        call.key(Key::from(key));
+        call.manager(locks);
+        let outcome = {
+            let body = pin!(async move { output });
+            call.run(body).await
+        };
+        call.end(outcome).await
+    }
+
+    #[tokio::test]
+    async fn a_conflict_is_skipped_only_under_the_policy_skip() {
+        let locks = LockManager::in_memory();
+        let guard = locks.lock("k").acquire().await.unwrap();
+        let failed: Result<(), LockError> = run_call(&FAIL, returns(), &locks, "k", Ok(())).await;
+        assert!(failed.unwrap_err().is_conflict());
+        // The return type has a value for "skipped", but the policy is "fail".
+        let failed: Skippable = run_call(&FAIL, returns_or_skips(), &locks, "k", Ok(Some(1))).await;
+        assert!(failed.unwrap_err().is_conflict());
+        let skipped: Skippable = run_call(&SKIP, returns_or_skips(), &locks, "k", Ok(Some(1))).await;
+        assert_eq!(skipped.unwrap(), None);
+        let invalid: Skippable = run_call(&SKIP, returns_or_skips(), &locks, "", Ok(Some(1))).await;
+        assert!(matches!(invalid, Err(LockError::InvalidKey { .. })));
+        guard.release().await.unwrap();
+        let ran: Skippable = run_call(&SKIP, returns_or_skips(), &locks, "k", Ok(Some(1))).await;
+        assert_eq!(ran.unwrap(), Some(1));
+    }
+
+    #[tokio::test]
+    async fn a_call_without_a_key_or_a_manager_is_refused() {
+        let mut call = Call::<Result<(), LockError>>::new(&FAIL, returns());
+        let body = pin!(async { Ok(()) });
+        let outcome = call.run(body).await;
+        assert!(matches!(
+            outcome,
+            BodyOutcome::Refused(Err(LockError::InvalidKey { .. }))
+        ));
+        let mut call = Call::<Result<(), LockError>>::new(&FAIL, returns());
+        call.key(Key::from("k"));
+        let body = pin!(async { Ok(()) });
+        let outcome = call.run(body).await;
+        assert!(matches!(
+            outcome,
+            BodyOutcome::Refused(Err(LockError::NoManager { .. }))
+        ));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_waits_for_the_release_unless_the_lease_has_expired() {
+        for (ttl, waited) in [(Duration::from_secs(60), 1_300), (ms(500), 493)] {
+            let (_, manager) = MockBackend::default()
+                .releases([(ms(300), Ok(Released::Done))])
+                .manager();
+            let handle = LeaseHandle::new(
+                lease(&manager, &CallOptions::fail().ttl(ttl).never_renew()),
+                crate::manager::mock_backend::active_leases(&manager),
+            );
+            let began = Instant::now();
+            let body = tokio::time::sleep(ms(1_000));
+            let ran = crate::lease::run::run(handle, crate::options::OnLost::Abort, body).await;
+            assert_eq!(began.elapsed(), ms(waited));
+            let lost = ran.err().and_then(|error| error.lost_reason());
+            assert_eq!(lost.is_some(), waited == 493);
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! What the option `once` needs: a return type that can be stored, and a call that runs at most once.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
+
+use crate::cached_result::{Fingerprint, Function, ResultSpec};
+use crate::call::annotated::{BodyOutcome, Call};
+use crate::call::return_type::Fallible;
+use crate::encoding::{self, EncodingError, Value};
+use crate::manager::results::ResultCodec;
+
+/// A value that can be remembered. Every type with `Serialize` and `DeserializeOwned` implements this; the trait exists for its error
+/// message.
+#[diagnostic::on_unimplemented(
+    message = "a result of type `{Self}` cannot be remembered",
+    label = "`once` stores the result, so `{Self}` must be `serde::Serialize` and `serde::Deserialize`",
+    note = "write `#[derive(serde::Serialize, serde::Deserialize)]` on `{Self}`, if it is your own type, and on those in it; or return `Result<(), E>`"
+)]
+pub trait Cacheable: Sized {
+    #[doc(hidden)]
+    fn write(&self) -> Result<Box<RawValue>, EncodingError>;
+    #[doc(hidden)]
+    fn read(text: &str) -> Result<Self, EncodingError>;
+    #[doc(hidden)]
+    fn read_back(text: &str) -> Result<Value, EncodingError>;
+}
+
+#[diagnostic::do_not_recommend]
+impl<T: Serialize + DeserializeOwned> Cacheable for T {
+    fn write(&self) -> Result<Box<RawValue>, EncodingError> {
+        encoding::encode(self, Self::read_back)
+    }
+
+    fn read(text: &str) -> Result<Self, EncodingError> {
+        encoding::decode(text)
+    }
+
+    fn read_back(text: &str) -> Result<Value, EncodingError> {
+        encoding::read_back::<T>(text)
+    }
+}
+
+/// Makes the [`ResultCodec`] of a return type. `T` is a parameter of its own, so that a return type that does not fit is one compile
+/// error.
+#[must_use]
+pub const fn result_codec<R: Fallible<Value = T>, T: Cacheable>() -> ResultCodec<R> {
+    ResultCodec {
+        is_success: |output| output.value().is_some(),
+        write: |output| output.value().ok_or("it is an error")?.write(),
+        read: |text| T::read(text).map(R::success),
+        read_back: T::read_back,
+    }
+}
+
+/// The options `once`, `formerly` and `fingerprint` of a call.
+pub struct Once {
+    /// For how long a result is remembered.
+    pub ttl: Duration,
+    /// The type name of an item inside the function.
+    pub inner_item: &'static str,
+    /// Earlier paths of the function.
+    pub formerly: &'static [&'static str],
+    /// `None` without that option.
+    pub fingerprint: Option<Fingerprint>,
+}
+
+impl<R> Call<R> {
+    /// As [`run`](Self::run), but returns the result of an earlier success, if there is one. The release stores a new success.
+    pub async fn run_once<F: Future<Output = R>>(
+        &mut self,
+        result_codec: ResultCodec<R>,
+        once: Once,
+        body: Pin<&mut F>,
+    ) -> BodyOutcome<R> {
+        let options = Box::new(self.options());
+        let (key, manager) = match self.take_key() {
+            Ok(found) => found,
+            Err(error) => return BodyOutcome::Refused(self.refuse(error)),
+        };
+        let spec = ResultSpec {
+            function: Some(Function {
+                path: options.site.function,
+                inner_item: once.inner_item,
+                formerly: once.formerly,
+            }),
+            fingerprint: once.fingerprint,
+            ttl: once.ttl,
+            read_back: result_codec.read_back,
+        };
+        let run = manager.run_once(key.clone(), &options, (spec, result_codec), &mut self.handle, body);
+        match Box::pin(run).await {
+            Ok(Ok(output)) => BodyOutcome::Finished(output),
+            Ok(Err(reason)) => BodyOutcome::Lost { key, reason },
+            Err(error) => BodyOutcome::Refused(self.refuse(error)),
+        }
+    }
+}

@@ -1,0 +1,288 @@
+//! The server that an operator asks, and its namespaces.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::Command;
+use std::{env, fmt};
+
+use clap::Args;
+use futures_util::stream::TryStreamExt;
+
+use super::CliError;
+use super::holders::Held;
+use crate::backend::{AllNamespaces, BackendError, Search};
+use crate::context::host;
+use crate::error::LockError;
+use crate::key::RESERVED_PREFIX;
+use crate::manager::LockManager;
+
+/// The namespace of a manager for which none was set.
+const DEFAULT_NAMESPACE: &str = "lock:";
+/// So many keys are searched before the first locks are shown. Most servers have fewer, and then all namespaces are known.
+const FIRST_KEYS: usize = 10_000;
+/// So many locks are read in one step.
+const LOCKS_PER_READ: usize = 500;
+
+#[derive(Debug, Clone, Args)]
+pub(super) struct TargetArgs {
+    /// The URL of the server, as in the programs that lock, such as redis://127.0.0.1:6379
+    #[arg(long, global = true)]
+    url: Option<String>,
+    /// The namespace of the locks, such as shop: (default: all that are on the server)
+    #[arg(long, global = true)]
+    namespace: Option<String>,
+}
+
+/// A server, with one namespace or all.
+#[derive(Debug)]
+pub(super) struct Target {
+    url: String,
+    /// `None`: all.
+    named: Option<String>,
+    /// For the named namespace, or for the default one.
+    first: LockManager,
+}
+
+impl TargetArgs {
+    /// An empty variable is none, because many tools set one for a value that they do not have.
+    pub(super) async fn connect(self) -> Result<Target, CliError> {
+        let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
+        let Some(url) = self.url.or_else(|| variable("LOCK_URL")) else {
+            return Err(CliError::Usage(
+                "which server? Write `--url redis://127.0.0.1:6379`, or set LOCK_URL".to_owned(),
+            ));
+        };
+        if url.starts_with("memory:") {
+            return Err(CliError::Usage(
+                "the locks of memory:// are inside one process, so no other program can see them; name a server"
+                    .to_owned(),
+            ));
+        }
+        let named = self.namespace.or_else(|| variable("LOCK_NAMESPACE"));
+        let manager = LockManager::builder()
+            .url(&url)
+            .namespace(named.as_deref().unwrap_or(DEFAULT_NAMESPACE))
+            // The log of a holder whose lock is released by force has this label.
+            .owner(format!("{}@{}", user(), host()));
+        let first = manager.operator().connect().await?;
+        let target = Target { url, named, first };
+        target.check_namespace().await?;
+        Ok(target)
+    }
+}
+
+impl Target {
+    /// Refuses a namespace that is not on the server, if there is one that begins so: `shop` in place of `shop:`. Only if it ends
+    /// with a letter or a digit, which few do, because the search takes a moment if there are millions of keys.
+    async fn check_namespace(&self) -> Result<(), CliError> {
+        let named = self.named.as_deref();
+        let Some(named) = named.filter(|name| name.ends_with(char::is_alphanumeric)) else {
+            return Ok(());
+        };
+        let found = self.find_namespaces().await?;
+        match found.iter().find(|name| name.starts_with(named)) {
+            Some(similar) if !found.contains(named) => Err(CliError::Usage(format!(
+                "there is no namespace {named:?} on the server; did you mean {similar:?}?"
+            ))),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// The namespaces on the server.
+    async fn find_namespaces(&self) -> Result<BTreeSet<String>, CliError> {
+        let mut names = self.all()?.search(Search::Namespaces);
+        let mut found = BTreeSet::new();
+        while let Some(page) = names.try_next().await.map_err(failed)? {
+            found.extend(page.namespaces);
+        }
+        Ok(found)
+    }
+
+    fn all(&self) -> Result<Box<dyn AllNamespaces>, CliError> {
+        let all = self.first.0.context.backend.all_namespaces();
+        all.ok_or_else(|| CliError::Usage("no program can see the locks of this URL from outside".to_owned()))
+    }
+
+    /// The namespace that the operator has named, or all that are on the server.
+    pub(super) async fn namespaces(&self) -> Result<BTreeSet<String>, CliError> {
+        match &self.named {
+            Some(named) => Ok(BTreeSet::from([named.clone()])),
+            None => self.find_namespaces().await,
+        }
+    }
+
+    pub(super) fn in_namespace(&self, name: &str) -> Result<LockManager, CliError> {
+        let locks = self.first.in_namespace(name)?;
+        Ok(locks.unwrap_or_else(|| self.first.clone()))
+    }
+
+    /// Calls `visit` for each held lock whose key begins with `prefix`. The first ones come at once, also if there are millions.
+    ///
+    /// The locks of a namespace that was found late come last. If its name begins with that of another one, its locks are shown as
+    /// those of the other one.
+    pub(super) async fn visit_held(
+        &self,
+        prefix: &str,
+        mut visit: impl FnMut(Held) -> Result<(), CliError>,
+    ) -> Result<(), CliError> {
+        if let Some(named) = &self.named {
+            let mut holders = self.first.holders(prefix);
+            while let Some(holder) = holders.next().await {
+                let held = Held::new(named, holder?);
+                if held.is_lock(true) {
+                    visit(held)?;
+                }
+            }
+            return Ok(());
+        }
+        let all = self.all()?;
+        let mut locks = AllLocks {
+            all: &*all,
+            prefix,
+            visit,
+            failures: BTreeMap::new(),
+        };
+        let mut names = all.search(Search::Everything);
+        let (mut found, mut waiting) = (BTreeSet::new(), Vec::new());
+        // The namespaces whose locks are visited while the others are searched.
+        let mut early: Option<BTreeSet<String>> = None;
+        while let Some(page) = names.try_next().await.map_err(failed)? {
+            found.extend(page.namespaces);
+            waiting.extend(page.names);
+            if early.is_some() || waiting.len() >= FIRST_KEYS {
+                let early = early.get_or_insert_with(|| with_default(&found));
+                locks.visit(std::mem::take(&mut waiting), early).await?;
+            }
+        }
+        let early = early.unwrap_or_else(|| with_default(&found));
+        locks.visit(waiting, &early).await?;
+        if !found.is_subset(&early) {
+            let mut names = all.search(Search::Everything);
+            while let Some(mut page) = names.try_next().await.map_err(failed)? {
+                page.names.retain(|name| namespace_of(name, &early).is_none());
+                locks.visit(page.names, &found).await?;
+            }
+        }
+        // The user may have no permission for the default namespace, if nobody uses that.
+        let failure = locks
+            .failures
+            .into_iter()
+            .find(|(namespace, _)| found.contains(namespace));
+        failure.map_or(Ok(()), |(_, error)| Err(error.into()))
+    }
+
+    /// The holders of this key: one for each namespace that has one. The key may have the namespace in front, as in Redis.
+    pub(super) async fn find(&self, key: &str) -> Result<Vec<Held>, CliError> {
+        let used = self.namespaces().await?;
+        let namespaces = match self.named {
+            Some(_) => used.clone(),
+            None => with_default(&used),
+        };
+        let with_namespace = namespaces.iter().map(|namespace| [namespace, key].concat());
+        let names: BTreeSet<String> = with_namespace.chain([key.to_owned()]).collect();
+        let (mut found, mut failure) = (Vec::new(), None);
+        for name in names {
+            let Some(namespace) = namespace_of(&name, &namespaces) else {
+                continue;
+            };
+            match self.in_namespace(namespace)?.inspect(&name[namespace.len()..]).await {
+                Ok(holder) => found.extend(holder.map(|holder| Held::new(namespace, holder))),
+                Err(error) if used.contains(namespace) => failure = Some(error),
+                // As in `visit_held`.
+                Err(_) => {}
+            }
+        }
+        found.retain(|held| held.is_lock(self.named.is_some()));
+        match failure {
+            Some(error) if found.is_empty() => Err(error.into()),
+            Some(_) | None => Ok(found),
+        }
+    }
+}
+
+/// Visits the locks of several namespaces.
+struct AllLocks<'a, V> {
+    all: &'a dyn AllNamespaces,
+    prefix: &'a str,
+    visit: V,
+    /// The first error of each namespace. The locks of the others are visited all the same.
+    failures: BTreeMap<String, LockError>,
+}
+
+impl<V: FnMut(Held) -> Result<(), CliError>> AllLocks<'_, V> {
+    /// Visits the locks among these names, if they are in one of the namespaces.
+    async fn visit(&mut self, names: Vec<String>, namespaces: &BTreeSet<String>) -> Result<(), CliError> {
+        let mut by_namespace: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        for name in names {
+            let Some(namespace) = namespace_of(&name, namespaces) else {
+                continue;
+            };
+            let key = &name[namespace.len()..];
+            if key.starts_with(self.prefix) && !key.starts_with(RESERVED_PREFIX) {
+                by_namespace.entry(namespace).or_default().push(name);
+            }
+        }
+        for (namespace, names) in by_namespace {
+            for names in names.chunks(LOCKS_PER_READ) {
+                if self.failures.contains_key(namespace) {
+                    break;
+                }
+                match self.all.read(namespace, names).await {
+                    Ok(held) => {
+                        let held = held.into_iter().map(|held| Held::read(namespace, held));
+                        held.filter(|held| held.is_lock(false)).try_for_each(&mut self.visit)?;
+                    }
+                    Err(failure) => drop(self.failures.insert(namespace.to_owned(), failed(failure))),
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Other client libraries store locks without fences in the default namespace.
+fn with_default(found: &BTreeSet<String>) -> BTreeSet<String> {
+    let default = [DEFAULT_NAMESPACE.to_owned()];
+    found.iter().cloned().chain(default).collect()
+}
+
+/// The namespace of a key in Redis. The longest one, because a namespace may begin with another one.
+fn namespace_of<'a>(name: &str, namespaces: &'a BTreeSet<String>) -> Option<&'a str> {
+    let namespaces = namespaces.iter().map(String::as_str);
+    namespaces
+        .filter(|namespace| name.starts_with(namespace))
+        .max_by_key(|namespace| namespace.len())
+}
+
+/// Where the program looks, for a sentence. Without the user and the password.
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (scheme, rest) = self.url.split_once("://").unwrap_or(("", &self.url));
+        // Sentinels may have a password in the query.
+        let rest = rest.split('?').next().unwrap_or_default();
+        let address = rest.rsplit_once('@').map_or(rest, |(_, address)| address);
+        write!(f, "on {scheme}://{address}")?;
+        match &self.named {
+            Some(namespace) => write!(f, " in the namespace {namespace:?}"),
+            None => Ok(()),
+        }
+    }
+}
+
+fn failed(BackendError { reason, source, .. }: BackendError) -> LockError {
+    LockError::Unavailable {
+        key: None,
+        reason,
+        source,
+    }
+}
+
+/// The name of the operator. Containers often have no variable for it.
+fn user() -> String {
+    let variables = ["USER", "LOGNAME"].into_iter().filter_map(|name| env::var(name).ok());
+    let by_id = || {
+        let output = Command::new("id").arg("-un").output().ok()?;
+        Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
+    };
+    let name = variables.chain(by_id()).find(|name| !name.is_empty());
+    name.unwrap_or_else(|| "operator".to_owned())
+}

@@ -1,0 +1,192 @@
+//! The values that all layers of one manager share: the backend, the defaults, the state of a shutdown.
+
+pub(crate) mod outage_log;
+#[cfg(feature = "queue")]
+mod result_waiters;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::backend::{Backend, Capability};
+use crate::background::clock::BootInstant;
+use crate::context::outage_log::{LogThrottle, Outage};
+use crate::error::LockError;
+use crate::key::Key;
+use crate::mutex::Mutex;
+use crate::options::{CallOptions, Caller, LockMode, ResolvedOptions};
+use crate::telemetry;
+
+/// The least time between two warnings that a body of one function was cancelled.
+const CANCELLED_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Shared by all clones of a manager, and by its leases.
+// Each call changes the reference count, which must not share a cache line with fields that other threads read.
+#[repr(align(64))]
+pub(crate) struct ManagerContext {
+    pub(crate) backend: Arc<dyn Backend>,
+    /// The prefix of every key.
+    pub(crate) namespace: String,
+    /// The owner label. It is stored with every token, for operators.
+    pub(crate) owner: Arc<str>,
+    pub(crate) default_ttl: Duration,
+    /// `None`: not set.
+    pub(crate) default_wait: Option<Duration>,
+    /// Spans and events have a hash in place of the key.
+    pub(crate) redact_keys: bool,
+    /// Leases are handed to the next waiter of this process, without a request to the backend.
+    pub(crate) hand_off: bool,
+    #[cfg(feature = "queue")]
+    pub(crate) queue: crate::queue_settings::QueueSettings,
+    /// Set by the first use of stored calls. `None` inside: the backend cannot store calls.
+    #[cfg(feature = "queue")]
+    jobs: std::sync::OnceLock<Option<Arc<dyn crate::backend::job_store::JobStore>>>,
+    #[cfg(feature = "queue")]
+    pub(crate) result_waiters: result_waiters::ResultWaiters,
+    pub(crate) outage: Outage,
+    /// Limits the events about late renewals. A std mutex, held for a few instructions.
+    pub(crate) late_renewals: Mutex<LogThrottle>,
+    /// Limits the events about different numbers of permits. A std mutex, held for a few instructions.
+    differing_permits: Mutex<LogThrottle>,
+    /// For each function: when a cancelled body may be reported again. A std mutex, held for a map operation.
+    cancelled_bodies: Mutex<HashMap<&'static str, BootInstant>>,
+    /// Cancelled when a shutdown begins.
+    pub(crate) shutdown_started: CancellationToken,
+    /// Cancelled when the grace of a shutdown is over.
+    pub(crate) grace_over: CancellationToken,
+    /// Cancelled shortly before the end of a shutdown: background releases send one last deletion, and end.
+    pub(crate) last_deletion: CancellationToken,
+    /// Has a token for each acquire that is not finished.
+    pub(crate) pending_acquires: TaskTracker,
+    /// Has a token for each lease until it is lost or released. Closed when a shutdown begins.
+    pub(crate) held_leases: TaskTracker,
+    /// Has a token for each lease until its release starts. Closed when the grace of a shutdown is over.
+    pub(crate) unreleased_leases: TaskTracker,
+    /// Has a token for each release that is not finished.
+    pub(crate) releases: TaskTracker,
+}
+
+impl ManagerContext {
+    pub(crate) fn new(
+        backend: Arc<dyn Backend>,
+        namespace: String,
+        owner: String,
+        default_ttl: Duration,
+        default_wait: Option<Duration>,
+        redact_keys: bool,
+    ) -> Self {
+        Self {
+            redact_keys,
+            hand_off: true,
+            #[cfg(feature = "queue")]
+            queue: crate::queue_settings::QueueSettings::default(),
+            #[cfg(feature = "queue")]
+            jobs: std::sync::OnceLock::new(),
+            #[cfg(feature = "queue")]
+            result_waiters: result_waiters::ResultWaiters::default(),
+            backend,
+            namespace,
+            owner: owner.into(),
+            default_ttl,
+            default_wait,
+            outage: Outage::default(),
+            late_renewals: Mutex::default(),
+            differing_permits: Mutex::default(),
+            cancelled_bodies: Mutex::default(),
+            shutdown_started: CancellationToken::new(),
+            grace_over: CancellationToken::new(),
+            last_deletion: CancellationToken::new(),
+            pending_acquires: TaskTracker::new(),
+            held_leases: TaskTracker::new(),
+            unreleased_leases: TaskTracker::new(),
+            releases: TaskTracker::new(),
+        }
+    }
+
+    /// Returns true if a shutdown refuses this caller. Cheap, because each call checks it several times.
+    pub(crate) fn is_closed_to(&self, caller: Caller) -> bool {
+        match caller {
+            Caller::Outside => self.held_leases.is_closed(),
+            Caller::InBody => self.unreleased_leases.is_closed(),
+        }
+    }
+
+    /// Resolves when a shutdown refuses this caller. Cancel safe.
+    pub(crate) async fn closed_to(&self, caller: Caller) {
+        match caller {
+            Caller::Outside => self.shutdown_started.cancelled().await,
+            Caller::InBody => self.grace_over.cancelled().await,
+        }
+    }
+
+    /// Logs that two callers of one lock allow different numbers of holders. Not for each call.
+    pub(crate) fn permits_differ(&self, now: BootInstant, key: &Key, permits: u32, others: u32) {
+        let mut throttle = self.differing_permits.lock();
+        let is_due = throttle.is_due(now);
+        drop(throttle);
+        if is_due {
+            telemetry::permits_differ(key, self.redact_keys, permits, others);
+        }
+    }
+
+    /// Returns true at most once a minute for each function: clients hang up all the time.
+    pub(crate) fn must_report_cancelled(&self, now: BootInstant, function: &'static str) -> bool {
+        let mut next_reports = self.cancelled_bodies.lock();
+        let next = next_reports.entry(function).or_insert(now);
+        let is_due = now >= *next;
+        if is_due {
+            *next = now.plus(CANCELLED_LOG_INTERVAL);
+        }
+        is_due
+    }
+
+    /// Adds the manager's defaults to the options of a call, and checks them.
+    pub(crate) fn resolve_options(&self, options: &CallOptions, key: &Key) -> Result<ResolvedOptions, LockError> {
+        let resolved = ResolvedOptions::new(options, self.default_ttl, self.default_wait, key)?;
+        if resolved.mode != LockMode::Exclusive {
+            self.require(Capability::SharedHolders, key)?;
+        }
+        Ok(resolved)
+    }
+
+    /// Checks the key, and adds the manager's namespace.
+    pub(crate) fn add_namespace(&self, key: &mut Key) -> Result<(), LockError> {
+        key.check()?;
+        key.set_namespace(&self.namespace);
+        Ok(())
+    }
+
+    /// Returns the store of this manager's stored calls. `None`: the backend cannot store calls.
+    #[cfg(feature = "queue")]
+    pub(crate) fn jobs(&self) -> Option<Arc<dyn crate::backend::job_store::JobStore>> {
+        self.jobs.get_or_init(|| self.backend.jobs(&self.namespace)).clone()
+    }
+
+    /// Returns [`LockError::Unsupported`] unless the backend has this capability.
+    pub(crate) fn require(&self, capability: Capability, key: &Key) -> Result<(), LockError> {
+        if self.backend.supports(capability) {
+            Ok(())
+        } else {
+            Err(capability.unsupported(Some(key)))
+        }
+    }
+}
+
+/// Returns `host:process`.
+pub(crate) fn default_owner() -> String {
+    format!("{}:{}", host(), std::process::id())
+}
+
+#[cfg(unix)]
+pub(crate) fn host() -> String {
+    let system = rustix::system::uname();
+    system.nodename().to_string_lossy().into_owned()
+}
+
+#[cfg(not(unix))]
+pub(crate) fn host() -> String {
+    std::env::var("COMPUTERNAME").unwrap_or_else(|_| "host".to_owned())
+}

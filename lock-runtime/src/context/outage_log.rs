@@ -1,0 +1,205 @@
+//! Logs an outage of the backend in a few events, however many operations fail.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tracing::field::display;
+use tracing::warn;
+
+use crate::background::clock::BootInstant;
+use crate::context::ManagerContext;
+use crate::key::Key;
+use crate::mutex::Mutex;
+use crate::telemetry::{Telemetry, millis, shown};
+
+/// The time between two events about the same problem: at first, and at most.
+const LOG_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
+/// The longest time without an event if a new outage follows the last one.
+const MAX_DELAY_AFTER_OUTAGE: Duration = Duration::from_secs(30);
+
+/// The state of an outage of the backend.
+#[derive(Default)]
+pub(crate) struct Outage {
+    /// The number of failing operations of each [`FailingOperation`]. They are retried.
+    failing: [AtomicUsize; 3],
+    /// An operation has failed since the end of the last outage.
+    has_failures: AtomicBool,
+    /// A std mutex, held for a few instructions. Nothing is logged under it.
+    state: Mutex<OutageState>,
+}
+
+#[derive(Default)]
+struct OutageState {
+    since: Option<BootInstant>,
+    /// An event has reported this outage.
+    is_logged: bool,
+    throttle: LogThrottle,
+}
+
+/// An operation that is retried after a failure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FailingOperation {
+    /// The renewal of a lease.
+    Lease,
+    Acquire,
+    /// A worker's request for stored calls.
+    #[cfg(feature = "queue")]
+    Poll,
+}
+
+impl Outage {
+    fn count(&self, operation: FailingOperation) -> &AtomicUsize {
+        &self.failing[operation as usize]
+    }
+
+    fn failing(&self, operation: FailingOperation) -> usize {
+        self.count(operation).load(Ordering::Relaxed)
+    }
+
+    fn is_over(&self) -> bool {
+        self.failing.iter().all(|count| count.load(Ordering::Relaxed) == 0)
+    }
+}
+
+impl ManagerContext {
+    /// Records a failed operation, which is counted already if it is retried. Logs the outage if an event is due.
+    pub(crate) fn backend_failed(&self, now: BootInstant, telemetry: &Telemetry, key: Option<&Key>, reason: &str) {
+        let outage = &self.outage;
+        outage.has_failures.store(true, Ordering::Relaxed);
+        let (since, was_logged) = {
+            let mut state = outage.state.lock();
+            let since = *state.since.get_or_insert(now);
+            if !state.throttle.is_due(now) {
+                return;
+            }
+            (since, std::mem::replace(&mut state.is_logged, true))
+        };
+        let key = key.map(|key| display(shown(key, self.redact_keys)));
+        let held_leases = self.held_leases.len();
+        let failing_leases = outage.failing(FailingOperation::Lease);
+        let acquires = outage.failing(FailingOperation::Acquire);
+        telemetry.in_subscriber(|| {
+            if was_logged {
+                let lasted_ms = millis(now.since(since));
+                warn!(
+                    lasted_ms,
+                    held_leases,
+                    failing_leases,
+                    acquires,
+                    key,
+                    reason,
+                    "the lock backend still does not answer, or refuses; leases are renewed again until their deadlines"
+                );
+            } else {
+                warn!(
+                    held_leases,
+                    failing_leases,
+                    acquires,
+                    key,
+                    reason,
+                    "the lock backend does not answer, or refuses; leases are renewed again until their deadlines"
+                );
+            }
+        });
+    }
+
+    /// Records a reply of the backend. Logs the end of the outage if no other operation fails.
+    pub(crate) fn backend_replied(&self, now: BootInstant, telemetry: &Telemetry) {
+        let outage = &self.outage;
+        if !outage.has_failures.load(Ordering::Relaxed) || !outage.is_over() {
+            return;
+        }
+        let since = {
+            let mut state = outage.state.lock();
+            outage.has_failures.store(false, Ordering::Relaxed);
+            state.throttle.limit_delay(now);
+            let since = state.since.take();
+            since.filter(|_| std::mem::take(&mut state.is_logged))
+        };
+        if let Some(since) = since {
+            let (lasted_ms, held_leases) = (millis(now.since(since)), self.held_leases.len());
+            // A warning, as the event about the outage, so that the same subscribers get both.
+            telemetry.in_subscriber(|| warn!(lasted_ms, held_leases, "the lock backend answers again"));
+        }
+    }
+}
+
+/// Counts a failing operation until it is dropped.
+pub(crate) struct FailureGuard {
+    context: Arc<ManagerContext>,
+    operation: FailingOperation,
+}
+
+impl FailureGuard {
+    pub(crate) fn new(context: &Arc<ManagerContext>, operation: FailingOperation) -> Self {
+        context.outage.count(operation).fetch_add(1, Ordering::Relaxed);
+        Self {
+            context: Arc::clone(context),
+            operation,
+        }
+    }
+}
+
+impl Drop for FailureGuard {
+    fn drop(&mut self) {
+        self.context
+            .outage
+            .count(self.operation)
+            .fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Decides when the next event about a lasting problem is due. The intervals grow. `None`: there was no event yet.
+#[derive(Debug, Default)]
+pub(crate) struct LogThrottle(Option<(BootInstant, Duration)>);
+
+impl LogThrottle {
+    /// Returns true if an event is due. The caller must log it.
+    pub(crate) fn is_due(&mut self, now: BootInstant) -> bool {
+        let interval = match self.0 {
+            Some((next, _)) if now < next => return false,
+            Some((next, interval)) if now.since(next) < LOG_INTERVAL.1 => (interval * 2).min(LOG_INTERVAL.1),
+            // This is the first event, or the first one after a long time.
+            Some(_) | None => LOG_INTERVAL.0,
+        };
+        self.0 = Some((now.plus(interval), interval));
+        true
+    }
+
+    /// Limits the delay of the next event, because the problem is over.
+    fn limit_delay(&mut self, now: BootInstant) {
+        if let Some((next, _)) = &mut self.0 {
+            *next = (*next).min(now.plus(MAX_DELAY_AFTER_OUTAGE));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> BootInstant {
+        BootInstant::from_nanos(seconds * 1_000_000_000)
+    }
+
+    fn lines(seconds: impl IntoIterator<Item = u64>, throttle: &mut LogThrottle) -> Vec<u64> {
+        seconds
+            .into_iter()
+            .filter(|second| throttle.is_due(at(*second)))
+            .collect()
+    }
+
+    #[test]
+    fn events_about_a_lasting_problem_come_at_growing_intervals() {
+        let mut throttle = LogThrottle::default();
+        assert_eq!(
+            lines(0..1_500, &mut throttle),
+            [0, 5, 15, 35, 75, 155, 315, 615, 915, 1_215]
+        );
+        // A new outage is logged soon. After a long time without events the intervals start anew.
+        throttle.limit_delay(at(1_220));
+        assert_eq!(lines(1_221..1_300, &mut throttle), [1_250]);
+        assert_eq!(lines(2_000..2_010, &mut throttle), [2_000, 2_005]);
+    }
+}

@@ -1,0 +1,117 @@
+//! Renews and releases the leases of one manager.
+
+use std::sync::Arc;
+
+use uuid::Uuid;
+
+use crate::background::runtime::BackgroundRuntime;
+use crate::context::ManagerContext;
+use crate::error::LostReason;
+use crate::fence::Fence;
+use crate::lease::release::{self, PendingRelease, ReleaseOutcome};
+use crate::lease::renewal;
+use crate::lease::state::LeaseInner;
+use crate::lease::timer::LeaseTimer;
+use crate::telemetry::metrics::HoldEnd;
+
+// Each call changes the reference count, which must not share a cache line with fields that other threads read.
+#[repr(align(64))]
+pub(crate) struct ActiveLeases {
+    pub(crate) context: Arc<ManagerContext>,
+    pub(crate) background: Arc<BackgroundRuntime>,
+    timer: Arc<LeaseTimer>,
+    next_holder: Arc<dyn HandOff>,
+}
+
+/// Finds the next holder of a lease among the waiters of this process.
+pub(crate) trait HandOff: Send + Sync {
+    /// Hands the lease to the next waiter. False: the caller must release it. `loss`: why the lease must not be handed
+    /// off.
+    fn hand_off(&self, lease: &LeaseInner, active_leases: &Arc<ActiveLeases>, loss: Option<LostReason>) -> bool;
+}
+
+impl Drop for ActiveLeases {
+    /// Ends the renewal task, which would go on for ever on the caller's runtime.
+    fn drop(&mut self) {
+        self.timer.inner.stop();
+    }
+}
+
+impl ActiveLeases {
+    pub(crate) fn new(
+        context: Arc<ManagerContext>,
+        background: Arc<BackgroundRuntime>,
+        next_holder: Arc<dyn HandOff>,
+    ) -> Self {
+        Self {
+            context,
+            background,
+            timer: Arc::default(),
+            next_holder,
+        }
+    }
+
+    /// Starts to renew the lease, and to watch its deadline.
+    pub(crate) fn watch(&self, lease: &Arc<LeaseInner>) {
+        if self.timer.insert(lease) {
+            let backend = Arc::clone(&self.context.backend);
+            let driver = renewal::run(Arc::clone(&self.timer), &self.background, backend);
+            self.background.spawn(driver);
+        }
+        // Checked after the lease was inserted: `renew_all` finds it from then on.
+        if self.timer.may_be_lost(lease) {
+            lease.renew_now(self.background.clock.now());
+            self.timer.update([lease]);
+        }
+    }
+
+    /// Renews the lease of the lock `name` at once, because somebody has deleted it.
+    pub(crate) fn check(&self, name: &str) {
+        let now = self.background.clock.now();
+        for lease in self.all().iter().filter(|lease| lease.claim.keys.contain(name)) {
+            lease.renew_now(now);
+            self.timer.update([lease]);
+        }
+    }
+
+    /// Returns the fence of the lease with this token.
+    pub(crate) fn fence_of(&self, token: Uuid) -> Option<Fence> {
+        let fence = |lease: &Arc<LeaseInner>| (lease.claim.value.token == token).then(|| lease.fence());
+        self.timer.inner.find_map(fence)
+    }
+
+    /// Returns every lease that is not released yet.
+    pub(crate) fn all(&self) -> Vec<Arc<LeaseInner>> {
+        self.timer.inner.values()
+    }
+
+    pub(crate) fn stop(&self) {
+        self.timer.inner.stop();
+        self.background.stop();
+    }
+
+    /// Releases the lease, or hands it to the next waiter. `None`: it was released already.
+    pub(crate) fn release(self: &Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd) -> Option<PendingRelease> {
+        if !lease.start_release() {
+            return None;
+        }
+        self.timer.remove(lease);
+        let lost = lease.loss();
+        // A lease that the backend may have lost is not handed off.
+        let loss = lost.or_else(|| self.timer.may_be_lost(lease).then_some(LostReason::Missing));
+        let pending = if let Some(storing) = release::start_with_result(lease, &self.background, lost) {
+            storing
+        } else if self.next_holder.hand_off(lease, self, loss) {
+            PendingRelease::Done(ReleaseOutcome::Released)
+        } else {
+            release::start(lease, &self.background, lost)
+        };
+        lease.release_started();
+        lease.metrics.released(|| lease.held_until_release(), end, lost);
+        // Last, because it runs a subscriber's code, which may panic.
+        lease
+            .telemetry
+            .released(lease.key(), || lease.held_until_release(), lost);
+        Some(pending)
+    }
+}

@@ -1,0 +1,167 @@
+//! The owners of a lease: the call that acquired it, and each re-entered call. The last one releases the lease.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::error::LostReason;
+use crate::lease::Lease;
+use crate::lease::active_leases::ActiveLeases;
+use crate::lease::release::{self, PendingRelease};
+use crate::lease::state::{LeaseInner, NewLease};
+use crate::options::{Caller, LeaseOptions, StoppedBy};
+use crate::shield::scope::ShieldToken;
+use crate::telemetry::Telemetry;
+use crate::telemetry::metrics::HoldEnd;
+
+/// Each clone is another owner.
+pub(crate) struct LeaseHandle {
+    lease: Lease,
+    active_leases: Arc<dyn AnyActiveLeases>,
+    kind: HandleKind,
+    /// From the beginning of the body to the end of its call, which outlasts the lease if there is a compensation.
+    shield: Option<ShieldToken>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum HandleKind {
+    /// The call that acquired the lease.
+    First,
+    /// The same, while its body runs.
+    Running,
+    /// A re-entered call.
+    Reentered,
+    /// A former owner, not counted any more.
+    Released,
+}
+
+/// Hides the fields of [`ActiveLeases`] from the compiler. Otherwise it checks them for `Send` in each annotated
+/// function.
+trait AnyActiveLeases: Send + Sync {
+    fn release(self: Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd) -> Option<PendingRelease>;
+    fn store_result(&self, lease: &Arc<LeaseInner>) -> Option<PendingRelease>;
+}
+
+impl AnyActiveLeases for ActiveLeases {
+    fn release(self: Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd) -> Option<PendingRelease> {
+        Self::release(&self, lease, end)
+    }
+
+    fn store_result(&self, lease: &Arc<LeaseInner>) -> Option<PendingRelease> {
+        release::start_storing(lease, &self.background)
+    }
+}
+
+impl LeaseHandle {
+    /// Makes the first owner of a new lease.
+    pub(crate) fn new(lease: Arc<LeaseInner>, active_leases: Arc<ActiveLeases>) -> Self {
+        Self {
+            lease: Lease::new(lease),
+            active_leases,
+            kind: HandleKind::First,
+            shield: None,
+        }
+    }
+
+    /// Makes the lease of a grant, and renews it from now on. `None`: a shutdown refuses the caller, and the lease was
+    /// released.
+    pub(crate) fn start(
+        active_leases: &Arc<ActiveLeases>,
+        grant: NewLease,
+        options: LeaseOptions,
+        caller: Caller,
+        telemetry: Telemetry,
+    ) -> Option<Self> {
+        let (context, clock) = (Arc::clone(&active_leases.context), active_leases.background.clock);
+        let lease = Arc::new(LeaseInner::new(grant, options, context, clock, telemetry));
+        let handle = Self::new(Arc::clone(&lease), Arc::clone(active_leases));
+        active_leases.watch(&lease);
+        // A shutdown that began before `watch` has not seen the lease.
+        if lease.context.is_closed_to(caller) {
+            lease.mark_lost(LostReason::Shutdown);
+            return None;
+        }
+        Some(handle)
+    }
+
+    /// Returns true for the call that acquired the lease.
+    pub(crate) fn is_first(&self) -> bool {
+        matches!(self.kind, HandleKind::First | HandleKind::Running)
+    }
+
+    /// Call it before each poll of the body.
+    pub(crate) fn begin_body(&mut self) {
+        if self.kind == HandleKind::First {
+            self.kind = HandleKind::Running;
+            self.inner().mark_used();
+            self.shield = self.inner().shield_token();
+        }
+    }
+
+    pub(crate) fn inner(&self) -> &LeaseInner {
+        self.lease.inner()
+    }
+
+    pub(crate) fn lease(&self) -> &Lease {
+        &self.lease
+    }
+
+    /// Releases the lease if this is its last owner. Otherwise only stores the result of its body, if it has one. `None`:
+    /// there is nothing to wait for.
+    pub(crate) fn release(&mut self) -> Option<PendingRelease> {
+        self.release_after(HoldEnd::Completed)
+    }
+
+    fn release_after(&mut self, end: HoldEnd) -> Option<PendingRelease> {
+        let kind = std::mem::replace(&mut self.kind, HandleKind::Released);
+        if kind == HandleKind::Released {
+            return None;
+        }
+        let handles = &self.inner().handles;
+        // A count of 1 cannot grow: only an owner makes another owner.
+        let is_last = handles.load(Ordering::Acquire) == 1 || handles.fetch_sub(1, Ordering::AcqRel) == 1;
+        let lease = self.lease.clone_inner();
+        if is_last {
+            Arc::clone(&self.active_leases).release(&lease, end)
+        } else if kind == HandleKind::Running {
+            self.active_leases.store_result(&lease)
+        } else {
+            None
+        }
+    }
+}
+
+impl Clone for LeaseHandle {
+    fn clone(&self) -> Self {
+        let kind = match self.kind {
+            HandleKind::First | HandleKind::Running | HandleKind::Reentered => {
+                self.inner().handles.fetch_add(1, Ordering::Relaxed);
+                HandleKind::Reentered
+            }
+            HandleKind::Released => HandleKind::Released,
+        };
+        Self {
+            lease: self.lease.clone(),
+            active_leases: Arc::clone(&self.active_leases),
+            kind,
+            shield: None,
+        }
+    }
+}
+
+impl Drop for LeaseHandle {
+    fn drop(&mut self) {
+        let is_cancelled = self.kind == HandleKind::Running && !std::thread::panicking();
+        // The caller gave up, or the body panicked. Nobody waits for the reply; the release goes on.
+        drop(self.release_after(HoldEnd::of_drop()));
+        let lease = self.inner();
+        let LeaseOptions {
+            function, stopped_by, ..
+        } = lease.options;
+        if is_cancelled
+            && stopped_by == StoppedBy::Caller
+            && lease.context.must_report_cancelled(lease.clock.now(), function)
+        {
+            lease.telemetry.cancelled(lease.key(), function);
+        }
+    }
+}

@@ -1,7 +1,0 @@
-//! The functions and types that the attribute's expansion uses. Hidden from users, because every version may change them.
-
-pub(crate) mod call;
-pub(crate) mod key_template;
-#[cfg(feature = "queue")]
-pub(crate) mod once;
-pub(crate) mod return_type;

@@ -1,0 +1,240 @@
+//! The span and the events of a lease.
+//!
+//! The background thread emits many of them, so a lease stores the subscriber of its caller.
+
+pub(crate) mod metrics;
+
+use std::fmt;
+use std::hash::{BuildHasher, RandomState};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use tracing::dispatcher::{self, Dispatch};
+use tracing::field::Empty;
+use tracing::level_filters::LevelFilter;
+use tracing::{Level, Span, debug, enabled, info_span, trace, warn};
+
+use crate::error::{LockError, LostReason};
+use crate::fence::Fence;
+use crate::holder::Holder;
+use crate::key::Key;
+
+/// Emits the span and the events of one lease.
+pub(crate) struct Telemetry {
+    /// `None`: no subscriber in this process. Boxed, because that is the usual case, and leases should be small.
+    subscriber: Option<Box<CallerSubscriber>>,
+}
+
+/// The subscriber of the caller, and the span of the lease.
+struct CallerSubscriber {
+    dispatch: Dispatch,
+    span: Span,
+    /// True if events have a hash in place of the key.
+    redact: bool,
+}
+
+impl Telemetry {
+    pub(crate) const DISABLED: Self = Self { subscriber: None };
+
+    /// Stores the subscriber and the span of the current thread.
+    pub(crate) fn capture(redact: bool) -> Self {
+        if LevelFilter::current() == LevelFilter::OFF {
+            return Self::DISABLED;
+        }
+        let subscriber = CallerSubscriber {
+            dispatch: dispatcher::get_default(Dispatch::clone),
+            span: Span::current(),
+            redact,
+        };
+        Self {
+            subscriber: Some(Box::new(subscriber)),
+        }
+    }
+
+    /// Opens the span of a lease that was granted now. `waited` returns how long the acquire took. Without a span if the
+    /// subscriber panics: nothing else knows of the grant yet, so a panic would leave the lock taken.
+    pub(crate) fn granted(&self, key: &Key, owner: &str, fence: Fence, waited: impl FnOnce() -> Duration) -> Self {
+        let Some(subscriber) = &self.subscriber else {
+            return Self::DISABLED;
+        };
+        let (waited_ms, redact) = (millis(waited()), subscriber.redact);
+        let open = || {
+            let span = info_span!(
+                parent: &subscriber.span,
+                "distributed_lock",
+                key = %shown(key, redact),
+                owner,
+                fence = fence.get(),
+                waited_ms,
+                held_ms = Empty,
+                outcome = Empty,
+            );
+            span.in_scope(|| debug!(key = %shown(key, redact), fence = fence.get(), waited_ms, "lock acquired"));
+            span
+        };
+        let opened = || dispatcher::with_default(&subscriber.dispatch, open);
+        let Ok(span) = catch_unwind(AssertUnwindSafe(opened)) else {
+            return Self::DISABLED;
+        };
+        let subscriber = CallerSubscriber {
+            dispatch: subscriber.dispatch.clone(),
+            span,
+            redact,
+        };
+        Self {
+            subscriber: Some(Box::new(subscriber)),
+        }
+    }
+
+    /// The span of the lease; its body runs inside.
+    pub(crate) fn span(&self) -> Option<Span> {
+        self.subscriber.as_ref().map(|subscriber| subscriber.span.clone())
+    }
+
+    /// Closes the span: the lease was released or lost. `held` returns how long it was held.
+    pub(crate) fn released(&self, key: &Key, held: impl FnOnce() -> Duration, lost: Option<LostReason>) {
+        self.emit(|subscriber| {
+            match lost {
+                None => subscriber.span.record("outcome", "released"),
+                Some(_) => subscriber.span.record("outcome", "lost"),
+            };
+            let held_ms = millis(held());
+            subscriber.span.record("held_ms", held_ms);
+            debug!(key = %subscriber.shown(key), held_ms, "lease ended");
+        });
+    }
+
+    pub(crate) fn lost(&self, key: &Key, fence: Fence, reason: LostReason, held: Duration) {
+        self.emit(|subscriber| {
+            let held_ms = millis(held);
+            warn!(key = %subscriber.shown(key), fence = fence.get(), cause = ?reason, held_ms, "lease lost: {reason}");
+        });
+    }
+
+    pub(crate) fn renewed(&self, key: &Key, fence: Fence) {
+        self.emit(|subscriber| trace!(key = %subscriber.shown(key), fence = fence.get(), "lease renewed"));
+    }
+
+    /// `held_leases` counts all leases of the manager, because their renewals may be late, too.
+    pub(crate) fn renewal_late(&self, key: &Key, late: Duration, held_leases: usize) {
+        self.emit(|subscriber| {
+            let late_ms = millis(late);
+            warn!(key = %subscriber.shown(key), late_ms, held_leases, "lease renewal is late: the background thread gets no processor time");
+        });
+    }
+
+    /// Emits an event that is not about this lease alone.
+    pub(crate) fn in_subscriber(&self, event: impl FnOnce()) {
+        match &self.subscriber {
+            Some(subscriber) => dispatcher::with_default(&subscriber.dispatch, event),
+            None => event(),
+        }
+    }
+
+    /// The backend did not have our token any more when the lease was released.
+    pub(crate) fn released_late(&self, key: &Key) {
+        self.emit(|subscriber| {
+            warn!(key = %subscriber.shown(key), "the lease was lost before its release; the last writes may have been unprotected");
+        });
+    }
+
+    /// A call with `once` has succeeded, but the next one will run again.
+    #[cfg(feature = "queue")]
+    pub(crate) fn not_cached(&self, key: &Key, reason: &str) {
+        self.emit(|subscriber| {
+            warn!(key = %subscriber.shown(key), reason, "the result of the call was not remembered, so the next call runs again");
+        });
+    }
+
+    /// A call with `once` has succeeded, but later calls get an error in place of its value.
+    #[cfg(feature = "queue")]
+    pub(crate) fn value_not_stored(&self, key: &Key, reason: &str) {
+        self.emit(|subscriber| {
+            warn!(key = %subscriber.shown(key), reason, "the value of the call cannot be stored, so later calls for its key get an error");
+        });
+    }
+
+    /// The caller dropped a call while its body ran.
+    pub(crate) fn cancelled(&self, key: &Key, function: &str) {
+        self.emit(|subscriber| {
+            warn!(key = %subscriber.shown(key), function, "a body was cancelled halfway, and its last write may arrive after the release; wrap the call in `shield`, or add `ShieldLayer` to the service");
+        });
+    }
+
+    /// `by`: the owner label of the operator's manager.
+    pub(crate) fn released_by_force(&self, key: &Key, by: &str) {
+        self.emit(|subscriber| warn!(key = %subscriber.shown(key), by, "an operator released the lock by force"));
+    }
+
+    fn emit(&self, event: impl FnOnce(&CallerSubscriber)) {
+        let Some(subscriber) = &self.subscriber else {
+            return;
+        };
+        dispatcher::with_default(&subscriber.dispatch, || {
+            // Without an interested subscriber, the span is not entered.
+            if enabled!(Level::ERROR) {
+                subscriber.span.in_scope(|| event(subscriber));
+            }
+        });
+    }
+}
+
+impl CallerSubscriber {
+    fn shown<'a>(&self, key: &'a Key) -> ShownKey<'a> {
+        shown(key, self.redact)
+    }
+}
+
+/// Emits an event if the error says that somebody else holds the lock.
+pub(crate) fn conflict(error: &LockError, redact: bool) {
+    if let LockError::Conflict { key, waited, holder } = error {
+        let holder = holder.as_deref();
+        let (owner, remaining_ms) = (
+            holder.map(Holder::owner),
+            holder.map(|holder| millis(holder.remaining())),
+        );
+        let waited_ms = millis(*waited);
+        debug!(key = %shown(key, redact), owner, remaining_ms, waited_ms, "somebody else holds the lock");
+    }
+}
+
+pub(crate) fn campaign_refused(key: &Key, redact: bool, reason: &str) {
+    warn!(key = %shown(key, redact), reason, "the lock backend refuses this replica, so it cannot lead; it keeps campaigning");
+}
+
+/// Emits an event: each caller counts by its own number.
+pub(crate) fn permits_differ(key: &Key, redact: bool, permits: u32, others: u32) {
+    warn!(key = %shown(key, redact), permits, others, "callers of one lock name different numbers of permits; that is normal only during a deploy");
+}
+
+/// The value of a field in a span or event whose name ends in `_ms`.
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The key, or its hash if `redact` is true, for a span or event.
+pub(crate) fn shown(key: &Key, redact: bool) -> ShownKey<'_> {
+    if redact {
+        ShownKey::Hash(key)
+    } else {
+        ShownKey::Key(key)
+    }
+}
+
+/// The key of a lock in a span or event.
+pub(crate) enum ShownKey<'a> {
+    Key(&'a Key),
+    Hash(&'a Key),
+}
+
+impl fmt::Display for ShownKey<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        /// Random in each process, so that nobody finds a key by comparing hashes of guessed keys.
+        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+        match self {
+            Self::Key(key) => key.fmt(f),
+            Self::Hash(key) => write!(f, "#{:016x}", HASHER.hash_one(key.as_str())),
+        }
+    }
+}
