@@ -11,7 +11,7 @@ use super::client::replication::ReplicaConfirmation;
 use super::client::script::{Merge, ScriptCall};
 use super::client::topology::unsplit;
 use super::release::{Wake, release_script};
-use super::scripts::{ACQUIRE, ACQUIRE_OR_WAIT, ACQUIRE_TOGETHER, NEXT_FENCE, RAISE_STREAM, TokenArg};
+use super::scripts::{ACQUIRE, ACQUIRE_OR_WAIT, ACQUIRE_TOGETHER, NEXT_FENCE, RAISE_STREAM, TokenArg, merge_acquires};
 use super::{RedisBackend, millis, reply};
 use crate::backend::backlog::Sheddable;
 use crate::backend::release_retries::LateRequest;
@@ -180,7 +180,7 @@ impl RedisBackend {
         may_hold_lock: &mut bool,
     ) -> Result<Option<Acquired>, BackendError> {
         let name = claim.name();
-        let acquire = || Operation::Acquire {
+        let acquire = || Operation::SetNx {
             set: command(("SET", name, TokenArg(&claim.value), "NX", "GET", "PX", millis(ttl))),
             stream: self.fence_stream(name),
         };
@@ -312,7 +312,7 @@ impl RedisBackend {
             let is_merged = keys.len() <= MAX_MERGED_KEYS && !self.0.topology.is_sharded();
             script = script
                 .with_sheddable(Sheddable::new(claim.name().as_bytes(), deadline))
-                .with_merge(is_merged.then_some(Merge::Acquires));
+                .with_merge(is_merged.then_some(Merge::InOrder(merge_acquires)));
         }
         let Some(reply) = self.run_acquire(claim, &script, deadline, in_flight).await? else {
             return Err(BackendError::transient(

@@ -135,7 +135,9 @@ impl RedisBackend {
             .map(|url| url::endpoint(url, settings))
             .collect::<Result<_, _>>()?;
         let (data_loss_epoch, background) = (Arc::new(watch::Sender::new(0)), RuntimeRef::default());
-        let cluster = Cluster::new(endpoints, settings, Arc::clone(&data_loss_epoch), &background);
+        let check = CheckSettings::new(settings);
+        let add_check = Box::new(move |locator| HealthChecked::new(locator, &check, None) as _);
+        let cluster = Cluster::new(endpoints, add_check, Arc::clone(&data_loss_epoch), &background);
         let any_node = cluster.any_node();
         Ok(Self::new(
             Topology::Cluster(cluster),

@@ -9,7 +9,7 @@ use super::client::connection::Connection;
 use super::client::error::is_forbidden;
 use super::client::script::{Merge, ScriptCall};
 use super::key_names::KeyNames;
-use super::scripts::{RELEASE, RELEASE_HOLDER, RELEASE_WITHOUT_QUEUE};
+use super::scripts::{RELEASE, RELEASE_HOLDER, RELEASE_WITHOUT_QUEUE, merge_releases};
 use super::{RedisBackend, millis, reply};
 use crate::backend::release_retries::SendRelease;
 use crate::backend::{AfterRelease, BackendError, Claim, REPLY_TIMEOUT, Released};
@@ -81,7 +81,7 @@ impl RedisBackend {
     ) -> Result<Released, BackendError> {
         let script = self
             .release_holder(claim.name(), &claim.value.text(), after)
-            .with_merge(Some(Merge::Releases).filter(|_| !self.0.topology.is_sharded()));
+            .with_merge(Some(Merge::First(merge_releases)).filter(|_| !self.0.topology.is_sharded()));
         match self
             .0
             .topology

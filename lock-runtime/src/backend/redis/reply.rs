@@ -208,7 +208,7 @@ pub(super) fn remaining(pttl: i64) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backend::redis::client::reply::id_to_fence;
+    use crate::backend::redis::client::reply::id_to_number;
     use crate::backend::{Applied, BackendErrorKind};
 
     #[test]
@@ -220,7 +220,7 @@ mod tests {
             (text("1797621638209-1000"), Value::Nil),
             (text("1797621638209"), text("1797621638209")),
         ] {
-            id_to_fence(&mut id);
+            id_to_number(&mut id);
             assert_eq!(id, fence);
         }
     }

@@ -44,19 +44,19 @@ pub(super) static RAISE_FENCE: LuaScript = script!("raise_fence.lua");
 const FIRST_KEY: usize = 3;
 
 /// Makes one call of [`RELEASE_HOLDER`] from calls for one claim each.
-pub(super) fn merge_releases<'a>(calls: impl Iterator<Item = &'a Cmd> + Clone) -> Cmd {
+pub(super) fn merge_releases(calls: &[&Cmd]) -> Cmd {
     const KEYS: usize = 4;
     RELEASE_HOLDER
-        .keys(KEYS * calls.clone().count())
-        .args(calls.clone().flat_map(|call| words(call).skip(FIRST_KEY).take(KEYS)))
-        .args(calls.flat_map(|call| words(call).skip(FIRST_KEY + KEYS)))
+        .keys(KEYS * calls.len())
+        .args(calls.iter().flat_map(|call| words(call).skip(FIRST_KEY).take(KEYS)))
+        .args(calls.iter().flat_map(|call| words(call).skip(FIRST_KEY + KEYS)))
         .into_command()
 }
 
 /// Makes one call of [`ACQUIRE_TOGETHER`] from calls for one claim each.
-pub(super) fn merge_acquires(calls: &[Cmd]) -> Cmd {
+pub(super) fn merge_acquires(calls: &[&Cmd]) -> Cmd {
     const ARGUMENTS: usize = 4;
-    let keys = |call: &Cmd| call.args_iter().len() - FIRST_KEY - ARGUMENTS;
+    let keys = |call: &&Cmd| call.args_iter().len() - FIRST_KEY - ARGUMENTS;
     let mut merged = ACQUIRE_TOGETHER.keys(calls.iter().map(keys).sum());
     for call in calls {
         merged = merged.args(words(call).skip(FIRST_KEY).take(keys(call)));

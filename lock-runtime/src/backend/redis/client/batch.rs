@@ -17,22 +17,21 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::unconstrained;
 
 use super::reply;
-use super::script::{DELETE_IF_EQUAL, words};
+use super::script::{DELETE_IF_EQUAL, Merge, MergeFn, words};
 use crate::backend::BoxFuture;
 use crate::backend::backlog::{Backlog, Sheddable};
-use crate::backend::redis::scripts::{merge_acquires, merge_releases};
 
 /// The most operations in one pipeline. The server works on it while the client makes the next one.
 const MAX_OPERATIONS: usize = 32;
 /// Further acquires wait in the [`Backlog`]. That allows 50,000 a second at a round-trip time of 80 ms.
-const MAX_ACQUIRES_IN_FLIGHT: usize = 4_096;
+const MAX_SHEDDABLE_IN_FLIGHT: usize = 4_096;
 /// After so many acquires without a conflict, a batch does not ask for the ttl of other holders. That saves the server a fifth of its
 /// time, and costs the next conflict a second round trip.
-const GRANTS_BEFORE_OPTIMISM: usize = 1_000;
+const SETS_BEFORE_OPTIMISM: usize = 1_000;
 
 pub(crate) enum Operation {
-    /// `set`: `SET key value NX GET PX ttl`. The replies are that of `set`, a [fence](reply::id_to_fence) from `stream`, and perhaps that of PTTL.
-    Acquire {
+    /// `set`: `SET key value NX GET PX ttl`. The replies are that of `set`, a [fence](reply::id_to_number) from `stream`, and perhaps that of PTTL.
+    SetNx {
         set: Cmd,
         stream: Arc<str>,
     },
@@ -41,10 +40,7 @@ pub(crate) enum Operation {
         key: String,
         value: String,
     },
-    /// A call of `acquire_together.lua` for one claim that does not wait.
-    AcquireTogether(Cmd),
-    /// A call of `release_holder.lua` for one claim.
-    ReleaseHolder(Cmd),
+    Merged(Cmd, Merge),
     Command(Cmd),
     /// There is a reply for each.
     Commands(Vec<Cmd>),
@@ -91,7 +87,7 @@ struct BatcherShared {
     unsent: AtomicUsize,
     /// The batches that have their replies, whether or not anybody has waited for them.
     answered: AtomicU64,
-    grants_in_a_row: AtomicUsize,
+    sets_in_a_row: AtomicUsize,
     /// The server has run [`DELETE_IF_EQUAL`], so its hash is enough.
     knows_delete_script: AtomicBool,
 }
@@ -153,17 +149,17 @@ struct RequestQueue<'a> {
     next: Option<Request>,
     backlog: Backlog<Request>,
     /// The sheddable requests that have left this queue, and have no reply yet.
-    acquires_in_flight: usize,
+    sheddable_in_flight: usize,
     unsent: &'a AtomicUsize,
 }
 
 impl RequestQueue<'_> {
     fn has_ready(&self) -> bool {
-        self.next.is_some() || (self.backlog.len() > 0 && self.acquires_in_flight < MAX_ACQUIRES_IN_FLIGHT)
+        self.next.is_some() || (self.backlog.len() > 0 && self.sheddable_in_flight < MAX_SHEDDABLE_IN_FLIGHT)
     }
 
     fn pop(&mut self) -> Option<Request> {
-        let has_room = self.acquires_in_flight < MAX_ACQUIRES_IN_FLIGHT;
+        let has_room = self.sheddable_in_flight < MAX_SHEDDABLE_IN_FLIGHT;
         loop {
             let request = match self.next.take().or_else(|| self.requests.try_recv().ok()) {
                 Some(request) => match request.sheddable {
@@ -197,7 +193,7 @@ async fn run(
         requests,
         next: None,
         backlog: Backlog::default(),
-        acquires_in_flight: 0,
+        sheddable_in_flight: 0,
         unsent: &shared.unsent,
     };
     let (mut in_flight, mut left_over) = (FuturesUnordered::new(), None);
@@ -206,7 +202,7 @@ async fn run(
             // Both branches are cancel safe.
             tokio::select! {
                 biased;
-                Some(acquires) = in_flight.next() => queue.acquires_in_flight -= acquires,
+                Some(sheddable) = in_flight.next() => queue.sheddable_in_flight -= sheddable,
                 request = queue.requests.recv() => match request {
                     None => return,
                     request => queue.next = request,
@@ -214,20 +210,20 @@ async fn run(
             }
         }
         // Otherwise replies would wait for as long as there is something to send.
-        while let Some(Some(acquires)) = in_flight.next().now_or_never() {
-            queue.acquires_in_flight -= acquires;
+        while let Some(Some(sheddable)) = in_flight.next().now_or_never() {
+            queue.sheddable_in_flight -= sheddable;
         }
         yield_once().await;
-        let (mut operations, mut senders, mut acquires) = (Vec::<Operation>::new(), Vec::new(), 0);
+        let (mut operations, mut senders, mut sheddable) = (Vec::<Operation>::new(), Vec::new(), 0);
         while let Some(request) = left_over.take().or_else(|| queue.pop()) {
             // Two holders of one key must not get the same fence.
-            let key = request.operation.acquired_key();
-            let is_repeated = key.is_some() && operations.iter().any(|other| other.acquired_key() == key);
+            let key = request.operation.set_key();
+            let is_repeated = key.is_some() && operations.iter().any(|other| other.set_key() == key);
             if is_repeated || operations.len() == MAX_OPERATIONS {
                 left_over = Some(request);
                 break;
             }
-            acquires += usize::from(request.sheddable.is_some());
+            sheddable += usize::from(request.sheddable.is_some());
             operations.push(request.operation);
             senders.push(request.replies);
         }
@@ -235,13 +231,13 @@ async fn run(
         if count == 0 {
             continue;
         }
-        let asks_ttl = count == 1 || shared.grants_in_a_row.load(Ordering::Relaxed) < GRANTS_BEFORE_OPTIMISM;
+        let asks_ttl = count == 1 || shared.sets_in_a_row.load(Ordering::Relaxed) < SETS_BEFORE_OPTIMISM;
         let batch = Batch::new(operations, asks_ttl, &shared);
         // Its first poll gives the pipeline its place among the requests of the connection.
-        let delivery = deliver(batch, senders, connection.clone(), &shared).map(move |()| acquires);
+        let delivery = deliver(batch, senders, connection.clone(), &shared).map(move |()| sheddable);
         let mut delivery: BoxFuture<'_, usize> = Box::pin(unconstrained(delivery));
         if delivery.as_mut().now_or_never().is_none() {
-            queue.acquires_in_flight += acquires;
+            queue.sheddable_in_flight += sheddable;
             in_flight.push(delivery);
         }
         shared.unsent.fetch_sub(count, Ordering::AcqRel);
@@ -284,9 +280,9 @@ async fn deliver(
 }
 
 impl Operation {
-    pub(crate) fn acquired_key(&self) -> Option<&[u8]> {
+    pub(crate) fn set_key(&self) -> Option<&[u8]> {
         match self {
-            Self::Acquire { set, .. } => key_of(set),
+            Self::SetNx { set, .. } => key_of(set),
             _ => None,
         }
     }
@@ -296,8 +292,8 @@ fn key_of(set: &Cmd) -> Option<&[u8]> {
     words(set).nth(1)
 }
 
-/// The pipeline of some operations: a script for all deletes, one for all releases of holders, then the others in their order, then
-/// an XADD for each stream. Calls of `acquire_together.lua` that follow each other there are one call.
+/// The pipeline of some operations: one script for all deletes, one for all calls with [`Merge::First`], the others in their order, and
+/// an XADD for each stream.
 struct Batch {
     commands: Pipeline,
     /// Where the replies to each operation are.
@@ -305,14 +301,14 @@ struct Batch {
     has_deletes: bool,
     asks_ttl: bool,
     /// The index of the first XADD.
-    first_fence: usize,
+    first_id: usize,
 }
 
 #[derive(Clone, Copy)]
 enum Place {
-    Acquire { set: usize, stream: usize },
+    SetNx { set: usize, stream: usize },
     Delete { bit: usize },
-    Merged { script: usize, claim: usize },
+    Merged { script: usize, index: usize },
     Command(usize),
     Commands { first: usize, count: usize },
 }
@@ -341,41 +337,40 @@ impl Batch {
                 script.with_source()
             });
         }
-        let releases = operations.as_ref().iter().filter_map(|operation| match operation {
-            Operation::ReleaseHolder(call) => Some(call),
+        let first_calls = operations.as_ref().iter().filter_map(|operation| match operation {
+            Operation::Merged(call, Merge::First(merge)) => Some((call, *merge)),
             _ => None,
         });
         let script = commands.len();
-        if releases.clone().next().is_some() {
-            commands.add_command(merge_releases(releases));
-        }
-        let (mut streams, mut bit, mut claim) = (Vec::<Arc<str>>::new(), 0, 0);
-        let mut acquires = Vec::new();
+        add_merged(&mut commands, first_calls);
+        let (mut streams, mut bit, mut index) = (Vec::<Arc<str>>::new(), 0, 0);
+        let mut in_order = Vec::new();
         for operation in operations {
             // An acquire must not pass a release before it, and the release of a caller that gives up must not pass its acquire.
             if matches!(
                 operation,
-                Operation::Acquire { .. } | Operation::Command(_) | Operation::Commands(_)
+                Operation::SetNx { .. } | Operation::Command(_) | Operation::Commands(_)
             ) {
-                add_acquires(&mut commands, &mut acquires);
+                add_merged(&mut commands, in_order.iter().map(|(call, merge)| (call, *merge)));
+                in_order.clear();
             }
             let first = commands.len();
             match operation {
-                Operation::AcquireTogether(call) => {
+                Operation::Merged(call, Merge::InOrder(merge)) => {
                     places.push(Place::Merged {
                         script: first,
-                        claim: acquires.len(),
+                        index: in_order.len(),
                     });
-                    acquires.push(call);
+                    in_order.push((call, merge));
                 }
-                Operation::Acquire { set, stream } => {
+                Operation::SetNx { set, stream } => {
                     let pttl = asks_ttl.then(|| command(("PTTL", key_of(&set))));
                     commands.add_command(set);
                     if let Some(pttl) = pttl {
                         commands.add_command(pttl);
                     }
                     let known = streams.iter().position(|other| *other == stream);
-                    places.push(Place::Acquire {
+                    places.push(Place::SetNx {
                         set: first,
                         stream: known.unwrap_or(streams.len()),
                     });
@@ -385,9 +380,9 @@ impl Batch {
                     places.push(Place::Delete { bit });
                     bit += 1;
                 }
-                Operation::ReleaseHolder(_) => {
-                    places.push(Place::Merged { script, claim });
-                    claim += 1;
+                Operation::Merged(_, Merge::First(_)) => {
+                    places.push(Place::Merged { script, index });
+                    index += 1;
                 }
                 Operation::Command(command) => {
                     places.push(Place::Command(first));
@@ -404,8 +399,8 @@ impl Batch {
                 }
             }
         }
-        add_acquires(&mut commands, &mut acquires);
-        let first_fence = commands.len();
+        add_merged(&mut commands, in_order.iter().map(|(call, merge)| (call, *merge)));
+        let first_id = commands.len();
         // After the last SET, so that each fence is larger than that of the holder before. Only a script starts a stream: its first id
         // must be above those of a stream that was deleted just now. `lib/fences.lua` says which streams keep entries.
         for stream in streams {
@@ -427,7 +422,7 @@ impl Batch {
             places,
             has_deletes,
             asks_ttl,
-            first_fence,
+            first_id,
         }
     }
 
@@ -443,28 +438,28 @@ impl Batch {
             let has_run = matches!(replies.first(), Some(Value::Int(_)));
             shared.knows_delete_script.store(has_run, Ordering::Relaxed);
         }
-        let mut grants = shared.grants_in_a_row.load(Ordering::Relaxed);
+        let mut sets = shared.sets_in_a_row.load(Ordering::Relaxed);
         for place in &self.places {
-            if let Place::Acquire { set, .. } = place {
-                grants = if replies.get(*set) == Some(&Value::Nil) {
-                    grants.saturating_add(1)
+            if let Place::SetNx { set, .. } = place {
+                sets = if replies.get(*set) == Some(&Value::Nil) {
+                    sets.saturating_add(1)
                 } else {
                     0
                 };
             }
         }
-        shared.grants_in_a_row.store(grants, Ordering::Relaxed);
+        shared.sets_in_a_row.store(sets, Ordering::Relaxed);
         Ok(replies)
     }
 
     /// Returns the replies to each operation. The library returns one for each command.
     fn split(&self, mut replies: Vec<Value>) -> impl Iterator<Item = Replies> {
-        replies.iter_mut().skip(self.first_fence).for_each(reply::id_to_fence);
+        replies.iter_mut().skip(self.first_id).for_each(reply::id_to_number);
         self.places.iter().map(move |place| match *place {
-            Place::Acquire { set, stream } => Replies {
+            Place::SetNx { set, stream } => Replies {
                 first: [
                     replies.get_mut(set).map(std::mem::take),
-                    replies.get(self.first_fence + stream).cloned(),
+                    replies.get(self.first_id + stream).cloned(),
                     replies.get(set + 1).filter(|_| self.asks_ttl).cloned(),
                 ],
                 rest: Vec::new(),
@@ -473,8 +468,8 @@ impl Batch {
                 Some(Value::Int(bits)) => Some(Value::Int(bits >> bit & 1)),
                 error => error.cloned(),
             }),
-            Place::Merged { script, claim } => Replies::one(match replies.get_mut(script) {
-                Some(Value::Array(each)) => each.get_mut(claim).map(std::mem::take),
+            Place::Merged { script, index } => Replies::one(match replies.get_mut(script) {
+                Some(Value::Array(each)) => each.get_mut(index).map(std::mem::take),
                 only_reply_or_error => only_reply_or_error.cloned(),
             }),
             Place::Command(index) => Replies::one(replies.get_mut(index).map(std::mem::take)),
@@ -486,11 +481,11 @@ impl Batch {
     }
 }
 
-/// Moves `acquires` into the pipeline, as one call.
-fn add_acquires(commands: &mut Pipeline, acquires: &mut Vec<Cmd>) {
-    if !acquires.is_empty() {
-        commands.add_command(merge_acquires(acquires));
-        acquires.clear();
+/// Adds the calls to the pipeline, as one call.
+fn add_merged<'a>(commands: &mut Pipeline, calls: impl Iterator<Item = (&'a Cmd, MergeFn)>) {
+    let (calls, merges): (Vec<_>, Vec<_>) = calls.unzip();
+    if let Some(merge) = merges.first() {
+        commands.add_command(merge(&calls));
     }
 }
 
@@ -510,7 +505,8 @@ mod tests {
 
     #[test]
     fn acquires_are_merged_unless_another_command_is_between_them() {
-        let acquire = |key| Operation::AcquireTogether(command(("EVALSHA", "hash", 1, key, "value", 9, 1, 0)));
+        let merge = Merge::InOrder(|calls| command(calls.iter().flat_map(|call| words(call)).collect::<Vec<_>>()));
+        let acquire = |key| Operation::Merged(command(("EVALSHA", key)), merge);
         let delete = Operation::Delete {
             key: "c".into(),
             value: "value".into(),
@@ -544,7 +540,7 @@ mod tests {
         let acquire = |key: &str| {
             let (set, stream) = (command(("SET", key)), "fences".into());
             batcher.send(
-                Operation::Acquire { set, stream },
+                Operation::SetNx { set, stream },
                 Some(Sheddable::new(key.as_bytes(), &deadline)),
             )
         };
@@ -555,14 +551,14 @@ mod tests {
             requests,
             next: None,
             backlog: Backlog::default(),
-            acquires_in_flight: MAX_ACQUIRES_IN_FLIGHT,
+            sheddable_in_flight: MAX_SHEDDABLE_IN_FLIGHT,
             unsent: &batcher.shared.unsent,
         };
-        assert_eq!(queue.pop().unwrap().operation.acquired_key(), None);
+        assert_eq!(queue.pop().unwrap().operation.set_key(), None);
         assert!(queue.pop().is_none() && !queue.has_ready());
-        queue.acquires_in_flight -= 1;
+        queue.sheddable_in_flight -= 1;
         assert!(queue.has_ready());
-        assert_eq!(queue.pop().unwrap().operation.acquired_key(), Some(&b"wanted"[..]));
+        assert_eq!(queue.pop().unwrap().operation.set_key(), Some(&b"wanted"[..]));
         assert!(queue.pop().is_none());
     }
 }

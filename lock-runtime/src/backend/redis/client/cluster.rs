@@ -19,8 +19,6 @@ use super::hash_slot::SLOTS;
 use super::replication::{ReplicaConfirmation, ReplicatedServer};
 use super::reply::text;
 use super::script::ScriptCall;
-use crate::backend::redis::server_check::{CheckSettings, HealthChecked};
-use crate::backend::settings::BackendSettings;
 use crate::backend::{Applied, BackendError, BackendErrorKind, BoxFuture, REPLY_TIMEOUT};
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::mutex::Mutex;
@@ -32,10 +30,13 @@ const RETRY_DELAY_MS: (u64, u64) = (5, 40);
 
 pub(crate) struct Cluster(Arc<ClusterShared>);
 
+/// Wraps the locator of each node, to check the node at its first connection.
+type AddCheck = Box<dyn Fn(Arc<dyn ServerLocator>) -> Arc<dyn ServerLocator> + Send + Sync>;
+
 struct ClusterShared {
     this: Weak<Self>,
     seeds: Vec<Endpoint>,
-    settings: CheckSettings,
+    add_check: AddCheck,
     data_loss_epoch: Arc<watch::Sender<u64>>,
     background: RuntimeRef,
     /// A std mutex, held for map operations.
@@ -58,14 +59,14 @@ struct SlotMap {
 impl Cluster {
     pub(crate) fn new(
         seeds: Vec<Endpoint>,
-        settings: &BackendSettings,
+        add_check: AddCheck,
         data_loss_epoch: Arc<watch::Sender<u64>>,
         background: &RuntimeRef,
     ) -> Self {
         Self(Arc::new_cyclic(|this| ClusterShared {
             this: Weak::clone(this),
             seeds,
-            settings: CheckSettings::new(settings),
+            add_check,
             data_loss_epoch,
             background: background.clone(),
             map: Mutex::default(),
@@ -265,7 +266,7 @@ impl ClusterShared {
             cluster: Weak::clone(&self.this),
         };
         let node = ReplicatedServer::new(
-            HealthChecked::new(Arc::new(locator), &self.settings, None),
+            (self.add_check)(Arc::new(locator)),
             &self.data_loss_epoch,
             &self.background,
             // Each runtime would need a connection to each node.

@@ -135,36 +135,37 @@ impl Connection {
     /// Runs a script. If the server does not know it (after a restart, a failover or SCRIPT FLUSH), a second round trip
     /// sends its source.
     pub(crate) async fn run_script(&self, call: &ScriptCall, deadline: &Deadline) -> Result<Value, CommandError> {
-        let batched = match call.merge() {
-            Some(Merge::Acquires) => Operation::AcquireTogether,
-            Some(Merge::Releases) => Operation::ReleaseHolder,
-            None => Operation::Command,
-        };
-        let again = match self.send(call.by_hash(), batched, call.sheddable(), deadline).await {
+        let again = match self
+            .send(call.by_hash(), call.merge(), call.sheddable(), deadline)
+            .await
+        {
             Err(CommandError::NoScript) => call.with_source(),
             // The server checks the permissions for all keys before a script runs, and those of another claim may be missing.
             Err(CommandError::Other(failure)) if call.merge().is_some() && is_forbidden(&failure) => call.with_source(),
             reply => return reply,
         };
-        Box::pin(self.send(&again, Operation::Command, call.sheddable(), deadline)).await
+        Box::pin(self.send(&again, None, call.sheddable(), deadline)).await
     }
 
     /// Sends one command.
     pub(crate) async fn run_command(&self, command: &Cmd, deadline: &Deadline) -> Result<Value, CommandError> {
-        self.send(command, Operation::Command, None, deadline).await
+        self.send(command, None, None, deadline).await
     }
 
-    /// `batched`: what the command becomes in a batch.
     async fn send(
         &self,
         command: &Cmd,
-        batched: fn(Cmd) -> Operation,
+        merge: Option<Merge>,
         sheddable: Option<Sheddable>,
         deadline: &Deadline,
     ) -> Result<Value, CommandError> {
         let reply = pin!(async {
             if self.is_busy() {
-                let replies = self.state.batcher.send(batched(command.clone()), sheddable).await?;
+                let operation = |command| match merge {
+                    Some(merge) => Operation::Merged(command, merge),
+                    None => Operation::Command(command),
+                };
+                let replies = self.state.batcher.send(operation(command.clone()), sheddable).await?;
                 return Ok(replies.map(|replies| replies.into_values().next().unwrap_or_default()));
             }
             let mut multiplexed = self.state.multiplexed.clone();
@@ -186,7 +187,7 @@ impl Connection {
         // The larger future is boxed, because under load it would only be copied.
         let replies = pin!(async {
             if self.is_busy() {
-                let sheddable = operation.acquired_key().map(|key| Sheddable::new(key, deadline));
+                let sheddable = operation.set_key().map(|key| Sheddable::new(key, deadline));
                 return batcher.send(operation, sheddable).await;
             }
             Box::pin(batcher.send_alone(self.state.multiplexed.clone(), operation))

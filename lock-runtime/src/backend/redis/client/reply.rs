@@ -6,7 +6,7 @@ use crate::backend::{Applied, BackendError, BackendErrorKind};
 
 /// Replaces the id that XADD has returned by its fence, as `lua/lib/fences.lua` makes it. Nil if a script must draw the fence: the id's second part has
 /// more than three digits. Other replies stay as they are.
-pub(crate) fn id_to_fence(reply: &mut Value) {
+pub(crate) fn id_to_number(reply: &mut Value) {
     if let Value::BulkString(id) = reply
         && let Some((ms, number)) = str::from_utf8(id).ok().and_then(|id| id.split_once('-'))
         && let (Ok(ms), Ok(number)) = (ms.parse::<i64>(), number.parse::<i64>())

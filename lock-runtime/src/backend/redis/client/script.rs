@@ -23,14 +23,16 @@ pub(crate) struct ScriptCall {
     merge: Option<Merge>,
 }
 
-/// The scripts that can serve several claims of a batch in one call.
+/// Makes one call from the calls of a script in a batch. Its reply is an array with an element for each of them.
 #[derive(Clone, Copy)]
 pub(crate) enum Merge {
-    /// [`ACQUIRE_TOGETHER`], for a claim that does not wait.
-    Acquires,
-    /// [`RELEASE_HOLDER`].
-    Releases,
+    /// All calls are merged, and go to the front of the pipeline.
+    First(MergeFn),
+    /// Calls that follow each other are merged.
+    InOrder(MergeFn),
 }
+
+pub(crate) type MergeFn = fn(&[&Cmd]) -> Cmd;
 
 impl LuaScript {
     pub(crate) const fn new(text: &'static str) -> Self {
@@ -71,7 +73,7 @@ impl ScriptCall {
         self
     }
 
-    /// Marks an acquire that may wait in the backlog of its connection.
+    /// Marks a call that may wait in the backlog of its connection.
     pub(crate) fn with_sheddable(self, sheddable: Sheddable) -> Self {
         Self {
             sheddable: Some(sheddable),
@@ -83,7 +85,7 @@ impl ScriptCall {
         self.sheddable
     }
 
-    /// Lets a call for one claim be merged with others of its batch. All keys of those must be on one server.
+    /// Lets the call be merged with others of its batch. All their keys must be on one server. Only one script may use each kind of merge.
     pub(crate) fn with_merge(self, merge: Option<Merge>) -> Self {
         Self { merge, ..self }
     }
