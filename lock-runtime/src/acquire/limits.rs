@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::backend::BackendError;
+use crate::backend::BackendResult;
 use crate::backend::backlog::overloaded;
 use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
@@ -68,7 +68,7 @@ impl Limit {
         self: Arc<Self>,
         background: &BackgroundRuntime,
         until: BootInstant,
-    ) -> Result<Option<Permit>, BackendError> {
+    ) -> BackendResult<Option<Permit>> {
         if let Some(permit) = self.try_pass() {
             return Ok(Some(permit));
         }

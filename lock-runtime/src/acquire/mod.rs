@@ -54,7 +54,7 @@ pub(crate) struct Acquirer {
 impl Acquirer {
     pub(crate) fn new(context: Arc<ManagerContext>, background: Arc<BackgroundRuntime>) -> Self {
         let waiters = Arc::<Waiters>::default();
-        context.backend.start(&background);
+        context.capabilities.releases.start(&background);
         let next_holder = Arc::clone(&waiters) as Arc<dyn HandOff>;
         Self {
             active_leases: Arc::new(ActiveLeases::new(context, background, next_holder)),

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use crate::acquire::Acquirer;
-use crate::backend::{AcquireRequest, Acquired, AfterRelease, BackendError, Claim, Fences, QueueRequest};
+use crate::backend::{
+    AcquireRequest, Acquired, AfterRelease, BackendError, BackendResult, Claim, Fences, QueueRequest,
+};
 use crate::background::join::join_all;
 use crate::fence::Fence;
 use crate::lease::release::release_each;
@@ -37,7 +39,7 @@ pub(super) async fn acquire(
     busy_key: Option<usize>,
     reserves: &[usize],
     timeout: &(dyn Fn() -> Duration + Sync),
-) -> Result<Acquired, BackendError> {
+) -> BackendResult<Acquired> {
     let backend = &acquirer.context().backend;
     let mut whole = request;
     if let Some(queue) = request.queue.filter(|_| !reserves.is_empty()) {
@@ -86,7 +88,7 @@ async fn in_steps(
     (steps, on_refusal): (Vec<Claim>, Refusal),
     busy_key: Option<usize>,
     timeout: &(dyn Fn() -> Duration + Sync),
-) -> Result<Acquired, BackendError> {
+) -> BackendResult<Acquired> {
     let backend = &acquirer.context().backend;
     // A release must not grant one of the locks to a claim that waits for all of them.
     let queue = request.queue.map(|queue| QueueRequest {
@@ -172,7 +174,7 @@ async fn acquire_each(
     steps: &[Claim],
     request: AcquireRequest,
     timeout: Duration,
-) -> Vec<Result<Acquired, BackendError>> {
+) -> Vec<BackendResult<Acquired>> {
     let backend = &acquirer.context().backend;
     join_all(steps.iter().map(|step| backend.acquire(step, &request, timeout))).await
 }
@@ -180,7 +182,7 @@ async fn acquire_each(
 /// Returns the index of the reply that counts for the whole claim. `None`: all are grants.
 ///
 /// The claim may be used again only after `Queued`, so that counts only if no step has another refusal.
-fn worst_refusal(replies: &[Result<Acquired, BackendError>]) -> Option<usize> {
+fn worst_refusal(replies: &[BackendResult<Acquired>]) -> Option<usize> {
     let ranked = replies.iter().enumerate().filter_map(|(index, reply)| match reply {
         Err(failure) if failure.kind.is_final() => Some((0, index)),
         Err(_) => Some((1, index)),

@@ -227,7 +227,7 @@ impl<'a> Acquisition<'a> {
     /// Ends when a waiter has got the lock, or when none needs it any more. `is_held_here`: the waiter before has just got it.
     async fn run(mut self, is_held_here: bool) -> TaskClaim<'a> {
         let needs_release = is_held_here && self.waiter.options.mode != LockMode::Shared;
-        if needs_release && self.task.acquirer.context().backend.acquires_with_release() {
+        if needs_release && self.task.acquirer.context().capabilities.acquires_with_release {
             self.wait_before_retry(&NotGranted::Busy(None), SHORT_BODY).await;
         }
         self.queue_for_turn();
@@ -471,11 +471,10 @@ impl<'a> Acquisition<'a> {
         }
         let read = context.result_waiters.begin_read();
         // After a failure, the first waiter reads it under the lock.
-        let Ok(Some(record)) = context
-            .backend
-            .load_result(&task.name, crate::backend::REPLY_TIMEOUT)
-            .await
-        else {
+        let Some(results) = &context.capabilities.results else {
+            return;
+        };
+        let Ok(Some(record)) = results.load(&task.name, crate::backend::REPLY_TIMEOUT).await else {
             return;
         };
         if task.any(|waiter| !waiter.options.awaits_result) {

@@ -5,6 +5,8 @@ use std::error::Error;
 use crate::error::LockError;
 use crate::key::Key;
 
+pub(crate) type BackendResult<T> = Result<T, BackendError>;
+
 /// An operation without a usable reply.
 #[derive(Debug)]
 pub(crate) struct BackendError {

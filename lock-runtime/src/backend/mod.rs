@@ -6,9 +6,11 @@
 //! A backend knows no policy, no waiting call and no body. A new one is a folder here that implements [`Backend`], and a scheme in
 //! `url.rs`.
 
+mod admin;
 pub(crate) mod backlog;
-mod capability;
+pub(crate) mod capabilities;
 mod claim;
+mod cleanup;
 mod error;
 #[cfg(feature = "queue")]
 pub(crate) mod job_store;
@@ -18,7 +20,9 @@ mod notifier;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
 pub(crate) mod redis;
-mod release_retries;
+pub(crate) mod release_retries;
+#[cfg(feature = "queue")]
+mod result_store;
 pub(crate) mod retry;
 pub(crate) mod settings;
 mod subscription;
@@ -29,15 +33,18 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::stream::BoxStream;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::capability::Capability;
+pub(crate) use self::admin::Admin;
+#[cfg(feature = "cli-core")]
+pub(crate) use self::admin::{AllNamespaces, Search, SearchPage};
+pub(crate) use self::capabilities::Capabilities;
 pub(crate) use self::claim::{Claim, OwnerToken};
-pub(crate) use self::error::{Applied, BackendError, BackendErrorKind, invalid, runtime_ended};
+pub(crate) use self::error::{Applied, BackendError, BackendErrorKind, BackendResult, invalid, runtime_ended};
+#[cfg(feature = "queue")]
+pub(crate) use self::result_store::ResultStore;
 pub(crate) use self::subscription::{AnyOf, Notification, SubscribeTo, Subscription};
-use crate::background::runtime::BackgroundRuntime;
+use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;
 use crate::fence::Fence;
 pub(crate) use crate::holder::{HeldLock, StoredLock};
@@ -45,10 +52,9 @@ pub(crate) use crate::holder::{HeldLock, StoredLock};
 /// The timeout of a request whose caller sets none. A dead connection does not take so long: the backend notices it, and fails its
 /// requests.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_millis(4_500);
-/// The default of [`Backend::renewal_window`].
-pub(crate) const RENEWAL_WINDOW: Duration = Duration::from_millis(40);
 
 pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub(crate) type BackendFuture<'a, T> = BoxFuture<'a, BackendResult<T>>;
 
 /// The reply to an acquire.
 #[derive(Debug, PartialEq, Eq)]
@@ -164,41 +170,9 @@ pub(crate) enum Released {
     Taken,
 }
 
-/// What [`AllNamespaces::search`] must find.
-#[cfg(feature = "cli-core")]
-#[derive(Clone, Copy)]
-pub(crate) enum Search {
-    Namespaces,
-    Everything,
-}
-
-#[cfg(feature = "cli-core")]
-pub(crate) struct SearchPage {
-    pub(crate) namespaces: Vec<String>,
-    /// The names that may be those of locks.
-    pub(crate) names: Vec<String>,
-}
-
-/// The servers of a backend, whatever namespace a lock is in.
-#[cfg(feature = "cli-core")]
-pub(crate) trait AllNamespaces: Send + Sync {
-    /// Searches the servers, in pages.
-    fn search(&self, wanted: Search) -> BoxStream<'static, Result<SearchPage, BackendError>>;
-
-    /// Reads the locks with these names, which are all in `namespace`. Leaves out those that are free by now.
-    fn read<'a>(
-        &'a self,
-        namespace: &'a str,
-        names: &'a [String],
-    ) -> BoxFuture<'a, Result<Vec<HeldLock>, BackendError>>;
-
-    /// A backend for one namespace, over the same connections.
-    fn in_namespace(&self, namespace: &str) -> Arc<dyn Backend>;
-}
-
-#[cfg(feature = "queue")]
-fn no_results() -> BackendError {
-    BackendError::permanent(Capability::Results.unsupported(None).to_string())
+/// Converts the timeout of an operation into a deadline on the manager's runtime.
+fn deadline(runtime: &RuntimeRef, timeout: Duration) -> BackendResult<Deadline> {
+    Ok(Deadline::after(&runtime.get().ok_or_else(runtime_ended)?, timeout))
 }
 
 /// Sorts claims by the names of their locks, so that all callers get them in one order.
@@ -211,13 +185,8 @@ pub(crate) fn in_order(mut claims: Vec<Claim>) -> Vec<Claim> {
 ///
 /// Every operation can be polled on every executor.
 pub(crate) trait Backend: Send + Sync + 'static {
-    /// Passes the runtime for connections, timers, and work that goes on without a caller. Called before all operations.
-    fn start(&self, _runtime: &Arc<BackgroundRuntime>) {}
-
-    /// The manager sends no request that needs a capability for which this is false.
-    fn supports(&self, capability: Capability) -> bool {
-        capability != Capability::Transactions
-    }
+    /// Returns the optional parts of this backend for one namespace. The manager calls it once.
+    fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities;
 
     /// Connects, and checks that the server can store locks. The error names the part of the URL that is wrong.
     fn check(&self, _timeout: Duration) -> BoxFuture<'_, Result<(), LockError>> {
@@ -233,7 +202,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
         claim: &'a Claim,
         request: &'a AcquireRequest,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Acquired, BackendError>>;
+    ) -> BackendFuture<'a, Acquired>;
 
     /// Splits a claim for several locks into claims that this backend can serve in one step each. All claims get their steps in one
     /// order.
@@ -243,23 +212,8 @@ pub(crate) trait Backend: Send + Sync + 'static {
 
     /// Makes the later fences of the lock `name` larger than `fence`. For a claim that got locks with different fences in several
     /// steps. Not needed if all locks have the same source of fences.
-    fn raise_fence<'a>(
-        &'a self,
-        _name: &'a str,
-        _fence: Fence,
-        _timeout: Duration,
-    ) -> BoxFuture<'a, Result<(), BackendError>> {
+    fn raise_fence<'a>(&'a self, _name: &'a str, _fence: Fence, _timeout: Duration) -> BackendFuture<'a, ()> {
         Box::pin(std::future::ready(Ok(())))
-    }
-
-    /// Returns true if a release notifies the waiter of its own process in time for both requests to go together.
-    fn acquires_with_release(&self) -> bool {
-        false
-    }
-
-    /// Leases that are due within this time are renewed together: this saves requests and timer wake-ups.
-    fn renewal_window(&self) -> Duration {
-        RENEWAL_WINDOW
     }
 
     /// Sets the ttl of each claim that holds its lock, counted from now. Returns one reply for each claim, in order. Each claim is for
@@ -268,84 +222,11 @@ pub(crate) trait Backend: Send + Sync + 'static {
         &'a self,
         claims: &'a [(&'a Claim, Duration)],
         timeout: Duration,
-    ) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>>;
+    ) -> BoxFuture<'a, Vec<BackendResult<Renewed>>>;
 
     /// Releases the lock if `claim` holds it, ends the claim's queue position, and notifies the waiters. Returns within a
     /// second, unless the server is known to be slower. After a failure the backend repeats the release in the background, until `ttl` is over. Not cancel safe.
-    fn release<'a>(
-        &'a self,
-        claim: &'a Claim,
-        after: AfterRelease,
-        ttl: Duration,
-    ) -> BoxFuture<'a, Result<Released, BackendError>>;
-
-    /// Reads the lock `name`. `None`: it is free.
-    fn inspect<'a>(&'a self, name: &'a str, timeout: Duration)
-    -> BoxFuture<'a, Result<Option<HeldLock>, BackendError>>;
-
-    /// Reads the locks whose names begin with `prefix`, in pages of any size. The time for a page does not depend on the number
-    /// of locks. A lock that is acquired or released meanwhile may be missing.
-    fn list(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, BackendError>>;
-
-    /// Releases the lock, no matter which claim holds it, and notifies the waiters. Returns false if it was free. `by`: the
-    /// owner label of the operator's manager, for [`released_by`](Self::released_by). `only`: the token of the claim that may
-    /// lose the lock; returns false if another one holds it.
-    fn force_release<'a>(
-        &'a self,
-        name: &'a str,
-        by: &'a str,
-        only: Option<&'a str>,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, BackendError>>;
-
-    /// Returns who released the lock of this claim by force. `None`: nobody did, or it is not known.
-    fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>>;
-
-    /// Stores the result of a call. With `release`, also [releases](Self::release) its lock, in one step or in this order. Returns false,
-    /// and changes nothing, if the claim does not hold the lock and no earlier request has stored the result. `ttl`: that of the lease.
-    #[cfg(feature = "queue")]
-    fn store_result<'a>(
-        &'a self,
-        _claim: &'a Claim,
-        _result: &'a crate::cached_result::NewResult,
-        _release: Option<AfterRelease>,
-        _ttl: Duration,
-        _timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, BackendError>> {
-        Box::pin(std::future::ready(Err(no_results())))
-    }
-
-    /// Returns the stored result of the lock `name`.
-    #[cfg(feature = "queue")]
-    fn load_result<'a>(
-        &'a self,
-        _name: &'a str,
-        _timeout: Duration,
-    ) -> BoxFuture<'a, Result<Option<String>, BackendError>> {
-        Box::pin(std::future::ready(Err(no_results())))
-    }
-
-    /// As [`load_result`](Self::load_result), for a call whose acquire has a reply. Under overload, it passes the requests of new calls.
-    #[cfg(feature = "queue")]
-    fn load_after_acquire<'a>(
-        &'a self,
-        name: &'a str,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Option<String>, BackendError>> {
-        self.load_result(name, timeout)
-    }
-
-    /// Removes the stored result of the lock `name`. Returns true if there was one.
-    #[cfg(feature = "queue")]
-    fn forget<'a>(&'a self, _name: &'a str, _timeout: Duration) -> BoxFuture<'a, Result<bool, BackendError>> {
-        Box::pin(std::future::ready(Err(no_results())))
-    }
-
-    /// The same servers for a program that works in all namespaces. `None`: this backend has no such program.
-    #[cfg(feature = "cli-core")]
-    fn all_namespaces(&self) -> Option<Box<dyn AllNamespaces>> {
-        None
-    }
+    fn release<'a>(&'a self, claim: &'a Claim, after: AfterRelease, ttl: Duration) -> BackendFuture<'a, Released>;
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription>;
 
@@ -355,18 +236,6 @@ pub(crate) trait Backend: Send + Sync + 'static {
         None
     }
 
-    /// Waits for the work in the background; a shutdown calls it. Releases of requests that may still arrive are repeated
-    /// until `last_call` is cancelled. Cancel safe.
-    fn finish_pending<'a>(&'a self, _last_call: &'a CancellationToken) -> BoxFuture<'a, ()> {
-        Box::pin(std::future::ready(()))
-    }
-
     /// Closes the connections on the callers' runtimes. No request follows.
     fn close(&self) {}
-
-    /// The stored calls of `namespace`. `None`: this backend cannot store calls.
-    #[cfg(feature = "queue")]
-    fn jobs(&self, _namespace: &str) -> Option<Arc<dyn job_store::JobStore>> {
-        None
-    }
 }

@@ -11,7 +11,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use uuid::Uuid;
 
-use super::{AfterRelease, Applied, BackendError, BackendErrorKind, BoxFuture, REPLY_TIMEOUT, Released, runtime_ended};
+use super::{
+    AfterRelease, Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT, Released,
+    runtime_ended,
+};
 use crate::background::backoff::doubling_delays;
 use crate::background::exit;
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
@@ -30,7 +33,7 @@ const MAX_RETRIES_IN_FLIGHT: usize = 256;
 const MAX_RELEASED_TOKENS: usize = 1_024;
 
 #[derive(Clone, Default)]
-pub(super) struct ReleaseRetries(Arc<RetriesShared>);
+pub(crate) struct ReleaseRetries(Arc<RetriesShared>);
 
 #[derive(Default)]
 struct RetriesShared {
@@ -63,19 +66,17 @@ pub(super) enum LateRequest {
     None,
     Possible,
     /// It arrives before this release, which uses the same connection. If that fails, it may arrive late.
-    Before(BoxFuture<'static, Result<Released, BackendError>>),
+    Before(BackendFuture<'static, Released>),
 }
 
 /// Sends one release, with a timeout for its reply.
 pub(super) trait SendRelease:
-    Fn(AfterRelease, Duration) -> BoxFuture<'static, Result<Released, BackendError>> + Send + Sync + 'static
+    Fn(AfterRelease, Duration) -> BackendFuture<'static, Released> + Send + Sync + 'static
 {
 }
 
-impl<F> SendRelease for F where
-    F: Fn(AfterRelease, Duration) -> BoxFuture<'static, Result<Released, BackendError>> + Send + Sync + 'static
-{
-}
+impl<F> SendRelease for F where F: Fn(AfterRelease, Duration) -> BackendFuture<'static, Released> + Send + Sync + 'static
+{}
 
 impl ReleaseRetries {
     pub(super) fn new(runtime: RuntimeRef) -> Self {
@@ -85,6 +86,11 @@ impl ReleaseRetries {
         }))
     }
 
+    /// Sets the runtime for these releases, and for the connections and timers of their backend.
+    pub(crate) fn start(&self, runtime: &Arc<BackgroundRuntime>) {
+        self.0.runtime.set(runtime);
+    }
+
     /// Releases, and returns the first clear result. After a failure the release is repeated in the background until `ttl`
     /// is over.
     pub(super) async fn release(
@@ -92,7 +98,7 @@ impl ReleaseRetries {
         after: AfterRelease,
         ttl: Duration,
         send: impl SendRelease,
-    ) -> Result<Released, BackendError> {
+    ) -> BackendResult<Released> {
         let released = self.release_now(after, &send).await;
         released.map_err(|(failure, after)| self.release_later(failure, after, ttl, send))
     }
@@ -112,7 +118,7 @@ impl ReleaseRetries {
     }
 
     /// The first half, whose `send` may borrow. A failure comes with what is left of `after`.
-    pub(super) async fn release_now<F: Future<Output = Result<Released, BackendError>>>(
+    pub(super) async fn release_now<F: Future<Output = BackendResult<Released>>>(
         &self,
         after: AfterRelease,
         send: impl Fn(AfterRelease, Duration) -> F,
@@ -249,7 +255,7 @@ impl ReleaseRetries {
     }
 
     /// Waits until nothing is left to do. When `last_call` is cancelled, each release is sent once more. Cancel safe.
-    pub(super) async fn finish(&self, last_call: &CancellationToken) {
+    pub(crate) async fn finish(&self, last_call: &CancellationToken) {
         let tasks = &self.0.tasks;
         tasks.close();
         tokio::select! {
@@ -325,7 +331,7 @@ mod tests {
                         Err(failure(Applied::Unknown))
                     }
                 }
-            }) as BoxFuture<'static, Result<Released, BackendError>>
+            }) as BackendFuture<'static, Released>
         };
         (sent, send)
     }
@@ -403,7 +409,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_acquire_that_may_arrive_late_is_released_for_ten_seconds() {
-        let behind = |reply: Result<Released, BackendError>| LateRequest::Before(Box::pin(std::future::ready(reply)));
+        let behind = |reply: BackendResult<Released>| LateRequest::Before(Box::pin(std::future::ready(reply)));
         for (late, last) in [
             (LateRequest::None, Some(0)),
             (LateRequest::Possible, Some(10_550)),

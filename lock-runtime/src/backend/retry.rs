@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::time::Duration;
 
-use super::{BackendError, BackendErrorKind};
+use super::{BackendErrorKind, BackendResult};
 use crate::background::backoff::JitteredBackoff;
 use crate::background::runtime::Deadline;
 
@@ -13,9 +13,9 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from
 /// Repeats `operation` after each transient failure, at most until `deadline`. Only for operations that may run twice.
 ///
 /// Works on every executor, and is as cancel safe as `operation`.
-pub(crate) async fn retry<T, F>(deadline: &Deadline, operation: impl Fn() -> F) -> Result<T, BackendError>
+pub(crate) async fn retry<T, F>(deadline: &Deadline, operation: impl Fn() -> F) -> BackendResult<T>
 where
-    F: Future<Output = Result<T, BackendError>>,
+    F: Future<Output = BackendResult<T>>,
 {
     let mut backoff = JitteredBackoff::new(BACKOFF.0, BACKOFF.1);
     loop {

@@ -98,7 +98,7 @@ impl Target {
     }
 
     fn all(&self) -> Result<Box<dyn AllNamespaces>, CliError> {
-        let all = self.first.0.context.backend.all_namespaces();
+        let all = self.first.0.context.capabilities.admin(None)?.all_namespaces();
         all.ok_or_else(|| CliError::Usage("no program can see the locks of this URL from outside".to_owned()))
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::backend::{Backend, Capability};
+use crate::backend::{Backend, Capabilities};
 use crate::background::clock::BootInstant;
 use crate::context::outage_log::{LogThrottle, Outage};
 use crate::error::LockError;
@@ -28,6 +28,7 @@ const CANCELLED_LOG_INTERVAL: Duration = Duration::from_secs(60);
 #[repr(align(64))]
 pub(crate) struct ManagerContext {
     pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) capabilities: Capabilities,
     /// The prefix of every key.
     pub(crate) namespace: String,
     /// The owner label. It is stored with every token, for operators.
@@ -41,9 +42,6 @@ pub(crate) struct ManagerContext {
     pub(crate) hand_off: bool,
     #[cfg(feature = "queue")]
     pub(crate) queue: crate::queue_settings::QueueSettings,
-    /// Set by the first use of stored calls. `None` inside: the backend cannot store calls.
-    #[cfg(feature = "queue")]
-    jobs: std::sync::OnceLock<Option<Arc<dyn crate::backend::job_store::JobStore>>>,
     #[cfg(feature = "queue")]
     pub(crate) result_waiters: result_waiters::ResultWaiters,
     pub(crate) outage: Outage,
@@ -84,9 +82,8 @@ impl ManagerContext {
             #[cfg(feature = "queue")]
             queue: crate::queue_settings::QueueSettings::default(),
             #[cfg(feature = "queue")]
-            jobs: std::sync::OnceLock::new(),
-            #[cfg(feature = "queue")]
             result_waiters: result_waiters::ResultWaiters::default(),
+            capabilities: Arc::clone(&backend).capabilities(&namespace),
             backend,
             namespace,
             owner: owner.into(),
@@ -147,7 +144,7 @@ impl ManagerContext {
     pub(crate) fn resolve_options(&self, options: &CallOptions, key: &Key) -> Result<ResolvedOptions, LockError> {
         let resolved = ResolvedOptions::new(options, self.default_ttl, self.default_wait, key)?;
         if resolved.mode != LockMode::Exclusive {
-            self.require(Capability::SharedHolders, key)?;
+            self.capabilities.require_shared_holders(key)?;
         }
         Ok(resolved)
     }
@@ -157,21 +154,6 @@ impl ManagerContext {
         key.check()?;
         key.set_namespace(&self.namespace);
         Ok(())
-    }
-
-    /// Returns the store of this manager's stored calls. `None`: the backend cannot store calls.
-    #[cfg(feature = "queue")]
-    pub(crate) fn jobs(&self) -> Option<Arc<dyn crate::backend::job_store::JobStore>> {
-        self.jobs.get_or_init(|| self.backend.jobs(&self.namespace)).clone()
-    }
-
-    /// Returns [`LockError::Unsupported`] unless the backend has this capability.
-    pub(crate) fn require(&self, capability: Capability, key: &Key) -> Result<(), LockError> {
-        if self.backend.supports(capability) {
-            Ok(())
-        } else {
-            Err(capability.unsupported(Some(key)))
-        }
     }
 }
 

@@ -54,8 +54,7 @@ impl ActiveLeases {
     /// Starts to renew the lease, and to watch its deadline.
     pub(crate) fn watch(&self, lease: &Arc<LeaseInner>) {
         if self.timer.insert(lease) {
-            let backend = Arc::clone(&self.context.backend);
-            let driver = renewal::run(Arc::clone(&self.timer), &self.background, backend);
+            let driver = renewal::run(Arc::clone(&self.timer), &self.background, &self.context);
             self.background.spawn(driver);
         }
         // Checked after the lease was inserted: `renew_all` finds it from then on.

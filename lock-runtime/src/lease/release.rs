@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::task::unconstrained;
 
-use crate::backend::{AfterRelease, BackendError, BoxFuture, Claim, Released};
+use crate::backend::{AfterRelease, BackendError, BackendFuture, BackendResult, Claim, Released};
 use crate::background::join::join_all;
 use crate::background::latency::STALL_TIMEOUT;
 use crate::background::runtime::{BackgroundRuntime, RunToEnd};
@@ -125,13 +125,16 @@ async fn store_result(
     result: &crate::cached_result::NewResult,
     must_release: bool,
     background: &Arc<BackgroundRuntime>,
-) -> Result<bool, BackendError> {
+) -> BackendResult<bool> {
     let (backend, claim, ttl) = (&lease.context.backend, &*claim_to_release(lease), lease.options.ttl);
+    let Some(results) = &lease.context.capabilities.results else {
+        return Ok(false);
+    };
     let deadline = crate::background::runtime::Deadline::after(background, ttl);
     let timeout = || deadline.left().min(crate::backend::REPLY_TIMEOUT);
     crate::backend::retry::retry(&deadline, || async {
         let release = must_release.then(|| after_release(lease));
-        let stored = backend.store_result(claim, result, release, ttl, timeout()).await;
+        let stored = results.store(claim, result, release, ttl, timeout()).await;
         if stored.is_err() && lease.options.renew_every.is_some() {
             // A server that is out of memory refuses the result, and still renews. The next attempt shows whether it did.
             drop(backend.renew(&[(claim, ttl)], timeout()).await);
@@ -193,7 +196,7 @@ pub(crate) fn release_each<'a>(
     claim: &'a Claim,
     after: AfterRelease,
     ttl: Duration,
-) -> BoxFuture<'a, Result<Released, BackendError>> {
+) -> BackendFuture<'a, Released> {
     if !claim.keys.are_several() {
         return context.backend.release(claim, after, ttl);
     }
@@ -215,7 +218,9 @@ pub(crate) fn release_each<'a>(
 pub(crate) fn explain_loss(lease: &Arc<LeaseInner>, background: &BackgroundRuntime) {
     let lease = Arc::clone(lease);
     background.spawn(async move {
-        if let Some(by) = lease.context.backend.released_by(&lease.claim).await {
+        if let Some(admin) = &lease.context.capabilities.admin
+            && let Some(by) = admin.released_by(&lease.claim).await
+        {
             lease.telemetry.released_by_force(lease.key(), &by);
         }
     });

@@ -7,10 +7,11 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use tokio::sync::watch;
 
-use crate::backend::{Applied, Backend, BackendError, BackendErrorKind, Claim, Renewed};
+use crate::backend::{Applied, Backend, BackendError, BackendErrorKind, BackendResult, Claim, Renewed};
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::runtime::{BackgroundRuntime, boxed};
 use crate::background::timer::DriverGuard;
+use crate::context::ManagerContext;
 use crate::lease::release;
 use crate::lease::state::LeaseInner;
 use crate::lease::timer::LeaseTimer;
@@ -24,13 +25,14 @@ const LEASES_PER_RENEWAL: usize = 250;
 pub(crate) fn run(
     timer: Arc<LeaseTimer>,
     background: &Arc<BackgroundRuntime>,
-    backend: Arc<dyn Backend>,
+    context: &ManagerContext,
 ) -> impl Future<Output = ()> + Send + use<> {
     let renewals = Renewals {
         timer,
         clock: background.clock,
         background: Arc::downgrade(background),
-        backend,
+        backend: Arc::clone(&context.backend),
+        window: context.capabilities.renewal_window(),
     };
     async move {
         let _driver = DriverGuard(Arc::clone(&renewals.timer.inner));
@@ -56,6 +58,7 @@ struct Renewals {
     /// Weak, because its tasks have this.
     background: Weak<BackgroundRuntime>,
     backend: Arc<dyn Backend>,
+    window: Duration,
 }
 
 impl Renewals {
@@ -84,7 +87,7 @@ async fn run_loop(renewals: Renewals) {
         let now = clock.now();
         // Grouped by timeout, in powers of two, so that a short lease does not shorten the timeout of long ones.
         let mut batches: Vec<RenewalBatch> = Vec::new();
-        for lease in timer.inner.take_due(now.plus(backend.renewal_window())) {
+        for lease in timer.inner.take_due(now.plus(renewals.window)) {
             if !lease.begin_renewal(now) {
                 timer.update([&lease]);
                 continue;
@@ -190,7 +193,7 @@ fn apply_replies(
     renewals: &Renewals,
     leases: &[Arc<LeaseInner>],
     sent: BootInstant,
-    replies: Vec<Result<Renewed, BackendError>>,
+    replies: Vec<BackendResult<Renewed>>,
 ) {
     let (now, mut failed) = (renewals.clock.now(), None);
     let mut replies = replies.into_iter();
@@ -232,9 +235,9 @@ fn undo_if_released(renewals: &Renewals, leases: &[Arc<LeaseInner>]) {
 }
 
 /// The reply for a lease on several locks: it is lost when one of them is lost.
-fn first_loss(replies: impl Iterator<Item = Result<Renewed, BackendError>>) -> Option<Result<Renewed, BackendError>> {
+fn first_loss(replies: impl Iterator<Item = BackendResult<Renewed>>) -> Option<BackendResult<Renewed>> {
     // A failure of one lock does not hide the loss of another.
-    let severity = |reply: &Result<Renewed, BackendError>| match reply {
+    let severity = |reply: &BackendResult<Renewed>| match reply {
         Ok(Renewed::Extended) => 0,
         Err(failure) if failure.kind != BackendErrorKind::WrongType => 1,
         Err(_) | Ok(Renewed::Missing | Renewed::Taken) => 2,
@@ -280,7 +283,7 @@ mod tests {
     use tokio::time::{Instant, sleep};
 
     use super::*;
-    use crate::backend::RENEWAL_WINDOW;
+    use crate::backend::capabilities::RENEWAL_WINDOW;
     use crate::manager::mock_backend::{AT_ONCE, MockBackend, active_leases, lease, ms, unwatched};
     use crate::options::CallOptions;
     use crate::telemetry::metrics::HoldEnd;
@@ -375,8 +378,11 @@ mod tests {
         let (_, manager) = MockBackend::default().manager();
         let timer = Arc::<LeaseTimer>::default();
         assert!(timer.insert(&unwatched(&manager, &long_options())));
-        let backend = Arc::clone(&manager.context.backend);
-        let driver = tokio::spawn(run(Arc::clone(&timer), &active_leases(&manager).background, backend));
+        let driver = tokio::spawn(run(
+            Arc::clone(&timer),
+            &active_leases(&manager).background,
+            &manager.context,
+        ));
         sleep(ms(1)).await;
         assert!(!timer.insert(&unwatched(&manager, &long_options())));
         driver.abort();
@@ -418,6 +424,7 @@ mod tests {
         assert!(one.start_release());
         let background = Arc::clone(&active_leases(&manager).background);
         let renewals = Renewals {
+            window: RENEWAL_WINDOW,
             timer: Arc::default(),
             clock: background.clock,
             background: Arc::downgrade(&background),

@@ -34,7 +34,7 @@ impl Holders {
             // The backend needs the background runtime.
             manager.0.background(&Key::from(&prefix))?;
             let namespace = context.namespace.clone();
-            let pages = context.backend.list(&format!("{namespace}{prefix}"));
+            let pages = context.capabilities.admin(None)?.list(&format!("{namespace}{prefix}"));
             // Once for all pages: the manager may hold many leases.
             let fences = Arc::new(manager.own_fences());
             let holders = pages.map_ok(move |page| {

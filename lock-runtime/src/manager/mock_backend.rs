@@ -5,18 +5,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::stream::BoxStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, Applied, Backend, BackendError, BackendErrorKind, BoxFuture, Claim,
-    Notification, OwnerToken, Released, Renewed, SubscribeTo, Subscription,
+    AcquireRequest, Acquired, AfterRelease, Applied, Backend, BackendError, BackendErrorKind, BackendFuture,
+    BackendResult, BoxFuture, Capabilities, Claim, Notification, OwnerToken, Released, Renewed, SubscribeTo,
+    Subscription,
 };
 use crate::background::clock::ClockSource;
 use crate::context::ManagerContext;
 use crate::fence::Fence;
-use crate::holder::HeldLock;
 use crate::key::Key;
 use crate::lease::active_leases::ActiveLeases;
 use crate::lease::state::{HandOffBudget, LeaseInner, NewLease, deadline, next_renewal};
@@ -25,7 +24,7 @@ use crate::options::{CallOptions, DEFAULT_TTL, ResolvedOptions};
 use crate::telemetry::Telemetry;
 
 /// The delay of a reply, and the reply.
-pub(crate) type Reply<T> = (Duration, Result<T, BackendError>);
+pub(crate) type Reply<T> = (Duration, BackendResult<T>);
 
 pub(crate) const AT_ONCE: Duration = Duration::ZERO;
 
@@ -58,7 +57,7 @@ pub(crate) enum Request {
     Release(AfterRelease),
 }
 
-pub(crate) fn failed<T>(kind: BackendErrorKind, applied: Applied) -> Result<T, BackendError> {
+pub(crate) fn failed<T>(kind: BackendErrorKind, applied: Applied) -> BackendResult<T> {
     Err(BackendError {
         kind,
         applied,
@@ -68,12 +67,12 @@ pub(crate) fn failed<T>(kind: BackendErrorKind, applied: Applied) -> Result<T, B
 }
 
 /// A request that did not reach the server.
-pub(crate) fn unsent<T>() -> Result<T, BackendError> {
+pub(crate) fn unsent<T>() -> BackendResult<T> {
     failed(BackendErrorKind::Transient, Applied::No)
 }
 
 /// A request whose reply was lost.
-pub(crate) fn unknown<T>() -> Result<T, BackendError> {
+pub(crate) fn unknown<T>() -> BackendResult<T> {
     failed(BackendErrorKind::Transient, Applied::Unknown)
 }
 
@@ -193,7 +192,7 @@ pub(crate) fn claim(token: &str) -> Claim {
 }
 
 /// Waits for the scripted reply, or for the timeout.
-async fn reply<T>(scripted: Option<Reply<T>>, timeout: Duration) -> Result<T, BackendError> {
+async fn reply<T>(scripted: Option<Reply<T>>, timeout: Duration) -> BackendResult<T> {
     match scripted {
         Some((after, reply)) if after <= timeout => {
             sleep(after).await;
@@ -206,13 +205,44 @@ async fn reply<T>(scripted: Option<Reply<T>>, timeout: Duration) -> Result<T, Ba
     }
 }
 
+#[cfg(feature = "queue")]
+impl crate::backend::ResultStore for MockBackend {
+    fn store<'a>(
+        &'a self,
+        _: &'a Claim,
+        _: &'a crate::cached_result::NewResult,
+        _: Option<AfterRelease>,
+        _: Duration,
+        timeout: Duration,
+    ) -> BackendFuture<'a, bool> {
+        Box::pin(reply(None, timeout))
+    }
+
+    fn load<'a>(&'a self, _name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
+        Box::pin(reply(self.results.lock().unwrap().pop_front(), timeout))
+    }
+
+    fn forget<'a>(&'a self, _name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
+        Box::pin(reply(None, timeout))
+    }
+}
+
 impl Backend for MockBackend {
+    fn capabilities(self: Arc<Self>, _namespace: &str) -> Capabilities {
+        Capabilities {
+            #[cfg(feature = "queue")]
+            results: Some(self),
+            has_shared_holders: true,
+            ..Capabilities::default()
+        }
+    }
+
     fn acquire<'a>(
         &'a self,
         claim: &'a Claim,
         _request: &'a AcquireRequest,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Acquired, BackendError>> {
+    ) -> BackendFuture<'a, Acquired> {
         self.record(Request::Acquire(claim.value.text()));
         let scripted = self.acquires.lock().unwrap().pop_front();
         Box::pin(reply(scripted, timeout))
@@ -222,7 +252,7 @@ impl Backend for MockBackend {
         &'a self,
         claims: &'a [(&'a Claim, Duration)],
         timeout: Duration,
-    ) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>> {
+    ) -> BoxFuture<'a, Vec<BackendResult<Renewed>>> {
         self.renewed.lock().unwrap().push((claims.len(), timeout));
         self.renewed_at.lock().unwrap().push(Instant::now());
         let delay = *self.renewal_takes.lock().unwrap();
@@ -237,46 +267,10 @@ impl Backend for MockBackend {
         _claim: &'a Claim,
         after_release: AfterRelease,
         _ttl: Duration,
-    ) -> BoxFuture<'a, Result<Released, BackendError>> {
+    ) -> BackendFuture<'a, Released> {
         self.record(Request::Release(after_release));
         let scripted = self.releases.lock().unwrap().pop_front();
         Box::pin(reply(scripted, Duration::from_secs(1)))
-    }
-
-    fn inspect<'a>(
-        &'a self,
-        _name: &'a str,
-        _within: Duration,
-    ) -> BoxFuture<'a, Result<Option<HeldLock>, BackendError>> {
-        Box::pin(std::future::ready(Ok(None)))
-    }
-
-    fn list(&self, _prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, BackendError>> {
-        Box::pin(futures_util::stream::empty())
-    }
-
-    fn force_release<'a>(
-        &'a self,
-        _name: &'a str,
-        _by: &'a str,
-        _only: Option<&'a str>,
-        _timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, BackendError>> {
-        Box::pin(std::future::ready(Ok(false)))
-    }
-
-    fn released_by<'a>(&'a self, _claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
-        Box::pin(std::future::ready(None))
-    }
-
-    #[cfg(feature = "queue")]
-    fn load_result<'a>(
-        &'a self,
-        _name: &'a str,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Option<String>, BackendError>> {
-        let scripted = self.results.lock().unwrap().pop_front();
-        Box::pin(reply(scripted, timeout))
     }
 
     fn data_loss_epoch(&self) -> Option<watch::Receiver<u64>> {

@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use crate::acquire::{Acquirer, PendingAcquire};
 use crate::backend::memory::MemoryBackend;
-use crate::backend::{Backend, BackendError, BoxFuture};
+use crate::backend::{Backend, BackendResult, BoxFuture};
 use crate::background::clock::{Clock, ClockSource};
 use crate::background::runtime::BackgroundRuntime;
 use crate::context::{ManagerContext, default_owner};
@@ -108,9 +108,10 @@ impl LockManager {
     /// has another type in the backend. [`LockError::InvalidKey`]. [`LockError::ShutDown`] after a shutdown.
     pub async fn inspect(&self, key: impl Into<Key>) -> Result<Option<Holder>, LockError> {
         let key = key.into();
-        let request =
-            |backend: Arc<dyn Backend>, name: String| async move { backend.inspect(&name, INSPECT_TIMEOUT).await };
-        let held = self.request(key.clone(), request).await?;
+        let admin = self.0.context.capabilities.admin(Some(&key))?;
+        let held = self
+            .request(key.clone(), async |name| admin.inspect(name, INSPECT_TIMEOUT).await)
+            .await?;
         Ok(held.map(|held| Holder::new(key, held, |token| self.own_fence(token))))
     }
 
@@ -173,25 +174,23 @@ impl LockManager {
 
     /// As [`force_release`](Self::force_release). `only`: the token of the holder that may lose the lock.
     pub(crate) async fn force_release_from(&self, key: Key, only: Option<String>) -> Result<bool, LockError> {
-        let (active_leases, by) = (
-            self.0.acquirer(&key)?.into_owned().active_leases,
-            Arc::clone(&self.0.context.owner),
-        );
-        self.request(key, |backend, name| async move {
-            let released = backend
-                .force_release(&name, &by, only.as_deref(), INSPECT_TIMEOUT)
+        let (active_leases, context) = (self.0.acquirer(&key)?.into_owned().active_leases, &self.0.context);
+        let admin = context.capabilities.admin(Some(&key))?;
+        let release = async |name: &str| {
+            let released = admin
+                .force_release(name, &context.owner, only.as_deref(), INSPECT_TIMEOUT)
                 .await;
-            active_leases.check(&name);
+            active_leases.check(name);
             released
-        })
-        .await
+        };
+        self.request(key, release).await
     }
 
     /// A manager for another namespace, over the same connections. Only for requests of operators. `None`: the backend has none.
     #[cfg(feature = "cli-core")]
     pub(crate) fn in_namespace(&self, namespace: &str) -> Result<Option<Self>, LockError> {
         let own = &self.0.context;
-        let Some(all) = own.backend.all_namespaces() else {
+        let Some(all) = own.capabilities.admin(None)?.all_namespaces() else {
             return Ok(None);
         };
         let background = self.0.background(&Key::empty())?;
@@ -305,14 +304,12 @@ impl LockManager {
         }))
     }
 
-    async fn request<T, F>(
+    /// Sends the request that `request` makes from the lock's name in the backend.
+    async fn request<T>(
         &self,
         mut key: Key,
-        request: impl FnOnce(Arc<dyn Backend>, String) -> F,
-    ) -> Result<T, LockError>
-    where
-        F: Future<Output = Result<T, BackendError>>,
-    {
+        request: impl AsyncFnOnce(&str) -> BackendResult<T>,
+    ) -> Result<T, LockError> {
         let context = &self.0.context;
         context.add_namespace(&mut key)?;
         if context.is_closed_to(Caller::InBody) {
@@ -320,7 +317,7 @@ impl LockManager {
         }
         // The backend works on every executor, but it needs the background runtime.
         self.0.acquirer(&key)?;
-        let reply = unconstrained(request(Arc::clone(&context.backend), key.name().to_owned())).await;
+        let reply = unconstrained(request(key.name())).await;
         reply.map_err(|failure| failure.into_lock_error(&key))
     }
 }
@@ -472,7 +469,7 @@ async fn wait_and_release(manager: Arc<ManagerInner>, grace: Duration) {
     let began = Instant::now();
     let mut releases = pin!(async {
         context.releases.wait().await;
-        context.backend.finish_pending(&context.last_deletion).await;
+        context.capabilities.releases.finish(&context.last_deletion).await;
     });
     if timeout_at(began + LAST_DELETION_AFTER, releases.as_mut())
         .await

@@ -11,7 +11,7 @@ use tokio::task::unconstrained;
 
 use crate::acquire::limits::Permit;
 use crate::backend::retry::retry;
-use crate::backend::{Backend, BackendError, Capability, REPLY_TIMEOUT};
+use crate::backend::{Backend, REPLY_TIMEOUT};
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 use crate::cached_result::{PendingResult, ResultSpec};
 use crate::encoding::{EncodingError, ReadBack};
@@ -65,23 +65,9 @@ impl LockManager {
     /// As for [`inspect`](Self::inspect), and [`LockError::Unsupported`] on independent servers (redlock).
     pub async fn forget(&self, key: impl Into<Key>) -> Result<bool, LockError> {
         let key = key.into();
-        self.0.context.require(Capability::Results, &key)?;
-        self.request(key, |backend, name| async move {
-            backend.forget(&name, INSPECT_TIMEOUT).await
-        })
-        .await
-    }
-
-    /// Returns the remembered result after a conflict, or why it cannot be read.
-    async fn load_result(
-        &self,
-        key: &Key,
-        timeout: Duration,
-    ) -> Result<Result<Option<String>, BackendError>, LockError> {
-        let load_result = |backend: Arc<dyn Backend>, name: String| async move {
-            Ok(backend.load_after_acquire(&name, timeout).await)
-        };
-        self.request(key.clone(), load_result).await
+        let results = self.0.context.capabilities.results(&key)?;
+        self.request(key, async |name| results.forget(name, INSPECT_TIMEOUT).await)
+            .await
     }
 
     /// Returns the result of an earlier success, or runs `body` under the lock. The inner error says that the lease was lost.
@@ -96,7 +82,6 @@ impl LockManager {
         body: Pin<&mut F>,
     ) -> Result<Result<R, LostReason>, LockError> {
         check_once(&key, spec.ttl)?;
-        self.0.context.require(Capability::Results, &key)?;
         let background = self.0.background(&key)?;
         let started = background.clock.now();
         let lease = match self.find_or_acquire(&key, options, &background).await? {
@@ -152,6 +137,7 @@ impl LockManager {
         options: &CallOptions,
         background: &Arc<BackgroundRuntime>,
     ) -> Result<Found, LockError> {
+        let results = self.0.context.capabilities.results(key)?;
         let wait = self.0.context.resolve_options(options, key)?.wait;
         let (context, mut named) = (&self.0.context, key.clone());
         context.add_namespace(&mut named)?;
@@ -160,10 +146,10 @@ impl LockManager {
         if context.is_closed_to(Caller::InBody) {
             return Err(LockError::ShutDown { key: Some(key.clone()) });
         }
-        let (backend, name) = (Arc::clone(&context.backend), named.name().to_owned());
+        let (store, name) = (Arc::clone(results), named.name().to_owned());
         let mut first_read = Box::pin(unconstrained(async move {
             let _permit = permit;
-            backend.load_result(&name, REPLY_TIMEOUT).await.ok().flatten()
+            store.load(&name, REPLY_TIMEOUT).await.ok().flatten()
         }));
         let patience = Deadline::after(background, background.latency.at_least(FIRST_READ_TIMEOUT));
         let mut slow_read = match patience.limit(&mut first_read).await {
@@ -198,7 +184,11 @@ impl LockManager {
                 Err(NotAcquired::Record(record)) => return Ok(Found::Record(record)),
                 Err(NotAcquired::Error(error)) if error.is_conflict() => {
                     // The holder may have succeeded a moment ago.
-                    let record = self.load_result(key, timeout()).await?;
+                    let record = self
+                        .request(key.clone(), async |name| {
+                            Ok(results.load_after_acquire(name, timeout()).await)
+                        })
+                        .await?;
                     return record.ok().flatten().map(Found::Record).ok_or(error);
                 }
                 Err(NotAcquired::Error(error)) => return Err(error),
@@ -209,7 +199,7 @@ impl LockManager {
                 Deadline::after(background, timeout()),
                 context.result_waiters.begin_read(),
             );
-            let record = retry(&look, || context.backend.load_after_acquire(named.name(), look.left())).await;
+            let record = retry(&look, || results.load_after_acquire(named.name(), look.left())).await;
             let lost = handle.inner().loss();
             if matches!(record, Ok(None)) && lost.is_none() {
                 return Ok(Found::Lock(handle));

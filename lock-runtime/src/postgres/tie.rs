@@ -5,7 +5,6 @@ use std::fmt;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::backend::Capability;
 use crate::backend::postgres::json;
 use crate::encoding::encode;
 use crate::error::LockError;
@@ -117,7 +116,7 @@ impl Lease {
     ///
     /// [`LockError::Unsupported`] if the URL of the manager is not `postgres://`.
     pub fn tie(&self) -> Result<Tie, LockError> {
-        self.inner().context.require(Capability::Transactions, self.key())?;
+        self.inner().context.capabilities.require_transactions(self.key())?;
         Ok(Tie::new(self, json!({})))
     }
 }

@@ -170,10 +170,7 @@ impl<R> Call<R> {
         self.check_delay()?;
         let (mut key, manager) = self.inner.take_key()?;
         manager.0.context.add_namespace(&mut key)?;
-        manager
-            .0
-            .context
-            .require(crate::backend::Capability::Transactions, &key)?;
+        manager.0.context.capabilities.require_transactions(&key)?;
         let job = enqueue::new_job(&manager, &key, self.function, self.delay, arguments)?;
         Ok(PreparedJob::of_job(key.namespace(), &job))
     }

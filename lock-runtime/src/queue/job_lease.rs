@@ -13,8 +13,8 @@ use uuid::Uuid;
 use super::Ticket;
 use super::status::FailureReason;
 use super::store_client::{JobStoreClient, RetryLimits};
-use crate::backend::BackendError;
 use crate::backend::job_store::{JobResult, LeasedJob, SettleReply, retry_delay};
+use crate::backend::{BackendError, BackendResult};
 use crate::background::join::join_all;
 use crate::error::LockError;
 use crate::mutex::Mutex;
@@ -119,7 +119,7 @@ impl JobLeases {
     /// Extends these leases.
     ///
     /// A lease that is not ours any more is forgotten. Its body continues under the lock, and its result still counts.
-    async fn extend(&self, leases: Vec<(Uuid, Uuid)>) -> Result<(), BackendError> {
+    async fn extend(&self, leases: Vec<(Uuid, Uuid)>) -> BackendResult<()> {
         let (sent, lease) = (leases.clone(), self.lease);
         // The leases were extended a third of their time ago.
         let limits = RetryLimits::new(lease * 2 / 3);
@@ -162,7 +162,7 @@ impl JobLeases {
         token: Uuid,
         result: JobResult,
         has_left_slot: bool,
-    ) -> oneshot::Receiver<Result<SettleReply, BackendError>> {
+    ) -> oneshot::Receiver<BackendResult<SettleReply>> {
         // After `Done` and `Dead`, this worker polls by itself if it gets room for one more job.
         let gets_room = !has_left_slot && !self.stopping.load(Ordering::Acquire);
         let notify = !gets_room || !matches!(result, JobResult::Done | JobResult::Dead { .. });
@@ -248,7 +248,7 @@ impl JobLease {
     }
 
     /// Stores the result of the job, which ends the lease.
-    pub(super) async fn settle(&self, result: JobResult) -> Result<SettleReply, BackendError> {
+    pub(super) async fn settle(&self, result: JobResult) -> BackendResult<SettleReply> {
         self.settled.store(true, Ordering::Release);
         let has_left_slot = self.has_left_slot.load(Ordering::Acquire);
         let settled = self.leases.settle(self.id, self.token, result, has_left_slot).await;

@@ -8,7 +8,7 @@ use tokio::task::unconstrained;
 use tokio_util::task::TaskTracker;
 
 use crate::backend::job_store::JobStore;
-use crate::backend::{Applied, Backend, BackendError, BackendErrorKind, BoxFuture, Capability, REPLY_TIMEOUT};
+use crate::backend::{Applied, Backend, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT};
 use crate::background::backoff::doubling_delays;
 use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
@@ -47,9 +47,7 @@ impl JobStoreClient {
     /// [`LockError::Unsupported`] when the manager's backend stores no calls.
     pub(super) fn new(manager: &LockManager, key: Option<&Key>) -> Result<Self, LockError> {
         let context = Arc::clone(&manager.0.context);
-        let Some(store) = context.jobs() else {
-            return Err(Capability::Jobs.unsupported(key));
-        };
+        let store = Arc::clone(context.capabilities.jobs(key)?);
         Ok(Self {
             background: manager.0.background(key.unwrap_or(&Key::from("")))?,
             context,
@@ -94,7 +92,7 @@ impl JobStoreClient {
         limits: RetryLimits,
         request: Q,
         read: impl FnOnce(T) -> R + Send + 'static,
-    ) -> Result<R, BackendError>
+    ) -> BackendResult<R>
     where
         T: Send + 'static,
         R: Send + 'static,
@@ -121,7 +119,7 @@ impl JobStoreClient {
         tracker: &TaskTracker,
         limits: RetryLimits,
         request: Q,
-        read: impl FnOnce(Result<T, BackendError>) + Send + 'static,
+        read: impl FnOnce(BackendResult<T>) + Send + 'static,
     ) where
         T: Send + 'static,
         Q: StoreRequest<T>,
@@ -141,7 +139,7 @@ impl JobStoreClient {
         limits: RetryLimits,
         request: Q,
         read: F,
-    ) -> impl Future<Output = Result<R, BackendError>> + Send + use<T, R, Q, F>
+    ) -> impl Future<Output = BackendResult<R>> + Send + use<T, R, Q, F>
     where
         T: Send + 'static,
         Q: StoreRequest<T>,
@@ -192,11 +190,11 @@ impl JobStoreClient {
 
 /// A name for closures that call a method of the store with a timeout.
 pub(super) trait StoreRequest<T>:
-    for<'a> Fn(&'a dyn JobStore, Duration) -> BoxFuture<'a, Result<T, BackendError>> + Send + Sync + 'static
+    for<'a> Fn(&'a dyn JobStore, Duration) -> BackendFuture<'a, T> + Send + Sync + 'static
 {
 }
 
 impl<T, Q> StoreRequest<T> for Q where
-    Q: for<'a> Fn(&'a dyn JobStore, Duration) -> BoxFuture<'a, Result<T, BackendError>> + Send + Sync + 'static
+    Q: for<'a> Fn(&'a dyn JobStore, Duration) -> BackendFuture<'a, T> + Send + Sync + 'static
 {
 }

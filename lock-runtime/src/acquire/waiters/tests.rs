@@ -139,7 +139,9 @@ async fn a_lost_lease_is_not_handed_off() {
         locks
             .0
             .context
-            .backend
+            .capabilities
+            .admin(None)
+            .unwrap()
             .force_release("k", "an operator", None, LONG)
             .await
             .unwrap()

@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::backend::{BackendError, BoxFuture};
+use crate::backend::BackendFuture;
 
 /// The longest delay between two attempts, unless the first delay is longer.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -302,10 +302,10 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     fn end_channel(&self, id: Uuid) -> String;
 
     /// Adds a job to the end of its group.
-    fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> BoxFuture<'a, Result<EnqueueReply, BackendError>>;
+    fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> BackendFuture<'a, EnqueueReply>;
 
     /// Returns true if `group` has a job that has neither ended nor died.
-    fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BoxFuture<'a, Result<bool, BackendError>>;
+    fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BackendFuture<'a, bool>;
 
     /// Leases jobs to a worker: first the unsupported ones that it can run, then those that are due or whose lock may be free.
     ///
@@ -313,11 +313,7 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// of any other is handed back.
     ///
     /// If the payloads are large, the reply has fewer jobs than there are tokens, and its `next` is zero.
-    fn lease<'a>(
-        &'a self,
-        request: &'a LeaseJobsRequest,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<LeasedJobs, BackendError>>;
+    fn lease<'a>(&'a self, request: &'a LeaseJobsRequest, timeout: Duration) -> BackendFuture<'a, LeasedJobs>;
 
     /// Extends leases, given as job id and token: each then lasts for `lease` from now on. Returns for each whether it was still
     /// valid.
@@ -326,16 +322,10 @@ pub(crate) trait JobStore: Send + Sync + 'static {
         leases: &'a [(Uuid, Uuid)],
         lease: Duration,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Vec<bool>, BackendError>>;
+    ) -> BackendFuture<'a, Vec<bool>>;
 
     /// Extends a lease, and records that the body of its job begins. Returns false if the lease is not valid.
-    fn start(
-        &self,
-        id: Uuid,
-        token: Uuid,
-        lease: Duration,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<bool, BackendError>>;
+    fn start(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BackendFuture<'_, bool>;
 
     /// Stores the result of a job, which ends the lease. `notify`: send a message if there may be another job to lease.
     ///
@@ -348,52 +338,40 @@ pub(crate) trait JobStore: Send + Sync + 'static {
         result: &'a JobResult,
         notify: bool,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<SettleReply, BackendError>>;
+    ) -> BackendFuture<'a, SettleReply>;
 
     /// Lets a job be leased at once, because its lock may be free. Does nothing unless the job is the first of its group and waits
     /// for its lock.
-    fn make_due(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>>;
+    fn make_due(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()>;
 
     /// Tells all workers what an operator has changed, for their logs.
     #[cfg(feature = "cli-core")]
-    fn announce(&self, _change: String, _timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>> {
+    fn announce(&self, _change: String, _timeout: Duration) -> BackendFuture<'_, ()> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn count(&self, timeout: Duration) -> BoxFuture<'_, Result<JobCounts, BackendError>>;
+    fn count(&self, timeout: Duration) -> BackendFuture<'_, JobCounts>;
 
     /// Returns the jobs in `state`, sorted by time: the earliest first, but dead jobs the latest first. The page can be shorter
     /// than `limit` if the payloads are large.
-    fn list(
-        &self,
-        state: JobState,
-        offset: u64,
-        limit: u32,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<Vec<JobRecord>, BackendError>>;
+    fn list(&self, state: JobState, offset: u64, limit: u32, timeout: Duration) -> BackendFuture<'_, Vec<JobRecord>>;
 
-    fn find(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<FindReply, BackendError>>;
+    fn find(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, FindReply>;
 
     /// Deletes a job, unless it is running.
-    fn cancel(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<Cancellation, BackendError>>;
+    fn cancel(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, Cancellation>;
 
     /// Cancels a job whose `enqueue` had no reply. If that request arrives later, the job is not stored.
-    fn withdraw(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>>;
+    fn withdraw(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()>;
 
     /// Moves a dead job to the end of its group. It is due at once, and its attempts begin at zero. Returns true if it was dead.
     ///
     /// `request` identifies a repeated request: the job may have died again in the meantime.
-    fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> BoxFuture<'_, Result<bool, BackendError>>;
+    fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> BackendFuture<'_, bool>;
 
     /// Applies `action` to at most `limit` jobs that died at `until` or earlier (ms since 1970), the earliest first. Returns their
     /// number; zero means that there are no more.
-    fn sweep_dead(
-        &self,
-        until: u64,
-        limit: u32,
-        action: DeadJobAction,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<u64, BackendError>>;
+    fn sweep_dead(&self, until: u64, limit: u32, action: DeadJobAction, timeout: Duration) -> BackendFuture<'_, u64>;
 }
 
 /// Returns the delay after `tried` failed attempts, without jitter: `delay`, doubled each time, up to [`MAX_RETRY_DELAY`].

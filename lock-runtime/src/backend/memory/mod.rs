@@ -13,8 +13,8 @@ use futures_util::stream::{self, BoxStream};
 
 use self::locks::LockTable;
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, AnyOf, Backend, BackendError, BoxFuture, Claim, HeldLock, Released,
-    Renewed, SubscribeTo, Subscription,
+    AcquireRequest, Acquired, Admin, AfterRelease, AnyOf, Backend, BackendFuture, BackendResult, BoxFuture,
+    Capabilities, Claim, HeldLock, Released, Renewed, SubscribeTo, Subscription,
 };
 use crate::background::clock::Clock;
 use crate::mutex::Mutex;
@@ -99,6 +99,18 @@ fn ready<'a, T: Send + 'a>(value: T) -> BoxFuture<'a, T> {
 
 // Uses the caller's clock, so that the locks follow the paused clock of a test.
 impl Backend for MemoryBackend {
+    fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities {
+        Capabilities {
+            #[cfg(feature = "queue")]
+            jobs: Some(Arc::new(jobs::MemoryJobStore::new(Arc::clone(&self.store), namespace))),
+            #[cfg(feature = "queue")]
+            results: Some(Arc::clone(&self) as _),
+            admin: Some(self),
+            has_shared_holders: true,
+            ..Capabilities::default()
+        }
+    }
+
     fn steps(&self, claim: &Claim) -> Vec<Claim> {
         vec![claim.clone()]
     }
@@ -108,7 +120,7 @@ impl Backend for MemoryBackend {
         claim: &'a Claim,
         request: &'a AcquireRequest,
         _timeout: Duration,
-    ) -> BoxFuture<'a, Result<Acquired, BackendError>> {
+    ) -> BackendFuture<'a, Acquired> {
         let now = Clock::for_caller().now();
         ready(Ok(self.store.acquire(claim, *request, now)))
     }
@@ -117,83 +129,14 @@ impl Backend for MemoryBackend {
         &'a self,
         claims: &'a [(&'a Claim, Duration)],
         _timeout: Duration,
-    ) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>> {
+    ) -> BoxFuture<'a, Vec<BackendResult<Renewed>>> {
         let now = Clock::for_caller().now();
         let renewed = claims.iter().map(|(claim, ttl)| Ok(self.store.renew(claim, *ttl, now)));
         ready(renewed.collect())
     }
 
-    fn release<'a>(
-        &'a self,
-        claim: &'a Claim,
-        after: AfterRelease,
-        _ttl: Duration,
-    ) -> BoxFuture<'a, Result<Released, BackendError>> {
+    fn release<'a>(&'a self, claim: &'a Claim, after: AfterRelease, _ttl: Duration) -> BackendFuture<'a, Released> {
         ready(Ok(self.store.release(claim, after, Clock::for_caller().now())))
-    }
-
-    fn inspect<'a>(
-        &'a self,
-        name: &'a str,
-        _timeout: Duration,
-    ) -> BoxFuture<'a, Result<Option<HeldLock>, BackendError>> {
-        ready(Ok(self.store.inspect(name, Clock::for_caller().now())))
-    }
-
-    fn list(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, BackendError>> {
-        let (store, prefix) = (Arc::clone(&self.store), prefix.to_owned());
-        let mut last = None;
-        Box::pin(stream::iter(std::iter::from_fn(move || {
-            let after = last.as_deref().map_or(Bound::Included(&*prefix), Bound::Excluded);
-            let (page, end) = store.list(&prefix, after, Clock::for_caller().now())?;
-            last = Some(end);
-            Some(Ok(page))
-        })))
-    }
-
-    fn force_release<'a>(
-        &'a self,
-        name: &'a str,
-        by: &'a str,
-        only: Option<&'a str>,
-        _timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, BackendError>> {
-        ready(Ok(self.store.force_release(name, by, only, Clock::for_caller().now())))
-    }
-
-    fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
-        ready(self.store.released_by(claim.value.token))
-    }
-
-    #[cfg(feature = "queue")]
-    fn store_result<'a>(
-        &'a self,
-        claim: &'a Claim,
-        result: &'a crate::cached_result::NewResult,
-        release: Option<AfterRelease>,
-        _ttl: Duration,
-        _timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, BackendError>> {
-        let now = Clock::for_caller().now();
-        let is_stored = self.store.store_result(claim, &result.record, result.ttl, now);
-        if let (true, Some(after)) = (is_stored, release) {
-            self.store.release(claim, after, now);
-        }
-        ready(Ok(is_stored))
-    }
-
-    #[cfg(feature = "queue")]
-    fn load_result<'a>(
-        &'a self,
-        name: &'a str,
-        _timeout: Duration,
-    ) -> BoxFuture<'a, Result<Option<String>, BackendError>> {
-        ready(Ok(self.store.load_result(name, Clock::for_caller().now())))
-    }
-
-    #[cfg(feature = "queue")]
-    fn forget<'a>(&'a self, name: &'a str, _timeout: Duration) -> BoxFuture<'a, Result<bool, BackendError>> {
-        ready(Ok(self.store.forget(name, Clock::for_caller().now())))
     }
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
@@ -203,11 +146,6 @@ impl Backend for MemoryBackend {
             }
             _ => Box::new(self.store.subscribe(to.name())),
         }
-    }
-
-    #[cfg(feature = "queue")]
-    fn jobs(&self, namespace: &str) -> Option<Arc<dyn crate::backend::job_store::JobStore>> {
-        Some(Arc::new(jobs::MemoryJobStore::new(Arc::clone(&self.store), namespace)))
     }
 }
 
@@ -224,5 +162,63 @@ mod tests {
             name: Some("fences".to_owned()),
         });
         assert!(named().store.last_fence() >= ahead);
+    }
+}
+
+impl Admin for MemoryBackend {
+    fn inspect<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, Option<HeldLock>> {
+        ready(Ok(self.store.inspect(name, Clock::for_caller().now())))
+    }
+
+    fn list(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>> {
+        let (store, prefix) = (Arc::clone(&self.store), prefix.to_owned());
+        let mut last = None;
+        Box::pin(stream::iter(std::iter::from_fn(move || {
+            let after = last.as_deref().map_or(Bound::Included(&*prefix), Bound::Excluded);
+            let (page, end) = store.list(&prefix, after, Clock::for_caller().now())?;
+            last = Some(end);
+            Some(Ok(page))
+        })))
+    }
+
+    fn force_release<'a>(
+        &'a self,
+        name: &'a str,
+        by: &'a str,
+        only: Option<&'a str>,
+        _timeout: Duration,
+    ) -> BackendFuture<'a, bool> {
+        ready(Ok(self.store.force_release(name, by, only, Clock::for_caller().now())))
+    }
+
+    fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
+        ready(self.store.released_by(claim.value.token))
+    }
+}
+
+#[cfg(feature = "queue")]
+impl crate::backend::ResultStore for MemoryBackend {
+    fn store<'a>(
+        &'a self,
+        claim: &'a Claim,
+        result: &'a crate::cached_result::NewResult,
+        release: Option<AfterRelease>,
+        _ttl: Duration,
+        _timeout: Duration,
+    ) -> BackendFuture<'a, bool> {
+        let now = Clock::for_caller().now();
+        let is_stored = self.store.store_result(claim, &result.record, result.ttl, now);
+        if let (true, Some(after)) = (is_stored, release) {
+            self.store.release(claim, after, now);
+        }
+        ready(Ok(is_stored))
+    }
+
+    fn load<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, Option<String>> {
+        ready(Ok(self.store.load_result(name, Clock::for_caller().now())))
+    }
+
+    fn forget<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, bool> {
+        ready(Ok(self.store.forget(name, Clock::for_caller().now())))
     }
 }

@@ -22,7 +22,7 @@ use super::schema;
 use super::statement::Batch;
 use super::subscriptions::Topics;
 use crate::backend::backlog::{Backlog, Sheddable, overloaded};
-use crate::backend::{Applied, BackendError, BoxFuture, runtime_ended};
+use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, runtime_ended};
 use crate::background::latency::{Latency, STALL_GRACE, STALL_TIMEOUT};
 use crate::background::runtime::{Deadline, RuntimeRef};
 
@@ -59,7 +59,7 @@ pub(super) struct Connector {
 }
 
 impl Connector {
-    async fn connect(&self) -> Result<Connection, BackendError> {
+    async fn connect(&self) -> BackendResult<Connection> {
         let latency = self
             .background
             .get()
@@ -86,7 +86,7 @@ impl Connector {
         }
     }
 
-    async fn prepare(&self, connection: &Connection) -> Result<(), BackendError> {
+    async fn prepare(&self, connection: &Connection) -> BackendResult<()> {
         let mut register = serde_json::json!({"do": "register", "namespace": self.namespace});
         escape(&mut register);
         // In one round trip.
@@ -148,14 +148,14 @@ struct Request {
     sheddable: Option<Sheddable>,
     /// The session sets this when it sends the request, and the caller when it gives up. The first of the two decides.
     is_taken: Arc<AtomicBool>,
-    reply: oneshot::Sender<Result<Value, BackendError>>,
+    reply: oneshot::Sender<BackendResult<Value>>,
 }
 
 /// A request in the queue of a session, or on the server.
 pub(super) struct PendingReply {
     deadline: Deadline,
     is_taken: Arc<AtomicBool>,
-    reply: oneshot::Receiver<Result<Value, BackendError>>,
+    reply: oneshot::Receiver<BackendResult<Value>>,
 }
 
 impl Batcher {
@@ -167,7 +167,7 @@ impl Batcher {
     }
 
     /// Queues a request. It is sent also if nobody waits for its reply.
-    pub(super) fn send(&self, mut request: Value, timeout: Duration) -> Result<PendingReply, BackendError> {
+    pub(super) fn send(&self, mut request: Value, timeout: Duration) -> BackendResult<PendingReply> {
         let background = self.connector.background.get().ok_or_else(runtime_ended)?;
         let requests = self.requests.get_or_init(|| {
             let (sender, receiver) = mpsc::unbounded_channel();
@@ -208,7 +208,7 @@ impl Batcher {
     }
 
     /// Opens the connection.
-    pub(super) async fn connect(&self, timeout: Duration) -> Result<(), BackendError> {
+    pub(super) async fn connect(&self, timeout: Duration) -> BackendResult<()> {
         self.request(Value::Null, timeout, |_| Some(())).await
     }
 
@@ -218,7 +218,7 @@ impl Batcher {
         request: Value,
         timeout: Duration,
         read: R,
-    ) -> impl Future<Output = Result<T, BackendError>> + use<T, R> {
+    ) -> impl Future<Output = BackendResult<T>> + use<T, R> {
         let pending = self.send(request, timeout);
         async move { read(&pending?.wait().await?).ok_or_else(unreadable_reply) }
     }
@@ -226,7 +226,7 @@ impl Batcher {
 
 impl PendingReply {
     /// Cancel safe. Works on every executor.
-    pub(super) async fn wait(&mut self) -> Result<Value, BackendError> {
+    pub(super) async fn wait(&mut self) -> BackendResult<Value> {
         match self.deadline.limit(&mut self.reply).await {
             Ok(Ok(reply)) => reply,
             _ if self.withdraw() => Err(no_reply(Applied::NotSent)),
@@ -449,7 +449,7 @@ impl<'a> Statements<'a> {
     }
 
     /// `None`: the statement has failed.
-    fn finish_first(&mut self, reply: Result<Vec<Value>, BackendError>, round_trip: Duration) -> Option<()> {
+    fn finish_first(&mut self, reply: BackendResult<Vec<Value>>, round_trip: Duration) -> Option<()> {
         let (batch, sent) = self.running.pop_front()?;
         let replies = match reply {
             Ok(replies) => replies,

@@ -20,7 +20,7 @@ use super::endpoint::Endpoint;
 use super::error::{classify, no_reply, unreadable_reply, wrong_part};
 use super::statement::{Batch, STATEMENTS};
 use super::subscriptions::Topics;
-use crate::backend::{Applied, BackendError, BackendErrorKind, REPLY_TIMEOUT};
+use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult, REPLY_TIMEOUT};
 
 /// The timeout for the stream, the login and the first reply. `connect` must answer within 5 s.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_millis(3_500);
@@ -65,11 +65,7 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Connects to all endpoints, and returns the first one that is a primary.
-    pub(super) async fn open(
-        endpoints: &[Endpoint],
-        topics: &Arc<Topics>,
-        longest: Duration,
-    ) -> Result<Self, BackendError> {
+    pub(super) async fn open(endpoints: &[Endpoint], topics: &Arc<Topics>, longest: Duration) -> BackendResult<Self> {
         let open = |endpoint| timeout(longest, Self::open_one(endpoint, topics));
         let mut attempts: FuturesUnordered<_> = endpoints.iter().map(open).collect();
         let mut reported = no_reply(Applied::No);
@@ -83,7 +79,7 @@ impl Connection {
         Err(reported)
     }
 
-    async fn open_one(endpoint: &Endpoint, topics: &Arc<Topics>) -> Result<Self, BackendError> {
+    async fn open_one(endpoint: &Endpoint, topics: &Arc<Topics>) -> BackendResult<Self> {
         let mut config = endpoint.config.clone();
         if let Some(credentials) = &endpoint.credentials {
             let login = credentials.fetch(CREDENTIALS_TIMEOUT).await;
@@ -142,7 +138,7 @@ impl Connection {
     }
 
     /// Saves the server a part of the work for each later [`run`](Self::run).
-    pub(super) async fn prepare(&self) -> Result<(), BackendError> {
+    pub(super) async fn prepare(&self) -> BackendResult<()> {
         if !self.is_pooled {
             let prepared = STATEMENTS.map(|(text, types)| self.client.prepare_typed(text, types));
             let configured = self.client.batch_execute("SELECT distributed_lock.configure(false)");
@@ -154,7 +150,7 @@ impl Connection {
 
     /// Returns true if the server is busy with a request of `stalled`, so that a missing reply does not prove a dead connection. Behind
     /// a pooler, the request may be that of any client of this database.
-    pub(super) async fn is_server_slow(&self, stalled: &Self) -> Result<bool, BackendError> {
+    pub(super) async fn is_server_slow(&self, stalled: &Self) -> BackendResult<bool> {
         let process = (!stalled.is_pooled).then_some(stalled.process);
         let row = self
             .client
@@ -164,14 +160,14 @@ impl Connection {
     }
 
     /// Runs a query that returns one value.
-    pub(super) async fn select<T: FromSqlOwned>(&self, query: &str) -> Result<T, BackendError> {
+    pub(super) async fn select<T: FromSqlOwned>(&self, query: &str) -> BackendResult<T> {
         let row = self.client.query_typed_one(query, &[]).await.map_err(classify)?;
         row.try_get(0).map_err(classify)
     }
 
     /// Runs requests in one transaction, and returns their replies.
     /// Statements are sent in the order of their first polls.
-    pub(super) async fn run(&self, batch: Batch) -> Result<Vec<Value>, BackendError> {
+    pub(super) async fn run(&self, batch: Batch) -> BackendResult<Vec<Value>> {
         let one_lock = batch.one_lock();
         let (index, parameters) = batch.statement(one_lock.as_ref());
         let row = match self.prepared.get() {
@@ -223,7 +219,7 @@ impl Connection {
 }
 
 /// The message `CancelRequest`: length, code, process id and key, 4 bytes each.
-async fn cancel_request(client: &Client) -> Result<Vec<u8>, BackendError> {
+async fn cancel_request(client: &Client) -> BackendResult<Vec<u8>> {
     let mut message = Vec::new();
     let stream = tokio::io::join(tokio::io::empty(), &mut message);
     client

@@ -14,7 +14,7 @@ use crate::backend::net::socket::{self, TcpError};
 use crate::backend::net::stream::Stream;
 use crate::backend::net::tls::{self, TlsClient};
 use crate::backend::settings::BackendSettings;
-use crate::backend::{BackendError, invalid};
+use crate::backend::{BackendError, BackendResult, invalid};
 use crate::error::LockError;
 
 const DEFAULT_PORT: u16 = 5432;
@@ -85,7 +85,7 @@ impl Endpoint {
         Ok(hosts.iter().enumerate().map(endpoint).collect())
     }
 
-    pub(super) async fn open_stream(&self) -> Result<Box<dyn Stream>, BackendError> {
+    pub(super) async fn open_stream(&self) -> BackendResult<Box<dyn Stream>> {
         match &self.host {
             Host::Tcp(host) => self.open_tcp(host).await.map_err(|error| self.unreachable(host, error)),
             #[cfg(unix)]

@@ -8,12 +8,12 @@ use uuid::Uuid;
 
 use super::Database;
 use super::json::{array, duration, millis, optional, text};
+use crate::backend::BackendFuture;
 use crate::backend::job_store::{
     Cancellation, DeadJobAction, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState, JobStore,
     LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_STALLS, MAX_WORKER_DEATHS, NewJob,
     QueueCounts, SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob,
 };
-use crate::backend::{BackendError, BoxFuture};
 
 /// A reply ends with the payload that exceeds this size.
 const MAX_REPLY_BYTES: u32 = 4 * 1024 * 1024;
@@ -28,7 +28,7 @@ const STATES: [(JobState, &str); 5] = [
     (JobState::Dead, "dead"),
 ];
 
-type Reply<T> = BoxFuture<'static, Result<T, BackendError>>;
+type Reply<T> = BackendFuture<'static, T>;
 
 /// The jobs of one namespace.
 pub(super) struct PostgresJobStore {
@@ -293,7 +293,7 @@ mod tests {
     use lock_test_postgres::TestDatabase;
 
     use super::*;
-    use crate::backend::Backend;
+    use crate::backend::cleanup::Server;
     use crate::backend::job_store::tests::{StoreFixture, conformance};
     use crate::backend::postgres::PostgresBackend;
     use crate::backend::settings::BackendSettings;
@@ -305,7 +305,7 @@ mod tests {
         let database = TestDatabase::recycled();
         let backend = PostgresBackend::new(&database.url(), &BackendSettings::default()).unwrap();
         let background = Arc::new(BackgroundRuntime::on_own_thread().unwrap());
-        backend.start(&background);
+        backend.releases().start(&background);
         StoreFixture::new(Arc::new(backend), (background, database))
     }
 }

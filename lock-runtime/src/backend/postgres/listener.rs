@@ -10,7 +10,7 @@ use super::batcher::Connector;
 use super::connection::{Connection, OPEN_TIMEOUT};
 use super::endpoint::Endpoint;
 use super::error::{classify, no_reply};
-use crate::backend::{Applied, BackendError};
+use crate::backend::{Applied, BackendResult};
 use crate::background::backoff::JitteredBackoff;
 
 const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
@@ -59,7 +59,7 @@ async fn connect(connector: &Connector, direct: Option<&[Endpoint]>) -> Option<C
     }
 }
 
-async fn listen(connector: &Connector, direct: Option<&[Endpoint]>) -> Result<Option<Connection>, BackendError> {
+async fn listen(connector: &Connector, direct: Option<&[Endpoint]>) -> BackendResult<Option<Connection>> {
     let connection = Connection::open(
         direct.unwrap_or(&connector.endpoints),
         &connector.topics,

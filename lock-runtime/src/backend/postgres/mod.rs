@@ -15,23 +15,25 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use futures_util::future::try_join;
 use futures_util::stream::{self, BoxStream};
 use serde_json::{Value, json};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::batcher::{Batcher, Connector, PendingReply};
 use self::endpoint::Endpoint;
+use crate::backend::cleanup::{self, AcquireGuard, InFlight, Server};
 use crate::backend::job_store::JobStore;
-use crate::backend::release_retries::{LateRequest, ReleaseRetries, SendRelease};
+use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, Applied, Backend, BackendError, BoxFuture, Capability, Claim, Fences,
-    HeldLock, REPLY_TIMEOUT, Released, Renewed, StoredLock, SubscribeTo, Subscription, invalid, runtime_ended,
+    AcquireRequest, Acquired, Admin, AfterRelease, Backend, BackendError, BackendFuture, BackendResult, BoxFuture,
+    Capabilities, Claim, Fences, HeldLock, REPLY_TIMEOUT, Released, Renewed, ResultStore, StoredLock, SubscribeTo,
+    Subscription, invalid, runtime_ended,
 };
-use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
+use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;
 use crate::holder::WaitingProcess;
 use crate::options::LockMode;
@@ -163,13 +165,12 @@ impl PostgresBackend {
         })
     }
 
-    fn deadline(&self, timeout: Duration) -> Result<Deadline, BackendError> {
-        let background = self.database.connector.background.get().ok_or_else(runtime_ended)?;
-        Ok(Deadline::after(&background, timeout))
+    fn deadline(&self, timeout: Duration) -> BackendResult<Deadline> {
+        crate::backend::deadline(&self.database.connector.background, timeout)
     }
 
     /// Opens the two connections that every lease needs. A server may have none left when the first renewal is due.
-    async fn connect(&self, timeout: Duration) -> Result<(), BackendError> {
+    async fn connect(&self, timeout: Duration) -> BackendResult<()> {
         let deadline = self.deadline(timeout)?;
         let connect = async |batcher: &Batcher| {
             while let Err(failure) = batcher.connect(deadline.left()).await {
@@ -186,32 +187,53 @@ impl PostgresBackend {
             .map(drop)
     }
 
-    fn release_sender(&self, claim: &Claim) -> impl SendRelease + use<> {
-        let (backend, name, token) = (self.clone(), claim.name().to_owned(), claim.value.token.to_string());
-        move |after, timeout| -> BoxFuture<'static, _> {
-            let request = json!({
-                "do": "release", "names": [name], "token": token, "keep_ms": keep_ms(after), "namespace": *backend.namespace,
-            });
-            Box::pin(
-                backend
-                    .database
-                    .locks
-                    .request(request, timeout, |reply| match reply.as_str()? {
-                        "done" => Some(Released::Done),
-                        "missing" => Some(Released::Missing),
-                        "taken" => Some(Released::Taken),
-                        _ => None,
-                    }),
-            )
+    async fn send_acquire(
+        &self,
+        claim: &Claim,
+        request: &AcquireRequest,
+        timeout: Duration,
+        in_flight: &mut InFlight<PendingReply>,
+    ) -> BackendResult<Acquired> {
+        if claim.keys.all().len() > MAX_KEYS {
+            return Err(BackendError::permanent(format!(
+                "with PostgreSQL, one call can lock at most {MAX_KEYS} keys; use one key for all of them"
+            )));
         }
+        *in_flight = InFlight::Request(self.database.locks.send(acquire_request(claim, *request), timeout)?);
+        let InFlight::Request(pending) = in_flight else {
+            return Err(runtime_ended());
+        };
+        let reply = pending.wait().await;
+        // After a failure the connection is replaced, so a release may pass the request.
+        *in_flight = InFlight::Lost;
+        let reply = reply?;
+        if let Some(process) = reply["old_snapshot"].as_u64() {
+            self.database.warn_of_old_snapshot(process);
+        }
+        read_acquired(&reply, claim, *request).ok_or_else(error::unreadable_reply)
+    }
+
+    /// Queues the request at once, not at the first poll.
+    fn queue_release(
+        &self,
+        claim: &Claim,
+        after: AfterRelease,
+        timeout: Duration,
+    ) -> impl Future<Output = BackendResult<Released>> + use<> {
+        let request = json!({
+            "do": "release", "names": [claim.name()], "token": claim.value.token.to_string(), "keep_ms": keep_ms(after), "namespace": *self.namespace,
+        });
+        let read: fn(&Value) -> _ = |reply| match reply.as_str()? {
+            "done" => Some(Released::Done),
+            "missing" => Some(Released::Missing),
+            "taken" => Some(Released::Taken),
+            _ => None,
+        };
+        self.database.locks.request(request, timeout, read)
     }
 
     /// A reply is `None` if another transaction keeps the row of that lease locked.
-    async fn renew_all(
-        &self,
-        claims: &[(&Claim, Duration)],
-        timeout: Duration,
-    ) -> Result<Vec<Option<Renewed>>, BackendError> {
+    async fn renew_all(&self, claims: &[(&Claim, Duration)], timeout: Duration) -> BackendResult<Vec<Option<Renewed>>> {
         let deadline = self.deadline(timeout)?;
         let (mut replies, retries) = (
             vec![None; claims.len()],
@@ -236,7 +258,7 @@ impl PostgresBackend {
         }
     }
 
-    fn read_memo(&self, request: Value, timeout: Duration) -> BoxFuture<'static, Result<Option<String>, BackendError>> {
+    fn read_memo(&self, request: Value, timeout: Duration) -> BackendFuture<'static, Option<String>> {
         Box::pin(
             self.database
                 .locks
@@ -245,92 +267,57 @@ impl PostgresBackend {
     }
 }
 
-/// Releases the claim of an acquire that has failed, or whose caller has given up.
-struct AcquireGuard<'a> {
-    backend: &'a PostgresBackend,
-    claim: &'a Claim,
-    request: AcquireRequest,
-    /// `Some` until the request has ended.
-    pending: Option<PendingReply>,
-}
+impl Server for PostgresBackend {
+    type Request = PendingReply;
 
-impl AcquireGuard<'_> {
-    async fn send(&mut self, timeout: Duration) -> Result<Acquired, BackendError> {
-        if self.claim.keys.all().len() > MAX_KEYS {
-            return Err(BackendError::permanent(format!(
-                "with PostgreSQL, one call can lock at most {MAX_KEYS} keys; use one key for all of them"
-            )));
-        }
-        let pending = self
-            .backend
-            .database
-            .locks
-            .send(acquire_request(self.claim, self.request), timeout)?;
-        let reply = self.pending.insert(pending).wait().await;
-        self.pending = None;
-        if let Some(process) = reply.as_ref().ok().and_then(|reply| reply["old_snapshot"].as_u64()) {
-            self.backend.database.warn_of_old_snapshot(process);
-        }
-        let acquired = reply
-            .and_then(|reply| read_acquired(&reply, self.claim, self.request).ok_or_else(error::unreadable_reply))
-            .inspect_err(|failure| self.give_up(failure.applied))?;
-        match &acquired {
-            Acquired::Busy(Some(holder)) if self.backend.database.releases.is_released(holder.value.as_bytes()) => {
-                Err(BackendError::releasing())
-            }
-            _ => Ok(acquired),
-        }
+    fn releases(&self) -> &ReleaseRetries {
+        &self.database.releases
     }
 
-    fn give_up(&self, applied: Applied) {
-        for part in &*self.claim.parts() {
-            let late = match applied {
-                Applied::Unknown => {
-                    self.backend.database.releases.record_released(part.value.token);
-                    LateRequest::Possible
-                }
-                // The claim may have a position in the queue.
-                Applied::No | Applied::NotSent if self.request.is_repeated() => LateRequest::None,
-                Applied::No | Applied::NotSent => return,
-            };
-            self.backend
-                .database
-                .releases
-                .give_up(self.request.ttl, late, self.backend.release_sender(part));
-        }
+    fn send_release(
+        &self,
+        claim: &Claim,
+        after: AfterRelease,
+        timeout: Duration,
+    ) -> impl Future<Output = BackendResult<Released>> + Send {
+        self.queue_release(claim, after, timeout)
     }
-}
 
-impl Drop for AcquireGuard<'_> {
-    fn drop(&mut self) {
-        let Some(mut pending) = self.pending.take() else {
-            return;
-        };
+    fn cancel(&self, mut pending: PendingReply) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>> {
         if pending.withdraw() {
-            return self.give_up(Applied::NotSent);
+            return None;
         }
-        let reply = async move { pending.wait().await.map(drop).map_err(Arc::new) };
-        let reply = futures_util::FutureExt::shared(reply);
-        for part in &*self.claim.parts() {
-            let (send, reply) = (self.backend.release_sender(part), reply.clone());
+        let reply = async move { pending.wait().await.map(drop).map_err(Arc::new) }.shared();
+        Some(move |claim: &Claim| -> BoxFuture<'static, _> {
             // Queued now, so that it comes before the caller's next acquire.
-            let release = send(AfterRelease::Nothing, REPLY_TIMEOUT);
-            let first = async move {
+            let (release, reply) = (
+                self.queue_release(claim, AfterRelease::Nothing, REPLY_TIMEOUT),
+                reply.clone(),
+            );
+            Box::pin(async move {
                 // Without a reply, the acquire may arrive after the release.
                 reply.await.map_err(|failure| failure.without_source())?;
                 release.await
-            };
-            self.backend
-                .database
-                .releases
-                .give_up(self.request.ttl, LateRequest::Before(Box::pin(first)), send);
-        }
+            })
+        })
     }
 }
 
 impl Backend for PostgresBackend {
-    fn start(&self, runtime: &Arc<BackgroundRuntime>) {
-        self.database.connector.background.set(runtime);
+    fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities {
+        Capabilities {
+            jobs: Some(Arc::new(jobs::PostgresJobStore::new(
+                Arc::clone(&self.database),
+                namespace,
+            ))),
+            results: Some(Arc::clone(&self) as _),
+            releases: self.database.releases.clone(),
+            admin: Some(self),
+            has_shared_holders: true,
+            has_transactions: true,
+            acquires_with_release: true,
+            long_renewal_window: Some(RENEWAL_WINDOW),
+        }
     }
 
     fn check(&self, timeout: Duration) -> BoxFuture<'_, Result<(), LockError>> {
@@ -357,34 +344,24 @@ impl Backend for PostgresBackend {
         claim: &'a Claim,
         request: &'a AcquireRequest,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Acquired, BackendError>> {
+    ) -> BackendFuture<'a, Acquired> {
         self.database.sweep_if_due();
-        let mut guard = AcquireGuard {
-            backend: self,
-            claim,
-            request: *request,
-            pending: None,
-        };
-        Box::pin(async move { guard.send(timeout).await })
+        Box::pin(async move {
+            let mut guard = AcquireGuard::new(self, claim, request);
+            let reply = self.send_acquire(claim, request, timeout, &mut guard.in_flight).await;
+            guard.finish(reply)
+        })
     }
 
     fn steps(&self, claim: &Claim) -> Vec<Claim> {
         vec![claim.clone()]
     }
 
-    fn acquires_with_release(&self) -> bool {
-        true
-    }
-
-    fn renewal_window(&self) -> Duration {
-        RENEWAL_WINDOW
-    }
-
     fn renew<'a>(
         &'a self,
         claims: &'a [(&'a Claim, Duration)],
         timeout: Duration,
-    ) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>> {
+    ) -> BoxFuture<'a, Vec<BackendResult<Renewed>>> {
         let locked = || {
             BackendError::transient(
                 "another transaction has locked the lease's row in `distributed_lock.holder`; see `pg_stat_activity`",
@@ -398,113 +375,8 @@ impl Backend for PostgresBackend {
         })
     }
 
-    fn release<'a>(
-        &'a self,
-        claim: &'a Claim,
-        after: AfterRelease,
-        ttl: Duration,
-    ) -> BoxFuture<'a, Result<Released, BackendError>> {
-        Box::pin(async move {
-            let releases = &self.database.releases;
-            let released = releases.release(after, ttl, self.release_sender(claim)).await;
-            if released.is_err() && after == AfterRelease::Nothing {
-                releases.record_released(claim.value.token);
-            }
-            released
-        })
-    }
-
-    fn inspect<'a>(
-        &'a self,
-        name: &'a str,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Option<HeldLock>, BackendError>> {
-        Box::pin(
-            self.database
-                .locks
-                .request(json!({"do": "inspect", "names": [name]}), timeout, read_held),
-        )
-    }
-
-    fn list(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, BackendError>> {
-        let (database, prefix) = (Arc::clone(&self.database), prefix.to_owned());
-        Box::pin(stream::try_unfold(String::new(), move |after| {
-            database.reports.request(
-                json!({"do": "list", "prefix": prefix, "after": after}),
-                LIST_TIMEOUT,
-                |reply| {
-                    let held = json::array(&reply["locks"], read_held)?.into_iter().flatten().collect();
-                    Some(json::text(&reply["last"]).map(|last| (held, last)))
-                },
-            )
-        }))
-    }
-
-    fn force_release<'a>(
-        &'a self,
-        name: &'a str,
-        by: &'a str,
-        only: Option<&'a str>,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, BackendError>> {
-        let request = json!({
-            "do": "force_release", "names": [name], "by": by, "only": only, "namespace": *self.namespace,
-        });
-        Box::pin(self.database.locks.request(request, timeout, Value::as_bool))
-    }
-
-    fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
-        let request = json!({"do": "recall", "kind": "released by", "key": claim.value.token.to_string()});
-        let operator = self.read_memo(request, REPLY_TIMEOUT);
-        Box::pin(async move { operator.await.ok().flatten() })
-    }
-
-    fn store_result<'a>(
-        &'a self,
-        claim: &'a Claim,
-        result: &'a crate::cached_result::NewResult,
-        release: Option<AfterRelease>,
-        _ttl: Duration,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, BackendError>> {
-        let request = json!({
-            "do": "release_with_result", "names": [claim.name()], "token": claim.value.token.to_string(),
-            "keep_ms": release.map(keep_ms), "namespace": *self.namespace,
-            "result": result.record, "result_ms": json::millis(result.ttl),
-        });
-        Box::pin(self.database.locks.request(request, timeout, Value::as_bool))
-    }
-
-    fn load_result<'a>(
-        &'a self,
-        name: &'a str,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Option<String>, BackendError>> {
-        self.read_memo(json!({"do": "recall", "kind": "result", "key": name}), timeout)
-    }
-
-    fn load_after_acquire<'a>(
-        &'a self,
-        name: &'a str,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Option<String>, BackendError>> {
-        self.read_memo(
-            json!({"do": "recall", "kind": "result", "key": name, "is_after_acquire": true}),
-            timeout,
-        )
-    }
-
-    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<bool, BackendError>> {
-        Box::pin(
-            self.database
-                .locks
-                .request(json!({"do": "forget", "names": [name]}), timeout, Value::as_bool),
-        )
-    }
-
-    #[cfg(feature = "cli-core")]
-    fn all_namespaces(&self) -> Option<Box<dyn crate::backend::AllNamespaces>> {
-        Some(Box::new(self.clone()))
+    fn release<'a>(&'a self, claim: &'a Claim, after: AfterRelease, ttl: Duration) -> BackendFuture<'a, Released> {
+        Box::pin(cleanup::release(self, claim, after, ttl))
     }
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
@@ -525,29 +397,96 @@ impl Backend for PostgresBackend {
     fn data_loss_epoch(&self) -> Option<watch::Receiver<u64>> {
         Some(self.database.connector.data_loss_epoch.subscribe())
     }
+}
 
-    fn finish_pending<'a>(&'a self, last_call: &'a CancellationToken) -> BoxFuture<'a, ()> {
-        Box::pin(self.database.releases.finish(last_call))
+impl Admin for PostgresBackend {
+    fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<HeldLock>> {
+        Box::pin(
+            self.database
+                .locks
+                .request(json!({"do": "inspect", "names": [name]}), timeout, read_held),
+        )
     }
 
-    fn jobs(&self, namespace: &str) -> Option<Arc<dyn JobStore>> {
-        Some(Arc::new(jobs::PostgresJobStore::new(
-            Arc::clone(&self.database),
-            namespace,
-        )))
+    fn list(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>> {
+        let (database, prefix) = (Arc::clone(&self.database), prefix.to_owned());
+        Box::pin(stream::try_unfold(String::new(), move |after| {
+            database.reports.request(
+                json!({"do": "list", "prefix": prefix, "after": after}),
+                LIST_TIMEOUT,
+                |reply| {
+                    let held = json::array(&reply["locks"], read_held)?.into_iter().flatten().collect();
+                    Some(json::text(&reply["last"]).map(|last| (held, last)))
+                },
+            )
+        }))
     }
 
-    fn supports(&self, _capability: Capability) -> bool {
-        true
+    #[cfg(feature = "cli-core")]
+    fn all_namespaces(&self) -> Option<Box<dyn crate::backend::AllNamespaces>> {
+        Some(Box::new(self.clone()))
+    }
+
+    fn force_release<'a>(
+        &'a self,
+        name: &'a str,
+        by: &'a str,
+        only: Option<&'a str>,
+        timeout: Duration,
+    ) -> BackendFuture<'a, bool> {
+        let request = json!({
+            "do": "force_release", "names": [name], "by": by, "only": only, "namespace": *self.namespace,
+        });
+        Box::pin(self.database.locks.request(request, timeout, Value::as_bool))
+    }
+
+    fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
+        let request = json!({"do": "recall", "kind": "released by", "key": claim.value.token.to_string()});
+        let operator = self.read_memo(request, REPLY_TIMEOUT);
+        Box::pin(async move { operator.await.ok().flatten() })
+    }
+}
+
+impl ResultStore for PostgresBackend {
+    fn store<'a>(
+        &'a self,
+        claim: &'a Claim,
+        result: &'a crate::cached_result::NewResult,
+        release: Option<AfterRelease>,
+        _ttl: Duration,
+        timeout: Duration,
+    ) -> BackendFuture<'a, bool> {
+        let request = json!({
+            "do": "release_with_result", "names": [claim.name()], "token": claim.value.token.to_string(),
+            "keep_ms": release.map(keep_ms), "namespace": *self.namespace,
+            "result": result.record, "result_ms": json::millis(result.ttl),
+        });
+        Box::pin(self.database.locks.request(request, timeout, Value::as_bool))
+    }
+
+    fn load<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
+        self.read_memo(json!({"do": "recall", "kind": "result", "key": name}), timeout)
+    }
+
+    fn load_after_acquire<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
+        self.read_memo(
+            json!({"do": "recall", "kind": "result", "key": name, "is_after_acquire": true}),
+            timeout,
+        )
+    }
+
+    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
+        Box::pin(
+            self.database
+                .locks
+                .request(json!({"do": "forget", "names": [name]}), timeout, Value::as_bool),
+        )
     }
 }
 
 #[cfg(feature = "cli-core")]
 impl crate::backend::AllNamespaces for PostgresBackend {
-    fn search(
-        &self,
-        wanted: crate::backend::Search,
-    ) -> BoxStream<'static, Result<crate::backend::SearchPage, BackendError>> {
+    fn search(&self, wanted: crate::backend::Search) -> BoxStream<'static, BackendResult<crate::backend::SearchPage>> {
         use futures_util::stream::{StreamExt, TryStreamExt};
 
         let namespaces = stream::once(self.database.reports.request(
@@ -570,11 +509,7 @@ impl crate::backend::AllNamespaces for PostgresBackend {
         }
     }
 
-    fn read<'a>(
-        &'a self,
-        _namespace: &'a str,
-        names: &'a [String],
-    ) -> BoxFuture<'a, Result<Vec<HeldLock>, BackendError>> {
+    fn read<'a>(&'a self, _namespace: &'a str, names: &'a [String]) -> BackendFuture<'a, Vec<HeldLock>> {
         let held = futures_util::future::try_join_all(names.iter().map(|name| self.inspect(name, LIST_TIMEOUT)));
         Box::pin(async move { Ok(held.await?.into_iter().flatten().collect()) })
     }

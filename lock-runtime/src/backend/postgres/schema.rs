@@ -5,7 +5,7 @@
 
 use super::connection::Connection;
 use super::error::classify;
-use crate::backend::BackendError;
+use crate::backend::{BackendError, BackendResult};
 
 /// The SQL that creates or upgrades the schema `distributed_lock`, for a migration. Run it in one transaction. You can run it
 /// again, also while locks are held. [`guide::postgres`](crate::guide::postgres) shows it.
@@ -23,7 +23,7 @@ const VERSION: i32 = 6;
 pub(super) const NOT_INSTALLED: &str = "the schema `distributed_lock` is missing or too old";
 
 /// Returns true if this program can use the schema as it is. Fails if there is none.
-pub(super) async fn is_current(connection: &Connection) -> Result<bool, BackendError> {
+pub(super) async fn is_current(connection: &Connection) -> BackendResult<bool> {
     let query = "SELECT ARRAY(SELECT unnest(ARRAY[oldest_client, version]) FROM distributed_lock.version)";
     match connection.select::<Vec<i32>>(query).await?[..] {
         [oldest_client, version] if oldest_client > VERSION => Err(BackendError::permanent(format!(
@@ -34,7 +34,7 @@ pub(super) async fn is_current(connection: &Connection) -> Result<bool, BackendE
     }
 }
 
-pub(super) async fn install(connection: &Connection) -> Result<(), BackendError> {
+pub(super) async fn install(connection: &Connection) -> BackendResult<()> {
     // The statements of one message are one transaction. The session may have the settings for requests already.
     let script = format!("RESET ALL; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {SCHEMA}");
     let Err(error) = connection.client.batch_execute(&script).await else {

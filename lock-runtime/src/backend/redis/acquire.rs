@@ -14,8 +14,10 @@ use super::release::{Wake, release_script};
 use super::scripts::{ACQUIRE, ACQUIRE_OR_WAIT, ACQUIRE_TOGETHER, NEXT_FENCE, RAISE_STREAM, TokenArg, merge_acquires};
 use super::{RedisBackend, millis, reply};
 use crate::backend::backlog::Sheddable;
-use crate::backend::release_retries::LateRequest;
-use crate::backend::{AcquireRequest, Acquired, AfterRelease, Applied, BackendError, Claim, Fences, QueueRequest};
+use crate::backend::cleanup::{self, AcquireGuard};
+use crate::backend::{
+    AcquireRequest, Acquired, AfterRelease, Applied, BackendError, BackendResult, Claim, Fences, QueueRequest,
+};
 use crate::background::runtime::Deadline;
 use crate::fence::Fence;
 use crate::holder::is_shared;
@@ -27,32 +29,7 @@ const RESERVATION: (Duration, Duration) = (Duration::from_millis(200), Duration:
 /// A claim for more locks has a script of its own, because no other client of the server runs during one.
 const MAX_MERGED_KEYS: usize = 4;
 
-/// The last request of an acquire. Its drop gives up the claim, unless there was a clear reply.
-struct UnfinishedAcquire<'a> {
-    backend: &'a RedisBackend,
-    claim: &'a Claim,
-    /// The longest time for which the server may store the claim.
-    ttl: Duration,
-    in_flight: InFlight,
-}
-
-/// What may be left of a claim on the server.
-enum InFlight {
-    Nothing,
-    /// A queue position.
-    Position,
-    /// A request on this connection.
-    On(Connection),
-    /// A request on an unknown connection.
-    Somewhere,
-}
-
-impl Drop for UnfinishedAcquire<'_> {
-    fn drop(&mut self) {
-        let in_flight = std::mem::replace(&mut self.in_flight, InFlight::Nothing);
-        self.backend.give_up(self.claim, self.ttl, in_flight);
-    }
-}
+type InFlight = cleanup::InFlight<Connection>;
 
 impl RedisBackend {
     /// If the result is unknown, or the future is dropped, releases the claim in the background.
@@ -61,29 +38,11 @@ impl RedisBackend {
         claim: &Claim,
         request: &AcquireRequest,
         timeout: Duration,
-    ) -> Result<Acquired, BackendError> {
+    ) -> BackendResult<Acquired> {
         let deadline = self.deadline(timeout)?;
-        let mut unfinished = UnfinishedAcquire {
-            backend: self,
-            claim,
-            // A release grants the lock to a queue position that is still valid.
-            ttl: request.ttl + request.queue.map_or(Duration::ZERO, |queue| queue.position_ttl),
-            in_flight: InFlight::Nothing,
-        };
-        let in_flight = &mut unfinished.in_flight;
-        let reply = self.request_lock(claim, request, &deadline, in_flight).await;
-        match &reply {
-            Err(failure) if failure.applied == Applied::Unknown && !matches!(in_flight, InFlight::Nothing) => {}
-            // The claim may still have the queue position of an earlier request.
-            Err(_) | Ok(Acquired::Busy(_)) if request.is_repeated() => *in_flight = InFlight::Position,
-            Ok(_) | Err(_) => *in_flight = InFlight::Nothing,
-        }
-        match reply {
-            Ok(Acquired::Busy(Some(holder))) if self.0.releases.is_released(holder.value.as_bytes()) => {
-                Err(BackendError::releasing())
-            }
-            reply => reply,
-        }
+        let mut guard = AcquireGuard::new(self, claim, request);
+        let reply = self.request_lock(claim, request, &deadline, &mut guard.in_flight).await;
+        guard.finish(reply)
     }
 
     async fn request_lock(
@@ -92,7 +51,7 @@ impl RedisBackend {
         request: &AcquireRequest,
         deadline: &Deadline,
         in_flight: &mut InFlight,
-    ) -> Result<Acquired, BackendError> {
+    ) -> BackendResult<Acquired> {
         // One step of a claim for several locks needs the same place in each queue.
         let is_step = request.queue.is_some_and(|queue| queue.grant_ttl.is_zero());
         // The scripts are boxed, because their futures are large and rare.
@@ -117,7 +76,7 @@ impl RedisBackend {
                 let connection = self.connection(claim.name(), deadline).await?;
                 match connection.filter(Connection::has_plain_commands) {
                     Some(connection) => {
-                        *in_flight = InFlight::On(connection.clone());
+                        *in_flight = InFlight::Request(connection.clone());
                         self.acquire_by_commands(&connection, claim, request.ttl, deadline, &mut may_hold_lock)
                             .await?
                     }
@@ -129,7 +88,7 @@ impl RedisBackend {
             return Ok(acquired);
         }
         // The fallback needs the fewest permissions, and works on every server and while a slot moves.
-        *in_flight = InFlight::Somewhere;
+        *in_flight = InFlight::Lost;
         match Box::pin(self.acquire_by_script(claim, *request, deadline)).await {
             Err(failure) if may_hold_lock => Err(failure.in_later_step()),
             acquired => acquired,
@@ -143,23 +102,23 @@ impl RedisBackend {
         script: &ScriptCall,
         deadline: &Deadline,
         in_flight: &mut InFlight,
-    ) -> Result<Option<Value>, BackendError> {
+    ) -> BackendResult<Option<Value>> {
         let (topology, confirmation) = (&self.0.topology, self.confirmation(claim));
         // In a cluster, the script may go to several servers.
         if topology.is_cluster() || confirmation.is_some() {
-            *in_flight = InFlight::Somewhere;
+            *in_flight = InFlight::Lost;
             return topology
                 .run_unsplit(claim.name(), script, confirmation.as_ref(), deadline)
                 .await;
         }
         let connection = topology.connection(claim.name(), deadline).await?;
-        *in_flight = InFlight::On(connection.clone());
+        *in_flight = InFlight::Request(connection.clone());
         unsplit(connection.run_script(script, deadline).await)
     }
 
     /// The connection for plain commands. `None`: with `min_replicas`, and if a node of a cluster cannot be reached. A script
     /// finds out where the lock is then.
-    pub(super) async fn connection(&self, name: &str, deadline: &Deadline) -> Result<Option<Connection>, BackendError> {
+    pub(super) async fn connection(&self, name: &str, deadline: &Deadline) -> BackendResult<Option<Connection>> {
         if self.0.min_replicas > 0 {
             return Ok(None);
         }
@@ -178,7 +137,7 @@ impl RedisBackend {
         ttl: Duration,
         deadline: &Deadline,
         may_hold_lock: &mut bool,
-    ) -> Result<Option<Acquired>, BackendError> {
+    ) -> BackendResult<Option<Acquired>> {
         let name = claim.name();
         let acquire = || Operation::SetNx {
             set: command(("SET", name, TokenArg(&claim.value), "NX", "GET", "PX", millis(ttl))),
@@ -210,7 +169,7 @@ impl RedisBackend {
         holder: Vec<u8>,
         pttl: Option<Result<Value, CommandError>>,
         deadline: &Deadline,
-    ) -> Result<Option<Acquired>, BackendError> {
+    ) -> BackendResult<Option<Acquired>> {
         if is_shared(&holder) || reply::without_mark(&holder) != holder {
             self.0.queue_hints.insert(name);
         }
@@ -237,7 +196,7 @@ impl RedisBackend {
         claim: &Claim,
         request: AcquireRequest,
         deadline: &Deadline,
-    ) -> Result<Acquired, BackendError> {
+    ) -> BackendResult<Acquired> {
         let (name, names, topology, count) = (claim.name(), self.names(), &self.0.topology, request.fences());
         let (value, confirmation) = (claim.value.text(), self.confirmation(claim));
         let options = (&value, millis(request.ttl), count);
@@ -270,7 +229,7 @@ impl RedisBackend {
         queue: QueueRequest,
         deadline: &Deadline,
         in_flight: &mut InFlight,
-    ) -> Result<Option<Acquired>, BackendError> {
+    ) -> BackendResult<Option<Acquired>> {
         // A release cannot grant a lease that replicas must confirm first.
         let (keep, granted_fences) = match self.0.min_replicas {
             0 => (queue.grant_ttl, queue.fences),
@@ -300,7 +259,7 @@ impl RedisBackend {
         request: AcquireRequest,
         deadline: &Deadline,
         in_flight: &mut InFlight,
-    ) -> Result<Acquired, BackendError> {
+    ) -> BackendResult<Acquired> {
         let keys = claim.keys.all();
         let with_keys = |script, key: &Key| self.with_holders(script, key.name());
         let script = keys.iter().fold(ACQUIRE_TOGETHER.keys(4 * keys.len()), with_keys);
@@ -355,35 +314,12 @@ impl RedisBackend {
     }
 
     /// Makes the later fences in the slot of `name` larger than `fence`.
-    pub(super) async fn move_fences_above(
-        &self,
-        name: &str,
-        fence: Fence,
-        deadline: &Deadline,
-    ) -> Result<(), BackendError> {
+    pub(super) async fn move_fences_above(&self, name: &str, fence: Fence, deadline: &Deadline) -> BackendResult<()> {
         let id = format!("{}-{}", fence.get() / 1_000, fence.get() % 1_000);
         let script = RAISE_STREAM.keys(1).arg((self.names().fences(name), id));
         // This is the third round trip of its call, and the script is short.
         let script = script.always_with_source();
         self.0.topology.run(name, &script, None, deadline).await.map(drop)
-    }
-
-    /// Gives up a claim that may have the lock, or may still get it.
-    fn give_up(&self, claim: &Claim, ttl: Duration, in_flight: InFlight) {
-        if matches!(in_flight, InFlight::Nothing) {
-            return;
-        }
-        self.0.releases.record_released(claim.value.token);
-        for part in claim.parts().iter() {
-            let late = match &in_flight {
-                InFlight::Nothing | InFlight::Position => LateRequest::None,
-                InFlight::Somewhere => LateRequest::Possible,
-                InFlight::On(connection) => {
-                    LateRequest::Before(Box::pin(self.clone().release_on(connection.clone(), part.clone())))
-                }
-            };
-            self.0.releases.give_up(ttl, late, self.clone().sender(part.clone()));
-        }
     }
 }
 

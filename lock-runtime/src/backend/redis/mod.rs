@@ -13,11 +13,11 @@
 //! requests loses its queue position, so a crash leaves nothing behind. `lua/lib/wait_queues.lua` describes what is stored.
 
 mod acquire;
+mod admin;
 pub(super) mod client;
 #[cfg(feature = "queue")]
 mod jobs;
 mod key_names;
-mod list;
 mod moving_slot;
 #[cfg(feature = "cli-core")]
 mod namespaces;
@@ -41,10 +41,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::url::Url;
-use futures_util::stream::BoxStream;
-use redis::{Cmd, Value, cmd};
+use redis::{Cmd, Value};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 use self::client::cluster::Cluster;
 use self::client::endpoint::ServerLocator;
@@ -55,27 +53,20 @@ use self::client::topology::Topology;
 use self::client::url;
 use self::key_names::KeyNames;
 use self::queue_hints::QueueHints;
-use self::scripts::{INSPECT, WATCH};
+use self::scripts::WATCH;
 use self::server_check::{CheckSettings, HealthChecked};
 use self::subscriptions::{ChannelSubscription, Subscriptions};
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::retry::retry;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, AnyOf, Backend, BackendError, BoxFuture, Claim, Notification,
-    REPLY_TIMEOUT, Released, Renewed, SubscribeTo, Subscription, runtime_ended,
+    AcquireRequest, Acquired, AfterRelease, AnyOf, Backend, BackendFuture, BackendResult, BoxFuture, Capabilities,
+    Claim, Notification, REPLY_TIMEOUT, Released, Renewed, SubscribeTo, Subscription, cleanup,
 };
-use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
+use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;
 use crate::fence::Fence;
-use crate::holder::{HeldLock, is_shared, token_of};
 use crate::key::Key;
-use crate::options::LockMode;
-
-/// How long it is stored who released a lock by force, after the end of that lock's ttl.
-const FORCED_RELEASE_GRACE: Duration = Duration::from_secs(60);
-/// Stands for the token if a lock with several holders was released by force.
-const ALL_HOLDERS: &str = "*";
 
 /// Cheap to clone.
 #[derive(Clone)]
@@ -219,9 +210,8 @@ impl RedisBackend {
         }
     }
 
-    fn deadline(&self, timeout: Duration) -> Result<Deadline, BackendError> {
-        let background = self.0.background.get().ok_or_else(runtime_ended)?;
-        Ok(Deadline::after(&background, timeout))
+    fn deadline(&self, timeout: Duration) -> BackendResult<Deadline> {
+        crate::backend::deadline(&self.0.background, timeout)
     }
 
     fn fence_stream(&self, name: &str) -> Arc<str> {
@@ -237,43 +227,13 @@ impl RedisBackend {
     }
 
     /// Lets the present holder of `name` publish its release. Returns false if the lock is free.
-    async fn watch(&self, name: &str) -> Result<bool, BackendError> {
+    async fn watch(&self, name: &str) -> BackendResult<bool> {
         let (script, deadline) = (WATCH.keys(1).arg(name), self.deadline(REPLY_TIMEOUT)?);
         Ok(self.0.topology.run(name, &script, None, &deadline).await? != Value::Int(0))
     }
 
-    /// Stores who releases the lock by force. `holder`: the stored lock.
-    async fn record_forced_release(&self, name: &str, holder: &Value, by: &str, deadline: &Deadline) {
-        let Ok(Some(lock)) = reply::stored(holder) else {
-            return;
-        };
-        let token = if is_shared(lock.value.as_bytes()) {
-            ALL_HOLDERS
-        } else {
-            lock.value.split(' ').next().unwrap_or_default()
-        };
-        // Until the holder must have noticed its loss.
-        let ttl = lock.remaining.unwrap_or_default() + FORCED_RELEASE_GRACE;
-        let mut command = cmd("SET");
-        command
-            .arg((self.names().released_by_force(name), format!("{token} {by}")))
-            .arg(("PX", millis(ttl)));
-        if let Err(failure) = self.run_beside_lock(name, &command, deadline.left()).await {
-            tracing::warn!(
-                reason = failure.reason,
-                by,
-                "the holder of a lock will not learn who released it by force"
-            );
-        }
-    }
-
     /// Runs a command on a helper key of the lock `name`, perhaps twice. Locks work without these keys.
-    pub(super) async fn run_beside_lock(
-        &self,
-        name: &str,
-        command: &Cmd,
-        timeout: Duration,
-    ) -> Result<Value, BackendError> {
+    pub(super) async fn run_beside_lock(&self, name: &str, command: &Cmd, timeout: Duration) -> BackendResult<Value> {
         let deadline = self.deadline(timeout)?;
         retry(&deadline, || self.0.topology.run_command(name, command, &deadline)).await
     }
@@ -285,6 +245,23 @@ fn millis(duration: Duration) -> u64 {
 }
 
 impl Backend for RedisBackend {
+    fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities {
+        Capabilities {
+            #[cfg(feature = "queue")]
+            jobs: Some(Arc::new(jobs::RedisJobStore::new(
+                Arc::clone(&self.0.topology),
+                self.0.background.clone(),
+                namespace,
+            ))),
+            #[cfg(feature = "queue")]
+            results: Some(Arc::clone(&self) as _),
+            releases: self.0.releases.clone(),
+            admin: Some(self),
+            has_shared_holders: true,
+            ..Capabilities::default()
+        }
+    }
+
     fn steps(&self, claim: &Claim) -> Vec<Claim> {
         let parts = claim.parts();
         if self.0.min_replicas > 0 {
@@ -304,17 +281,8 @@ impl Backend for RedisBackend {
         steps.collect()
     }
 
-    fn raise_fence<'a>(
-        &'a self,
-        name: &'a str,
-        fence: Fence,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<(), BackendError>> {
+    fn raise_fence<'a>(&'a self, name: &'a str, fence: Fence, timeout: Duration) -> BackendFuture<'a, ()> {
         Box::pin(async move { self.move_fences_above(name, fence, &self.deadline(timeout)?).await })
-    }
-
-    fn start(&self, background: &Arc<BackgroundRuntime>) {
-        self.0.background.set(background);
     }
 
     fn check(&self, timeout: Duration) -> BoxFuture<'_, Result<(), LockError>> {
@@ -329,7 +297,7 @@ impl Backend for RedisBackend {
         claim: &'a Claim,
         request: &'a AcquireRequest,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Acquired, BackendError>> {
+    ) -> BackendFuture<'a, Acquired> {
         Box::pin(self.acquire(claim, request, timeout))
     }
 
@@ -337,7 +305,7 @@ impl Backend for RedisBackend {
         &'a self,
         claims: &'a [(&'a Claim, Duration)],
         timeout: Duration,
-    ) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>> {
+    ) -> BoxFuture<'a, Vec<BackendResult<Renewed>>> {
         Box::pin(async move {
             match self.deadline(timeout) {
                 Ok(deadline) => self.renew_all(claims, &deadline).await,
@@ -346,119 +314,8 @@ impl Backend for RedisBackend {
         })
     }
 
-    fn release<'a>(
-        &'a self,
-        claim: &'a Claim,
-        after: AfterRelease,
-        ttl: Duration,
-    ) -> BoxFuture<'a, Result<Released, BackendError>> {
-        Box::pin(async move {
-            let releases = &self.0.releases;
-            let send = |after, timeout| self.send_release(claim, after, timeout);
-            // In two halves, because the claim is rarely needed in the background.
-            let released = releases.release_now(after, send).await.map_err(|(failure, after)| {
-                releases.release_later(failure, after, ttl, self.clone().sender(claim.clone()))
-            });
-            if released.is_err() && after == AfterRelease::Nothing {
-                releases.record_released(claim.value.token);
-            }
-            released
-        })
-    }
-
-    fn inspect<'a>(
-        &'a self,
-        name: &'a str,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Option<HeldLock>, BackendError>> {
-        Box::pin(async move { self.read_lock(name, None, &self.deadline(timeout)?).await })
-    }
-
-    fn list(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, BackendError>> {
-        self.list_locks(prefix)
-    }
-
-    #[cfg(feature = "cli-core")]
-    fn all_namespaces(&self) -> Option<Box<dyn crate::backend::AllNamespaces>> {
-        Some(Box::new(self.clone()))
-    }
-
-    fn force_release<'a>(
-        &'a self,
-        name: &'a str,
-        by: &'a str,
-        only: Option<&'a str>,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, BackendError>> {
-        Box::pin(async move {
-            // Reads the value, then releases only that lease: a request may be sent twice, and must not release the next
-            // one.
-            let deadline = self.deadline(timeout)?;
-            let holder = self.read_value(name, &deadline).await?;
-            let Some(value) = reply::raw_value(&holder)? else {
-                return Ok(false);
-            };
-            if let Some(only) = only {
-                // Of several holders, operators know the oldest. The value may name another one.
-                let shown = self.read_lock(name, None, &deadline).await?;
-                if shown.is_none_or(|held| token_of(&held.lock.value) != only) {
-                    return Ok(false);
-                }
-            }
-            self.record_forced_release(name, &holder, by, &deadline.within(deadline.left() / 2))
-                .await;
-            let after = AfterRelease::Nothing;
-            let release = || self.release_by_script(name, value, after, &deadline);
-            // Each result means that the lease is over.
-            let released = retry(&deadline, release).await;
-            released.map(|_| true)
-        })
-    }
-
-    fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
-        Box::pin(async move {
-            let name = self.names().released_by_force(claim.name());
-            let record = self
-                .run_beside_lock(claim.name(), cmd("GET").arg(name), REPLY_TIMEOUT)
-                .await;
-            let record = reply::text(&record.ok()?)?;
-            let (token, by) = record.split_once(' ')?;
-            let is_shared = claim.value.mode != LockMode::Exclusive;
-            (token == claim.value.token.to_string() || is_shared && token == ALL_HOLDERS).then(|| by.to_owned())
-        })
-    }
-
-    #[cfg(feature = "queue")]
-    fn store_result<'a>(
-        &'a self,
-        claim: &'a Claim,
-        result: &'a crate::cached_result::NewResult,
-        release: Option<AfterRelease>,
-        ttl: Duration,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, BackendError>> {
-        Box::pin(async move {
-            self.write_result(claim, result, release, ttl, &self.deadline(timeout)?)
-                .await
-        })
-    }
-
-    #[cfg(feature = "queue")]
-    fn load_result<'a>(
-        &'a self,
-        name: &'a str,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Option<String>, BackendError>> {
-        Box::pin(self.read_result(name, timeout))
-    }
-
-    #[cfg(feature = "queue")]
-    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BoxFuture<'a, Result<bool, BackendError>> {
-        Box::pin(async move {
-            let mut command = cmd("DEL");
-            command.arg(self.names().result(name));
-            Ok(self.run_beside_lock(name, &command, timeout).await? == Value::Int(1))
-        })
+    fn release<'a>(&'a self, claim: &'a Claim, after: AfterRelease, ttl: Duration) -> BackendFuture<'a, Released> {
+        Box::pin(cleanup::release(self, claim, after, ttl))
     }
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
@@ -487,51 +344,8 @@ impl Backend for RedisBackend {
         Some(self.0.data_loss_epoch.subscribe())
     }
 
-    fn finish_pending<'a>(&'a self, last_call: &'a CancellationToken) -> BoxFuture<'a, ()> {
-        Box::pin(self.0.releases.finish(last_call))
-    }
-
     fn close(&self) {
         self.0.topology.close();
-    }
-
-    #[cfg(feature = "queue")]
-    fn jobs(&self, namespace: &str) -> Option<Arc<dyn crate::backend::job_store::JobStore>> {
-        let (topology, background) = (Arc::clone(&self.0.topology), self.0.background.clone());
-        Some(Arc::new(jobs::RedisJobStore::new(topology, background, namespace)))
-    }
-}
-
-#[cfg(feature = "cli-core")]
-impl crate::backend::AllNamespaces for RedisBackend {
-    fn search(
-        &self,
-        wanted: crate::backend::Search,
-    ) -> BoxStream<'static, Result<crate::backend::SearchPage, BackendError>> {
-        namespaces::pages(list::new_names(self.scan_keys(namespaces::pattern(wanted))))
-    }
-
-    fn read<'a>(
-        &'a self,
-        namespace: &'a str,
-        names: &'a [String],
-    ) -> BoxFuture<'a, Result<Vec<HeldLock>, BackendError>> {
-        Box::pin(async move {
-            let held = self.in_namespace(namespace).read_locks(names).await?;
-            Ok(held.into_iter().flatten().collect())
-        })
-    }
-
-    fn in_namespace(&self, namespace: &str) -> Arc<dyn Backend> {
-        Arc::new(self.in_namespace(namespace))
-    }
-}
-
-impl RedisBackend {
-    /// Reads the value of a lock without any change, because it is compared on the server.
-    async fn read_value(&self, name: &str, deadline: &Deadline) -> Result<Value, BackendError> {
-        let call = INSPECT.keys(1).arg(name);
-        retry(deadline, || self.0.topology.run(name, &call, None, deadline)).await
     }
 }
 

@@ -14,7 +14,7 @@ use super::release::{Wake, release_script, remaining_ms};
 use super::scripts::{EXTEND_SHARED, SET_HOLDER_END, TokenArg};
 use super::{RedisBackend, millis, reply};
 use crate::backend::release_retries::LateRequest;
-use crate::backend::{AfterRelease, BackendError, BoxFuture, Claim, Released, Renewed};
+use crate::backend::{AfterRelease, BackendError, BackendResult, BoxFuture, Claim, Released, Renewed};
 use crate::background::runtime::Deadline;
 use crate::holder::is_shared;
 
@@ -24,7 +24,7 @@ impl RedisBackend {
         claim: &Claim,
         ttl: Duration,
         deadline: &Deadline,
-    ) -> Result<Renewed, BackendError> {
+    ) -> BackendResult<Renewed> {
         // The lock comes first, because its set means nothing without it.
         let lock = self.extend_shared(claim.name(), millis(ttl), deadline).await?;
         if lock != Renewed::Extended {
@@ -37,7 +37,7 @@ impl RedisBackend {
         self.extend_shared(claim.name(), millis(ttl), deadline).await
     }
 
-    async fn extend_shared(&self, name: &str, ms: u64, deadline: &Deadline) -> Result<Renewed, BackendError> {
+    async fn extend_shared(&self, name: &str, ms: u64, deadline: &Deadline) -> BackendResult<Renewed> {
         let reply = self
             .0
             .topology
@@ -46,7 +46,7 @@ impl RedisBackend {
         reply::renewed(reply, 1).pop().unwrap_or(Ok(Renewed::Missing))
     }
 
-    async fn set_holder_end(&self, claim: &Claim, ms: u64, deadline: &Deadline) -> Result<Holders, BackendError> {
+    async fn set_holder_end(&self, claim: &Claim, ms: u64, deadline: &Deadline) -> BackendResult<Holders> {
         let holders = KeyNames::new(claim.key().namespace()).holders(claim.name());
         let script = SET_HOLDER_END.keys(1).arg((holders, TokenArg(&claim.value), ms));
         let reply = self.0.topology.run(claim.name(), &script, None, deadline).await?;
@@ -72,7 +72,7 @@ impl RedisBackend {
         claim: &Claim,
         after: AfterRelease,
         deadline: &Deadline,
-    ) -> Result<Released, BackendError> {
+    ) -> BackendResult<Released> {
         let (name, topology, stay_ms) = (claim.name(), &self.0.topology, remaining_ms(after));
         // Read before the set becomes empty: whoever joins after that writes another value, which is not deleted below.
         let lock = self.read_value(name, deadline).await?;

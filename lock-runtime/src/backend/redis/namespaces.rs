@@ -1,8 +1,12 @@
 //! Finds the namespaces on a server by their helper keys for fences, which every acquire needs.
 
+use std::sync::Arc;
+
 use futures_util::stream::{BoxStream, TryStreamExt};
 
-use crate::backend::{BackendError, Search, SearchPage};
+use super::RedisBackend;
+use super::admin::new_names;
+use crate::backend::{AllNamespaces, Backend, BackendFuture, BackendResult, HeldLock, Search, SearchPage};
 use crate::key::RESERVED_PREFIX;
 
 /// The pattern for `SCAN`.
@@ -14,8 +18,8 @@ pub(super) fn pattern(wanted: Search) -> String {
 }
 
 pub(super) fn pages(
-    scan: BoxStream<'static, Result<Vec<String>, BackendError>>,
-) -> BoxStream<'static, Result<SearchPage, BackendError>> {
+    scan: BoxStream<'static, BackendResult<Vec<String>>>,
+) -> BoxStream<'static, BackendResult<SearchPage>> {
     let namespace = |name: &String| {
         let (namespace, helper_key) = name.split_once(RESERVED_PREFIX)?;
         helper_key.starts_with("fence").then(|| namespace.to_owned())
@@ -24,4 +28,21 @@ pub(super) fn pages(
         namespaces: names.iter().filter_map(namespace).collect(),
         names,
     }))
+}
+
+impl AllNamespaces for RedisBackend {
+    fn search(&self, wanted: Search) -> BoxStream<'static, BackendResult<SearchPage>> {
+        pages(new_names(self.scan_keys(pattern(wanted))))
+    }
+
+    fn read<'a>(&'a self, namespace: &'a str, names: &'a [String]) -> BackendFuture<'a, Vec<HeldLock>> {
+        Box::pin(async move {
+            let held = self.in_namespace(namespace).read_locks(names).await?;
+            Ok(held.into_iter().flatten().collect())
+        })
+    }
+
+    fn in_namespace(&self, namespace: &str) -> Arc<dyn Backend> {
+        Arc::new(self.in_namespace(namespace))
+    }
 }

@@ -1,6 +1,5 @@
 //! Releases a lock: by a conditional delete where nobody waits, else by a script.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use redis::Value;
@@ -11,8 +10,9 @@ use super::client::script::{Merge, ScriptCall};
 use super::key_names::KeyNames;
 use super::scripts::{RELEASE, RELEASE_HOLDER, RELEASE_WITHOUT_QUEUE, merge_releases};
 use super::{RedisBackend, millis, reply};
-use crate::backend::release_retries::SendRelease;
-use crate::backend::{AfterRelease, BackendError, Claim, REPLY_TIMEOUT, Released};
+use crate::backend::cleanup::Server;
+use crate::backend::release_retries::ReleaseRetries;
+use crate::backend::{AfterRelease, BackendFuture, BackendResult, BoxFuture, Claim, REPLY_TIMEOUT, Released};
 use crate::background::runtime::Deadline;
 use crate::options::LockMode;
 
@@ -24,22 +24,15 @@ pub(super) enum Wake {
     Nobody,
 }
 
-impl RedisBackend {
-    /// Sends releases of `claim`, over whatever connection there is.
-    pub(super) fn sender(self, claim: Claim) -> impl SendRelease {
-        let shared = Arc::new((self, claim));
-        move |after, timeout| {
-            let shared = Arc::clone(&shared);
-            Box::pin(async move { shared.0.send_release(&shared.1, after, timeout).await })
-        }
+impl Server for RedisBackend {
+    /// The connection of the request.
+    type Request = Connection;
+
+    fn releases(&self) -> &ReleaseRetries {
+        &self.0.releases
     }
 
-    pub(super) async fn send_release(
-        &self,
-        claim: &Claim,
-        after: AfterRelease,
-        timeout: Duration,
-    ) -> Result<Released, BackendError> {
+    async fn send_release(&self, claim: &Claim, after: AfterRelease, timeout: Duration) -> BackendResult<Released> {
         let (name, deadline) = (claim.name(), self.deadline(timeout)?);
         if after != AfterRelease::Nothing {
             self.0.queue_hints.insert(name);
@@ -63,22 +56,27 @@ impl RedisBackend {
         Box::pin(self.release_by_script(name, claim.value.text().as_bytes(), after, &deadline)).await
     }
 
-    /// Releases a claim for one lock on the connection of its acquire, so that the release arrives after it.
-    pub(super) async fn release_on(self, connection: Connection, claim: Claim) -> Result<Released, BackendError> {
-        let (name, value, after) = (claim.name(), claim.value.text(), AfterRelease::Nothing);
-        let script = match claim.value.mode {
-            LockMode::Exclusive => self.release_with_queue(name, value.as_bytes(), after),
-            LockMode::Shared | LockMode::Permits(_) => self.release_holder(name, &value, after),
-        };
-        reply::released(&connection.run_script(&script, &self.deadline(REPLY_TIMEOUT)?).await?)
+    fn cancel(&self, connection: Connection) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>> {
+        Some(move |claim: &Claim| -> BoxFuture<'static, _> {
+            let (name, value, after) = (claim.name(), claim.value.text(), AfterRelease::Nothing);
+            let script = match claim.value.mode {
+                LockMode::Exclusive => self.release_with_queue(name, value.as_bytes(), after),
+                LockMode::Shared | LockMode::Permits(_) => self.release_holder(name, &value, after),
+            };
+            let (backend, connection) = (self.clone(), connection.clone());
+            Box::pin(async move {
+                reply::released(
+                    &connection
+                        .run_script(&script, &backend.deadline(REPLY_TIMEOUT)?)
+                        .await?,
+                )
+            })
+        })
     }
+}
 
-    async fn release_shared(
-        &self,
-        claim: &Claim,
-        after: AfterRelease,
-        deadline: &Deadline,
-    ) -> Result<Released, BackendError> {
+impl RedisBackend {
+    async fn release_shared(&self, claim: &Claim, after: AfterRelease, deadline: &Deadline) -> BackendResult<Released> {
         let script = self
             .release_holder(claim.name(), &claim.value.text(), after)
             .with_merge(Some(Merge::First(merge_releases)).filter(|_| !self.0.topology.is_sharded()));
@@ -100,7 +98,7 @@ impl RedisBackend {
         value: &[u8],
         after: AfterRelease,
         deadline: &Deadline,
-    ) -> Result<Released, BackendError> {
+    ) -> BackendResult<Released> {
         let topology = &self.0.topology;
         let script = self.release_with_queue(name, value, after);
         match topology.run_unsplit(name, &script, None, deadline).await {

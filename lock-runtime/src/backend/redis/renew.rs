@@ -8,7 +8,7 @@ use super::client::script::ScriptCall;
 use super::key_names::KeyNames;
 use super::scripts::{RENEW, RENEW_HOLDERS, TokenArg};
 use super::{RedisBackend, millis, reply};
-use crate::backend::{BackendError, Claim, Renewed};
+use crate::backend::{BackendResult, Claim, Renewed};
 use crate::background::join::join_all;
 use crate::background::runtime::Deadline;
 use crate::options::LockMode;
@@ -19,7 +19,7 @@ impl RedisBackend {
         &self,
         claims: &[(&Claim, Duration)],
         deadline: &Deadline,
-    ) -> Vec<Result<Renewed, BackendError>> {
+    ) -> Vec<BackendResult<Renewed>> {
         let is_sharded = self.0.topology.is_sharded();
         let is_shared = |claim: &Claim| claim.value.mode != LockMode::Exclusive;
         if !is_sharded && !claims.iter().any(|(claim, _)| is_shared(claim)) {
@@ -41,11 +41,7 @@ impl RedisBackend {
         replies.into_iter().map(|(_, reply)| reply).collect()
     }
 
-    async fn renew_batch(
-        &self,
-        claims: &[(&Claim, Duration)],
-        deadline: &Deadline,
-    ) -> Vec<Result<Renewed, BackendError>> {
+    async fn renew_batch(&self, claims: &[(&Claim, Duration)], deadline: &Deadline) -> Vec<BackendResult<Renewed>> {
         let Some((first, _)) = claims.first() else {
             return Vec::new();
         };

@@ -6,7 +6,7 @@ use redis::Value;
 use uuid::Uuid;
 
 pub(super) use super::client::reply::{text, unexpected};
-use crate::backend::{Acquired, BackendError, Fences, Notification, Released, Renewed};
+use crate::backend::{Acquired, BackendResult, Fences, Notification, Released, Renewed};
 use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
 
@@ -20,7 +20,7 @@ pub(super) fn without_mark(value: &[u8]) -> &[u8] {
 
 /// Parses the reply to an acquire that wanted `count` fences. `None`: the claim has the lock, and needs fences from another
 /// script.
-pub(super) fn acquired(reply: &Value, count: u64) -> Result<Option<Acquired>, BackendError> {
+pub(super) fn acquired(reply: &Value, count: u64) -> BackendResult<Option<Acquired>> {
     let parts = match reply {
         Value::Array(parts) => parts.as_slice(),
         Value::Int(-1) => return Ok(None),
@@ -53,7 +53,7 @@ pub(super) fn acquired(reply: &Value, count: u64) -> Result<Option<Acquired>, Ba
     }
 }
 
-pub(super) fn fence(reply: &Value) -> Result<Fence, BackendError> {
+pub(super) fn fence(reply: &Value) -> BackendResult<Fence> {
     let fence = match reply {
         Value::Int(fence) => u64::try_from(*fence).ok(),
         Value::BulkString(fence) => str::from_utf8(fence).ok().and_then(|text| text.parse().ok()),
@@ -77,7 +77,7 @@ pub(super) fn grant_message(message: &[u8]) -> Option<(Uuid, Notification)> {
     Some((Uuid::try_parse(token).ok()?, notification))
 }
 
-pub(super) fn released(reply: &Value) -> Result<Released, BackendError> {
+pub(super) fn released(reply: &Value) -> BackendResult<Released> {
     match reply {
         Value::Int(1) => Ok(Released::Done),
         Value::Int(0) => Ok(Released::Missing),
@@ -87,7 +87,7 @@ pub(super) fn released(reply: &Value) -> Result<Released, BackendError> {
 }
 
 /// One reply for each of `count` leases. A failure of the script is the reply for each of them.
-pub(super) fn renewed(reply: Result<Value, BackendError>, count: usize) -> Vec<Result<Renewed, BackendError>> {
+pub(super) fn renewed(reply: BackendResult<Value>, count: usize) -> Vec<BackendResult<Renewed>> {
     let failure = match reply {
         Ok(Value::BulkString(replies)) if replies.len() == count => {
             let parse = |reply| match reply {
@@ -106,7 +106,7 @@ pub(super) fn renewed(reply: Result<Value, BackendError>, count: usize) -> Vec<R
 }
 
 /// Parses the reply of `inspect.lua`.
-pub(super) fn held_lock(name: &str, reply: &Value) -> Result<Option<HeldLock>, BackendError> {
+pub(super) fn held_lock(name: &str, reply: &Value) -> BackendResult<Option<HeldLock>> {
     let parts = match reply {
         Value::Nil => return Ok(None),
         Value::Array(parts) => parts.as_slice(),
@@ -155,7 +155,7 @@ pub(super) fn subscriber_counts(reply: Value) -> Vec<usize> {
 }
 
 /// Parses the reply to SCAN: the next cursor, and names.
-pub(super) fn scanned(reply: &Value) -> Result<(String, Vec<String>), BackendError> {
+pub(super) fn scanned(reply: &Value) -> BackendResult<(String, Vec<String>)> {
     let scanned = match reply {
         Value::Array(parts) => match parts.as_slice() {
             [cursor, Value::Array(names)] => {
@@ -168,7 +168,7 @@ pub(super) fn scanned(reply: &Value) -> Result<(String, Vec<String>), BackendErr
     scanned.ok_or_else(|| unexpected(reply))
 }
 
-pub(super) fn stored(reply: &Value) -> Result<Option<StoredLock>, BackendError> {
+pub(super) fn stored(reply: &Value) -> BackendResult<Option<StoredLock>> {
     match reply {
         Value::Nil => Ok(None),
         Value::Array(parts) => match parts.as_slice() {
@@ -189,7 +189,7 @@ fn stored_lock(value: &[u8], pttl: i64) -> StoredLock {
 }
 
 /// The value as its holder has stored it, because it is compared on the server.
-pub(super) fn raw_value(reply: &Value) -> Result<Option<&[u8]>, BackendError> {
+pub(super) fn raw_value(reply: &Value) -> BackendResult<Option<&[u8]>> {
     match reply {
         Value::Nil => Ok(None),
         Value::Array(parts) => match parts.first() {
@@ -209,7 +209,7 @@ pub(super) fn remaining(pttl: i64) -> Option<Duration> {
 mod tests {
     use super::*;
     use crate::backend::redis::client::reply::id_to_number;
-    use crate::backend::{Applied, BackendErrorKind};
+    use crate::backend::{Applied, BackendError, BackendErrorKind};
 
     #[test]
     fn the_id_of_a_stream_entry_is_a_fence_unless_its_second_part_has_four_digits() {

@@ -9,25 +9,50 @@ use super::client::error::is_forbidden;
 use super::release::remaining_ms;
 use super::scripts::{RELEASE_WITH_RESULT, TokenArg};
 use super::{RedisBackend, millis, reply};
-use crate::backend::{AfterRelease, Backend, BackendError, Claim, Renewed};
+use crate::backend::{AfterRelease, Backend, BackendFuture, BackendResult, Claim, Renewed, ResultStore};
 use crate::background::runtime::Deadline;
 use crate::cached_result::NewResult;
 
-impl RedisBackend {
-    pub(super) async fn read_result(&self, name: &str, timeout: Duration) -> Result<Option<String>, BackendError> {
-        let get = command(("GET", self.names().result(name)));
-        Ok(reply::text(&self.run_beside_lock(name, &get, timeout).await?))
+impl ResultStore for RedisBackend {
+    fn store<'a>(
+        &'a self,
+        claim: &'a Claim,
+        result: &'a NewResult,
+        release: Option<AfterRelease>,
+        ttl: Duration,
+        timeout: Duration,
+    ) -> BackendFuture<'a, bool> {
+        Box::pin(async move {
+            self.write_result(claim, result, release, ttl, &self.deadline(timeout)?)
+                .await
+        })
     }
 
-    /// See [`Backend::store_result`].
-    pub(super) async fn write_result(
+    fn load<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
+        Box::pin(async move {
+            let get = command(("GET", self.names().result(name)));
+            Ok(reply::text(&self.run_beside_lock(name, &get, timeout).await?))
+        })
+    }
+
+    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
+        Box::pin(async move {
+            let mut command = cmd("DEL");
+            command.arg(self.names().result(name));
+            Ok(self.run_beside_lock(name, &command, timeout).await? == Value::Int(1))
+        })
+    }
+}
+
+impl RedisBackend {
+    async fn write_result(
         &self,
         claim: &Claim,
         result: &NewResult,
         release: Option<AfterRelease>,
         ttl: Duration,
         deadline: &Deadline,
-    ) -> Result<bool, BackendError> {
+    ) -> BackendResult<bool> {
         let (name, names, topology) = (claim.name(), self.names(), &self.0.topology);
         if let Some(after) = release {
             let script = RELEASE_WITH_RESULT
@@ -53,11 +78,11 @@ impl RedisBackend {
         release: Option<AfterRelease>,
         ttl: Duration,
         deadline: &Deadline,
-    ) -> Result<bool, BackendError> {
+    ) -> BackendResult<bool> {
         let (name, names, topology) = (claim.name(), self.names(), &self.0.topology);
         // The renewal shows that the claim holds the lock, and keeps it until the result is stored.
         if self.renew_all(&[(claim, ttl)], deadline).await.pop().transpose()? != Some(Renewed::Extended) {
-            return Ok(self.read_result(name, deadline.left()).await?.as_ref() == Some(&result.record));
+            return Ok(self.load(name, deadline.left()).await?.as_ref() == Some(&result.record));
         }
         let mut set = cmd("SET");
         set.arg((names.result(name), &result.record, "PX", millis(result.ttl)));

@@ -21,7 +21,7 @@ use super::client::url;
 use super::key_names::KeyNames;
 use super::scripts::{DELETE_ALL, RENEW};
 use crate::backend::settings::BackendSettings;
-use crate::backend::{Applied, BackendError, BoxFuture};
+use crate::backend::{Applied, BackendError, BackendFuture, BackendResult, BoxFuture};
 use crate::background::join::join_all;
 use crate::background::runtime::Deadline;
 use crate::error::LockError;
@@ -106,7 +106,7 @@ impl HealthChecked {
     }
 
     /// Sends all its requests together: the server may be far away.
-    async fn check(&self, endpoint: &Endpoint, connection: &MultiplexedConnection) -> Result<(), BackendError> {
+    async fn check(&self, endpoint: &Endpoint, connection: &MultiplexedConnection) -> BackendResult<()> {
         let (names, server) = (KeyNames::new(&self.settings.namespace), endpoint.address());
         // No node of a cluster has both the first and the last slot, unless it is the only one. So this finds a cluster
         // node behind a `redis://` URL.
@@ -177,7 +177,7 @@ impl HealthChecked {
 }
 
 impl ServerLocator for HealthChecked {
-    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>> {
+    fn endpoint(&self) -> BackendFuture<'_, Endpoint> {
         self.locator.endpoint()
     }
 
@@ -185,7 +185,7 @@ impl ServerLocator for HealthChecked {
         &'a self,
         endpoint: &'a Endpoint,
         connection: &'a mut MultiplexedConnection,
-    ) -> BoxFuture<'a, Result<(), BackendError>> {
+    ) -> BackendFuture<'a, ()> {
         Box::pin(async move {
             self.locator.check_server(endpoint, connection).await?;
             let checked = self.checked.get_or_try_init(|| self.check(endpoint, connection));
@@ -211,7 +211,7 @@ async fn check_scripts_reach_all_keys(
     server: &str,
     names: KeyNames<'_>,
     connection: &MultiplexedConnection,
-) -> Result<(), BackendError> {
+) -> BackendResult<()> {
     let id = Uuid::new_v4();
     let probes: Vec<String> = (0..PROBES).map(|number| names.probe(id, number)).collect();
     let mut commands = Pipeline::new();
@@ -266,7 +266,7 @@ async fn send(connection: &MultiplexedConnection, command: Cmd) -> Result<Value,
 }
 
 /// Like [`send`], with a timeout.
-async fn send_with_timeout(connection: &MultiplexedConnection, command: Cmd) -> Result<Value, BackendError> {
+async fn send_with_timeout(connection: &MultiplexedConnection, command: Cmd) -> BackendResult<Value> {
     match timeout(OPTIONAL_REPLY_TIMEOUT, send(connection, command)).await {
         Ok(result) => Ok(result?),
         Err(_) => Err(no_reply("waiting for a reply from", Applied::No)),
@@ -285,14 +285,14 @@ impl ServerInfo {
     }
 }
 
-async fn server_info(connection: &MultiplexedConnection) -> Result<ServerInfo, BackendError> {
+async fn server_info(connection: &MultiplexedConnection) -> BackendResult<ServerInfo> {
     let reply = send_with_timeout(connection, cmd("INFO")).await?;
     text(&reply)
         .map(ServerInfo)
         .ok_or_else(|| crate::backend::redis::reply::unexpected(&reply))
 }
 
-fn check_server_info(server: &str, info: &ServerInfo) -> Result<(), BackendError> {
+fn check_server_info(server: &str, info: &ServerInfo) -> BackendResult<()> {
     let version = info.get("redis_version").unwrap_or_default();
     let major = version.split('.').next().and_then(|major| major.parse::<u32>().ok());
     match major {
@@ -329,7 +329,7 @@ fn check_server_info(server: &str, info: &ServerInfo) -> Result<(), BackendError
 }
 
 /// The smallest possible difference between the server's clock and ours.
-async fn clock_difference(connection: &MultiplexedConnection) -> Result<Duration, BackendError> {
+async fn clock_difference(connection: &MultiplexedConnection) -> BackendResult<Duration> {
     let before = SystemTime::now();
     let reply = send_with_timeout(connection, cmd("TIME")).await?;
     let after = SystemTime::now();

@@ -18,7 +18,7 @@ use uuid::Uuid;
 use super::client::endpoint::ServerLocator;
 use super::reply::grant_message;
 use crate::backend::notifier::{Notifier, NotifierSubscription};
-use crate::backend::{BackendError, BoxFuture, Claim, Notification, REPLY_TIMEOUT, Subscription};
+use crate::backend::{BackendResult, BoxFuture, Claim, Notification, REPLY_TIMEOUT, Subscription};
 use crate::background::runtime::RuntimeRef;
 use crate::mutex::Mutex;
 
@@ -248,7 +248,7 @@ fn log_disconnected(reason: &str) {
     tracing::debug!(reason, "no subscription; waiters use their timers");
 }
 
-async fn connect(locator: &dyn ServerLocator) -> Result<PubSub, BackendError> {
+async fn connect(locator: &dyn ServerLocator) -> BackendResult<PubSub> {
     locator.endpoint().await?.subscribe().await
 }
 

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use crate::backend::{BackendError, BackendErrorKind, Claim, Renewed};
+use crate::backend::{BackendErrorKind, BackendResult, Claim, Renewed};
 use crate::background::clock::{BootInstant, Clock, nanos};
 use crate::background::timer::TimerKey;
 use crate::context::ManagerContext;
@@ -400,7 +400,7 @@ impl LeaseInner {
     #[must_use]
     pub(crate) fn begin_renewal(&self, now: BootInstant) -> bool {
         let early = self.options.renew_every.map_or(Duration::ZERO, |period| {
-            (period / 10).min(self.context.backend.renewal_window())
+            (period / 10).min(self.context.capabilities.renewal_window())
         });
         let mut progress = self.progress();
         if progress.state_at(now) != LeaseState::Held {
@@ -450,7 +450,7 @@ impl LeaseInner {
     }
 
     /// Applies the reply to a renewal that was sent at `sent`.
-    pub(crate) fn apply_reply(&self, sent: BootInstant, now: BootInstant, reply: Result<Renewed, BackendError>) {
+    pub(crate) fn apply_reply(&self, sent: BootInstant, now: BootInstant, reply: BackendResult<Renewed>) {
         let mut progress = self.progress();
         if progress.is_released {
             // The release may have reached the server before the renewal: the reply says nothing about this lease.

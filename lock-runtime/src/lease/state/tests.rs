@@ -6,7 +6,7 @@ use tokio::time::advance;
 
 use super::*;
 use crate::backend::memory::MemoryBackend;
-use crate::backend::{Applied, BackendError, BackendErrorKind, Renewed};
+use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult, Renewed};
 use crate::background::clock::Clock;
 use crate::manager::mock_backend::unknown;
 use crate::options::{CallOptions, DEFAULT_TTL, ResolvedOptions};
@@ -44,7 +44,7 @@ fn now() -> BootInstant {
     Clock::Paused.now()
 }
 
-fn failure(kind: BackendErrorKind) -> Result<Renewed, BackendError> {
+fn failure(kind: BackendErrorKind) -> BackendResult<Renewed> {
     Err(BackendError {
         kind,
         applied: Applied::Unknown,

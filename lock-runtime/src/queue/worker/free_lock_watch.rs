@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::super::store_client::{JobStoreClient, RetryLimits};
 use crate::backend::job_store::{FindReply, JobState};
-use crate::backend::{BackendError, BackendErrorKind, REPLY_TIMEOUT, SubscribeTo};
+use crate::backend::{BackendErrorKind, BackendResult, REPLY_TIMEOUT, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
 use crate::mutex::Mutex;
@@ -123,7 +123,7 @@ impl Drop for WatchedLock {
 }
 
 /// Waits until the lock is free, and makes the job due. Returns early if the job does not wait any more.
-async fn make_due_when_free(watched: &WatchedLock, name: &str) -> Result<(), BackendError> {
+async fn make_due_when_free(watched: &WatchedLock, name: &str) -> BackendResult<()> {
     let (client, id) = (&watched.watches.client, watched.id);
     let mut subscription = client.backend().subscribe(SubscribeTo::Release(name));
     loop {
@@ -133,7 +133,10 @@ async fn make_due_when_free(watched: &WatchedLock, name: &str) -> Result<(), Bac
             subscription.ready(),
         )
         .await;
-        let Some(holder) = client.backend().inspect(name, REPLY_TIMEOUT).await? else {
+        let Some(admin) = &client.context().capabilities.admin else {
+            return std::future::pending().await;
+        };
+        let Some(holder) = admin.inspect(name, REPLY_TIMEOUT).await? else {
             break;
         };
         // One millisecond more, because servers count whole ones. If the lease was renewed, the loop reads the new time.
@@ -158,7 +161,7 @@ async fn make_due_when_free(watched: &WatchedLock, name: &str) -> Result<(), Bac
 }
 
 /// Returns true if the job still waits. It may have been cancelled, or run by another worker.
-async fn is_waiting(client: &JobStoreClient, id: Uuid) -> Result<bool, BackendError> {
+async fn is_waiting(client: &JobStoreClient, id: Uuid) -> BackendResult<bool> {
     let found = client
         .request(
             RetryLimits::FOR_CALLER,

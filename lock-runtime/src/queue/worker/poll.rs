@@ -21,7 +21,7 @@ use super::free_lock_watch::LockWatches;
 use crate::backend::job_store::{
     LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_UNSUPPORTED_TIME, UnsupportedJob,
 };
-use crate::backend::{BackendError, BoxFuture, SubscribeTo};
+use crate::backend::{BackendResult, BoxFuture, SubscribeTo};
 use crate::background::backoff::doubling_delays;
 use crate::background::runtime::boxed;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
@@ -124,7 +124,7 @@ async fn until(at: Option<Instant>) {
     }
 }
 
-type PollReply = Result<(LeasedJobs, Vec<(JobLease, LeasedJob)>), BackendError>;
+type PollReply = BackendResult<(LeasedJobs, Vec<(JobLease, LeasedJob)>)>;
 
 /// Decides when to lease jobs, and for what to ask.
 struct Poller<'a> {

@@ -41,10 +41,14 @@ pub(in crate::backend) struct StoreFixture {
     _alive: Box<dyn Any>,
 }
 
+pub(in crate::backend) fn job_store(backend: Arc<dyn Backend>, namespace: &str) -> Arc<dyn JobStore> {
+    backend.capabilities(namespace).jobs.unwrap()
+}
+
 impl StoreFixture {
     pub(in crate::backend) fn new(backend: Arc<dyn Backend>, alive: impl Any) -> Self {
         Self {
-            store: backend.jobs("shop:").expect("calls can be stored here"),
+            store: job_store(Arc::clone(&backend), "shop:"),
             backend,
             _alive: Box::new(alive),
         }
@@ -52,7 +56,7 @@ impl StoreFixture {
 
     /// Returns the store of another namespace.
     fn other(&self, namespace: &str) -> Arc<dyn JobStore> {
-        self.backend.jobs(namespace).unwrap()
+        job_store(Arc::clone(&self.backend), namespace)
     }
 
     async fn store(&self, call: &NewJob) -> EnqueueReply {

@@ -15,13 +15,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use uuid::Uuid;
 
 use self::table::{JobTable, Notifications};
+use crate::backend::BackendFuture;
 use crate::backend::job_store::{
     Cancellation, DeadJobAction, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState, JobStore,
     LeaseJobsRequest, LeasedJobs, NewJob, SettleReply,
 };
 use crate::backend::memory::locks::LockTable;
 use crate::backend::memory::ready;
-use crate::backend::{BackendError, BoxFuture};
 use crate::background::clock::{BootInstant, Clock};
 use crate::key::RESERVED_PREFIX;
 use crate::mutex::Mutex;
@@ -108,21 +108,17 @@ impl JobStore for MemoryJobStore {
         format!("{}:{id}", self.channel)
     }
 
-    fn enqueue<'a>(&'a self, job: &'a NewJob, _timeout: Duration) -> BoxFuture<'a, Result<EnqueueReply, BackendError>> {
+    fn enqueue<'a>(&'a self, job: &'a NewJob, _timeout: Duration) -> BackendFuture<'a, EnqueueReply> {
         ready(Ok(
             self.step(|table, now, notifications| table.enqueue(job, now, notifications))
         ))
     }
 
-    fn has_unfinished<'a>(&'a self, group: &'a str, _timeout: Duration) -> BoxFuture<'a, Result<bool, BackendError>> {
+    fn has_unfinished<'a>(&'a self, group: &'a str, _timeout: Duration) -> BackendFuture<'a, bool> {
         ready(Ok(self.table().groups.get(group).is_some_and(|jobs| !jobs.is_empty())))
     }
 
-    fn lease<'a>(
-        &'a self,
-        request: &'a LeaseJobsRequest,
-        _timeout: Duration,
-    ) -> BoxFuture<'a, Result<LeasedJobs, BackendError>> {
+    fn lease<'a>(&'a self, request: &'a LeaseJobsRequest, _timeout: Duration) -> BackendFuture<'a, LeasedJobs> {
         ready(Ok(self.step(|table, now, notifications| {
             table.lease(request, now, notifications)
         })))
@@ -133,7 +129,7 @@ impl JobStore for MemoryJobStore {
         leases: &'a [(Uuid, Uuid)],
         lease: Duration,
         _timeout: Duration,
-    ) -> BoxFuture<'a, Result<Vec<bool>, BackendError>> {
+    ) -> BackendFuture<'a, Vec<bool>> {
         ready(Ok(self.step(|table, now, _| {
             let until = now.saturating_add(millis(lease));
             leases
@@ -143,13 +139,7 @@ impl JobStore for MemoryJobStore {
         })))
     }
 
-    fn start(
-        &self,
-        id: Uuid,
-        token: Uuid,
-        lease: Duration,
-        _timeout: Duration,
-    ) -> BoxFuture<'_, Result<bool, BackendError>> {
+    fn start(&self, id: Uuid, token: Uuid, lease: Duration, _timeout: Duration) -> BackendFuture<'_, bool> {
         ready(Ok(self.step(|table, now, _| {
             table.start(id, token, now.saturating_add(millis(lease)))
         })))
@@ -162,7 +152,7 @@ impl JobStore for MemoryJobStore {
         result: &'a JobResult,
         notify: bool,
         _timeout: Duration,
-    ) -> BoxFuture<'a, Result<SettleReply, BackendError>> {
+    ) -> BackendFuture<'a, SettleReply> {
         ready(Ok(self.step(|table, now, notifications| {
             let settled = table.settle(id, token, result, now, notifications);
             notifications.jobs_changed &= notify;
@@ -170,53 +160,41 @@ impl JobStore for MemoryJobStore {
         })))
     }
 
-    fn make_due(&self, id: Uuid, _timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>> {
+    fn make_due(&self, id: Uuid, _timeout: Duration) -> BackendFuture<'_, ()> {
         self.step(|table, now, notifications| table.make_due(id, now, notifications));
         ready(Ok(()))
     }
 
-    fn count(&self, _timeout: Duration) -> BoxFuture<'_, Result<JobCounts, BackendError>> {
+    fn count(&self, _timeout: Duration) -> BackendFuture<'_, JobCounts> {
         ready(Ok(self.step(|table, now, _| table.count(now))))
     }
 
-    fn list(
-        &self,
-        state: JobState,
-        offset: u64,
-        limit: u32,
-        _timeout: Duration,
-    ) -> BoxFuture<'_, Result<Vec<JobRecord>, BackendError>> {
+    fn list(&self, state: JobState, offset: u64, limit: u32, _timeout: Duration) -> BackendFuture<'_, Vec<JobRecord>> {
         ready(Ok(self.step(|table, now, _| table.list(state, offset, limit, now))))
     }
 
-    fn find(&self, id: Uuid, _timeout: Duration) -> BoxFuture<'_, Result<FindReply, BackendError>> {
+    fn find(&self, id: Uuid, _timeout: Duration) -> BackendFuture<'_, FindReply> {
         ready(Ok(self.step(|table, now, _| table.find(id, now))))
     }
 
-    fn cancel(&self, id: Uuid, _timeout: Duration) -> BoxFuture<'_, Result<Cancellation, BackendError>> {
+    fn cancel(&self, id: Uuid, _timeout: Duration) -> BackendFuture<'_, Cancellation> {
         ready(Ok(
             self.step(|table, now, notifications| table.cancel(id, now, notifications))
         ))
     }
 
-    fn withdraw(&self, id: Uuid, _timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>> {
+    fn withdraw(&self, id: Uuid, _timeout: Duration) -> BackendFuture<'_, ()> {
         self.step(|table, now, notifications| table.withdraw(id, now, notifications));
         ready(Ok(()))
     }
 
-    fn retry(&self, id: Uuid, _request: Uuid, _timeout: Duration) -> BoxFuture<'_, Result<bool, BackendError>> {
+    fn retry(&self, id: Uuid, _request: Uuid, _timeout: Duration) -> BackendFuture<'_, bool> {
         ready(Ok(
             self.step(|table, now, notifications| table.retry(id, now, notifications))
         ))
     }
 
-    fn sweep_dead(
-        &self,
-        until: u64,
-        limit: u32,
-        action: DeadJobAction,
-        _timeout: Duration,
-    ) -> BoxFuture<'_, Result<u64, BackendError>> {
+    fn sweep_dead(&self, until: u64, limit: u32, action: DeadJobAction, _timeout: Duration) -> BackendFuture<'_, u64> {
         ready(Ok(self.step(|table, now, notifications| {
             let swept = table.dead_until(until, limit);
             for id in &swept {

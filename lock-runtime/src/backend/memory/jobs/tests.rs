@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backend::Backend;
+use crate::backend::job_store::tests::job_store;
 use crate::backend::job_store::tests::{StoreFixture, call, conformance};
 use crate::backend::memory::MemoryBackend;
 use crate::backend::memory::locks::LockTable;
@@ -27,19 +27,19 @@ async fn a_named_store_lives_until_its_last_user_and_its_last_call() {
 
     let call = call("k");
     let store = {
-        let user = named();
-        let calls = user.jobs("shop:").unwrap();
+        let user = Arc::new(named());
+        let calls = job_store(user.clone(), "shop:");
         calls.enqueue(&call, TIMEOUT).await.unwrap();
         Arc::downgrade(&user.store)
     };
     assert_eq!(store.strong_count(), 1, "nobody has it, and it is there");
     {
-        let user = named();
+        let user = Arc::new(named());
         assert!(std::ptr::eq(
             Arc::as_ptr(&user.store),
             std::sync::Weak::<LockTable>::as_ptr(&store)
         ));
-        let calls = user.jobs("shop:").unwrap();
+        let calls = job_store(user.clone(), "shop:");
         assert_eq!(calls.count(TIMEOUT).await.unwrap().counts.due, 1);
         calls.cancel(call.id, TIMEOUT).await.unwrap();
     }

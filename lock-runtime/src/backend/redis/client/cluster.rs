@@ -19,7 +19,7 @@ use super::hash_slot::SLOTS;
 use super::replication::{ReplicaConfirmation, ReplicatedServer};
 use super::reply::text;
 use super::script::ScriptCall;
-use crate::backend::{Applied, BackendError, BackendErrorKind, BoxFuture, REPLY_TIMEOUT};
+use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, REPLY_TIMEOUT};
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::mutex::Mutex;
 
@@ -149,7 +149,7 @@ impl Cluster {
     }
 
     /// All masters of the cluster.
-    pub(crate) async fn masters(&self, deadline: &Deadline) -> Result<Vec<ReplicatedServer>, BackendError> {
+    pub(crate) async fn masters(&self, deadline: &Deadline) -> BackendResult<Vec<ReplicatedServer>> {
         let mut last = no_node();
         loop {
             match deadline.limit(self.0.read_slots(deadline)).await {
@@ -182,7 +182,7 @@ impl Cluster {
 struct AnyNode(Arc<ClusterShared>);
 
 impl ServerLocator for AnyNode {
-    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>> {
+    fn endpoint(&self) -> BackendFuture<'_, Endpoint> {
         let endpoints = self.0.endpoints();
         // Random: if the node is down, the next attempt may find another one.
         let endpoint = fastrand::choice(endpoints).ok_or_else(no_node);
@@ -196,7 +196,7 @@ struct NodeLocator {
 }
 
 impl ServerLocator for NodeLocator {
-    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>> {
+    fn endpoint(&self) -> BackendFuture<'_, Endpoint> {
         self.endpoint.endpoint()
     }
 
@@ -232,7 +232,7 @@ impl ServerLocator for NodeLocator {
 
 impl ClusterShared {
     /// The node that has `slot`, and the version of the map.
-    async fn node_for_slot(&self, slot: u16, deadline: &Deadline) -> Result<(ReplicatedServer, u64), BackendError> {
+    async fn node_for_slot(&self, slot: u16, deadline: &Deadline) -> BackendResult<(ReplicatedServer, u64)> {
         if let Some(found) = self.map.lock().node_for_slot(slot) {
             return Ok(found);
         }
@@ -244,13 +244,13 @@ impl ClusterShared {
         })
     }
 
-    fn node(&self, address: &str) -> Result<ReplicatedServer, BackendError> {
+    fn node(&self, address: &str) -> BackendResult<ReplicatedServer> {
         let mut map = self.map.lock();
         self.get_or_add_node(&mut map, address).map(|(_, node)| node)
     }
 
     /// Returns the node with this address. A new one connects at its first request.
-    fn get_or_add_node(&self, map: &mut SlotMap, address: &str) -> Result<(Endpoint, ReplicatedServer), BackendError> {
+    fn get_or_add_node(&self, map: &mut SlotMap, address: &str) -> BackendResult<(Endpoint, ReplicatedServer)> {
         if let Some(known) = map.nodes.get(address) {
             return Ok(known.clone());
         }
@@ -303,7 +303,7 @@ impl ClusterShared {
     }
 
     /// Reads the slot map from the first node that replies.
-    async fn read_slots(&self, deadline: &Deadline) -> Result<(), BackendError> {
+    async fn read_slots(&self, deadline: &Deadline) -> BackendResult<()> {
         let before = self.map.lock().version;
         let _refreshing = self.refresh_lock.lock().await;
         if self.map.lock().version != before {
@@ -332,7 +332,7 @@ impl ClusterShared {
         }
     }
 
-    async fn read_masters(&self, address: String, deadline: &Deadline) -> Result<Vec<Option<Arc<str>>>, BackendError> {
+    async fn read_masters(&self, address: String, deadline: &Deadline) -> BackendResult<Vec<Option<Arc<str>>>> {
         let read = async {
             let connection = self.node(&address)?.connection(deadline).await?;
             parse_masters(
@@ -391,7 +391,7 @@ impl SlotMap {
 
 /// Parses the reply to CLUSTER SLOTS: for each range the first slot, the last slot and its nodes, beginning with the
 /// master.
-fn parse_masters(reply: &Value, ask_address: &str) -> Result<Vec<Option<Arc<str>>>, BackendError> {
+fn parse_masters(reply: &Value, ask_address: &str) -> BackendResult<Vec<Option<Arc<str>>>> {
     let unexpected = || crate::backend::redis::client::reply::unexpected(reply);
     let Value::Array(ranges) = reply else {
         return Err(unexpected());

@@ -30,7 +30,7 @@ use super::endpoint::{Endpoint, Opened, ServerLocator};
 use super::error::no_reply;
 use super::server_version::PlainCommands;
 use super::url;
-use crate::backend::{Applied, BackendError, BoxFuture, REPLY_TIMEOUT, runtime_ended};
+use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, REPLY_TIMEOUT, runtime_ended};
 use crate::background::clock::BootInstant;
 use crate::background::latency::{STALL_GRACE, STALL_TIMEOUT};
 use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
@@ -111,7 +111,7 @@ impl Connections {
     /// is none. Waits for that only briefly, because the caller may find another server.
     ///
     /// Cancel safe: a connection that is being opened is kept for the next caller.
-    pub(crate) async fn get(&self, deadline: &Deadline) -> Result<Connection, BackendError> {
+    pub(crate) async fn get(&self, deadline: &Deadline) -> BackendResult<Connection> {
         match self
             .of_caller(deadline.runtime())
             .or_else(|| self.0.current_connection())
@@ -122,7 +122,7 @@ impl Connections {
     }
 
     /// Returns the connection on the background runtime, and waits for it until the deadline. Cancel safe.
-    pub(crate) async fn open(&self, deadline: &Deadline) -> Result<Connection, BackendError> {
+    pub(crate) async fn open(&self, deadline: &Deadline) -> BackendResult<Connection> {
         match deadline.limit(ConnectionsShared::connect(&self.0)).await {
             Ok(connected) => connected,
             Err(_) => Err(self.0.connect_timeout()),
@@ -187,7 +187,7 @@ impl ConnectionsShared {
         self.failover_epoch.as_ref().map_or(0, |epoch| *epoch.borrow())
     }
 
-    async fn connect(this: &Arc<Self>) -> Result<Connection, BackendError> {
+    async fn connect(this: &Arc<Self>) -> BackendResult<Connection> {
         let guard = Arc::clone(&this.connecting).lock_owned().await;
         if let Some(connection) = this.current_connection() {
             return Ok(connection);
@@ -200,7 +200,7 @@ impl ConnectionsShared {
         }
     }
 
-    async fn connect_and_keep(self: Arc<Self>, _connecting: OwnedMutexGuard<()>) -> Result<Connection, BackendError> {
+    async fn connect_and_keep(self: Arc<Self>, _connecting: OwnedMutexGuard<()>) -> BackendResult<Connection> {
         // Read before the endpoint, so that a failover in between is noticed.
         let failover_epoch = self.epoch();
         let open = async {
@@ -350,7 +350,7 @@ impl ConnectionsShared {
         endpoint: &Endpoint,
         opened: Opened,
         failover_epoch: u64,
-    ) -> Result<Connection, BackendError> {
+    ) -> BackendResult<Connection> {
         let (mut one, mut other) = (opened.connection.clone(), opened.connection.clone());
         let (checked, plain_commands) = join(
             timeout(CHECK_TIMEOUT, self.locator.check_server(endpoint, &mut one)),

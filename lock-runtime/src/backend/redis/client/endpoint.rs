@@ -19,7 +19,7 @@ use crate::backend::net::credentials::Credentials;
 use crate::backend::net::socket::{self, TcpError};
 use crate::backend::net::stream::{Network, Stream};
 use crate::backend::net::tls::{self, TlsClient};
-use crate::backend::{Applied, BackendError, BackendErrorKind, BoxFuture};
+use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture};
 use crate::background::runtime::boxed;
 
 /// The timeout for opening a connection, with its handshake. An operation with a shorter timeout gives up earlier; the
@@ -156,7 +156,7 @@ impl Endpoint {
     }
 
     /// Opens a connection for commands.
-    pub(crate) async fn open(&self) -> Result<Opened, BackendError> {
+    pub(crate) async fn open(&self) -> BackendResult<Opened> {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut delay = CREDENTIALS_RETRY_DELAY;
         loop {
@@ -182,7 +182,7 @@ impl Endpoint {
     }
 
     /// Opens a connection for subscriptions. Has no timeout.
-    pub(crate) async fn subscribe(&self) -> Result<PubSub, BackendError> {
+    pub(crate) async fn subscribe(&self) -> BackendResult<PubSub> {
         let login = self.login().await?;
         let stream = self.open_stream(None).await?;
         PubSub::new(&login, stream)
@@ -191,11 +191,11 @@ impl Endpoint {
     }
 
     /// The login for a connection that the caller opens.
-    pub(crate) async fn login(&self) -> Result<RedisConnectionInfo, BackendError> {
+    pub(crate) async fn login(&self) -> BackendResult<RedisConnectionInfo> {
         self.login_with_timeout(CONNECT_TIMEOUT).await
     }
 
-    async fn login_with_timeout(&self, timeout: Duration) -> Result<RedisConnectionInfo, BackendError> {
+    async fn login_with_timeout(&self, timeout: Duration) -> BackendResult<RedisConnectionInfo> {
         let Some(credentials) = &self.credentials else {
             return Ok(self.login.clone());
         };
@@ -217,7 +217,7 @@ impl Endpoint {
         &self,
         login: &RedisConnectionInfo,
         deadline: Option<Instant>,
-    ) -> Result<Opened, BackendError> {
+    ) -> BackendResult<Opened> {
         let stream = self.open_stream(deadline).await?;
         let connecting = async {
             let connected = MultiplexedConnection::new_with_config(login, stream, connection_config()).await;
@@ -242,7 +242,7 @@ impl Endpoint {
         Ok(opened)
     }
 
-    async fn open_stream(&self, deadline: Option<Instant>) -> Result<Box<dyn Stream>, BackendError> {
+    async fn open_stream(&self, deadline: Option<Instant>) -> BackendResult<Box<dyn Stream>> {
         let stream = with_deadline(deadline, self.open_socket(), || self.connect_timeout()).await?;
         let (Some(tls), Address::Tcp { host, .. }) = (&self.tls, &self.address) else {
             return Ok(stream);
@@ -266,7 +266,7 @@ impl Endpoint {
         with_deadline(deadline, handshake, on_timeout).await
     }
 
-    async fn open_socket(&self) -> Result<Box<dyn Stream>, BackendError> {
+    async fn open_socket(&self) -> BackendResult<Box<dyn Stream>> {
         match &self.address {
             Address::Tcp { host, port } => {
                 let connected = match &self.network {
@@ -366,9 +366,9 @@ fn socket_advice(error: &io::Error) -> &'static str {
 
 async fn with_deadline<T>(
     deadline: Option<Instant>,
-    step: impl Future<Output = Result<T, BackendError>>,
+    step: impl Future<Output = BackendResult<T>>,
     on_timeout: impl FnOnce() -> BackendError,
-) -> Result<T, BackendError> {
+) -> BackendResult<T> {
     match deadline {
         None => step.await,
         Some(deadline) => timeout_at(deadline, step).await.unwrap_or_else(|_| Err(on_timeout())),
@@ -387,14 +387,14 @@ impl fmt::Display for Address {
 /// Finds the server of a connection: a fixed address, or the current master.
 pub(crate) trait ServerLocator: Send + Sync + 'static {
     /// The endpoint of the current server.
-    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>>;
+    fn endpoint(&self) -> BackendFuture<'_, Endpoint>;
 
     /// Checks the server of a new connection, before the first operation.
     fn check_server<'a>(
         &'a self,
         _endpoint: &'a Endpoint,
         _connection: &'a mut MultiplexedConnection,
-    ) -> BoxFuture<'a, Result<(), BackendError>> {
+    ) -> BackendFuture<'a, ()> {
         Box::pin(std::future::ready(Ok(())))
     }
 
@@ -411,7 +411,7 @@ pub(crate) trait ServerLocator: Send + Sync + 'static {
 
 /// A fixed address.
 impl ServerLocator for Endpoint {
-    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>> {
+    fn endpoint(&self) -> BackendFuture<'_, Endpoint> {
         Box::pin(std::future::ready(Ok(self.clone())))
     }
 }

@@ -21,7 +21,7 @@ use super::error::{classify, is_login_refused, no_reply};
 use super::reply::text;
 use super::url::{self, Sentinel};
 use crate::backend::settings::BackendSettings;
-use crate::backend::{Applied, BackendError, BackendErrorKind, BoxFuture, REPLY_TIMEOUT};
+use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT};
 use crate::background::runtime::boxed;
 use crate::error::LockError;
 use crate::mutex::Mutex;
@@ -77,7 +77,7 @@ impl SentinelLocator {
 
 impl Sentinels {
     /// Returns the master that most sentinels name, so that a stale sentinel or one that hangs does not decide alone.
-    async fn master(&self) -> Result<(String, u16), BackendError> {
+    async fn master(&self) -> BackendResult<(String, u16)> {
         let mut deadline = Instant::now() + FIRST_VOTE_TIMEOUT;
         let mut replies: FuturesUnordered<_> = self
             .sentinels
@@ -167,7 +167,7 @@ impl Sentinel {
 }
 
 impl ServerLocator for SentinelLocator {
-    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>> {
+    fn endpoint(&self) -> BackendFuture<'_, Endpoint> {
         Box::pin(async {
             self.0.watch_failovers();
             let (host, port) = self.0.master().await?;
@@ -185,7 +185,7 @@ impl ServerLocator for SentinelLocator {
         &'a self,
         endpoint: &'a Endpoint,
         connection: &'a mut MultiplexedConnection,
-    ) -> BoxFuture<'a, Result<(), BackendError>> {
+    ) -> BackendFuture<'a, ()> {
         Box::pin(async move {
             let reply = connection.send_packed_command(&cmd("ROLE")).await;
             let role = match reply.map(|reply| reply.extract_error()) {
@@ -210,7 +210,7 @@ impl ServerLocator for SentinelLocator {
 }
 
 /// Asks one sentinel for the address of the master. `None`: it does not know the service.
-async fn query_master(sentinel: &Sentinel, service: &str) -> Result<Option<(String, u16)>, BackendError> {
+async fn query_master(sentinel: &Sentinel, service: &str) -> BackendResult<Option<(String, u16)>> {
     let mut last = BackendError::transient("");
     for endpoint in sentinel.endpoints() {
         match query_endpoint(endpoint, service).await {
@@ -222,7 +222,7 @@ async fn query_master(sentinel: &Sentinel, service: &str) -> Result<Option<(Stri
     Err(last)
 }
 
-async fn query_endpoint(sentinel: &Endpoint, service: &str) -> Result<Option<(String, u16)>, BackendError> {
+async fn query_endpoint(sentinel: &Endpoint, service: &str) -> BackendResult<Option<(String, u16)>> {
     let mut connection = sentinel.open().await?.connection;
     let request = cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(service).to_owned();
     let reply = connection.send_packed_command(&request).await.map_err(classify)?;

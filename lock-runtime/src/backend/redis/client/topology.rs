@@ -10,7 +10,7 @@ use super::connection::{CommandError, Connection};
 use super::hash_slot::slot;
 use super::replication::{ReplicaConfirmation, ReplicatedServer};
 use super::script::{COMMAND, ScriptCall, words};
-use crate::backend::BackendError;
+use crate::backend::BackendResult;
 use crate::background::runtime::Deadline;
 
 pub(crate) enum Topology {
@@ -40,7 +40,7 @@ impl Topology {
     }
 
     /// A connection to the server that has `key`. In a cluster, the slot may move at any time.
-    pub(crate) async fn connection(&self, key: &str, deadline: &Deadline) -> Result<Connection, BackendError> {
+    pub(crate) async fn connection(&self, key: &str, deadline: &Deadline) -> BackendResult<Connection> {
         Ok(match self {
             Self::Single { node, .. } => node.connection(deadline).await?,
             Self::Cluster(cluster) => Box::pin(cluster.connection(slot(key), deadline)).await?,
@@ -61,17 +61,12 @@ impl Topology {
         call: &ScriptCall,
         confirmation: Option<&ReplicaConfirmation>,
         deadline: &Deadline,
-    ) -> Result<Value, BackendError> {
+    ) -> BackendResult<Value> {
         Ok(self.send(key, call, confirmation, deadline).await?)
     }
 
     /// Runs a command whose first argument is its only key, in the slot of `key`. It follows the redirects of a cluster.
-    pub(crate) async fn run_command(
-        &self,
-        key: &str,
-        command: &Cmd,
-        deadline: &Deadline,
-    ) -> Result<Value, BackendError> {
+    pub(crate) async fn run_command(&self, key: &str, command: &Cmd, deadline: &Deadline) -> BackendResult<Value> {
         if !self.is_cluster() {
             return Ok(self
                 .connection(key, deadline)
@@ -105,13 +100,13 @@ impl Topology {
         call: &ScriptCall,
         confirmation: Option<&ReplicaConfirmation>,
         deadline: &Deadline,
-    ) -> Result<Option<Value>, BackendError> {
+    ) -> BackendResult<Option<Value>> {
         unsplit(self.send(key, call, confirmation, deadline).await)
     }
 }
 
 /// `None`: the keys of the script are on several nodes, and nothing was done.
-pub(crate) fn unsplit(reply: Result<Value, CommandError>) -> Result<Option<Value>, BackendError> {
+pub(crate) fn unsplit(reply: Result<Value, CommandError>) -> BackendResult<Option<Value>> {
     match reply {
         Ok(reply) => Ok(Some(reply)),
         Err(CommandError::SeveralSlots(_)) => Ok(None),

@@ -27,8 +27,8 @@ use crate::backend::job_store::{
 };
 use crate::backend::redis::client::script::{LuaScript, ScriptCall};
 use crate::backend::redis::client::topology::Topology;
-use crate::backend::{BackendError, BoxFuture, runtime_ended};
-use crate::background::runtime::{Deadline, RuntimeRef};
+use crate::backend::{BackendFuture, BackendResult};
+use crate::background::runtime::RuntimeRef;
 use crate::key::RESERVED_PREFIX;
 
 /// The names of the scripts' `KEYS`, in the order in which `lib.lua` reads them.
@@ -87,9 +87,8 @@ impl RedisJobStore {
     }
 
     /// Runs a script on the node that has the keys. One key is enough to find it. After an eviction, it waits for the repair.
-    async fn run(&self, call: &ScriptCall, timeout: Duration) -> Result<Value, BackendError> {
-        let background = self.background.get().ok_or_else(runtime_ended)?;
-        let deadline = Deadline::after(&background, timeout);
+    async fn run(&self, call: &ScriptCall, timeout: Duration) -> BackendResult<Value> {
+        let deadline = crate::backend::deadline(&self.background, timeout)?;
         loop {
             let reply = self.servers.run(&self.keys[0], call, None, &deadline).await?;
             if reply::repair_status(&reply).is_none() {
@@ -107,7 +106,7 @@ impl RedisJobStore {
         call: ScriptCall,
         timeout: Duration,
         read: impl FnOnce(&Value) -> Option<T> + Send,
-    ) -> Result<T, BackendError> {
+    ) -> BackendResult<T> {
         let reply = self.run(&call, timeout).await?;
         read(&reply).ok_or_else(|| reply::unexpected(name))
     }
@@ -137,18 +136,17 @@ impl JobStore for RedisJobStore {
         format!("{}:{id}", self.channel)
     }
 
-    fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> BoxFuture<'a, Result<EnqueueReply, BackendError>> {
+    fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> BackendFuture<'a, EnqueueReply> {
         let call = (job.id.to_string(), &job.group, &job.payload);
         let limits = (millis(job.delay), job.max_attempts, job.limit.min(MAX_COUNT));
         let script = self.call(&ENQUEUE).arg(call).arg(limits);
         Box::pin(self.request("enqueue", script, timeout, reply::enqueued))
     }
 
-    fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BoxFuture<'a, Result<bool, BackendError>> {
+    fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
         Box::pin(async move {
             let script = self.call(&HAS_UNFINISHED).arg(group);
-            let background = self.background.get().ok_or_else(runtime_ended)?;
-            let deadline = Deadline::after(&background, timeout);
+            let deadline = crate::backend::deadline(&self.background, timeout)?;
             let [calls, _, groups, ..] = &self.keys;
             let last_job = match self.servers.run_unsplit(calls, &script, None, &deadline).await? {
                 Some(reply) if reply::repair_status(&reply).is_some() => self.run(&script, deadline.left()).await?,
@@ -164,11 +162,7 @@ impl JobStore for RedisJobStore {
         })
     }
 
-    fn lease<'a>(
-        &'a self,
-        request: &'a LeaseJobsRequest,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<LeasedJobs, BackendError>> {
+    fn lease<'a>(&'a self, request: &'a LeaseJobsRequest, timeout: Duration) -> BackendFuture<'a, LeasedJobs> {
         let (upcoming, which) = match request.upcoming {
             LookAhead::Nothing => (0, "soonest"),
             LookAhead::Soonest(most) => (most, "soonest"),
@@ -196,19 +190,13 @@ impl JobStore for RedisJobStore {
         leases: &'a [(Uuid, Uuid)],
         lease: Duration,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Vec<bool>, BackendError>> {
+    ) -> BackendFuture<'a, Vec<bool>> {
         let claims = leases.iter().map(|(id, token)| (id.to_string(), token.to_string()));
         let script = self.call(&EXTEND).arg(lease_millis(lease)).args(claims);
         Box::pin(self.request("extend", script, timeout, |reply| reply::extended(reply, leases.len())))
     }
 
-    fn start(
-        &self,
-        id: Uuid,
-        token: Uuid,
-        lease: Duration,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<bool, BackendError>> {
+    fn start(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BackendFuture<'_, bool> {
         let script = self
             .call(&START)
             .arg((id.to_string(), token.to_string(), lease_millis(lease)));
@@ -222,7 +210,7 @@ impl JobStore for RedisJobStore {
         result: &'a JobResult,
         notify: bool,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<SettleReply, BackendError>> {
+    ) -> BackendFuture<'a, SettleReply> {
         let script = self
             .call(&SETTLE)
             .arg((id.to_string(), token.to_string(), flag(notify)));
@@ -244,16 +232,15 @@ impl JobStore for RedisJobStore {
         Box::pin(self.request("settle", script, timeout, reply::settled))
     }
 
-    fn make_due(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>> {
+    fn make_due(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()> {
         let script = self.call(&MAKE_DUE).arg(id.to_string());
         Box::pin(self.request("make_due", script, timeout, |reply| reply::flag(reply).map(drop)))
     }
 
     #[cfg(feature = "cli-core")]
-    fn announce(&self, change: String, timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>> {
+    fn announce(&self, change: String, timeout: Duration) -> BackendFuture<'_, ()> {
         Box::pin(async move {
-            let background = self.background.get().ok_or_else(runtime_ended)?;
-            let deadline = Deadline::after(&background, timeout);
+            let deadline = crate::backend::deadline(&self.background, timeout)?;
             let connection = self.servers.connection(&self.keys[0], &deadline).await?;
             let mut publish = redis::cmd("PUBLISH");
             publish.arg((&self.channel, change));
@@ -262,49 +249,37 @@ impl JobStore for RedisJobStore {
         })
     }
 
-    fn count(&self, timeout: Duration) -> BoxFuture<'_, Result<JobCounts, BackendError>> {
+    fn count(&self, timeout: Duration) -> BackendFuture<'_, JobCounts> {
         Box::pin(self.request("count", self.call(&COUNT), timeout, reply::counts))
     }
 
-    fn list(
-        &self,
-        state: JobState,
-        offset: u64,
-        limit: u32,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<Vec<JobRecord>, BackendError>> {
+    fn list(&self, state: JobState, offset: u64, limit: u32, timeout: Duration) -> BackendFuture<'_, Vec<JobRecord>> {
         let range = (offset.min(MAX_COUNT), limit.min(MAX_LISTED));
         let script = self.call(&LIST).arg(reply::state_name(state)).arg(range);
         Box::pin(self.request("list", script, timeout, move |reply| reply::listed(reply, state)))
     }
 
-    fn find(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<FindReply, BackendError>> {
+    fn find(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, FindReply> {
         let script = self.call(&FIND).arg(id.to_string());
         Box::pin(self.request("find", script, timeout, move |reply| reply::found(reply, id)))
     }
 
-    fn cancel(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<Cancellation, BackendError>> {
+    fn cancel(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, Cancellation> {
         let script = self.call(&CANCEL).arg(id.to_string()).arg(flag(false));
         Box::pin(self.request("cancel", script, timeout, reply::cancelled))
     }
 
-    fn withdraw(&self, id: Uuid, timeout: Duration) -> BoxFuture<'_, Result<(), BackendError>> {
+    fn withdraw(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()> {
         let script = self.call(&CANCEL).arg(id.to_string()).arg(flag(true));
         Box::pin(self.request("cancel", script, timeout, |reply| reply::cancelled(reply).map(drop)))
     }
 
-    fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> BoxFuture<'_, Result<bool, BackendError>> {
+    fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> BackendFuture<'_, bool> {
         let script = self.call(&RETRY).arg(id.to_string()).arg(request.to_string());
         Box::pin(self.request("retry", script, timeout, reply::flag))
     }
 
-    fn sweep_dead(
-        &self,
-        until: u64,
-        limit: u32,
-        action: DeadJobAction,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<u64, BackendError>> {
+    fn sweep_dead(&self, until: u64, limit: u32, action: DeadJobAction, timeout: Duration) -> BackendFuture<'_, u64> {
         let options = (
             until.min(MAX_COUNT),
             limit.min(MAX_SWEPT),

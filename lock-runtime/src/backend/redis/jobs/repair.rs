@@ -8,9 +8,9 @@ use tokio::sync::Mutex;
 use uuid::Uuid;
 
 use super::reply::repair_status;
-use crate::backend::BackendError;
 use crate::backend::redis::client::script::ScriptCall;
 use crate::backend::redis::client::topology::Topology;
+use crate::backend::{BackendError, BackendResult};
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 
 /// So that a distant server idles less. A request for a lock waits behind at most this many.
@@ -54,7 +54,7 @@ impl Repair {
         key: &str,
         step: ScriptCall,
         deadline: &Deadline,
-    ) -> Result<(), BackendError> {
+    ) -> BackendResult<()> {
         if let Ok(mut failure) = Arc::clone(&self.failure).try_lock_owned() {
             let (servers, key, step) = (Arc::clone(servers), key.to_owned(), step.arg(self.client.to_string()));
             let background = Arc::downgrade(deadline.runtime());
@@ -79,7 +79,7 @@ async fn repair(
     key: &str,
     step: &ScriptCall,
     background: &Weak<BackgroundRuntime>,
-) -> Result<(), BackendError> {
+) -> BackendResult<()> {
     while let Some(background) = background.upgrade() {
         let deadline = Deadline::after(&background, STEP_TIMEOUT);
         let steps = (0..STEPS_PER_ROUND_TRIP).map(|_| servers.run(key, step, None, &deadline));

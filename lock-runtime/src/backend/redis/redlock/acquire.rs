@@ -15,7 +15,7 @@ use super::servers::QuorumServers;
 use crate::backend::redis::RedisBackend;
 use crate::backend::redis::client::connection::Connection;
 use crate::backend::redis::release::Wake;
-use crate::backend::{Acquired, AfterRelease, Applied, BackendError, BackendErrorKind, Claim, Fences};
+use crate::backend::{Acquired, AfterRelease, Applied, BackendError, BackendErrorKind, BackendResult, Claim, Fences};
 use crate::fence::Fence;
 
 /// The bounds of the time that the other servers have for their votes when a majority has replied. Between them it is a tenth of the
@@ -33,7 +33,7 @@ pub(super) async fn request_vote(
     member: RedisBackend,
     request: Arc<QuorumRequest>,
     timeout: Duration,
-) -> Result<Vote, BackendError> {
+) -> BackendResult<Vote> {
     let may_send = |connection: &Connection| pending_claim.begin_vote(server, connection);
     let vote = member.vote(&request, timeout, may_send).await;
     match &vote {
@@ -70,7 +70,7 @@ impl QuorumServers {
         claim: &Claim,
         ttl: Duration,
         timeout: Duration,
-    ) -> Result<Acquired, BackendError> {
+    ) -> BackendResult<Acquired> {
         let background = self.background()?;
         let (clock, started_at) = (background.clock, background.clock.now());
         let pending_claim = self.add_claim(claim);
@@ -157,7 +157,7 @@ impl QuorumServers {
 
     /// Sends the second request: each server that has the claim's lock raises its counter to `fence`. A majority must
     /// do so.
-    async fn raise_fence(&self, claim: &Claim, fence: Fence, timeout: Duration) -> Result<(), BackendError> {
+    async fn raise_fence(&self, claim: &Claim, fence: Fence, timeout: Duration) -> BackendResult<()> {
         self.proposals.observe_fence(fence.get());
         let request = QuorumRequest::raise_fence(claim, fence);
         let raised = self.members.iter().map(|member| member.raise_fence(&request, timeout));

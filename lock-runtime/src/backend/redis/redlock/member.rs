@@ -11,7 +11,7 @@ use crate::backend::redis::release::{Wake, release_script};
 use crate::backend::redis::reply::{self, remaining, unexpected};
 use crate::backend::redis::scripts::{ACQUIRE_VOTE, RAISE_FENCE};
 use crate::backend::redis::{RedisBackend, millis};
-use crate::backend::{AfterRelease, BackendError, Claim, Released};
+use crate::backend::{AfterRelease, BackendError, BackendResult, Claim, Released};
 use crate::fence::Fence;
 
 /// One server's reply to a claim.
@@ -35,7 +35,7 @@ pub(super) enum Vote {
     },
 }
 
-fn parse_vote(reply: &Value) -> Result<Vote, BackendError> {
+fn parse_vote(reply: &Value) -> BackendResult<Vote> {
     let number = |number: &i64| u64::try_from(*number).map_err(|_| unexpected(reply));
     let parts = match reply {
         Value::Int(time) => return Ok(Vote::Counted { time: number(time)? }),
@@ -56,7 +56,7 @@ fn parse_vote(reply: &Value) -> Result<Vote, BackendError> {
 }
 
 /// Returns false if the claim does not hold the lock on this server.
-fn parse_raised(reply: &Value) -> Result<bool, BackendError> {
+fn parse_raised(reply: &Value) -> BackendResult<bool> {
     match reply {
         Value::Int(-1) => Ok(false),
         Value::Int(0..) => Ok(true),
@@ -102,7 +102,7 @@ impl RedisBackend {
         request: &QuorumRequest,
         timeout: Duration,
         may_send: impl Fn(&Connection) -> bool + Send,
-    ) -> Result<Vote, BackendError> {
+    ) -> BackendResult<Vote> {
         let (QuorumRequest(call), deadline) = (request, self.deadline(timeout)?);
         let connection = self.0.topology.connection("", &deadline).await?;
         let released = || BackendError::transient("the claim was released already");
@@ -121,13 +121,13 @@ impl RedisBackend {
 
     /// Raises the server's fence counter, so that its later fences are larger. Returns false if the claim does not hold
     /// the lock there.
-    pub(super) async fn raise_fence(&self, request: &QuorumRequest, timeout: Duration) -> Result<bool, BackendError> {
+    pub(super) async fn raise_fence(&self, request: &QuorumRequest, timeout: Duration) -> BackendResult<bool> {
         let deadline = self.deadline(timeout)?;
         parse_raised(&self.0.topology.run("", &request.0, None, &deadline).await?)
     }
 
     /// Records that a lock may stay taken for this long.
-    pub(super) async fn record_ttl(&self, ttl: Duration, timeout: Duration) -> Result<(), BackendError> {
+    pub(super) async fn record_ttl(&self, ttl: Duration, timeout: Duration) -> BackendResult<()> {
         let call = RAISE_FENCE.keys(1).arg(self.names().longest_ttl()).arg(millis(ttl));
         let deadline = self.deadline(timeout)?;
         self.0.topology.run("", &call, None, &deadline).await.map(drop)
@@ -156,7 +156,7 @@ impl RedisBackend {
         request: &QuorumRequest,
         timeout: Duration,
         behind: Option<Connection>,
-    ) -> Result<Released, BackendError> {
+    ) -> BackendResult<Released> {
         let deadline = self.deadline(timeout)?;
         let connection = match behind {
             Some(connection) => connection,

@@ -41,9 +41,9 @@
 //! this value is above all proposals that counted (`redis/lua/acquire_vote.lua`).
 
 mod acquire;
+mod admin;
 mod fan_out;
 mod fence_proposer;
-mod list;
 mod member;
 mod pending_claim;
 mod quorum;
@@ -57,9 +57,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::url::Url;
-use futures_util::stream::BoxStream;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 use self::fence_proposer::FenceProposals;
 use self::restart_guard::RestartGuard;
@@ -71,12 +69,12 @@ use crate::backend::redis::client::url::endpoint;
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, AnyOf, Applied, Backend, BackendError, BackendErrorKind, BoxFuture,
-    Capability, Claim, HeldLock, Released, Renewed, SubscribeTo, Subscription, invalid,
+    AcquireRequest, Acquired, AfterRelease, AnyOf, Applied, Backend, BackendError, BackendErrorKind, BackendFuture,
+    BackendResult, BoxFuture, Capabilities, Claim, Released, Renewed, SubscribeTo, Subscription, invalid,
 };
 use crate::background::clock::Clock;
 use crate::background::join::join_all;
-use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
+use crate::background::runtime::RuntimeRef;
 use crate::error::LockError;
 
 pub(crate) struct RedlockBackend(Arc<QuorumServers>);
@@ -138,13 +136,13 @@ impl RedlockBackend {
 }
 
 impl Backend for RedlockBackend {
-    fn start(&self, background: &Arc<BackgroundRuntime>) {
-        self.0.background.set(background);
-    }
-
-    /// Independent servers can neither count holders together, nor agree on a result or on an order of jobs.
-    fn supports(&self, _capability: Capability) -> bool {
-        false
+    /// Redlock servers can neither count holders together, nor agree on a result or on an order of jobs.
+    fn capabilities(self: Arc<Self>, _namespace: &str) -> Capabilities {
+        Capabilities {
+            releases: self.0.releases.clone(),
+            admin: Some(self),
+            ..Capabilities::default()
+        }
     }
 
     fn check(&self, timeout: Duration) -> BoxFuture<'_, Result<(), LockError>> {
@@ -188,7 +186,7 @@ impl Backend for RedlockBackend {
         claim: &'a Claim,
         request: &'a AcquireRequest,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Acquired, BackendError>> {
+    ) -> BackendFuture<'a, Acquired> {
         Box::pin(self.0.acquire(claim, request.ttl, timeout))
     }
 
@@ -196,63 +194,15 @@ impl Backend for RedlockBackend {
         &'a self,
         claims: &'a [(&'a Claim, Duration)],
         timeout: Duration,
-    ) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>> {
+    ) -> BoxFuture<'a, Vec<BackendResult<Renewed>>> {
         Box::pin(async move {
             let renewed = self.0.renew(claims, timeout).await;
             renewed.unwrap_or_else(|failure| vec![Err(failure)])
         })
     }
 
-    fn release<'a>(
-        &'a self,
-        claim: &'a Claim,
-        after: AfterRelease,
-        ttl: Duration,
-    ) -> BoxFuture<'a, Result<Released, BackendError>> {
+    fn release<'a>(&'a self, claim: &'a Claim, after: AfterRelease, ttl: Duration) -> BackendFuture<'a, Released> {
         Box::pin(self.0.release(claim, after, ttl))
-    }
-
-    fn inspect<'a>(
-        &'a self,
-        name: &'a str,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Option<HeldLock>, BackendError>> {
-        Box::pin(async move {
-            let replies = join_all(self.0.members.iter().map(|member| member.inspect(name, timeout))).await;
-            let mut held = quorum::held_by_majority(replies, self.0.quorum())?;
-            self.0.add_waiting(held.as_mut_slice()).await;
-            Ok(held)
-        })
-    }
-
-    fn list(&self, prefix: &str) -> BoxStream<'static, Result<Vec<HeldLock>, BackendError>> {
-        list::list(&self.0, prefix)
-    }
-
-    #[cfg(feature = "cli-core")]
-    fn all_namespaces(&self) -> Option<Box<dyn crate::backend::AllNamespaces>> {
-        Some(Box::new(Self(Arc::clone(&self.0))))
-    }
-
-    fn force_release<'a>(
-        &'a self,
-        name: &'a str,
-        by: &'a str,
-        only: Option<&'a str>,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<bool, BackendError>> {
-        Box::pin(async move {
-            let members = self.0.members.iter();
-            let replies = join_all(members.map(|member| member.force_release(name, by, only, timeout))).await;
-            quorum::any_deleted(replies, self.0.quorum())
-        })
-    }
-
-    fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
-        Box::pin(async move {
-            let replies = join_all(self.0.members.iter().map(|member| member.released_by(claim))).await;
-            replies.into_iter().flatten().next()
-        })
     }
 
     fn close(&self) {
@@ -263,10 +213,6 @@ impl Backend for RedlockBackend {
 
     fn data_loss_epoch(&self) -> Option<watch::Receiver<u64>> {
         Some(self.0.data_loss_epoch.subscribe())
-    }
-
-    fn finish_pending<'a>(&'a self, last_call: &'a CancellationToken) -> BoxFuture<'a, ()> {
-        Box::pin(self.0.releases.finish(last_call))
     }
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {

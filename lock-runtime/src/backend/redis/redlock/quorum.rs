@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::member::Vote;
 use super::no_majority;
-use crate::backend::{BackendError, Released, Renewed};
+use crate::backend::{BackendError, BackendResult, Released, Renewed};
 use crate::holder::{HeldLock, StoredLock};
 
 /// The result of the votes on one claim.
@@ -69,7 +69,7 @@ impl VoteCount {
         }
     }
 
-    pub(super) fn add(&mut self, vote: Result<Vote, BackendError>) {
+    pub(super) fn add(&mut self, vote: BackendResult<Vote>) {
         match vote {
             Ok(Vote::Counted { time }) => {
                 self.counted += 1;
@@ -186,7 +186,7 @@ impl RenewalCount {
         }
     }
 
-    pub(super) fn add(&mut self, server: usize, reply: Result<Renewed, BackendError>) {
+    pub(super) fn add(&mut self, server: usize, reply: BackendResult<Renewed>) {
         match reply {
             Ok(Renewed::Extended) => self.extended += 1,
             Ok(Renewed::Taken) => self.taken += 1,
@@ -232,7 +232,7 @@ impl ReleaseCount {
         }
     }
 
-    pub(super) fn add(&mut self, reply: Result<Released, BackendError>) {
+    pub(super) fn add(&mut self, reply: BackendResult<Released>) {
         match reply {
             Ok(Released::Done) => self.done += 1,
             Ok(Released::Missing) => self.missing += 1,
@@ -264,9 +264,9 @@ impl ReleaseCount {
 
 /// Returns the lock that a majority stores. A claim on fewer servers does not hold the lock.
 pub(super) fn held_by_majority(
-    replies: Vec<Result<Option<HeldLock>, BackendError>>,
+    replies: Vec<BackendResult<Option<HeldLock>>>,
     quorum: usize,
-) -> Result<Option<HeldLock>, BackendError> {
+) -> BackendResult<Option<HeldLock>> {
     let (replies, failures) = split_failures(replies);
     if replies.len() < quorum {
         return Err(no_majority(failures, "answered"));
@@ -296,7 +296,7 @@ pub(super) fn is_decided(votes: &[&HeldLock], missing: usize, quorum: usize) -> 
 }
 
 /// Returns true if a server has deleted the lock.
-pub(super) fn any_deleted(replies: Vec<Result<bool, BackendError>>, quorum: usize) -> Result<bool, BackendError> {
+pub(super) fn any_deleted(replies: Vec<BackendResult<bool>>, quorum: usize) -> BackendResult<bool> {
     let (replies, failures) = split_failures(replies);
     if replies.len() < quorum {
         return Err(no_majority(failures, "answered"));
@@ -304,7 +304,7 @@ pub(super) fn any_deleted(replies: Vec<Result<bool, BackendError>>, quorum: usiz
     Ok(replies.contains(&true))
 }
 
-fn split_failures<T>(replies: Vec<Result<T, BackendError>>) -> (Vec<T>, Vec<BackendError>) {
+fn split_failures<T>(replies: Vec<BackendResult<T>>) -> (Vec<T>, Vec<BackendError>) {
     let (mut good, mut bad) = (Vec::new(), Vec::new());
     for reply in replies {
         match reply {
@@ -332,20 +332,20 @@ mod tests {
     const PROPOSAL: u64 = 5;
 
     /// Granted by a server whose counter refuses the proposal.
-    fn granted_at(counter: u64, time: u64) -> Result<Vote, BackendError> {
+    fn granted_at(counter: u64, time: u64) -> BackendResult<Vote> {
         Ok(Vote::Ahead { counter, time })
     }
 
-    fn granted(counter: u64) -> Result<Vote, BackendError> {
+    fn granted(counter: u64) -> BackendResult<Vote> {
         granted_at(counter, 100)
     }
 
     /// Granted by a server on which the proposal counts.
-    fn counted(time: u64) -> Result<Vote, BackendError> {
+    fn counted(time: u64) -> BackendResult<Vote> {
         Ok(Vote::Counted { time })
     }
 
-    fn busy(holder: &str, seconds: Option<u32>) -> Result<Vote, BackendError> {
+    fn busy(holder: &str, seconds: Option<u32>) -> BackendResult<Vote> {
         Ok(Vote::Busy {
             remaining: seconds.map(|seconds| SECOND * seconds),
             holder: holder.into(),
@@ -361,17 +361,17 @@ mod tests {
     }
 
     /// No reply.
-    fn none() -> Result<Vote, BackendError> {
+    fn none() -> BackendResult<Vote> {
         Err(failure())
     }
 
-    fn vote_count<const N: usize>(servers: usize, votes: [Result<Vote, BackendError>; N]) -> VoteCount {
+    fn vote_count<const N: usize>(servers: usize, votes: [BackendResult<Vote>; N]) -> VoteCount {
         let mut count = VoteCount::new(servers, servers / 2 + 1, PROPOSAL);
         votes.into_iter().for_each(|vote| count.add(vote));
         count
     }
 
-    fn renewal<const N: usize>(servers: usize, replies: [Result<Renewed, BackendError>; N]) -> RenewalCount {
+    fn renewal<const N: usize>(servers: usize, replies: [BackendResult<Renewed>; N]) -> RenewalCount {
         let mut renewal = RenewalCount::new(servers, servers / 2 + 1);
         for (server, reply) in replies.into_iter().enumerate() {
             renewal.add(server, reply);
@@ -379,7 +379,7 @@ mod tests {
         renewal
     }
 
-    fn release<const N: usize>(servers: usize, replies: [Result<Released, BackendError>; N]) -> ReleaseCount {
+    fn release<const N: usize>(servers: usize, replies: [BackendResult<Released>; N]) -> ReleaseCount {
         let mut release = ReleaseCount::new(servers, servers / 2 + 1);
         replies.into_iter().for_each(|reply| release.add(reply));
         release
@@ -402,7 +402,7 @@ mod tests {
         assert_eq!(closed.highest_fence, 7);
     }
 
-    fn grants<const N: usize>(servers: usize, votes: [Result<Vote, BackendError>; N]) -> GrantedVotes {
+    fn grants<const N: usize>(servers: usize, votes: [BackendResult<Vote>; N]) -> GrantedVotes {
         match vote_count(servers, votes).result() {
             Some(VoteResult::Granted(grants)) => grants,
             other => panic!("{other:?}"),

@@ -12,7 +12,7 @@ use super::servers::QuorumServers;
 use crate::backend::redis::RedisBackend;
 use crate::backend::redis::release::Wake;
 use crate::backend::release_retries::{LateRequest, SendRelease};
-use crate::backend::{AfterRelease, Applied, BackendError, Claim, Released};
+use crate::backend::{AfterRelease, Applied, BackendError, BackendResult, Claim, Released};
 use crate::background::runtime::RunToEnd;
 
 impl QuorumServers {
@@ -22,7 +22,7 @@ impl QuorumServers {
         claim: &Claim,
         after: AfterRelease,
         ttl: Duration,
-    ) -> Result<Released, BackendError> {
+    ) -> BackendResult<Released> {
         let mut replies = self.release_all(claim, after, ttl, Wake::Waiters)?;
         let mut release = ReleaseCount::new(self.members.len(), self.quorum());
         // Needs no timeout, because each release has one.
@@ -46,7 +46,7 @@ impl QuorumServers {
         after: AfterRelease,
         ttl: Duration,
         wake: Wake,
-    ) -> Result<FanOut<Result<Released, BackendError>>, BackendError> {
+    ) -> BackendResult<FanOut<BackendResult<Released>>> {
         if after == AfterRelease::Nothing {
             self.releases.record_released(claim.value.token);
         }
@@ -106,7 +106,7 @@ impl ServerRelease {
         }
     }
 
-    async fn send(self: Arc<Self>, after: AfterRelease, timeout: Duration) -> Result<Released, BackendError> {
+    async fn send(self: Arc<Self>, after: AfterRelease, timeout: Duration) -> BackendResult<Released> {
         let request = QuorumRequest::release(&self.claim, after, self.wake);
         if let AfterRelease::TakenFor(remaining) = after
             && let Err(failure) = self.member.record_ttl(remaining, timeout).await

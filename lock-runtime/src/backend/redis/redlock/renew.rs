@@ -10,7 +10,7 @@ use super::no_majority;
 use super::quorum::RenewalCount;
 use super::servers::QuorumServers;
 use crate::backend::redis::RedisBackend;
-use crate::backend::{Backend, BackendError, Claim, REPLY_TIMEOUT, Renewed};
+use crate::backend::{Backend, BackendResult, Claim, REPLY_TIMEOUT, Renewed};
 
 impl QuorumServers {
     /// Returns when a majority has decided on each claim.
@@ -18,7 +18,7 @@ impl QuorumServers {
         &self,
         claims: &[(&Claim, Duration)],
         timeout: Duration,
-    ) -> Result<Vec<Result<Renewed, BackendError>>, BackendError> {
+    ) -> BackendResult<Vec<BackendResult<Renewed>>> {
         let owned: Arc<Vec<(Claim, Duration)>> =
             Arc::new(claims.iter().map(|(claim, ttl)| ((*claim).clone(), *ttl)).collect());
         let renewal_on = |(server, member): (usize, &RedisBackend)| {

@@ -24,7 +24,7 @@ use crate::backend::redis::millis;
 use crate::backend::redis::scripts::RAISE_FENCE;
 use crate::backend::redis::server_check::ServerInfo;
 use crate::backend::settings::BackendSettings;
-use crate::backend::{BackendError, BoxFuture};
+use crate::backend::{BackendError, BackendFuture, BackendResult};
 use crate::background::join::join_all;
 use crate::mutex::Mutex;
 
@@ -157,7 +157,7 @@ struct ServerMemory {
     fence: Option<u64>,
 }
 
-async fn query_memory(endpoint: &Endpoint, names: KeyNames<'_>) -> Result<ServerMemory, BackendError> {
+async fn query_memory(endpoint: &Endpoint, names: KeyNames<'_>) -> BackendResult<ServerMemory> {
     let mut connection = endpoint.open().await?.connection;
     let server = server_run(&mut connection).await?;
     read_memory(&mut connection, names, &server.run_id)
@@ -195,7 +195,7 @@ struct ServerRun {
     up: Duration,
 }
 
-async fn server_run(connection: &mut MultiplexedConnection) -> Result<ServerRun, BackendError> {
+async fn server_run(connection: &mut MultiplexedConnection) -> BackendResult<ServerRun> {
     let reply: Result<String, RedisError> = cmd("INFO").arg("server").query_async(connection).await;
     let info = ServerInfo(reply.map_err(classify)?);
     let up = info.get("uptime_in_seconds").and_then(|seconds| seconds.parse().ok());
@@ -217,7 +217,7 @@ struct GuardedServer {
 }
 
 impl GuardedServer {
-    async fn verify(&self, address: &str, connection: &mut MultiplexedConnection) -> Result<(), BackendError> {
+    async fn verify(&self, address: &str, connection: &mut MultiplexedConnection) -> BackendResult<()> {
         self.guard.suspended.lock()[self.index] = None;
         let server = server_run(connection).await?;
         if let Some(duplicate) = self.guard.record_run_id(self.index, &server.run_id) {
@@ -265,13 +265,13 @@ impl GuardedServer {
     }
 }
 
-async fn store(connection: &mut MultiplexedConnection, command: &Cmd) -> Result<(), BackendError> {
+async fn store(connection: &mut MultiplexedConnection, command: &Cmd) -> BackendResult<()> {
     let stored: Result<Value, RedisError> = command.query_async(connection).await;
     stored.map(drop).map_err(classify)
 }
 
 impl ServerLocator for GuardedServer {
-    fn endpoint(&self) -> BoxFuture<'_, Result<Endpoint, BackendError>> {
+    fn endpoint(&self) -> BackendFuture<'_, Endpoint> {
         let suspended = self.guard.suspended.lock()[self.index].clone();
         let endpoint = match suspended {
             Some((until, reason)) if Instant::now() < until => Err(BackendError::transient(reason)),
@@ -284,7 +284,7 @@ impl ServerLocator for GuardedServer {
         &'a self,
         endpoint: &'a Endpoint,
         connection: &'a mut MultiplexedConnection,
-    ) -> BoxFuture<'a, Result<(), BackendError>> {
+    ) -> BackendFuture<'a, ()> {
         Box::pin(async move { self.verify(&endpoint.address(), connection).await })
     }
 }

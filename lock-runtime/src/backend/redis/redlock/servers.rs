@@ -13,7 +13,7 @@ use super::quorum::VoteCount;
 use super::restart_guard::RestartGuard;
 use crate::backend::redis::RedisBackend;
 use crate::backend::release_retries::ReleaseRetries;
-use crate::backend::{BackendError, Claim, runtime_ended};
+use crate::backend::{BackendResult, Claim, runtime_ended};
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
 use crate::mutex::Mutex;
 
@@ -36,7 +36,7 @@ impl QuorumServers {
         self.members.len() / 2 + 1
     }
 
-    pub(super) fn background(&self) -> Result<Arc<BackgroundRuntime>, BackendError> {
+    pub(super) fn background(&self) -> BackendResult<Arc<BackgroundRuntime>> {
         self.background.get().ok_or_else(runtime_ended)
     }
 
@@ -51,7 +51,7 @@ impl QuorumServers {
     }
 
     /// Adds a vote to the count. A claim that this manager has released is no rival, though a server that is late still stores it.
-    pub(super) fn count_vote(&self, count: &mut VoteCount, vote: Result<Vote, BackendError>) {
+    pub(super) fn count_vote(&self, count: &mut VoteCount, vote: BackendResult<Vote>) {
         match &vote {
             Ok(Vote::Busy { holder, .. }) if self.releases.is_released(holder) => count.add_released(),
             Ok(_) | Err(_) => count.add(vote),

@@ -131,7 +131,7 @@ async fn a_forced_release_on_the_server_grants_the_lock_to_the_first_waiter() {
     holder.acquire().await;
     next.join_queue().await;
     assert!(
-        Backend::force_release(&holder.backend, NAME, "an operator", None, TIMEOUT)
+        crate::backend::Admin::force_release(&holder.backend, NAME, "an operator", None, TIMEOUT)
             .await
             .unwrap()
     );

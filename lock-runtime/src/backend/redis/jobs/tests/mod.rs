@@ -6,12 +6,14 @@ use std::sync::Arc;
 use ::url::Url;
 
 use super::*;
+use crate::backend::cleanup::Server as _;
+use crate::backend::job_store::tests::job_store;
 use crate::backend::job_store::tests::{StoreFixture, conformance};
 use crate::backend::redis::client::hash_slot::slot;
 use crate::backend::redis::jobs::repair::RepairStatus;
 use crate::backend::redis::test_server::{Server, started};
 use crate::backend::redis::{BackendSettings, RedisBackend};
-use crate::backend::{Applied, Backend};
+use crate::backend::{Applied, BackendResult};
 use crate::background::runtime::BackgroundRuntime;
 
 conformance!(fixture);
@@ -67,7 +69,7 @@ fn again(delay: Duration) -> JobResult {
 /// Starts a server, and returns its job store.
 fn calls() -> (Arc<dyn JobStore>, Server) {
     let server = Server::start();
-    (backend(&server.url()).jobs("shop:").unwrap(), server)
+    (job_store(Arc::new(backend(&server.url())), "shop:"), server)
 }
 
 /// Stores a call and leases it. Returns its id and token.
@@ -289,7 +291,7 @@ const COMMANDS: [&str; 10] = [
 ];
 
 /// Uses every operation of the store, as a user who may not run the command `missing`.
-async fn use_every_operation(missing: Option<&str>) -> Result<(), BackendError> {
+async fn use_every_operation(missing: Option<&str>) -> BackendResult<()> {
     let server = Server::start();
     let mut rules = vec![
         "ACL",
@@ -309,9 +311,10 @@ async fn use_every_operation(missing: Option<&str>) -> Result<(), BackendError> 
         .collect();
     rules.extend(commands.iter().map(String::as_str));
     let _: String = server.run(&rules);
-    let store = backend(&format!("{}?user=locker&pass=secret", server.url()))
-        .jobs("shop:")
-        .unwrap();
+    let store = job_store(
+        Arc::new(backend(&format!("{}?user=locker&pass=secret", server.url()))),
+        "shop:",
+    );
 
     let new = call("a");
     let stored = store.enqueue(&new, TIMEOUT).await;
@@ -501,8 +504,8 @@ async fn the_task_of_a_repair_does_not_keep_the_runtime_of_its_manager() {
 
     let background = Arc::new(BackgroundRuntime::on_own_thread().unwrap());
     let second = RedisBackend::single(&Url::parse(&server.url()).unwrap(), &BackendSettings::default()).unwrap();
-    second.start(&background);
-    let store = second.jobs("shop:").unwrap();
+    second.releases().start(&background);
+    let store = job_store(Arc::new(second), "shop:");
     // This test keeps the turn, and never completes the repair: each change of a size makes it begin again.
     let repair_until = async |is_over: &dyn Fn() -> bool| {
         while !is_over() {

@@ -1,4 +1,4 @@
-//! Lists the locks that a majority holds, for operators.
+//! Inspects, lists and force-releases the locks that a majority holds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,18 +6,17 @@ use std::time::Duration;
 use futures_util::future::ready;
 use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt, TryStreamExt};
 
-#[cfg(feature = "cli-core")]
 use super::RedlockBackend;
 #[cfg(feature = "cli-core")]
 use super::fence_proposer::FenceProposals;
 use super::servers::QuorumServers;
 use super::{no_majority, quorum};
-use crate::backend::BackendError;
-use crate::backend::redis::list::new_names;
+use crate::backend::redis::admin::new_names;
 #[cfg(feature = "cli-core")]
 use crate::backend::redis::namespaces;
+use crate::backend::{Admin, BackendFuture, BackendResult, BoxFuture, Claim};
 #[cfg(feature = "cli-core")]
-use crate::backend::{AllNamespaces, Backend, BoxFuture, Search, SearchPage};
+use crate::backend::{AllNamespaces, Backend, Search, SearchPage};
 #[cfg(feature = "cli-core")]
 use crate::background::clock::Clock;
 use crate::background::join::join_all;
@@ -29,11 +28,49 @@ const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 /// The timeout for the number of waiting processes.
 const WAITING_TIMEOUT: Duration = Duration::from_secs(1);
 
+impl Admin for RedlockBackend {
+    fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<HeldLock>> {
+        Box::pin(async move {
+            let replies = join_all(self.0.members.iter().map(|member| member.inspect(name, timeout))).await;
+            let mut held = quorum::held_by_majority(replies, self.0.quorum())?;
+            self.0.add_waiting(held.as_mut_slice()).await;
+            Ok(held)
+        })
+    }
+
+    fn list(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>> {
+        list(&self.0, prefix)
+    }
+
+    #[cfg(feature = "cli-core")]
+    fn all_namespaces(&self) -> Option<Box<dyn AllNamespaces>> {
+        Some(Box::new(Self(Arc::clone(&self.0))))
+    }
+
+    fn force_release<'a>(
+        &'a self,
+        name: &'a str,
+        by: &'a str,
+        only: Option<&'a str>,
+        timeout: Duration,
+    ) -> BackendFuture<'a, bool> {
+        Box::pin(async move {
+            let members = self.0.members.iter();
+            let replies = join_all(members.map(|member| member.force_release(name, by, only, timeout))).await;
+            quorum::any_deleted(replies, self.0.quorum())
+        })
+    }
+
+    fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
+        Box::pin(async move {
+            let replies = join_all(self.0.members.iter().map(|member| member.released_by(claim))).await;
+            replies.into_iter().flatten().next()
+        })
+    }
+}
+
 /// The held locks whose names begin with `prefix`.
-pub(super) fn list(
-    servers: &Arc<QuorumServers>,
-    prefix: &str,
-) -> BoxStream<'static, Result<Vec<HeldLock>, BackendError>> {
+fn list(servers: &Arc<QuorumServers>, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>> {
     let scans = servers.members.iter().map(|member| member.scan(prefix)).collect();
     let names = merged(servers, scans);
     let servers = Arc::clone(servers);
@@ -47,8 +84,8 @@ pub(super) fn list(
 /// common with these.
 fn merged(
     servers: &QuorumServers,
-    scans: Vec<BoxStream<'static, Result<Vec<String>, BackendError>>>,
-) -> BoxStream<'static, Result<Vec<String>, BackendError>> {
+    scans: Vec<BoxStream<'static, BackendResult<Vec<String>>>>,
+) -> BoxStream<'static, BackendResult<Vec<String>>> {
     let scans = scans.into_iter().map(|scan| {
         // An empty page ends the scan of a server.
         let end = stream::iter([Ok(Vec::new())]);
@@ -74,7 +111,7 @@ fn merged(
 
 #[cfg(feature = "cli-core")]
 impl AllNamespaces for RedlockBackend {
-    fn search(&self, wanted: Search) -> BoxStream<'static, Result<SearchPage, BackendError>> {
+    fn search(&self, wanted: Search) -> BoxStream<'static, BackendResult<SearchPage>> {
         let members = self.0.members.iter();
         let scans = members
             .map(|member| member.scan_keys(namespaces::pattern(wanted)))
@@ -82,11 +119,7 @@ impl AllNamespaces for RedlockBackend {
         namespaces::pages(new_names(merged(&self.0, scans)))
     }
 
-    fn read<'a>(
-        &'a self,
-        namespace: &'a str,
-        names: &'a [String],
-    ) -> BoxFuture<'a, Result<Vec<HeldLock>, BackendError>> {
+    fn read<'a>(&'a self, namespace: &'a str, names: &'a [String]) -> BackendFuture<'a, Vec<HeldLock>> {
         Box::pin(async move { self.0.in_namespace(namespace).read_page(names).await })
     }
 
@@ -115,7 +148,7 @@ impl QuorumServers {
     }
 
     /// Reads these locks. Waits only for replies that can still change the result.
-    async fn read_page(&self, names: &[String]) -> Result<Vec<HeldLock>, BackendError> {
+    async fn read_page(&self, names: &[String]) -> BackendResult<Vec<HeldLock>> {
         let mut requests: FuturesUnordered<_> = self.members.iter().map(|member| member.read_locks(names)).collect();
         let (mut replies, mut failures) = (Vec::<Vec<Option<HeldLock>>>::new(), Vec::new());
         loop {
@@ -155,7 +188,7 @@ impl QuorumServers {
     }
 
     /// Adds the processes that wait: each has a subscription on every server. Their labels are not known.
-    pub(super) async fn add_waiting(&self, held: &mut [HeldLock]) {
+    async fn add_waiting(&self, held: &mut [HeldLock]) {
         let names: Vec<&str> = held.iter().map(|held| &*held.name).collect();
         let members = self.members.iter();
         let timeout = self.background().map_or(WAITING_TIMEOUT, |background| {

@@ -1,0 +1,95 @@
+//! What a backend can do besides exclusive locks. Callers ask here before they send a request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Admin;
+#[cfg(feature = "queue")]
+use super::ResultStore;
+#[cfg(feature = "queue")]
+use super::job_store::JobStore;
+use super::release_retries::ReleaseRetries;
+use crate::error::LockError;
+use crate::key::Key;
+
+/// The default of [`Capabilities::renewal_window`].
+pub(crate) const RENEWAL_WINDOW: Duration = Duration::from_millis(40);
+const ALL_BUT_REDLOCK: &str = "`redis://`, `redis+sentinel://`, `redis+cluster://`, `postgres://` or `memory://`";
+
+#[derive(Default)]
+pub(crate) struct Capabilities {
+    pub(crate) admin: Option<Arc<dyn Admin>>,
+    #[cfg(feature = "queue")]
+    pub(crate) results: Option<Arc<dyn ResultStore>>,
+    #[cfg(feature = "queue")]
+    pub(crate) jobs: Option<Arc<dyn JobStore>>,
+    /// A lock can have several holders.
+    pub(crate) has_shared_holders: bool,
+    /// A transaction of the user can reach the locks and the jobs.
+    pub(crate) has_transactions: bool,
+    /// A release notifies the waiter of its own process in time for both requests to be sent together.
+    pub(crate) acquires_with_release: bool,
+    /// Replaces the default of [`renewal_window`](Self::renewal_window).
+    pub(crate) long_renewal_window: Option<Duration>,
+    /// The manager gives these its runtime, which the backend then uses too, and waits for them in a shutdown.
+    pub(crate) releases: ReleaseRetries,
+}
+
+impl Capabilities {
+    /// Leases that are due within this time are renewed together, which saves requests and timer wake-ups.
+    pub(crate) fn renewal_window(&self) -> Duration {
+        self.long_renewal_window.unwrap_or(RENEWAL_WINDOW)
+    }
+
+    pub(crate) fn admin(&self, key: Option<&Key>) -> Result<&Arc<dyn Admin>, LockError> {
+        require(
+            self.admin.as_ref(),
+            key,
+            "`inspect`, `holders` and `force_release`",
+            ALL_BUT_REDLOCK,
+        )
+    }
+
+    #[cfg(feature = "queue")]
+    pub(crate) fn results(&self, key: &Key) -> Result<&Arc<dyn ResultStore>, LockError> {
+        require(self.results.as_ref(), Some(key), "`once`", ALL_BUT_REDLOCK)
+    }
+
+    #[cfg(feature = "queue")]
+    pub(crate) fn jobs(&self, key: Option<&Key>) -> Result<&Arc<dyn JobStore>, LockError> {
+        require(self.jobs.as_ref(), key, "`on_conflict = \"queue\"`", ALL_BUT_REDLOCK)
+    }
+
+    pub(crate) fn require_shared_holders(&self, key: &Key) -> Result<(), LockError> {
+        require(
+            self.has_shared_holders.then_some(()),
+            Some(key),
+            "`shared` and `permits`",
+            ALL_BUT_REDLOCK,
+        )
+    }
+
+    pub(crate) fn require_transactions(&self, key: &Key) -> Result<(), LockError> {
+        let backends = "the `postgres://` URL of the database that runs the transaction";
+        require(
+            self.has_transactions.then_some(()),
+            Some(key),
+            "`Tie` and `PreparedJob`",
+            backends,
+        )
+    }
+}
+
+fn require<T>(
+    part: Option<T>,
+    key: Option<&Key>,
+    option: &'static str,
+    backends: &'static str,
+) -> Result<T, LockError> {
+    let key = || key.cloned();
+    part.ok_or_else(|| LockError::Unsupported {
+        key: key(),
+        option,
+        backends,
+    })
+}

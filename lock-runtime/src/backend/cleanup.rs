@@ -1,0 +1,124 @@
+//! Releases what a failed or cancelled request may have left on a server. Each backend with one server for a lock uses this.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::release_retries::{LateRequest, ReleaseRetries, SendRelease};
+use super::{
+    AcquireRequest, Acquired, AfterRelease, Applied, BackendError, BackendFuture, BackendResult, Claim, Released,
+};
+
+pub(super) trait Server: Clone + Send + Sync + 'static {
+    /// An acquire that has no reply yet.
+    type Request;
+
+    fn releases(&self) -> &ReleaseRetries;
+
+    /// Sends one release of a claim for one lock.
+    fn send_release(
+        &self,
+        claim: &Claim,
+        after: AfterRelease,
+        timeout: Duration,
+    ) -> impl Future<Output = BackendResult<Released>> + Send;
+
+    /// Returns a function that releases one lock so that the release arrives after `request`. `None`: the request was never sent.
+    fn cancel(&self, request: Self::Request) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>>;
+}
+
+/// What an acquire may have left on the server.
+pub(super) enum InFlight<R> {
+    Nothing,
+    /// A position in the wait queue.
+    Position,
+    Request(R),
+    /// A request that may arrive after any release.
+    Lost,
+}
+
+/// Releases the claim in the background when it is dropped, unless the acquire has had a clear reply.
+pub(super) struct AcquireGuard<'a, S: Server> {
+    server: &'a S,
+    claim: &'a Claim,
+    request: &'a AcquireRequest,
+    pub(super) in_flight: InFlight<S::Request>,
+}
+
+impl<'a, S: Server> AcquireGuard<'a, S> {
+    pub(super) fn new(server: &'a S, claim: &'a Claim, request: &'a AcquireRequest) -> Self {
+        let in_flight = InFlight::Nothing;
+        Self {
+            server,
+            claim,
+            request,
+            in_flight,
+        }
+    }
+
+    pub(super) fn finish(mut self, reply: BackendResult<Acquired>) -> BackendResult<Acquired> {
+        match &reply {
+            Err(error) if error.applied == Applied::Unknown && !matches!(self.in_flight, InFlight::Nothing) => {}
+            // The claim may still have the position of an earlier request.
+            Err(_) | Ok(Acquired::Busy(_)) if self.request.is_repeated() => self.in_flight = InFlight::Position,
+            Ok(_) | Err(_) => self.in_flight = InFlight::Nothing,
+        }
+        match reply {
+            Ok(Acquired::Busy(Some(holder))) if self.server.releases().is_released(holder.value.as_bytes()) => {
+                Err(BackendError::releasing())
+            }
+            reply => reply,
+        }
+    }
+}
+
+impl<S: Server> Drop for AcquireGuard<'_, S> {
+    fn drop(&mut self) {
+        let (is_lost, release_behind) = match std::mem::replace(&mut self.in_flight, InFlight::Nothing) {
+            InFlight::Nothing => return,
+            InFlight::Position => (false, None),
+            InFlight::Lost => (true, None),
+            InFlight::Request(request) => match self.server.cancel(request) {
+                None if !self.request.is_repeated() => return,
+                release_behind => (false, release_behind),
+            },
+        };
+        // A release grants the lock to a position that is still valid.
+        let ttl = self.request.ttl + self.request.queue.map_or(Duration::ZERO, |queue| queue.position_ttl);
+        self.server.releases().record_released(self.claim.value.token);
+        for part in self.claim.parts().iter() {
+            let late = match &release_behind {
+                Some(release) => LateRequest::Before(release(part)),
+                None if is_lost => LateRequest::Possible,
+                None => LateRequest::None,
+            };
+            self.server.releases().give_up(ttl, late, sender(self.server, part));
+        }
+    }
+}
+
+/// Implements [`Backend::release`](super::Backend::release): after a failure, the release is retried in the background.
+pub(super) async fn release<S: Server>(
+    server: &S,
+    claim: &Claim,
+    after: AfterRelease,
+    ttl: Duration,
+) -> BackendResult<Released> {
+    let releases = server.releases();
+    // In two halves, because the claim is rarely needed in the background.
+    let released = releases.release_now(after, |after, timeout| server.send_release(claim, after, timeout));
+    let released = released
+        .await
+        .map_err(|(error, after)| releases.release_later(error, after, ttl, sender(server, claim)));
+    if released.is_err() && after == AfterRelease::Nothing {
+        releases.record_released(claim.value.token);
+    }
+    released
+}
+
+fn sender<S: Server>(server: &S, claim: &Claim) -> impl SendRelease + use<S> {
+    let owned = Arc::new((server.clone(), claim.clone()));
+    move |after, timeout| {
+        let owned = Arc::clone(&owned);
+        Box::pin(async move { owned.0.send_release(&owned.1, after, timeout).await })
+    }
+}
