@@ -157,7 +157,7 @@ pub(crate) fn backoff(name: &Ident, value: &Value) -> Result<(Duration, Duration
 pub(crate) fn once(name: &Ident, value: &Value) -> Result<Time, String> {
     let time = time(value).unwrap_or_else(|| Err(as_string(name, value, "24h", "a duration")))?;
     // Unit tests need the option even if the feature is off.
-    needs_queue("once", cfg!(any(feature = "queue", test)))?;
+    needs_feature("once", "once", cfg!(any(feature = "once", test)))?;
     Ok(time)
 }
 
@@ -186,18 +186,18 @@ pub(crate) fn policy(name: &Ident, value: &Value) -> Result<Policy, String> {
     let policy = one_of(name, value, "policy", "policies", &policies)?;
     if policy == Policy::Queue {
         // Unit tests need the policy even if the feature is off.
-        needs_queue("\"queue\"", cfg!(any(feature = "queue", test)))?;
+        needs_feature("\"queue\"", "queue", cfg!(any(feature = "queue", test)))?;
     }
     Ok(policy)
 }
 
-/// Returns an error for a part of the attribute that needs the feature `queue`, if that is off.
-fn needs_queue(what: &str, with_queue: bool) -> Result<(), String> {
-    if with_queue {
+/// Returns an error for a part of the attribute whose feature is off.
+fn needs_feature(what: &str, feature: &str, is_on: bool) -> Result<(), String> {
+    if is_on {
         return Ok(());
     }
     Err(format!(
-        "`{what}` needs the feature `queue` of `lock-runtime`: write `features = [\"queue\"]` for it in `Cargo.toml`"
+        "`{what}` needs the feature `{feature}` of `lock-runtime`: write `features = [\"{feature}\"]` for it in `Cargo.toml`"
     ))
 }
 
@@ -373,14 +373,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn jobs_and_results_need_the_feature_queue() {
-        for what in ["\"queue\"", "once"] {
-            let refused = needs_queue(what, false).unwrap_err();
+    fn jobs_and_results_need_their_features() {
+        for (what, feature) in [("\"queue\"", "queue"), ("once", "once")] {
+            let refused = needs_feature(what, feature, false).unwrap_err();
             assert!(
-                refused.contains(&format!("`{what}` needs the feature `queue` of `lock-runtime`")),
+                refused.contains(&format!("`{what}` needs the feature `{feature}` of `lock-runtime`")),
                 "{refused}"
             );
-            assert_eq!(needs_queue(what, true), Ok(()));
+            assert_eq!(needs_feature(what, feature, true), Ok(()));
         }
     }
 }

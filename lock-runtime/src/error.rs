@@ -174,7 +174,7 @@ pub enum LockError {
     },
     /// The remembered result for this key belongs to another annotated function, or to a call with another `fingerprint`. The
     /// body did not run.
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     #[error("the remembered result of lock `{key}` does not answer this call: {reason}")]
     #[non_exhaustive]
     ResultMismatch {
@@ -185,7 +185,7 @@ pub enum LockError {
     },
     /// An earlier call has succeeded, but its result cannot be read: it has another type, or could not be serialized. The body
     /// did not run.
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     #[error(
         "the remembered result of lock `{key}` cannot be read as the type that this function returns: {source}; if the body may run again, remove it with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key"
     )]
@@ -292,11 +292,9 @@ impl LockError {
             | Self::Unsupported { key, .. }
             | Self::ShutDown { key } => key.as_ref(),
             #[cfg(feature = "queue")]
-            Self::QueueFull { key, .. }
-            | Self::CallTooLarge { key, .. }
-            | Self::Unstorable { key, .. }
-            | Self::ResultMismatch { key, .. }
-            | Self::UnreadableResult { key, .. } => Some(key),
+            Self::QueueFull { key, .. } | Self::CallTooLarge { key, .. } | Self::Unstorable { key, .. } => Some(key),
+            #[cfg(feature = "once")]
+            Self::ResultMismatch { key, .. } | Self::UnreadableResult { key, .. } => Some(key),
             #[cfg(feature = "queue")]
             Self::InvalidWorker { .. } => None,
             Self::AlreadyInstalled | Self::InvalidUrl { .. } => None,

@@ -17,11 +17,15 @@
 //! | feature | default | what it adds |
 //! | --- | --- | --- |
 //! | `macros` | yes | the attribute [`distributed_lock`] |
-//! | `queue` | yes | `once`, and `on_conflict = "queue"` with [`Queue`] and [`Worker`]: [`guide::jobs`] |
+//! | `redis` | yes | URLs of Redis and Valkey, with Sentinel, Cluster and Redlock: [`guide::servers`] |
+//! | `once` | yes | the option `once`, for idempotency keys: [`guide::lock_modes`] |
+//! | `queue` | yes | `on_conflict = "queue"`, with [`Queue`] and [`Worker`]: [`guide::jobs`] |
+//! | `serde` | yes | `Serialize` and `Deserialize` for [`Key`] and [`Fence`] |
 //! | `tower` | no | `ShieldLayer`, for axum and tonic: [`guide::cancellation`] |
 //! | `metrics` | no | metrics through the crate `metrics`: [`guide::operating`] |
 //! | `postgres` | no | URLs with `postgres://`, and transactions that are tied to a lease: [`guide::postgres`] |
 //! | `tls-ring`, `tls-aws-lc-rs`, `tls` | no | URLs with `rediss://` or `sslmode`: [`guide::servers`] |
+#![cfg_attr(docsrs, feature(doc_cfg))]
 #![cfg_attr(
     test,
     allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test may")
@@ -29,20 +33,20 @@
 
 mod acquire;
 #[cfg_attr(
-    not(feature = "queue"),
-    allow(dead_code, reason = "only stored calls watch releases")
+    not(all(feature = "queue", feature = "redis")),
+    allow(dead_code, reason = "only workers watch releases, and only Redis needs every helper")
 )]
 mod backend;
 mod background;
 mod builder;
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 mod cached_result;
 mod call;
 #[cfg(feature = "cli-core")]
 #[doc(hidden)]
 pub mod cli;
 mod context;
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 mod encoding;
 mod error;
 mod fence;
@@ -121,17 +125,17 @@ pub mod simulation {
 /// What the attribute's expansion calls. Not for use by hand: it may change with every version.
 #[doc(hidden)]
 pub mod __private {
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub use crate::cached_result::{Fingerprint, fingerprint};
     pub use crate::call::annotated::{BodyOutcome, Call, Complete, call, call_or_skip};
     pub use crate::call::key_template::{IntoKey, KeyValue, ManagerRef, Template, key};
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub use crate::call::once::{Cacheable, Once, result_codec};
     pub use crate::call::return_type::{
         CarriesLockError, Fallible, FallibleOrSkipped, Lockable, Returns, Skippable, convert, failed, never, returns,
         returns_by, returns_or_skips, returns_or_skips_by,
     };
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub use crate::manager::results::ResultCodec;
     pub use crate::options::CallOptions;
     #[cfg(feature = "queue")]

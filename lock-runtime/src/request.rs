@@ -9,9 +9,9 @@ use futures_util::future::{Either, select};
 use tokio::task::unconstrained;
 
 use crate::background::backoff::JitteredBackoff;
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 use crate::cached_result::{Fingerprint, ResultSpec, fingerprint};
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 use crate::call::once::result_codec;
 use crate::context::outage_log::LogThrottle;
 use crate::error::LockError;
@@ -43,7 +43,7 @@ pub struct LockRequest {
     manager: LockManager,
     keys: Keys,
     options: CallOptions,
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     fingerprint: Option<Fingerprint>,
 }
 
@@ -81,7 +81,7 @@ impl LockManager {
             manager: self.clone(),
             keys,
             options: CallOptions::retry().site(file, file),
-            #[cfg(feature = "queue")]
+            #[cfg(feature = "once")]
             fingerprint: None,
         }
     }
@@ -191,7 +191,7 @@ impl LockRequest {
     /// [`LockError::ResultMismatch`].
     ///
     /// Only with `run_once`: the other ways to end this request return [`LockError::InvalidOption`].
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub fn fingerprint(mut self, request: impl AsRef<[u8]>) -> Self {
         self.fingerprint = Some(fingerprint(&request));
         self
@@ -199,7 +199,7 @@ impl LockRequest {
 
     /// The parts of a request that stores no result.
     fn without_result(self) -> Result<(LockManager, Keys, CallOptions), LockError> {
-        #[cfg(feature = "queue")]
+        #[cfg(feature = "once")]
         if self.fingerprint.is_some() {
             return Err(LockError::InvalidOption {
                 key: Some(self.keys.first().clone()),
@@ -300,7 +300,7 @@ impl LockRequest {
     /// # Cancel safety
     ///
     /// As [`run`](Self::run). Once `body` has returned `Ok`, its result is stored, also if the future is dropped.
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub async fn run_once<T, E>(
         self,
         result_ttl: Duration,

@@ -58,10 +58,11 @@ const PAYMENTS: &[&str] = &[
 const BACKGROUND: [&str; 3] = ["newest dependencies", "oldest dependencies", "simulation"];
 
 /// In the order in which they fail soonest.
-const STEPS: [Step; 23] = [
+const STEPS: [Step; 24] = [
     ("format", When::Always, format),
     ("clippy", When::Always, clippy),
     ("without features", When::Always, |shell| clippy_with(shell, "")),
+    ("PostgreSQL alone", When::Always, postgres_alone),
     ("documentation", When::Always, documentation),
     ("test", When::Always, test::run),
     ("compile-fail", When::Always, test::compile_fail),
@@ -189,7 +190,13 @@ fn clippy(shell: &Shell) -> Result<()> {
 /// The tests have `rediss://` with the provider that they link; here it brings its own.
 fn feature_sets(shell: &Shell) -> Result<()> {
     clippy_with(shell, "macros,queue,tls-ring")?;
+    clippy_with(shell, "macros,redis")?;
+    clippy_with(shell, "serde")?;
     clippy_with(shell, "metrics,postgres,tower")
+}
+
+fn postgres_alone(shell: &Shell) -> Result<()> {
+    clippy_with(shell, "macros,postgres")
 }
 
 fn clippy_with(shell: &Shell, features: &str) -> Result<()> {

@@ -20,7 +20,7 @@ use crate::mutex::Mutex;
 /// size.
 pub(super) const MAX_READER_REQUESTS: usize = if cfg!(test) { 256 } else { 8_192 };
 /// For all locks. That allows 25,000 calls a second at a round-trip time of 80 ms, about what two cores can make.
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 pub(super) const MAX_RESULT_READS: usize = MAX_READER_REQUESTS / 4;
 
 /// If no call passes a limit for so long, the cause is not overload: the server is away, or the calls with the permits are not polled.
@@ -102,7 +102,7 @@ impl Limit {
 pub(crate) struct FirstRequestLimits {
     readers: Mutex<HashMap<String, Weak<Limit>>>,
     /// A call with `once` has a permit during its first read of the result, and never while it waits for a lock.
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub(crate) result_reads: Arc<Limit>,
 }
 
@@ -110,7 +110,7 @@ impl Default for FirstRequestLimits {
     fn default() -> Self {
         Self {
             readers: Mutex::default(),
-            #[cfg(feature = "queue")]
+            #[cfg(feature = "once")]
             result_reads: Limit::new(MAX_RESULT_READS),
         }
     }

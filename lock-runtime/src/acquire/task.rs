@@ -302,7 +302,7 @@ impl<'a> Acquisition<'a> {
         {
             return self.grant_to_first(granted, Grant::ByMessage);
         }
-        #[cfg(feature = "queue")]
+        #[cfg(feature = "once")]
         if notification.is_some() {
             self.look_for_result().await;
         }
@@ -462,7 +462,7 @@ impl<'a> Acquisition<'a> {
     }
 
     /// Reads the result of `once` for the calls that wait for it. If there is one, they need no lock.
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     async fn look_for_result(&mut self) {
         let (task, context) = (self.task, self.task.acquirer.context());
         // An overdue waiter has time for one more request only, and reads the result itself after a conflict.

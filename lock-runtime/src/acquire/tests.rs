@@ -321,7 +321,7 @@ async fn readers_behind_a_full_limit_notice_a_hanging_backend_in_time() {
 }
 
 /// Starts so many calls with `once` at once. Returns the result of each, and when it came.
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 async fn once_calls(manager: Arc<ManagerInner>, count: usize) -> Vec<(Result<u8, LockError>, Duration)> {
     let (locks, began) = (crate::LockManager(manager), Instant::now());
     let call = async |id: usize| {
@@ -335,7 +335,7 @@ async fn once_calls(manager: Arc<ManagerInner>, count: usize) -> Vec<(Result<u8,
     futures_util::future::join_all((0..count).map(call)).await
 }
 
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 #[tokio::test(start_paused = true)]
 async fn a_crowd_of_calls_with_once_reads_its_results_in_waves() {
     const CROWD: usize = 3 * limits::MAX_RESULT_READS;
@@ -349,7 +349,7 @@ async fn a_crowd_of_calls_with_once_reads_its_results_in_waves() {
     assert_eq!(backend.requests(), []);
 }
 
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 #[tokio::test(start_paused = true)]
 async fn the_time_behind_the_limit_on_reads_counts_towards_the_timeout_of_a_call() {
     let (backend, manager) = MockBackend::default().manager();
@@ -361,7 +361,7 @@ async fn the_time_behind_the_limit_on_reads_counts_towards_the_timeout_of_a_call
     }
 }
 
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 #[tokio::test(start_paused = true)]
 async fn neither_a_crowd_on_one_key_nor_calls_that_are_not_polled_block_a_call_with_once() {
     const CROWD: usize = 3 * limits::MAX_RESULT_READS;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Admin;
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 use super::ResultStore;
 #[cfg(feature = "queue")]
 use super::job_store::JobStore;
@@ -19,7 +19,7 @@ const ALL_BUT_REDLOCK: &str = "`redis://`, `redis+sentinel://`, `redis+cluster:/
 #[derive(Default)]
 pub(crate) struct Capabilities {
     pub(crate) admin: Option<Arc<dyn Admin>>,
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub(crate) results: Option<Arc<dyn ResultStore>>,
     #[cfg(feature = "queue")]
     pub(crate) jobs: Option<Arc<dyn JobStore>>,
@@ -50,7 +50,7 @@ impl Capabilities {
         )
     }
 
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub(crate) fn results(&self, key: &Key) -> Result<&Arc<dyn ResultStore>, LockError> {
         require(self.results.as_ref(), Some(key), "`once`", ALL_BUT_REDLOCK)
     }

@@ -19,9 +19,10 @@ pub(crate) mod net;
 mod notifier;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
+#[cfg(feature = "redis")]
 pub(crate) mod redis;
 pub(crate) mod release_retries;
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 mod result_store;
 pub(crate) mod retry;
 pub(crate) mod settings;
@@ -41,7 +42,7 @@ pub(crate) use self::admin::{AllNamespaces, Search, SearchPage};
 pub(crate) use self::capabilities::Capabilities;
 pub(crate) use self::claim::{Claim, OwnerToken};
 pub(crate) use self::error::{Applied, BackendError, BackendErrorKind, BackendResult, invalid, runtime_ended};
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 pub(crate) use self::result_store::ResultStore;
 pub(crate) use self::subscription::{AnyOf, Notification, SubscribeTo, Subscription};
 use crate::background::runtime::{Deadline, RuntimeRef};

@@ -7,8 +7,11 @@ use url::Url;
 
 use super::memory::MemoryBackend;
 use super::net::url::{check_login, parse};
+#[cfg(feature = "redis")]
 use super::redis::RedisBackend;
+#[cfg(feature = "redis")]
 use super::redis::client::host_list::HostList;
+#[cfg(feature = "redis")]
 use super::redis::redlock::RedlockBackend;
 use super::settings::BackendSettings;
 use super::{Backend, invalid};
@@ -50,13 +53,13 @@ pub(crate) fn open(
     }
     let backend = match address {
         BackendAddress::Url(url) => open_url(&replace_valkey(url), settings)?,
+        #[cfg(feature = "redis")]
         BackendAddress::Redlock(urls) => {
-            let urls = urls
-                .iter()
-                .map(|url| single_server_url(url))
-                .collect::<Result<Vec<_>, _>>()?;
-            Arc::new(RedlockBackend::new(&urls, settings)?)
+            let urls: Result<Vec<_>, _> = urls.iter().map(|url| single_server_url(url)).collect();
+            Arc::new(RedlockBackend::new(&urls?, settings)?)
         }
+        #[cfg(not(feature = "redis"))]
+        BackendAddress::Redlock(_) => return Err(missing_feature("Redis", "redis")),
     };
     let is_in_process = matches!(address, BackendAddress::Url(url) if url.starts_with("memory:"));
     let clock_source = match (&settings.network, is_in_process) {
@@ -83,11 +86,14 @@ fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, L
     check_login(url)?;
     match scheme.as_str() {
         "memory" => open_memory(&parse(url)?, settings),
+        #[cfg(feature = "redis")]
         "redis" | "rediss" | "unix" => Ok(Arc::new(RedisBackend::single(&parse(url)?, settings)?)),
+        #[cfg(feature = "redis")]
         "redis+sentinel" | "rediss+sentinel" => {
             let (hosts, service) = HostList::split(url)?.service()?;
             Ok(Arc::new(RedisBackend::sentinel(&hosts.urls()?, &service, settings)?))
         }
+        #[cfg(feature = "redis")]
         "redis+cluster" | "rediss+cluster" => {
             let hosts = HostList::split(url)?;
             if !matches!(hosts.path.trim_matches('/'), "" | "0") {
@@ -95,19 +101,22 @@ fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, L
             }
             Ok(Arc::new(RedisBackend::cluster(&hosts.urls()?, settings)?))
         }
+        #[cfg(feature = "redis")]
         "redlock" => Ok(Arc::new(RedlockBackend::new(&HostList::split(url)?.urls()?, settings)?)),
         #[cfg(feature = "postgres")]
         "postgres" | "postgresql" => Ok(Arc::new(crate::backend::postgres::PostgresBackend::new(url, settings)?)),
         #[cfg(not(feature = "postgres"))]
-        "postgres" | "postgresql" => Err(invalid(
-            "scheme",
-            "PostgreSQL is not compiled in; run `cargo add lock-runtime --features postgres`",
-        )),
+        "postgres" | "postgresql" => Err(missing_feature("PostgreSQL", "postgres")),
+        #[cfg(not(feature = "redis"))]
+        scheme if scheme.starts_with("redis") || ["unix", "redlock"].contains(&scheme) => {
+            Err(missing_feature("Redis", "redis"))
+        }
         _ => Err(invalid("scheme", format!("`{scheme}://` is unknown; use {SCHEMES}"))),
     }
 }
 
 /// Parses the URL of one of several independent servers.
+#[cfg(feature = "redis")]
 fn single_server_url(url: &str) -> Result<Url, LockError> {
     check_login(url)?;
     let url = parse(&replace_valkey(url))?;
@@ -118,6 +127,14 @@ fn single_server_url(url: &str) -> Result<Url, LockError> {
             format!("`{scheme}://` is no single server; each is a `redis://`, `rediss://` or `unix://` URL"),
         )),
     }
+}
+
+#[cfg(not(all(feature = "redis", feature = "postgres")))]
+fn missing_feature(server: &str, feature: &str) -> LockError {
+    invalid(
+        "scheme",
+        format!("{server} is not compiled in; run `cargo add lock-runtime --features {feature}`"),
+    )
 }
 
 fn open_memory(url: &Url, settings: &BackendSettings) -> Result<Arc<dyn Backend>, LockError> {

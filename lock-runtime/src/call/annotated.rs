@@ -235,7 +235,7 @@ impl<R> Call<R> {
     }
 
     /// The options of a call that has not started, with the values that are not constant.
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub(crate) fn options(&self) -> CallOptions {
         match &self.phase {
             CallPhase::NotStarted { rare: Some(rare), .. } => rare.options,
@@ -244,7 +244,7 @@ impl<R> Call<R> {
     }
 
     /// Ends a call that has not started, and returns its key and its manager.
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub(crate) fn take_key(&mut self) -> Result<(Key, LockManager), LockError> {
         match std::mem::replace(&mut self.phase, CallPhase::Done) {
             CallPhase::NotStarted { key, manager, .. } => find_manager(key, manager),

@@ -2,6 +2,6 @@
 
 pub(crate) mod annotated;
 pub(crate) mod key_template;
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 pub(crate) mod once;
 pub(crate) mod return_type;

@@ -1,7 +1,7 @@
 //! The values that all layers of one manager share: the backend, the defaults, the state of a shutdown.
 
 pub(crate) mod outage_log;
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 mod result_waiters;
 
 use std::collections::HashMap;
@@ -42,7 +42,7 @@ pub(crate) struct ManagerContext {
     pub(crate) hand_off: bool,
     #[cfg(feature = "queue")]
     pub(crate) queue: crate::queue_settings::QueueSettings,
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub(crate) result_waiters: result_waiters::ResultWaiters,
     pub(crate) outage: Outage,
     /// Limits the events about late renewals. A std mutex, held for a few instructions.
@@ -81,7 +81,7 @@ impl ManagerContext {
             hand_off: true,
             #[cfg(feature = "queue")]
             queue: crate::queue_settings::QueueSettings::default(),
-            #[cfg(feature = "queue")]
+            #[cfg(feature = "once")]
             result_waiters: result_waiters::ResultWaiters::default(),
             capabilities: Arc::clone(&backend).capabilities(&namespace),
             backend,

@@ -62,7 +62,7 @@ pub(crate) fn start(
 }
 
 /// As [`start`], for a lease whose body has a result to store. `None`: it has none.
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 pub(crate) fn start_with_result(
     lease: &Arc<LeaseInner>,
     background: &Arc<BackgroundRuntime>,
@@ -92,7 +92,7 @@ pub(crate) fn start_with_result(
 }
 
 /// Stores the result of a body now, although a re-entered guard keeps its lease. `None`: it has none.
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 pub(crate) fn start_storing(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) -> Option<PendingRelease> {
     let result = lease.result.get()?.get()?;
     let (releases, lease, owned) = (&lease.context.releases, Arc::clone(lease), Arc::clone(background));
@@ -104,12 +104,12 @@ pub(crate) fn start_storing(lease: &Arc<LeaseInner>, background: &Arc<Background
     Some(PendingRelease::Running(RunToEnd::new(background, releases, store)))
 }
 
-#[cfg(not(feature = "queue"))]
+#[cfg(not(feature = "once"))]
 pub(crate) fn start_storing(_: &LeaseInner, _: &BackgroundRuntime) -> Option<PendingRelease> {
     None
 }
 
-#[cfg(not(feature = "queue"))]
+#[cfg(not(feature = "once"))]
 pub(crate) fn start_with_result(
     _: &LeaseInner,
     _: &BackgroundRuntime,
@@ -119,7 +119,7 @@ pub(crate) fn start_with_result(
 }
 
 /// Tries again for one ttl, and keeps the lock meanwhile.
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 async fn store_result(
     lease: &LeaseInner,
     result: &crate::cached_result::NewResult,
@@ -233,7 +233,7 @@ pub(crate) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<Backgr
         return;
     }
     // A plain release must not pass the one that stores the result.
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     if let Some(pending) = lease.result.get().filter(|pending| pending.get().is_some()) {
         let (released, token) = (pending.released.clone(), lease.context.releases.token());
         let (lease, owned) = (Arc::clone(lease), Arc::clone(background));

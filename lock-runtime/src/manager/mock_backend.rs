@@ -34,7 +34,7 @@ pub(crate) struct MockBackend {
     acquires: Mutex<VecDeque<Reply<Acquired>>>,
     releases: Mutex<VecDeque<Reply<Released>>>,
     /// The replies to reads of a result.
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub(crate) results: Mutex<VecDeque<Reply<Option<String>>>>,
     /// With their times.
     requests: Mutex<Vec<(Instant, Request)>>,
@@ -205,7 +205,7 @@ async fn reply<T>(scripted: Option<Reply<T>>, timeout: Duration) -> BackendResul
     }
 }
 
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 impl crate::backend::ResultStore for MockBackend {
     fn store<'a>(
         &'a self,
@@ -230,7 +230,7 @@ impl crate::backend::ResultStore for MockBackend {
 impl Backend for MockBackend {
     fn capabilities(self: Arc<Self>, _namespace: &str) -> Capabilities {
         Capabilities {
-            #[cfg(feature = "queue")]
+            #[cfg(feature = "once")]
             results: Some(self),
             has_shared_holders: true,
             ..Capabilities::default()

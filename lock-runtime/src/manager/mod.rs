@@ -3,7 +3,7 @@
 pub(crate) mod holders;
 #[cfg(test)]
 pub(crate) mod mock_backend;
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 pub(crate) mod results;
 
 use std::borrow::Cow;

@@ -7,4 +7,5 @@ mod tie;
 
 pub use self::tie::Tie;
 pub use crate::backend::postgres::schema::SCHEMA;
+#[cfg(feature = "queue")]
 pub use crate::queue::prepared_job::PreparedJob;

@@ -69,7 +69,7 @@ mod nothing {
             HoldMetrics {}
         }
 
-        #[cfg(feature = "queue")]
+        #[cfg(feature = "once")]
         pub(crate) fn not_acquired(self, _outcome: &'static str, _took: Duration) {}
     }
 
@@ -222,7 +222,7 @@ mod recorded {
         }
 
         /// A call has ended before it asked for its lock: with an earlier result, or behind earlier jobs.
-        #[cfg(feature = "queue")]
+        #[cfg(feature = "once")]
         pub(crate) fn not_acquired(self, outcome: &'static str, took: Duration) {
             histogram!(ACQUIRE_DURATION, "lock" => self.series.lock, "outcome" => outcome).record(took);
         }

@@ -140,7 +140,7 @@ impl Telemetry {
     }
 
     /// A call with `once` has succeeded, but the next one will run again.
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub(crate) fn not_cached(&self, key: &Key, reason: &str) {
         self.emit(|subscriber| {
             warn!(key = %subscriber.shown(key), reason, "the result of the call was not remembered, so the next call runs again");
@@ -148,7 +148,7 @@ impl Telemetry {
     }
 
     /// A call with `once` has succeeded, but later calls get an error in place of its value.
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub(crate) fn value_not_stored(&self, key: &Key, reason: &str) {
         self.emit(|subscriber| {
             warn!(key = %subscriber.shown(key), reason, "the value of the call cannot be stored, so later calls for its key get an error");

@@ -101,6 +101,13 @@ fn without_the_feature_queue_nothing_of_it_is_needed() {
     assert_eq!(needed("macros,tls", &QUEUE), [""; 0]);
 }
 
+#[test]
+fn postgres_and_once_need_neither_redis_nor_the_job_queue() {
+    const PACKAGES: [&str; 3] = ["redis", "linkme", "tokio-postgres"];
+    assert_eq!(needed("default", &PACKAGES), ["redis", "linkme"]);
+    assert_eq!(needed("macros,postgres,once", &PACKAGES), ["tokio-postgres"]);
+}
+
 /// A second provider in a program makes rustls panic there, whoever brought it.
 #[test]
 fn rustls_gets_a_crypto_provider_from_the_feature_that_names_it_only() {
@@ -122,7 +129,7 @@ fn needed<'a>(features: &str, packages: &[&'a str]) -> Vec<&'a str> {
         .unwrap();
     let tree = String::from_utf8(output.stdout).unwrap();
     let named = |name: &&str| tree.lines().any(|line| line.starts_with(&format!("{name} v")));
-    assert!(named(&"redis"), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(named(&"tokio"), "{}", String::from_utf8_lossy(&output.stderr));
     packages.iter().copied().filter(named).collect()
 }
 

@@ -36,7 +36,7 @@ struct LockTableState {
     topics: HashMap<String, Weak<Notifier>>,
     fences: FenceCounter,
     /// The remembered results of calls, and when they are forgotten.
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     results: HashMap<String, (String, BootInstant)>,
     /// The tokens of the last locks that were released by force, and who did it.
     released_by_force: VecDeque<(Uuid, String)>,
@@ -286,7 +286,7 @@ impl LockTable {
     }
 
     /// Stores a result if `claim` holds the lock.
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub(super) fn store_result(&self, claim: &Claim, result: &str, result_ttl: Duration, now: BootInstant) -> bool {
         let mut state = self.state();
         let lock = state.held_lock(claim.name(), now);
@@ -299,14 +299,14 @@ impl LockTable {
         holds
     }
 
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub(super) fn load_result(&self, name: &str, now: BootInstant) -> Option<String> {
         let state = self.state();
         let (result, _) = state.results.get(name).filter(|(_, until)| *until > now)?;
         Some(result.clone())
     }
 
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub(super) fn forget(&self, name: &str, now: BootInstant) -> bool {
         self.state().results.remove(name).is_some_and(|(_, until)| until > now)
     }

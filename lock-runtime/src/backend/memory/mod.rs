@@ -103,7 +103,7 @@ impl Backend for MemoryBackend {
         Capabilities {
             #[cfg(feature = "queue")]
             jobs: Some(Arc::new(jobs::MemoryJobStore::new(Arc::clone(&self.store), namespace))),
-            #[cfg(feature = "queue")]
+            #[cfg(feature = "once")]
             results: Some(Arc::clone(&self) as _),
             admin: Some(self),
             has_shared_holders: true,
@@ -196,7 +196,7 @@ impl Admin for MemoryBackend {
     }
 }
 
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 impl crate::backend::ResultStore for MemoryBackend {
     fn store<'a>(
         &'a self,

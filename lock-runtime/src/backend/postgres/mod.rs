@@ -4,6 +4,7 @@ mod batcher;
 mod connection;
 mod endpoint;
 mod error;
+#[cfg(feature = "queue")]
 pub(crate) mod jobs;
 pub(crate) mod json;
 mod listener;
@@ -66,6 +67,7 @@ struct Database {
     /// Renewals and sweeps. These wait for no other transaction.
     renewals: Batcher,
     /// Changes of stored calls.
+    #[cfg(feature = "queue")]
     jobs: Batcher,
     /// Lists and counts, which can take long.
     reports: Batcher,
@@ -147,6 +149,7 @@ impl PostgresBackend {
         let database = Database {
             locks: Batcher::new(&connector),
             renewals: Batcher::new(&connector),
+            #[cfg(feature = "queue")]
             jobs: Batcher::new(&connector),
             reports: Batcher::new(&connector),
             connector,
@@ -306,6 +309,7 @@ impl Server for PostgresBackend {
 impl Backend for PostgresBackend {
     fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities {
         Capabilities {
+            #[cfg(feature = "queue")]
             jobs: Some(Arc::new(jobs::PostgresJobStore::new(
                 Arc::clone(&self.database),
                 namespace,

@@ -37,6 +37,7 @@ impl Topics {
                 return Box::new(AnyOf(vec![granted, released_here]));
             }
             SubscribeTo::Release(name) => format!("lock {name}"),
+            #[cfg(feature = "queue")]
             SubscribeTo::Jobs(channel) => channel.to_owned(),
         };
         self.subscribe_topic(name, matches!(to, SubscribeTo::Release(_)), background)

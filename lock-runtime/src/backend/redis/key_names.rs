@@ -57,7 +57,7 @@ impl<'a> KeyNames<'a> {
     }
 
     /// The remembered result of the calls for `lock`.
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub(super) fn result(self, lock: &str) -> String {
         self.beside_lock("result:{", lock)
     }

@@ -26,7 +26,7 @@ pub(super) mod redlock;
 mod release;
 mod renew;
 mod reply;
-#[cfg(feature = "queue")]
+#[cfg(feature = "once")]
 mod results;
 mod scripts;
 mod server_check;
@@ -253,7 +253,7 @@ impl Backend for RedisBackend {
                 self.0.background.clone(),
                 namespace,
             ))),
-            #[cfg(feature = "queue")]
+            #[cfg(feature = "once")]
             results: Some(Arc::clone(&self) as _),
             releases: self.0.releases.clone(),
             admin: Some(self),

@@ -61,7 +61,7 @@ pub(crate) struct LeaseInner {
     /// A std mutex, held for a few instructions. No user's code runs under it.
     progress: Mutex<Progress>,
     /// Set before the body of a call with `once` begins.
-    #[cfg(feature = "queue")]
+    #[cfg(feature = "once")]
     pub(crate) result: OnceLock<Box<crate::cached_result::PendingResult>>,
     /// Set when the lease is watched.
     pub(crate) timer_key: OnceLock<TimerKey>,
@@ -154,7 +154,7 @@ impl LeaseInner {
             handles: AtomicU32::new(1),
             is_used: AtomicBool::new(false),
             progress: Mutex::new(progress),
-            #[cfg(feature = "queue")]
+            #[cfg(feature = "once")]
             result: OnceLock::new(),
             timer_key: OnceLock::new(),
             lost: Notify::new(),
