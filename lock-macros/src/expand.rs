@@ -111,7 +111,7 @@ fn wrap(plan: &Plan, item: &Item) -> TokenStream {
 /// ```
 ///
 /// With `once`, [`run_once`] writes the call in the last statement of the block. With `on_conflict = "queue"`, the type is
-/// `__private::queue::Call`, and [`queue_expand::enter`] writes the last two statements of the block.
+/// `__private::queue::JobCall`, and [`queue_expand::enter`] writes the last two statements of the block.
 ///
 /// The block drops the body before `Call::end` releases the lock.
 fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
@@ -345,12 +345,12 @@ fn new_call(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     quote_spanned!(mixed_site()=> #constructor(#options))
 }
 
-/// Output: `Call`, or `queue::Call` with `on_conflict = "queue"`.
+/// Output: `Call`, or `queue::JobCall` with `on_conflict = "queue"`.
 fn call_path(private: &Private<'_>, plan: &Plan) -> TokenStream {
     let span = private.span();
     match plan.queue {
         None => quote_spanned!(span=> #private::Call),
-        Some(_) => quote_spanned!(span=> #private::queue::Call),
+        Some(_) => quote_spanned!(span=> #private::queue::JobCall),
     }
 }
 
@@ -381,38 +381,36 @@ fn returns(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
 
 /// Output: the statements of [`set_key`] for each key, with `Call::next_key(&mut __call);` between two keys.
 fn set_keys(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> TokenStream {
-    let call_type = call_path(private, plan);
     let mut tokens = TokenStream::new();
     for (position, key) in plan.keys.iter().enumerate() {
         if position > 0 {
-            tokens.extend(quote_spanned!(mixed_site()=> #call_type::next_key(&mut #call);));
+            tokens.extend(quote_spanned!(mixed_site()=> #private::Call::next_key(&mut #call);));
         }
-        tokens.extend(set_key(private, plan, key, call));
+        tokens.extend(set_key(private, key, call));
     }
     tokens
 }
 
 /// Output: `Call::part(&mut __call, "order:", &id);` for each value and the text before it, and `Call::text(&mut __call, ":x");` for
 /// the text after the last value.
-fn set_key(private: &Private<'_>, plan: &Plan, key: &Key, call: &TokenStream) -> TokenStream {
-    let call_type = call_path(private, plan);
+fn set_key(private: &Private<'_>, key: &Key, call: &TokenStream) -> TokenStream {
     let (span, parts) = match key {
         Key::Expression(expr) => {
             let span = located(expr);
             let private = private.at(span);
             let key = quote_spanned!(span=> #private::key(#expr));
-            return quote_spanned!(mixed_site()=> #call_type::key(&mut #call, #key););
+            return quote_spanned!(mixed_site()=> #private::Call::key(&mut #call, #key););
         }
         Key::Template(template, parts) => (located(template), parts),
     };
-    let call_type_at_key = call_path(&private.at(span), plan);
+    let private_at_key = private.at(span);
     let mut text = String::new();
     let mut tokens = TokenStream::new();
     for part in parts {
         match part {
             KeyPart::Literal(literal) => text.push_str(literal),
             KeyPart::Value(value) => {
-                let part = quote_spanned!(span=> #call_type_at_key::part);
+                let part = quote_spanned!(span=> #private_at_key::Call::part);
                 let value = quote_spanned!(span=> &#value);
                 tokens.extend(quote_spanned!(mixed_site()=> #part(&mut #call, #text, #value);));
                 text.clear();
@@ -420,7 +418,7 @@ fn set_key(private: &Private<'_>, plan: &Plan, key: &Key, call: &TokenStream) ->
         }
     }
     if !text.is_empty() || tokens.is_empty() {
-        tokens.extend(quote_spanned!(mixed_site()=> #call_type::text(&mut #call, #text);));
+        tokens.extend(quote_spanned!(mixed_site()=> #private::Call::text(&mut #call, #text);));
     }
     tokens
 }
@@ -437,7 +435,6 @@ fn set_durations(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> Toke
         Some(Renew::Every(time)) => Some(time),
         Some(Renew::Never) | None => None,
     };
-    let call_type = call_path(private, plan);
     let lock_durations = [
         ("ttl", options.ttl.as_ref()),
         ("wait", wait),
@@ -460,9 +457,9 @@ fn set_durations(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> Toke
             let setter = mixed(option);
             let set = match option {
                 "once" => TokenStream::new(),
-                "delay" => quote_spanned!(mixed_site()=> #call_type::delay(&mut #call, #value);),
+                "delay" => quote_spanned!(mixed_site()=> #private::queue::JobCall::delay(&mut #call, #value);),
                 _ => {
-                    quote_spanned!(mixed_site()=> #call_type::set(&mut #call, #private::CallOptions::#setter, #value);)
+                    quote_spanned!(mixed_site()=> #private::Call::set(&mut #call, #private::CallOptions::#setter, #value);)
                 }
             };
             // With the type written here, the compiler reports a value of another type at the expression.

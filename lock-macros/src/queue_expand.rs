@@ -185,14 +185,14 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
 /// Output:
 ///
 /// ```text
-/// __ended = match Call::enter(&mut __call).await {
+/// __ended = match JobCall::enter(&mut __call).await {
 ///     Entered::Held => {
 ///         let __body = pin!(async move { .. });
-///         Call::run(&mut __call, __body).await
+///         JobCall::run(&mut __call, __body).await
 ///     }
 ///     Entered::Taken => {
 ///         let __arguments = Arguments::new().with(&__DISTRIBUTED_LOCK_PARAMETER_1, &note);
-///         Call::store(&mut __call, __arguments).await
+///         JobCall::store(&mut __call, __arguments).await
 ///     }
 ///     Entered::Over(__over) => *__over,
 /// };
@@ -220,15 +220,15 @@ pub(crate) fn enter(
             }
         });
     quote_spanned! {mixed_site()=>
-        #ended = match #private::queue::Call::enter(&mut #call).await {
+        #ended = match #private::queue::JobCall::enter(&mut #call).await {
             #private::queue::Entered::Held => {
                 let #body = ::core::pin::pin!(#future);
-                #private::queue::Call::run(&mut #call, #body).await
+                #private::queue::JobCall::run(&mut #call, #body).await
             }
             #private::queue::Entered::Taken => {
                 #[allow(clippy::used_underscore_binding)]
                 let #arguments = #private::queue::Arguments::new()#(#with)*;
-                #private::queue::Call::store(&mut #call, #arguments).await
+                #private::queue::JobCall::store(&mut #call, #arguments).await
             }
             #private::queue::Entered::Over(#over) => *#over,
         };

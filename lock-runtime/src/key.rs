@@ -77,6 +77,7 @@ impl Key {
     }
 
     /// The namespace of the manager that used the key last.
+    #[cfg(any(feature = "redis", all(feature = "postgres", feature = "queue"), test))]
     pub(crate) fn namespace(&self) -> &str {
         self.text.get(..self.namespace_len).unwrap_or_default()
     }

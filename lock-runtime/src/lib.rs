@@ -37,6 +37,7 @@ mod acquire;
     allow(dead_code, reason = "only workers watch releases, and only Redis needs every helper")
 )]
 mod backend;
+#[cfg_attr(not(feature = "redis"), allow(dead_code, reason = "only Redis needs every helper"))]
 mod background;
 mod builder;
 #[cfg(feature = "once")]

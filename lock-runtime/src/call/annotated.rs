@@ -13,8 +13,7 @@ use crate::call::return_type::{Lockable, Returns, Skippable, returns, returns_or
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
 use crate::lease::handle::LeaseHandle;
-use crate::lease::release::PendingRelease;
-use crate::lease::run::{self, LossWatch, wait_released};
+use crate::lease::run::{self, BodyEnd, LossWatch, release_to_await, wait_released};
 use crate::manager::LockManager;
 use crate::options::{CallOptions, OnConflict};
 
@@ -461,14 +460,6 @@ pub enum BodyOutcome<R> {
     Refused(R),
 }
 
-/// A [`BodyOutcome`] without the output.
-#[derive(Clone, Copy)]
-pub(crate) enum BodyEnd {
-    Finished,
-    Lost(LostReason),
-    Refused,
-}
-
 impl<R> BodyOutcome<R> {
     pub(crate) fn without_output(&self) -> BodyEnd {
         match self {
@@ -476,19 +467,6 @@ impl<R> BodyOutcome<R> {
             Self::Lost { reason, .. } => BodyEnd::Lost(*reason),
             Self::Refused(_) => BodyEnd::Refused,
         }
-    }
-}
-
-/// Returns the release if the call must wait for its reply.
-pub(crate) fn release_to_await(pending: Option<PendingRelease>, end: BodyEnd) -> Option<PendingRelease> {
-    match (pending, end) {
-        // The lease may have expired because the backend hangs, so the call does not wait for it.
-        (_, BodyEnd::Lost(LostReason::Expired))
-        // The body did not run, so the caller has no reason to wait.
-        | (_, BodyEnd::Refused)
-        // The release is over already.
-        | (Some(PendingRelease::Done(_)) | None, _) => None,
-        (pending, _) => pending,
     }
 }
 

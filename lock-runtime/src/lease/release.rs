@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::task::unconstrained;
 
-use crate::backend::{AfterRelease, BackendError, BackendFuture, BackendResult, Claim, Released};
+use crate::backend::{AfterRelease, BackendError, BackendFuture, Claim, Released};
 use crate::background::join::join_all;
 use crate::background::latency::STALL_TIMEOUT;
 use crate::background::runtime::{BackgroundRuntime, RunToEnd};
@@ -125,7 +125,7 @@ async fn store_result(
     result: &crate::cached_result::NewResult,
     must_release: bool,
     background: &Arc<BackgroundRuntime>,
-) -> BackendResult<bool> {
+) -> Result<bool, BackendError> {
     let (backend, claim, ttl) = (&lease.context.backend, &*claim_to_release(lease), lease.options.ttl);
     let Some(results) = &lease.context.capabilities.results else {
         return Ok(false);

@@ -140,10 +140,34 @@ pub(crate) async fn end<T>(mut handle: Option<LeaseHandle>, outcome: Result<T, L
         .as_ref()
         .map_or_else(Key::empty, |handle| handle.inner().key().clone());
     let pending = handle.as_mut().and_then(LeaseHandle::release);
-    if let (Some(pending), false) = (pending, matches!(outcome, Err(LostReason::Expired))) {
+    let end = outcome
+        .as_ref()
+        .map_or_else(|reason| BodyEnd::Lost(*reason), |_| BodyEnd::Finished);
+    if let Some(pending) = release_to_await(pending, end) {
         wait_released(pending).await;
     }
     outcome.map_err(|reason| LockError::Lost { key, reason })
+}
+
+/// How a body ended, without its output.
+#[derive(Clone, Copy)]
+pub(crate) enum BodyEnd {
+    Finished,
+    Lost(LostReason),
+    Refused,
+}
+
+/// Returns the release if the call must wait for its reply.
+pub(crate) fn release_to_await(pending: Option<PendingRelease>, end: BodyEnd) -> Option<PendingRelease> {
+    match (pending, end) {
+        // The lease may have expired because the backend hangs, so the call does not wait for it.
+        (_, BodyEnd::Lost(LostReason::Expired))
+        // The body did not run, so the caller has no reason to wait.
+        | (_, BodyEnd::Refused)
+        // The release is over already.
+        | (Some(PendingRelease::Done(_)) | None, _) => None,
+        (pending, _) => pending,
+    }
 }
 
 /// Waits for the first reply to the release. A failure was logged, is retried in the background, and never replaces the

@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use crate::acquire::{Acquirer, PendingAcquire};
 use crate::backend::memory::MemoryBackend;
-use crate::backend::{Backend, BackendResult, BoxFuture};
+use crate::backend::{BackendResult, BoxFuture};
 use crate::background::clock::{Clock, ClockSource};
 use crate::background::runtime::BackgroundRuntime;
 use crate::context::{ManagerContext, default_owner};

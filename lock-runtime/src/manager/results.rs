@@ -10,8 +10,8 @@ use serde_json::value::RawValue;
 use tokio::task::unconstrained;
 
 use crate::acquire::limits::Permit;
+use crate::backend::REPLY_TIMEOUT;
 use crate::backend::retry::retry;
-use crate::backend::{Backend, REPLY_TIMEOUT};
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 use crate::cached_result::{PendingResult, ResultSpec};
 use crate::encoding::{EncodingError, ReadBack};

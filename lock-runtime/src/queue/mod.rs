@@ -6,9 +6,9 @@
 
 mod admin;
 mod arguments;
-mod call;
 mod enqueue;
 mod function;
+mod job_call;
 mod job_lease;
 mod job_run;
 mod payload;
@@ -39,10 +39,10 @@ pub mod private {
     pub use linkme;
 
     pub use super::arguments::{Argument, Arguments, Parameter, Stored, Unreadable, parameter};
-    pub use super::call::{Call, Entered};
     pub use super::function::{
         DISTRIBUTED_LOCK_FUNCTIONS, Function, Input, Registered, Running, State, StateType, run_by_worker, state,
     };
+    pub use super::job_call::{Entered, JobCall};
     pub use super::job_run::{JobRun, Shown, ShownByDebug, ShownByDisplay, ShownByType, ShownOtherwise};
     pub use super::return_type::{FallibleOrQueued, QueueReturns, Queueable, returns_or_queues, returns_or_queues_by};
     pub use crate::__submit as submit;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::private::{
-    Arguments, Call, Entered, Function, JobRun, Parameter, Running, State, parameter, returns_or_queues, state,
+    Arguments, Entered, Function, JobCall, JobRun, Parameter, Running, State, parameter, returns_or_queues, state,
 };
 use super::{FailureReason, JobOutcome, JobState, Outcome};
 use crate::error::LockError;
@@ -39,7 +39,7 @@ fn run(run: JobRun) -> Running {
 }
 
 async fn ship(locks: &LockManager, log: &Log, number: u32) -> Result<Outcome<()>, LockError> {
-    let mut call = Call::new(&SPEC, returns_or_queues(), &FUNCTION);
+    let mut call = JobCall::new(&SPEC, returns_or_queues(), &FUNCTION);
     let ended;
     {
         call.manager(locks);

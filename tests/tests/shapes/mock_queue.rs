@@ -11,7 +11,6 @@ use serde_json::{Map, Value};
 use std::any::{Any, TypeId};
 use std::cell::Cell;
 use std::collections::HashMap;
-use std::fmt::Display;
 use std::future::Future;
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -238,27 +237,18 @@ pub enum Entered<R> {
     Over(Box<Ended<R>>),
 }
 
-pub struct Call<R> {
+pub struct JobCall<R> {
     inner: __private::Call<R>,
     queued: fn() -> R,
 }
 
-impl<R> Call<R> {
-    pub fn new(spec: &'static CallOptions, returns: ReturnsLater<R>, function: &'static Function) -> Call<R> {
+impl<R> JobCall<R> {
+    pub fn new(spec: &'static CallOptions, returns: ReturnsLater<R>, function: &'static Function) -> JobCall<R> {
         CALLED.set(Some(function));
-        Call {
+        JobCall {
             inner: __private::Call::new(spec, Returns(PhantomData)),
             queued: returns.0,
         }
-    }
-    pub fn key(&mut self, key: String) {
-        self.inner.key(key);
-    }
-    pub fn text(&mut self, text: &str) {
-        self.inner.text(text);
-    }
-    pub fn part<V: Display + ?Sized>(&mut self, text: &str, value: &V) {
-        self.inner.part(text, value);
     }
     pub fn manager<M: ?Sized>(&mut self, manager: &M) {
         self.inner.manager(manager);
@@ -279,5 +269,19 @@ impl<R> Call<R> {
     }
     pub async fn end_or_lost(&mut self, ended: Ended<R>) -> Result<R, LostReason> {
         self.inner.end_or_lost(ended).await
+    }
+}
+
+impl<R> std::ops::Deref for JobCall<R> {
+    type Target = __private::Call<R>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.inner
+    }
+}
+
+impl<R> std::ops::DerefMut for JobCall<R> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.inner
     }
 }

@@ -99,6 +99,7 @@ fn ready<'a, T: Send + 'a>(value: T) -> BoxFuture<'a, T> {
 
 // Uses the caller's clock, so that the locks follow the paused clock of a test.
 impl Backend for MemoryBackend {
+    #[cfg_attr(not(feature = "queue"), expect(unused_variables, reason = "only jobs need it"))]
     fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities {
         Capabilities {
             #[cfg(feature = "queue")]

@@ -26,7 +26,6 @@ use tokio_util::task::AbortOnDropHandle;
 use self::batcher::{Batcher, Connector, PendingReply};
 use self::endpoint::Endpoint;
 use crate::backend::cleanup::{self, AcquireGuard, InFlight, Server};
-use crate::backend::job_store::JobStore;
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
@@ -307,6 +306,7 @@ impl Server for PostgresBackend {
 }
 
 impl Backend for PostgresBackend {
+    #[cfg_attr(not(feature = "queue"), expect(unused_variables, reason = "only jobs need it"))]
     fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities {
         Capabilities {
             #[cfg(feature = "queue")]

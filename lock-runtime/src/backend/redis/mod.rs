@@ -245,6 +245,7 @@ fn millis(duration: Duration) -> u64 {
 }
 
 impl Backend for RedisBackend {
+    #[cfg_attr(not(feature = "queue"), expect(unused_variables, reason = "only jobs need it"))]
     fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities {
         Capabilities {
             #[cfg(feature = "queue")]

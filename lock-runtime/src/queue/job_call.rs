@@ -1,6 +1,7 @@
 //! A call of a function with `on_conflict = "queue"`: it runs the body, or is stored.
 
 use std::future::Future;
+use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -11,8 +12,8 @@ use super::job_run::{JobRun, RunReport};
 #[cfg(feature = "postgres")]
 use super::prepared_job::{self, PreparedJob};
 use super::return_type::QueueReturns;
-use crate::call::annotated::{self, BodyOutcome};
-use crate::call::key_template::{KeyValue, ManagerRef};
+use crate::call::annotated::{BodyOutcome, Call};
+use crate::call::key_template::ManagerRef;
 use crate::call::return_type::Returns;
 use crate::error::{LockError, LostReason};
 use crate::key::Key;
@@ -24,9 +25,9 @@ const MAX_WAIT_IN_QUEUE: Duration = Duration::from_secs(1);
 
 /// One call of an annotated function, made by the user's code or by a worker.
 ///
-/// The expansion declares it before the body, as every [`annotated::Call`], so that the body is dropped before the lock is released.
-pub struct Call<R> {
-    inner: annotated::Call<R>,
+/// The expansion declares it before the body, as every [`Call`], so that the body is dropped before the lock is released.
+pub struct JobCall<R> {
+    inner: Call<R>,
     returns: QueueReturns<R>,
     function: &'static Function,
     /// The option `delay`, if its value is not a constant.
@@ -39,7 +40,7 @@ pub struct Call<R> {
     taken: Option<Key>,
 }
 
-/// The result of [`Call::enter`]: what the expansion does next.
+/// The result of [`JobCall::enter`]: what the expansion does next.
 pub enum Entered<R> {
     /// The call holds the lock: run the body.
     Held,
@@ -49,13 +50,13 @@ pub enum Entered<R> {
     Over(Box<BodyOutcome<R>>),
 }
 
-impl<R> Call<R> {
+impl<R> JobCall<R> {
     /// Returns a call without a lock.
     #[must_use]
     pub fn new(spec: &'static CallOptions, returns: QueueReturns<R>, function: &'static Function) -> Self {
         let refused = returns.refused;
         Self {
-            inner: annotated::Call::new(spec, Returns { refused, skipped: None }),
+            inner: Call::new(spec, Returns { refused, skipped: None }),
             returns,
             function,
             delay: None,
@@ -65,32 +66,12 @@ impl<R> Call<R> {
         }
     }
 
-    /// Sets the key of the lock.
-    pub fn key(&mut self, key: Key) {
-        self.inner.key(key);
-    }
-
-    /// The same as [`annotated::Call::text`].
-    pub fn text(&mut self, text: &str) {
-        self.inner.text(text);
-    }
-
-    /// The same as [`annotated::Call::part`].
-    pub fn part<V: KeyValue + ?Sized>(&mut self, text: &str, value: &V) {
-        self.inner.part(text, value);
-    }
-
     /// Sets the manager, instead of the installed one. The calls of a worker always use the worker's manager.
     pub fn manager<M: ManagerRef + ?Sized>(&mut self, manager: &M) {
         if self.job.is_none() {
             self.inner.manager(manager);
             self.manager = Some(manager.manager().clone());
         }
-    }
-
-    /// The same as [`annotated::Call::set`].
-    pub fn set(&mut self, option: fn(CallOptions, Duration) -> CallOptions, value: Duration) {
-        self.inner.set(option, value);
     }
 
     /// Sets the option `delay` for this call.
@@ -243,5 +224,20 @@ impl<R> Call<R> {
                 (self.returns.queued)(job.ticket())
             }
         }
+    }
+}
+
+/// The expansion sets the key and the durations on the inner call.
+impl<R> Deref for JobCall<R> {
+    type Target = Call<R>;
+
+    fn deref(&self) -> &Call<R> {
+        &self.inner
+    }
+}
+
+impl<R> DerefMut for JobCall<R> {
+    fn deref_mut(&mut self) -> &mut Call<R> {
+        &mut self.inner
     }
 }
