@@ -300,11 +300,7 @@ impl LockManagerBuilder {
     ///
     /// [`LockError::InvalidOption`] or [`LockError::InvalidUrl`], with what to write instead.
     pub fn connect_lazy(self) -> Result<LockManager, LockError> {
-        let invalid = |option, reason: &str| LockError::InvalidOption {
-            key: None,
-            option,
-            reason: reason.to_owned(),
-        };
+        let invalid = |option, reason: &str| LockError::invalid_option(None, option, reason);
         check_ttl(self.settings.default_ttl).map_err(|reason| invalid("default_ttl", &reason))?;
         if self.default_wait > Some(MAX_DURATION) {
             return Err(invalid("default_wait", "it is over 100 years; write a shorter time"));
@@ -366,11 +362,11 @@ impl LockManagerBuilder {
         match unconstrained(background.spawn(check.with_current_subscriber())).await {
             Ok(result) => result?,
             Err(error) => {
-                return Err(LockError::Unavailable {
-                    key: None,
-                    reason: "the connection attempt was interrupted; try again".to_owned(),
-                    source: Some(error.into()),
-                });
+                return Err(LockError::backend(
+                    None,
+                    "the connection attempt was interrupted; try again",
+                    Some(error.into()),
+                ));
             }
         }
         Ok(manager)

@@ -149,9 +149,7 @@ pub enum LockError {
     },
     /// The call was not stored, because an argument would not come back equal. The body did not run.
     #[cfg(feature = "queue")]
-    #[error(
-        "the call for lock `{key}` was not stored: its argument `{argument}` cannot be serialized and read again: {source}"
-    )]
+    #[error("the call for lock `{key}` was not stored: its argument `{argument}` cannot be serialized and read again")]
     #[non_exhaustive]
     Unstorable {
         /// The requested lock.
@@ -187,7 +185,7 @@ pub enum LockError {
     /// did not run.
     #[cfg(feature = "once")]
     #[error(
-        "the remembered result of lock `{key}` cannot be read as the type that this function returns: {source}; if the body may run again, remove it with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key"
+        "the remembered result of lock `{key}` cannot be read as the type that this function returns; if the body may run again, remove it with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key"
     )]
     #[non_exhaustive]
     UnreadableResult {
@@ -223,6 +221,45 @@ fn after_reentry(wants_more: bool) -> &'static str {
 }
 
 impl LockError {
+    /// Creates a [`Conflict`](Self::Conflict) without a holder, for tests of your error handling.
+    #[must_use]
+    pub fn conflict(key: impl Into<Key>) -> Self {
+        Self::held_by(&key.into().into(), Duration::ZERO, None)
+    }
+
+    /// Creates a [`Lost`](Self::Lost), for tests of your error handling.
+    #[must_use]
+    pub fn lost(key: impl Into<Key>, reason: LostReason) -> Self {
+        let key = key.into();
+        Self::Lost { key, reason }
+    }
+
+    /// Creates an [`Unavailable`](Self::Unavailable) without a key, for tests of your error handling.
+    #[must_use]
+    pub fn unavailable(reason: impl Into<String>) -> Self {
+        Self::backend(None, reason, None)
+    }
+
+    /// Creates an [`Unavailable`](Self::Unavailable). Log lines need the source's text in `reason`, but a report that prints the chain of sources would show it twice.
+    pub(crate) fn backend(
+        key: Option<Key>,
+        reason: impl Into<String>,
+        source: Option<Box<dyn Error + Send + Sync>>,
+    ) -> Self {
+        let mut reason = reason.into();
+        if let Some(source) = &source {
+            reason = reason
+                .replace(&format!(" ({source})"), "")
+                .replace(&format!(": {source}"), "");
+        }
+        Self::Unavailable { key, reason, source }
+    }
+
+    pub(crate) fn invalid_option(key: Option<&Key>, option: &'static str, reason: impl Into<String>) -> Self {
+        let (key, reason) = (key.cloned(), reason.into());
+        Self::InvalidOption { key, option, reason }
+    }
+
     /// Returns true if somebody else holds the lock. A later call may succeed.
     #[must_use]
     pub fn is_conflict(&self) -> bool {
@@ -258,7 +295,7 @@ impl LockError {
     }
 
     /// The error names the one of `keys` that `holder` has.
-    pub(crate) fn conflict(keys: &Keys, waited: Duration, holder: Option<StoredLock>) -> Self {
+    pub(crate) fn held_by(keys: &Keys, waited: Duration, holder: Option<StoredLock>) -> Self {
         let key = holder
             .as_ref()
             .and_then(|holder| keys.all().get(holder.key_index))

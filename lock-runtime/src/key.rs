@@ -237,6 +237,30 @@ impl From<String> for Key {
     }
 }
 
+/// The same as [`Key::new`].
+impl std::str::FromStr for Key {
+    type Err = LockError;
+
+    fn from_str(key: &str) -> Result<Self, LockError> {
+        Self::new(key)
+    }
+}
+
+#[cfg(feature = "serde")]
+impl serde::Serialize for Key {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
+    }
+}
+
+/// Checks the key, as [`Key::new`] does.
+#[cfg(feature = "serde")]
+impl<'de> serde::Deserialize<'de> for Key {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Self::new(String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
+    }
+}
+
 impl From<&str> for Key {
     fn from(key: &str) -> Self {
         Self::from(key.to_owned())

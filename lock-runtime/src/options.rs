@@ -218,11 +218,7 @@ impl CallOptions {
             ),
             (_, OnLost::Abort) => return Ok(self.wait_forever()),
         };
-        Err(LockError::InvalidOption {
-            key: Some(key.clone()),
-            option,
-            reason: reason.to_owned(),
-        })
+        Err(LockError::invalid_option(Some(key), option, reason))
     }
 
     #[must_use]
@@ -354,13 +350,7 @@ impl ResolvedOptions {
         default_wait: Option<Duration>,
         key: &Key,
     ) -> Result<Self, LockError> {
-        let invalid = |option, reason| {
-            Err(LockError::InvalidOption {
-                key: Some(key.clone()),
-                option,
-                reason,
-            })
-        };
+        let invalid = |option, reason| Err(LockError::invalid_option(Some(key), option, reason));
         let ttl = round_down_to_millis(options.ttl.unwrap_or(default_ttl));
         if let Err(reason) = check_ttl(ttl) {
             return invalid("ttl", reason);

@@ -201,11 +201,11 @@ impl LockRequest {
     fn without_result(self) -> Result<(LockManager, Keys, CallOptions), LockError> {
         #[cfg(feature = "once")]
         if self.fingerprint.is_some() {
-            return Err(LockError::InvalidOption {
-                key: Some(self.keys.first().clone()),
-                option: "fingerprint",
-                reason: "it is compared with that of a remembered result; use `run_once`, or leave it out".to_owned(),
-            });
+            return Err(LockError::invalid_option(
+                Some(self.keys.first()),
+                "fingerprint",
+                "it is compared with that of a remembered result; use `run_once`, or leave it out",
+            ));
         }
         Ok((self.manager, self.keys, self.options))
     }
@@ -323,13 +323,11 @@ impl LockRequest {
             ("lock_all", keys.are_several()),
         ];
         if let Some((option, _)) = contradicts.into_iter().find(|(_, is_set)| *is_set) {
-            return Err(LockError::InvalidOption {
-                key: Some(key),
+            return Err(LockError::invalid_option(
+                Some(key).as_ref(),
                 option,
-                reason: format!(
-                    "a remembered result belongs to one call for one key; leave out `{option}` or `run_once`"
-                ),
-            });
+                format!("a remembered result belongs to one call for one key; leave out `{option}` or `run_once`"),
+            ));
         }
         let result_codec = result_codec::<Result<T, E>, T>();
         let spec = ResultSpec {

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use crate::acquire::{Acquirer, multi_key};
 use crate::backend::{
-    AcquireRequest, Acquired, Applied, BackendError, BackendErrorKind, Claim, Fences, OwnerToken, REPLY_TIMEOUT,
+    AcquireRequest, Acquired, BackendError, BackendErrorKind, Claim, Fences, OwnerToken, REPLY_TIMEOUT,
 };
 use crate::background::clock::BootInstant;
 use crate::context::ManagerContext;
@@ -249,11 +249,7 @@ impl Acquirer {
 
 fn late_reply_failure(delay: Duration, ttl: Duration) -> BackendError {
     let delay = whole_millis(delay);
-    BackendError::new(
-        BackendErrorKind::Transient,
-        Applied::Unknown,
-        format!(
-            "the answer to the acquire came after {delay:?}, when the lease of {ttl:?} was over; use a longer ttl, or a faster connection to the server"
-        ),
-    )
+    BackendError::unknown(format!(
+        "the answer to the acquire came after {delay:?}, when the lease of {ttl:?} was over; use a longer ttl, or a faster connection to the server"
+    ))
 }

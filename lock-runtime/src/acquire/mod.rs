@@ -133,9 +133,7 @@ impl Acquirer {
                 position.end_first_try(holder)?;
                 position.wait().await
             }
-            (NotGranted::Busy(holder) | NotGranted::Queued(holder), _) => {
-                Err(LockError::conflict(keys, waited, holder))
-            }
+            (NotGranted::Busy(holder) | NotGranted::Queued(holder), _) => Err(LockError::held_by(keys, waited, holder)),
             (NotGranted::Failed(failure), _) => Err(failure.into_lock_error(key)),
             (NotGranted::ShutDown, _) => Err(LockError::ShutDown { key: Some(key.clone()) }),
         }
@@ -180,7 +178,7 @@ impl Acquirer {
         }
         let now = self.clock().now();
         match self.waiters.turns.known_holder(keys, options.mode, now) {
-            Some(holder) => Err(LockError::conflict(keys, now.since(started), Some(holder))),
+            Some(holder) => Err(LockError::held_by(keys, now.since(started), Some(holder))),
             // Its own request tells a conflict from an outage.
             None => Ok(None),
         }

@@ -507,9 +507,5 @@ pub(crate) fn no_reply_error(key: &Key) -> LockError {
 }
 
 pub(crate) fn backend_away_error(key: &Key, reason: String) -> LockError {
-    LockError::Unavailable {
-        key: Some(key.clone()),
-        reason,
-        source: None,
-    }
+    LockError::backend(Some(key.clone()), reason, None)
 }

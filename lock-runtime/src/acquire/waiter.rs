@@ -85,7 +85,7 @@ impl Waiter {
 
     /// Makes the error of a wait that ended while `holder` had the lock. `None`: the holder is unknown.
     pub(crate) fn conflict_error(&self, now: BootInstant, holder: Option<StoredLock>) -> LockError {
-        LockError::conflict(&self.keys, now.since(self.started), holder)
+        LockError::held_by(&self.keys, now.since(self.started), holder)
     }
 
     pub(crate) fn shut_down_error(&self) -> LockError {

@@ -29,6 +29,11 @@ impl BackendError {
         Self::new(BackendErrorKind::Releasing, Applied::No, reason)
     }
 
+    /// The server may have applied the request, and a retry may succeed.
+    pub(crate) fn unknown(reason: impl Into<String>) -> Self {
+        Self::new(BackendErrorKind::Transient, Applied::Unknown, reason)
+    }
+
     /// Nothing was applied, and nothing will be until somebody changes the settings.
     pub(crate) fn permanent(reason: impl Into<String>) -> Self {
         Self::new(BackendErrorKind::Permanent, Applied::No, reason)
@@ -58,15 +63,7 @@ impl BackendError {
     pub(crate) fn into_lock_error(self, key: &Key) -> LockError {
         match self.kind {
             BackendErrorKind::WrongType => LockError::WrongType { key: key.clone() },
-            BackendErrorKind::Transient
-            | BackendErrorKind::Releasing
-            | BackendErrorKind::Split
-            | BackendErrorKind::Unconfirmed
-            | BackendErrorKind::Permanent => LockError::Unavailable {
-                key: Some(key.clone()),
-                reason: self.reason,
-                source: self.source,
-            },
+            _ => LockError::backend(Some(key.clone()), self.reason, self.source),
         }
     }
 }

@@ -45,11 +45,11 @@ pub(crate) fn open(
     };
     let is_postgres = matches!(address, BackendAddress::Url(url) if url.to_ascii_lowercase().starts_with("postgres"));
     if settings.notifications_url.is_some() && !is_postgres {
-        return Err(LockError::InvalidOption {
-            key: None,
-            option: "notifications_url",
-            reason: "it is for `postgres://` only; leave it out".to_owned(),
-        });
+        return Err(LockError::invalid_option(
+            None,
+            "notifications_url",
+            "it is for `postgres://` only; leave it out",
+        ));
     }
     let backend = match address {
         BackendAddress::Url(url) => open_url(&replace_valkey(url), settings)?,
@@ -139,11 +139,11 @@ fn missing_feature(server: &str, feature: &str) -> LockError {
 
 fn open_memory(url: &Url, settings: &BackendSettings) -> Result<Arc<dyn Backend>, LockError> {
     if settings.min_replicas > 0 {
-        return Err(LockError::InvalidOption {
-            key: None,
-            option: "min_replicas",
-            reason: "`memory://` has no replicas; leave it out".to_owned(),
-        });
+        return Err(LockError::invalid_option(
+            None,
+            "min_replicas",
+            "`memory://` has no replicas; leave it out",
+        ));
     }
     if !url.path().trim_matches('/').is_empty() || url.query().is_some() || url.port().is_some() {
         return Err(invalid(

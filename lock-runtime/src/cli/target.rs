@@ -269,11 +269,7 @@ impl fmt::Display for Target {
 }
 
 fn failed(BackendError { reason, source, .. }: BackendError) -> LockError {
-    LockError::Unavailable {
-        key: None,
-        reason,
-        source,
-    }
+    LockError::backend(None, reason, source)
 }
 
 /// The name of the operator. Containers often have no variable for it.

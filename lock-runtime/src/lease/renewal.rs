@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use tokio::sync::watch;
 
-use crate::backend::{Applied, Backend, BackendError, BackendErrorKind, BackendResult, Claim, Renewed};
+use crate::backend::{Backend, BackendError, BackendErrorKind, BackendResult, Claim, Renewed};
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::runtime::{BackgroundRuntime, boxed};
 use crate::background::timer::DriverGuard;
@@ -185,7 +185,7 @@ async fn renew_batch(batch: RenewalBatch) {
 
 fn no_reply_yet() -> BackendError {
     let reason = "the server has not replied to a renewal in time; it hangs, is overloaded, or the network is down";
-    BackendError::new(BackendErrorKind::Transient, Applied::Unknown, reason)
+    BackendError::unknown(reason)
 }
 
 /// `replies`: one for each lock of each lease.

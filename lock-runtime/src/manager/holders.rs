@@ -41,11 +41,7 @@ impl Holders {
                 let (namespace, fences) = (namespace.clone(), Arc::clone(&fences));
                 stream::iter(page).map(move |held| Ok(holder(held, &namespace, &fences)))
             });
-            let failed = |BackendError { reason, source, .. }| LockError::Unavailable {
-                key: None,
-                reason,
-                source,
-            };
+            let failed = |BackendError { reason, source, .. }| LockError::backend(None, reason, source);
             Ok(holders.map_err(failed).try_flatten())
         };
         Self {

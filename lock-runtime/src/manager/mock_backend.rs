@@ -58,12 +58,7 @@ pub(crate) enum Request {
 }
 
 pub(crate) fn failed<T>(kind: BackendErrorKind, applied: Applied) -> BackendResult<T> {
-    Err(BackendError {
-        kind,
-        applied,
-        reason: "as scripted".to_owned(),
-        source: None,
-    })
+    Err(BackendError::new(kind, applied, "as scripted"))
 }
 
 /// A request that did not reach the server.

@@ -375,10 +375,12 @@ impl ManagerInner {
         if let Some(acquirer) = self.background.get() {
             return Ok(Cow::Borrowed(acquirer));
         }
-        let background = BackgroundRuntime::on_own_thread().map_err(|error| LockError::Unavailable {
-            key: Some(key.clone()),
-            reason: format!("the thread that renews leases could not be started: {error}"),
-            source: Some(error.into()),
+        let background = BackgroundRuntime::on_own_thread().map_err(|error| {
+            LockError::backend(
+                Some(key.clone()),
+                format!("the thread that renews leases could not be started: {error}"),
+                Some(error.into()),
+            )
         })?;
         // Two callers may come here at once. The thread of the second one ends with its runtime.
         let new = || Acquirer::new(Arc::clone(&self.context), Arc::new(background));

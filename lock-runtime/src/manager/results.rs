@@ -230,11 +230,11 @@ impl LockManager {
 
 fn check_once(key: &Key, result_ttl: Duration) -> Result<(), LockError> {
     if result_ttl.is_zero() || result_ttl > MAX_DURATION {
-        return Err(LockError::InvalidOption {
-            key: Some(key.clone()),
-            option: "once",
-            reason: format!("{result_ttl:?} is out of bounds; write more than zero and at most 100 years"),
-        });
+        return Err(LockError::invalid_option(
+            Some(key),
+            "once",
+            format!("{result_ttl:?} is out of bounds; write more than zero and at most 100 years"),
+        ));
     }
     Ok(())
 }

@@ -39,11 +39,11 @@ impl Tie {
     /// [`LockError::InvalidOption`] outside of a locked body, and the errors of [`Lease::tie`].
     pub fn current() -> Result<Self, LockError> {
         let outside = || {
-            LockError::InvalidOption {
-            key: None,
-            option: "tie",
-            reason: "no locked body surrounds this code; call `Tie::current()` in the annotated function and not in a spawned task, or use `guard.lease().tie()`".to_owned(),
-        }
+            LockError::invalid_option(
+                None,
+                "tie",
+                "no locked body surrounds this code; call `Tie::current()` in the annotated function and not in a spawned task, or use `guard.lease().tie()`",
+            )
         };
         current().ok_or_else(outside)?.tie()
     }
@@ -57,7 +57,7 @@ impl Tie {
     /// The value for `$2`: the [fence](Lease::fence) of the lease.
     #[must_use]
     pub fn fence(&self) -> i64 {
-        self.lease.fence().get().cast_signed()
+        self.lease.fence().into()
     }
 
     /// Returns a tie whose statement also stores `value` as the result of this call with `once`. Run it right before the commit:
@@ -70,11 +70,7 @@ impl Tie {
     ///
     /// [`LockError::InvalidOption`] if the lease is not that of a call with `once`, or if `value` cannot be read as its `T`.
     pub fn with_result<T: Serialize + ?Sized>(&self, value: &T) -> Result<Self, LockError> {
-        let invalid = |reason| LockError::InvalidOption {
-            key: Some(self.lease.key().clone()),
-            option: "with_result",
-            reason,
-        };
+        let invalid = |reason| LockError::invalid_option(Some(self.lease.key()), "with_result", reason);
         let Some(pending) = self.lease.inner().result.get() else {
             return Err(invalid(
                 "this call has no `once`; add that option, or pass in the `Tie` of the calling function that has it"

@@ -136,11 +136,11 @@ impl<R> JobCall<R> {
         if self.job.is_none()
             && let Some(delay) = self.delay.filter(|delay| delay.is_zero() || *delay > MAX_DURATION)
         {
-            return Err(LockError::InvalidOption {
-                key: self.inner.requested_key().cloned(),
-                option: "delay",
-                reason: format!("{delay:?} is out of bounds; write more than zero and at most 100 years"),
-            });
+            return Err(LockError::invalid_option(
+                self.inner.requested_key(),
+                "delay",
+                format!("{delay:?} is out of bounds; write more than zero and at most 100 years"),
+            ));
         }
         Ok(())
     }

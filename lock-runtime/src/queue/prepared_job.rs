@@ -91,9 +91,9 @@ pub(super) fn finish(prepared: Result<PreparedJob, LockError>) -> Ticket {
 }
 
 fn not_one_call() -> LockError {
-    LockError::InvalidOption {
-        key: None,
-        option: "on_conflict",
-        reason: "`PreparedJob::new` takes one direct call of a function with `on_conflict = \"queue\"`".to_owned(),
-    }
+    LockError::invalid_option(
+        None,
+        "on_conflict",
+        "`PreparedJob::new` takes one direct call of a function with `on_conflict = \"queue\"`",
+    )
 }

@@ -174,17 +174,9 @@ impl JobStoreClient {
                 "a key of the queue, `{}:…`, holds a value of another type; it was left alone",
                 self.store.channel()
             ),
-            BackendErrorKind::Transient
-            | BackendErrorKind::Releasing
-            | BackendErrorKind::Split
-            | BackendErrorKind::Unconfirmed
-            | BackendErrorKind::Permanent => failure.reason,
+            _ => failure.reason,
         };
-        LockError::Unavailable {
-            key,
-            reason,
-            source: failure.source,
-        }
+        LockError::backend(key, reason, failure.source)
     }
 }
 

@@ -79,6 +79,10 @@ async fn an_error_keeps_what_the_server_or_the_system_said_as_its_source() {
     let error = locks.lock("job").try_acquire().await.unwrap_err();
     let source = error.source().expect("the server's refusal").to_string();
     assert!(source.contains("OOM") || source.contains("maxmemory"), "{source}");
+    assert!(
+        !error.to_string().contains(&source),
+        "a report would show it twice: {error}"
+    );
     server.kill();
     let error = locks.lock("job").try_acquire().await.unwrap_err();
     assert!(error.source().is_some(), "{error:?}");
@@ -283,4 +287,14 @@ mod of_other_crates {
         }
         assert_eq!(loses(&locks).await, Err("true".to_owned()));
     }
+}
+
+#[test]
+fn users_can_create_the_errors_that_they_handle() {
+    let (conflict, lost) = (
+        LockError::conflict("a"),
+        LockError::lost("a", lock_runtime::LostReason::Taken),
+    );
+    assert!(conflict.is_conflict() && lost.is_lost() && LockError::unavailable("down").is_unavailable());
+    assert_eq!([conflict.key(), lost.key()], [Some(&"a".into()); 2]);
 }

@@ -199,3 +199,14 @@ async fn the_error_for_a_bad_key_does_not_print_all_of_it() {
         "it names the length: {text}"
     );
 }
+
+#[test]
+fn keys_and_fencing_tokens_are_plain_values_for_serde_and_sql() {
+    use lock_runtime::{Fence, Key};
+
+    let pair = ("order:1".parse::<Key>().unwrap(), Fence::from(7));
+    let json = serde_json::to_string(&pair).unwrap();
+    assert_eq!((&*json, i64::from(pair.1)), (r#"["order:1",7]"#, 7));
+    assert_eq!(serde_json::from_str::<(Key, Fence)>(&json).unwrap(), pair);
+    assert!("".parse::<Key>().is_err() && serde_json::from_str::<Key>(r#""""#).is_err());
+}

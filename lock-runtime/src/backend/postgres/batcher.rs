@@ -152,7 +152,7 @@ struct Request {
 }
 
 /// A request in the queue of a session, or on the server.
-pub(super) struct PendingReply {
+pub(crate) struct PendingReply {
     deadline: Deadline,
     is_taken: Arc<AtomicBool>,
     reply: oneshot::Receiver<BackendResult<Value>>,

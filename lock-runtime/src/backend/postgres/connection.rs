@@ -182,7 +182,7 @@ impl Connection {
         if self.is_unconfirmed.load(Ordering::Acquire) {
             let reason =
                 "the synchronous standby of PostgreSQL has not confirmed the commit; check `pg_stat_replication`";
-            return Err(BackendError::new(BackendErrorKind::Transient, Applied::Unknown, reason));
+            return Err(BackendError::unknown(reason));
         }
         let row = row.map_err(classify)?;
         // The replies come first, and then the messages that the server has sent to all listeners.

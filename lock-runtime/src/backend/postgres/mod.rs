@@ -117,11 +117,7 @@ impl Database {
 impl PostgresBackend {
     /// Opens no connection yet.
     pub(crate) fn new(url: &str, settings: &BackendSettings) -> Result<Self, LockError> {
-        let invalid_option = |option, reason| LockError::InvalidOption {
-            key: None,
-            option,
-            reason,
-        };
+        let invalid_option = |option, reason| LockError::invalid_option(None, option, reason);
         if settings.min_replicas > 0 {
             let reason = "it is for Redis; leave it out, and set `synchronous_standby_names` on the PostgreSQL server";
             return Err(invalid_option("min_replicas", reason.to_owned()));
@@ -334,11 +330,7 @@ impl Backend for PostgresBackend {
                 if failure.reason.starts_with(schema::NOT_INSTALLED) {
                     failure.reason = format!("{0}\n\n{1}\n-- {0}", failure.reason, schema::SCHEMA);
                 }
-                LockError::Unavailable {
-                    key: None,
-                    reason: failure.reason,
-                    source: failure.source,
-                }
+                LockError::backend(None, failure.reason, failure.source)
             })
         })
     }

@@ -324,9 +324,5 @@ fn invalid_pem(what: &str) -> LockError {
 
 /// The reason must not contain a part of a certificate or key.
 fn invalid(reason: String) -> LockError {
-    LockError::InvalidOption {
-        key: None,
-        option: "tls",
-        reason,
-    }
+    LockError::invalid_option(None, "tls", reason)
 }

@@ -57,12 +57,11 @@ pub(crate) fn add_address(reason: String, address: &str) -> String {
 
 /// The failure of an operation that timed out. `doing`: the step that took too long, for the text.
 pub(crate) fn no_reply(doing: &str, applied: Applied) -> BackendError {
-    BackendError {
-        kind: BackendErrorKind::Transient,
+    BackendError::new(
+        BackendErrorKind::Transient,
         applied,
-        reason: format!("timed out while {doing} the Redis server; it hangs, is overloaded, or the network is down"),
-        source: None,
-    }
+        format!("timed out while {doing} the Redis server; it hangs, is overloaded, or the network is down"),
+    )
 }
 
 fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static str) {

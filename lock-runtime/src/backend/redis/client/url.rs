@@ -33,11 +33,11 @@ pub(crate) fn endpoint(url: &Url, settings: &BackendSettings) -> Result<Endpoint
         ));
     }
     if settings.credentials.is_some() && (login.username().is_some() || login.password().is_some()) {
-        return Err(LockError::InvalidOption {
-            key: None,
-            option: "credentials",
-            reason: "the URL has a user or a password as well; leave them out there".to_owned(),
-        });
+        return Err(LockError::invalid_option(
+            None,
+            "credentials",
+            "the URL has a user or a password as well; leave them out there",
+        ));
     }
     let tls = if url.scheme() == "rediss" {
         Some(settings.tls_client()?)
@@ -234,11 +234,7 @@ fn database(number: &str) -> Result<i64, LockError> {
 
 /// The error of `connect` for a failed connection.
 pub(crate) fn into_connect_error(failure: BackendError) -> LockError {
-    let unavailable = |source| LockError::Unavailable {
-        key: None,
-        reason: failure.reason,
-        source,
-    };
+    let unavailable = |source| LockError::backend(None, failure.reason, source);
     match failure.source.map(|source| source.downcast::<LockError>()) {
         Some(Ok(error)) => *error,
         Some(Err(source)) => unavailable(Some(source)),
@@ -316,9 +312,5 @@ fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
         );
     }
     let hint = endpoint.scheme_hint(&failure);
-    LockError::Unavailable {
-        key: None,
-        reason: add_address(failure.reason, &address) + hint,
-        source: failure.source,
-    }
+    LockError::backend(None, add_address(failure.reason, &address) + hint, failure.source)
 }

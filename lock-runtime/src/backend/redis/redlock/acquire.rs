@@ -182,20 +182,12 @@ fn above(fence: Fence) -> Fence {
 }
 
 fn late_vote() -> BackendError {
-    BackendError::new(
-        BackendErrorKind::Transient,
-        Applied::Unknown,
-        "a server gave no reply in time; it hangs, is overloaded, or the network is down",
-    )
+    BackendError::unknown("a server gave no reply in time; it hangs, is overloaded, or the network is down")
 }
 
 /// The failure of a server on which the claim does not hold the lock.
 fn lock_lost() -> BackendError {
-    BackendError::new(
-        BackendErrorKind::Transient,
-        Applied::Unknown,
-        "a server does not have the lock for this claim",
-    )
+    BackendError::unknown("a server does not have the lock for this claim")
 }
 
 /// The failure if no claim has a majority. The caller tries again after a random delay, with another token.

@@ -87,12 +87,11 @@ impl RedlockBackend {
     /// [`LockError::InvalidUrl`] with the part that is wrong, [`LockError::InvalidOption`].
     pub(crate) fn new(urls: &[Url], settings: &BackendSettings) -> Result<Self, LockError> {
         if settings.min_replicas > 0 {
-            return Err(LockError::InvalidOption {
-                key: None,
-                option: "min_replicas",
-                reason: "independent servers (redlock) confirm a lease by majority, so their replicas do not matter; leave it out"
-                    .to_owned(),
-            });
+            return Err(LockError::invalid_option(
+                None,
+                "min_replicas",
+                "independent servers (redlock) confirm a lease by majority, so their replicas do not matter; leave it out",
+            ));
         }
         let endpoints = urls
             .iter()
@@ -170,14 +169,10 @@ impl Backend for RedlockBackend {
                 }
                 return Ok(());
             }
-            Err(LockError::Unavailable {
-                key: None,
-                reason: format!(
-                    "{usable} of {count} independent servers can be used, but a majority is needed: {}",
-                    reasons.join("; ")
-                ),
-                source: None,
-            })
+            Err(LockError::unavailable(format!(
+                "{usable} of {count} independent servers can be used, but a majority is needed: {}",
+                reasons.join("; ")
+            )))
         })
     }
 
