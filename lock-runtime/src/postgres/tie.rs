@@ -3,9 +3,9 @@
 use std::fmt;
 
 use serde::Serialize;
-use serde_json::{Value, json};
 
 use crate::backend::postgres::json;
+use crate::backend::postgres::protocol::StoreResult;
 use crate::encoding::encode;
 use crate::error::LockError;
 use crate::key::Key;
@@ -82,14 +82,20 @@ impl Tie {
                 "pass the value that the function returns in `Ok`; this one cannot be read as its type ({error})"
             ))
         })?;
-        let (result, ms) = (pending.spec.record(Ok(&value)), json::millis(pending.spec.ttl));
-        Ok(Self::new(&self.lease, json!({"result": result, "result_ms": ms})))
+        let (result, result_ms) = (&*pending.spec.record(Ok(&value)), json::millis(pending.spec.ttl));
+        Ok(Self::new(&self.lease, Some(StoreResult { result, result_ms })))
     }
 
-    fn new(lease: &Lease, mut request: Value) -> Self {
-        request["names"] = lease.keys().iter().map(Key::name).collect();
+    fn new(lease: &Lease, result: Option<StoreResult<'_>>) -> Self {
+        #[derive(serde_derive::Serialize)]
+        struct Locks<'a> {
+            names: Vec<&'a str>,
+            #[serde(flatten)]
+            result: Option<StoreResult<'a>>,
+        }
+        let names = lease.keys().iter().map(Key::name).collect();
         Self {
-            locks: json::encode(request),
+            locks: json::encode(&Locks { names, result }),
             lease: lease.clone(),
         }
     }
@@ -113,6 +119,6 @@ impl Lease {
     /// [`LockError::Unsupported`] if the URL of the manager is not `postgres://`.
     pub fn tie(&self) -> Result<Tie, LockError> {
         self.inner().context.capabilities.require_transactions(self.key())?;
-        Ok(Tie::new(self, json!({})))
+        Ok(Tie::new(self, None))
     }
 }

@@ -63,7 +63,7 @@ impl PreparedJob {
 
     pub(super) fn of_job(namespace: &str, job: &NewJob) -> Self {
         Self {
-            value: json::encode(jobs::enqueue_request(namespace, job)),
+            value: json::encode(&jobs::enqueue_request(namespace, job)),
             ticket: Ticket(job.id),
         }
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join3};
 use futures_util::stream::{FuturesOrdered, StreamExt};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -17,9 +18,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::connection::{Connection, OPEN_TIMEOUT};
 use super::endpoint::Endpoint;
 use super::error::{no_reply, unreadable_reply};
-use super::json::escape;
+use super::json;
+use super::protocol::Request;
 use super::schema;
-use super::statement::Batch;
+use super::statement::{Batch, Encoded};
 use super::subscriptions::Topics;
 use crate::backend::backlog::{Backlog, Sheddable, overloaded};
 use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, runtime_ended};
@@ -40,8 +42,6 @@ const FAR_AWAY: Duration = Duration::from_millis(8);
 const STATEMENTS_PER_ROUND_TRIP: u32 = 12;
 /// But at most so often in the time that the server takes for one. More would wait for each other, at a slow disk for example.
 const STATEMENTS_PER_SERVER_TIME: u32 = 4;
-/// Under overload, a call with `once` has asked for the lock by then, and reads its result under that.
-const MAX_RECALL_DELAY: Duration = Duration::from_millis(250);
 /// The most statements without a reply.
 const MAX_PIPELINED: usize = 16;
 
@@ -87,13 +87,14 @@ impl Connector {
     }
 
     async fn prepare(&self, connection: &Connection) -> BackendResult<()> {
-        let mut register = serde_json::json!({"do": "register", "namespace": self.namespace});
-        escape(&mut register);
+        let register = || Request::Register {
+            namespace: self.namespace.as_deref(),
+        };
         // In one round trip.
         let begin = || {
             join3(
                 schema::is_current(connection),
-                connection.run(Batch::new([(register.clone(), register.to_string())])),
+                connection.run(Batch::new(vec![register().into()])),
                 connection.prepare(),
             )
         };
@@ -133,16 +134,11 @@ impl Connector {
 pub(super) struct Batcher {
     connector: Arc<Connector>,
     /// The first request starts the task that has the connection. The drop of this sender ends it.
-    requests: OnceLock<mpsc::UnboundedSender<Request>>,
+    requests: OnceLock<mpsc::UnboundedSender<Queued>>,
 }
 
-struct Request {
-    /// Escaped. `Null`: it only waits for the connection.
-    fields: Value,
-    /// `fields` as JSON.
-    text: String,
-    /// The lock that it releases. Its waiters in this process ask for it in the same statement.
-    releases: Option<String>,
+struct Queued {
+    request: Encoded,
     timeout: Duration,
     /// `Some`: under overload it waits in the backlog, and requests with `None` pass it. Those finish work that has begun.
     sheddable: Option<Sheddable>,
@@ -166,8 +162,13 @@ impl Batcher {
         }
     }
 
-    /// Queues a request. It is sent also if nobody waits for its reply.
-    pub(super) fn send(&self, mut request: Value, timeout: Duration) -> BackendResult<PendingReply> {
+    /// Queues a request, which is sent also if nobody waits for its reply. `backlog`: the key under which it may wait in the backlog, and for how long.
+    pub(super) fn send(
+        &self,
+        request: Encoded,
+        timeout: Duration,
+        backlog: Option<(&str, Duration)>,
+    ) -> BackendResult<PendingReply> {
         let background = self.connector.background.get().ok_or_else(runtime_ended)?;
         let requests = self.requests.get_or_init(|| {
             let (sender, receiver) = mpsc::unbounded_channel();
@@ -176,25 +177,9 @@ impl Batcher {
         });
         let ((sender, reply), is_taken) = (oneshot::channel(), Arc::default());
         let deadline = Deadline::after(&background, timeout);
-        let sheddable = match request["do"].as_str() {
-            Some("acquire" | "inspect" | "forget") => request["names"][0].as_str().map(|name| (name, deadline.clone())),
-            Some("has_unfinished") => request["key"].as_str().map(|key| (key, deadline.clone())),
-            Some("recall") if request["is_after_acquire"] != true => request["key"]
-                .as_str()
-                .map(|key| (key, deadline.within(MAX_RECALL_DELAY))),
-            _ => None,
-        };
-        let sheddable = sheddable.map(|(name, deadline)| Sheddable::new(name.as_bytes(), &deadline));
-        let releases = request["names"][0]
-            .as_str()
-            .filter(|_| request["do"] == "release")
-            .map(str::to_owned);
-        escape(&mut request);
-        let request = Request {
-            text: request.to_string(),
-            fields: request,
-            releases,
-            sheddable,
+        let request = Queued {
+            request,
+            sheddable: backlog.map(|(key, time)| Sheddable::new(key.as_bytes(), &deadline.within(time))),
             timeout,
             is_taken: Arc::clone(&is_taken),
             reply: sender,
@@ -209,26 +194,28 @@ impl Batcher {
 
     /// Opens the connection.
     pub(super) async fn connect(&self, timeout: Duration) -> BackendResult<()> {
-        self.request(Value::Null, timeout, |_| Some(())).await
+        self.request(Encoded::default(), timeout).await
     }
 
-    /// Queues a request at once. The future converts its reply with `read`.
-    pub(super) fn request<T, R: FnOnce(&Value) -> Option<T>>(
+    /// Queues a request at once, not at the first poll.
+    pub(super) fn request<T: DeserializeOwned>(
         &self,
-        request: Value,
+        request: Encoded,
         timeout: Duration,
-        read: R,
-    ) -> impl Future<Output = BackendResult<T>> + use<T, R> {
-        let pending = self.send(request, timeout);
-        async move { read(&pending?.wait().await?).ok_or_else(unreadable_reply) }
+    ) -> impl Future<Output = BackendResult<T>> + use<T> {
+        reply(self.send(request, timeout, None))
     }
+}
+
+pub(super) async fn reply<T: DeserializeOwned>(pending: BackendResult<PendingReply>) -> BackendResult<T> {
+    pending?.wait().await
 }
 
 impl PendingReply {
     /// Cancel safe. Works on every executor.
-    pub(super) async fn wait(&mut self) -> BackendResult<Value> {
+    pub(super) async fn wait<T: DeserializeOwned>(&mut self) -> BackendResult<T> {
         match self.deadline.limit(&mut self.reply).await {
-            Ok(Ok(reply)) => reply,
+            Ok(Ok(reply)) => json::decode(reply?).ok_or_else(unreadable_reply),
             _ if self.withdraw() => Err(no_reply(Applied::NotSent)),
             _ => Err(no_reply(Applied::Unknown)),
         }
@@ -240,7 +227,7 @@ impl PendingReply {
     }
 }
 
-async fn serve(connector: Arc<Connector>, requests: mpsc::UnboundedReceiver<Request>) {
+async fn serve(connector: Arc<Connector>, requests: mpsc::UnboundedReceiver<Queued>) {
     let mut queue = RequestQueue {
         requests,
         next: None,
@@ -272,9 +259,9 @@ async fn serve(connector: Arc<Connector>, requests: mpsc::UnboundedReceiver<Requ
 
 /// The requests that are not sent yet.
 struct RequestQueue {
-    requests: mpsc::UnboundedReceiver<Request>,
-    next: Option<Request>,
-    backlog: Backlog<Request>,
+    requests: mpsc::UnboundedReceiver<Queued>,
+    next: Option<Queued>,
+    backlog: Backlog<Queued>,
 }
 
 impl RequestQueue {
@@ -290,7 +277,7 @@ impl RequestQueue {
         usize::from(self.next.is_some()) + self.requests.len() + self.backlog.len()
     }
 
-    fn pop(&mut self) -> Option<Request> {
+    fn pop(&mut self) -> Option<Queued> {
         while let Some(request) = self.next.take().or_else(|| self.requests.try_recv().ok()) {
             match request.sheddable {
                 Some(sheddable) if self.backlog.len() > 0 || self.len() >= MAX_BATCH_NAMES => {
@@ -302,8 +289,8 @@ impl RequestQueue {
         self.backlog.pop(|shed| drop(shed.reply.send(Err(overloaded()))))
     }
 
-    async fn next_batch(&mut self, topics: &Topics) -> Vec<Request> {
-        let (mut batch, mut names, mut bytes, mut has_woken) = (Vec::<Request>::new(), 0, 0, false);
+    async fn next_batch(&mut self, topics: &Topics) -> Vec<Queued> {
+        let (mut batch, mut names, mut bytes, mut has_woken) = (Vec::<Queued>::new(), 0, 0, false);
         while names < MAX_BATCH_NAMES && batch.len() < MAX_BATCH_REQUESTS && bytes <= MAX_BATCH_BYTES {
             let Some(request) = self.pop() else {
                 if !std::mem::take(&mut has_woken) {
@@ -316,27 +303,22 @@ impl RequestQueue {
             if request.is_taken.swap(true, Ordering::AcqRel) {
                 continue;
             }
-            if request.fields.is_null() {
+            if request.request.json.is_empty() {
                 drop(request.reply.send(Ok(Value::Null)));
                 continue;
             }
-            has_woken |= request
-                .releases
-                .as_deref()
-                .is_some_and(|name| topics.release_is_sent(name));
-            names += match request.fields["names"].as_array() {
-                // The requests of a crowd need the same advisory locks.
-                Some(_)
-                    if batch
-                        .last()
-                        .is_some_and(|last| last.fields["names"] == request.fields["names"]) =>
-                {
-                    0
-                }
-                Some(names) => names.len(),
-                None => 1,
-            };
-            bytes += request.text.len();
+            let Encoded {
+                json,
+                names: own,
+                is_release,
+                ..
+            } = &request.request;
+            has_woken |= *is_release && own.iter().any(|name| topics.release_is_sent(name));
+            // The requests of a crowd need the same advisory locks.
+            if own.is_empty() || batch.last().is_none_or(|last| last.request.names != *own) {
+                names += own.len().max(1);
+            }
+            bytes += json.len();
             batch.push(request);
         }
         batch
@@ -347,7 +329,7 @@ impl RequestQueue {
 struct Statements<'a> {
     connector: &'a Connector,
     /// The requests of each, and when it was sent.
-    running: VecDeque<(Vec<Request>, Instant)>,
+    running: VecDeque<(Vec<Queued>, Instant)>,
     last_reply: Instant,
     latency: Latency,
     /// The time between two statements. `None`: each waits for the reply to the last one.
@@ -410,8 +392,8 @@ impl<'a> Statements<'a> {
                     }
                     let mut batch = queue.next_batch(&self.connector.topics).await;
                     if !batch.is_empty() {
-                        let requests = batch.iter_mut().map(|request| (request.fields.take(), std::mem::take(&mut request.text)));
-                        replies.push_back(connection.run(Batch::new(requests)));
+                        let requests = batch.iter_mut().map(|request| std::mem::take(&mut request.request));
+                        replies.push_back(connection.run(Batch::new(requests.collect())));
                         self.running.push_back((batch, Instant::now()));
                     }
                 }
@@ -434,7 +416,7 @@ impl<'a> Statements<'a> {
 
     /// Returns when the connection is stalled, and when nobody waits for a reply any more. `None`: no statement runs.
     fn timeouts(&self) -> Option<(Instant, Instant)> {
-        let longest = |batch: &[Request]| {
+        let longest = |batch: &[Queued]| {
             batch
                 .iter()
                 .map(|request| request.timeout)
@@ -479,7 +461,7 @@ impl<'a> Statements<'a> {
 }
 
 /// The first request gets the source of the failure, which cannot be cloned.
-fn fail(batch: Vec<Request>, mut failure: BackendError) {
+fn fail(batch: Vec<Queued>, mut failure: BackendError) {
     for request in batch {
         let copy = failure.without_source();
         drop(request.reply.send(Err(std::mem::replace(&mut failure, copy))));
@@ -497,10 +479,8 @@ mod tests {
         let deadline = Deadline::after(&runtime, Duration::from_secs(4));
         let (sender, requests) = mpsc::unbounded_channel();
         for text in ["crowd"; 1_000].into_iter().chain(["other", "release"]) {
-            let request = Request {
-                text: text.to_owned(),
-                releases: None,
-                fields: serde_json::json!({"names": [text]}),
+            let request = Queued {
+                request: Encoded::new(&text, &[text]),
                 timeout: deadline.left(),
                 sheddable: (text != "release").then(|| Sheddable::new(text.as_bytes(), &deadline)),
                 is_taken: Arc::default(),
@@ -514,7 +494,7 @@ mod tests {
             backlog: Backlog::default(),
         };
         let batch = queue.next_batch(&Topics::default()).await;
-        let first: Vec<_> = batch.iter().take(4).map(|request| &request.text).collect();
+        let first: Vec<_> = batch.iter().take(4).map(|queued| &queued.request.names[0]).collect();
         assert_eq!(first, ["release", "crowd", "other", "crowd"]);
         assert_eq!(batch.len(), MAX_BATCH_REQUESTS);
     }

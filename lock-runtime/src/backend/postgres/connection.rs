@@ -101,7 +101,7 @@ impl Connection {
             while let Some(Ok(message)) = poll_fn(|context| messages.poll_message(context)).await {
                 match message {
                     AsyncMessage::Notification(message) => {
-                        subscribers.deliver(&serde_json::from_str(message.payload()).unwrap_or_default());
+                        subscribers.deliver(serde_json::from_str(message.payload()).unwrap_or_default());
                     }
                     // The text depends on the server's language, and the code is that of all warnings.
                     AsyncMessage::Notice(notice)
@@ -168,8 +168,7 @@ impl Connection {
     /// Runs requests in one transaction, and returns their replies.
     /// Statements are sent in the order of their first polls.
     pub(super) async fn run(&self, batch: Batch) -> BackendResult<Vec<Value>> {
-        let one_lock = batch.one_lock();
-        let (index, parameters) = batch.statement(one_lock.as_ref());
+        let (index, parameters) = batch.statement();
         let row = match self.prepared.get() {
             Some(statements) => self.client.query_one(&statements[index], &parameters).await,
             None => {
@@ -190,10 +189,10 @@ impl Connection {
         let mut parts = parts.map_err(|_| unreadable_reply())?.into_iter();
         let replies = parts.next();
         if !self.topics.is_listening() {
-            parts.for_each(|message| self.topics.deliver(&message));
+            parts.for_each(|message| self.topics.deliver(message));
         }
         match replies {
-            Some(Value::Array(replies)) if replies.len() == batch.len() => Ok(replies),
+            Some(Value::Array(replies)) if replies.len() == batch.len => Ok(replies),
             _ => Err(unreadable_reply()),
         }
     }

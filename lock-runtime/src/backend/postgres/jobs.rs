@@ -3,11 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::{FutureExt, TryFutureExt};
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_derive::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::Database;
-use super::json::{array, duration, millis, optional, text};
+use super::batcher::reply;
+use super::error::unreadable_reply;
+use super::json::millis;
+use super::statement::Encoded;
 use crate::backend::BackendFuture;
 use crate::backend::job_store::{
     Cancellation, DeadJobAction, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState, JobStore,
@@ -46,24 +52,33 @@ impl PostgresJobStore {
         }
     }
 
-    fn query<T: 'static>(&self, mut request: Value, timeout: Duration, read: fn(&Value) -> Option<T>) -> Reply<T> {
+    fn query<T: DeserializeOwned + 'static>(&self, mut request: Value, timeout: Duration) -> Reply<T> {
         request["namespace"] = self.namespace.as_str().into();
-        Box::pin(self.database.reports.request(request, timeout, read))
+        Box::pin(self.database.reports.request(Encoded::new(&request, &[]), timeout))
     }
 
     /// The server runs requests with the same name one after the other.
-    fn change<T: 'static>(&self, mut request: Value, timeout: Duration, read: fn(&Value) -> Option<T>) -> Reply<T> {
+    fn change<T: DeserializeOwned + 'static>(&self, mut request: Value, timeout: Duration) -> Reply<T> {
         self.database.sweep_if_due();
         request["names"] = json!([self.channel]);
         request["namespace"] = self.namespace.as_str().into();
-        Box::pin(self.database.jobs.request(request, timeout, read))
+        Box::pin(
+            self.database
+                .jobs
+                .request(Encoded::new(&request, &[&self.channel]), timeout),
+        )
     }
+}
+
+/// Converts a reply. `None` from `convert` means that the server sends no such reply.
+fn read<R: 'static, T: 'static>(reply: Reply<R>, convert: fn(R) -> Option<T>) -> Reply<T> {
+    Box::pin(reply.map(move |reply| convert(reply?).ok_or_else(unreadable_reply)))
 }
 
 /// The request that stores a job. The function `store_call` takes it, too.
 pub(crate) fn enqueue_request(namespace: &str, job: &NewJob) -> Value {
     json!({
-        "do": "enqueue", "namespace": namespace, "id": job.id.to_string(), "key": job.group, "payload": job.payload,
+        "do": "enqueue", "namespace": namespace, "id": job.id, "key": job.group, "payload": job.payload,
         "delay_ms": millis(job.delay), "attempts": job.max_attempts, "limit": job.limit,
     })
 }
@@ -78,15 +93,15 @@ impl JobStore for PostgresJobStore {
     }
 
     fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> Reply<EnqueueReply> {
-        self.change(enqueue_request(&self.namespace, job), timeout, |reply| {
-            Some(optional(reply, Value::as_u64)?.map_or(EnqueueReply::Stored, EnqueueReply::Full))
-        })
+        let limit = self.change(enqueue_request(&self.namespace, job), timeout);
+        Box::pin(limit.map_ok(|limit: Option<u64>| limit.map_or(EnqueueReply::Stored, EnqueueReply::Full)))
     }
 
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> Reply<bool> {
         let request = json!({"do": "has_unfinished", "namespace": self.namespace, "key": group});
         // Each direct call asks this, so it must not wait behind workers or lists.
-        Box::pin(self.database.locks.request(request, timeout, Value::as_bool))
+        let (request, backlog) = (Encoded::new(&request, &[]), Some((group, timeout)));
+        Box::pin(reply(self.database.locks.send(request, timeout, backlog)))
     }
 
     fn lease<'a>(&'a self, request: &'a LeaseJobsRequest, timeout: Duration) -> Reply<LeasedJobs> {
@@ -95,27 +110,29 @@ impl JobStore for PostgresJobStore {
             LookAhead::Soonest(most) => (most, 0),
             LookAhead::Latest(most) => (0, most),
         };
-        let texts = |ids: &[Uuid]| ids.iter().map(Uuid::to_string).collect::<Value>();
         let request = json!({
-            "do": "lease", "tokens": texts(&request.tokens), "lease_ms": millis(request.lease),
-            "worker": request.worker, "worker_id": request.worker_id.to_string(), "soonest": soonest, "latest": latest,
-            "supported": texts(&request.supported), "last_checked": request.last_checked,
+            "do": "lease", "tokens": request.tokens, "lease_ms": millis(request.lease),
+            "worker": request.worker, "worker_id": request.worker_id, "soonest": soonest, "latest": latest,
+            "supported": request.supported, "last_checked": request.last_checked,
             "check_limit": request.check_limit, "max_unsupported_ms": millis(request.max_unsupported_time),
             "unsupported_error": UNSUPPORTED_ERROR, "min_attempts": MAX_WORKER_DEATHS, "max_stalls": MAX_STALLS,
             "max_delay_ms": millis(MAX_RETRY_DELAY), "max_bytes": MAX_REPLY_BYTES,
         });
-        self.change(request, timeout, read_leased)
+        read(self.change(request, timeout), Leased::into_jobs)
     }
 
     fn extend<'a>(&'a self, leases: &'a [(Uuid, Uuid)], lease: Duration, timeout: Duration) -> Reply<Vec<bool>> {
-        let tokens: Value = leases.iter().map(|(_, token)| token.to_string()).collect();
+        let tokens: Vec<_> = leases.iter().map(|(_, token)| token).collect();
         let request = json!({"do": "extend", "tokens": tokens, "lease_ms": millis(lease)});
-        self.change(request, timeout, |reply| array(reply, Value::as_bool))
+        self.change(request, timeout)
     }
 
     fn start(&self, _id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> Reply<bool> {
-        let request = json!({"do": "extend", "tokens": [token.to_string()], "lease_ms": millis(lease), "starts": true});
-        self.change(request, timeout, |reply| reply[0].as_bool())
+        let request = json!({"do": "extend", "tokens": [token], "lease_ms": millis(lease), "starts": true});
+        Box::pin(
+            self.change(request, timeout)
+                .map_ok(|[is_started]: [bool; 1]| is_started),
+        )
     }
 
     fn settle<'a>(
@@ -144,10 +161,10 @@ impl JobStore for PostgresJobStore {
             }),
         };
         request["do"] = "settle".into();
-        request["id"] = id.to_string().into();
-        request["token"] = token.to_string().into();
+        request["id"] = json!(id);
+        request["token"] = json!(token);
         request["notify"] = notify.into();
-        self.change(request, timeout, |reply| match reply.as_str()? {
+        read(self.change(request, timeout), |reply: String| match &*reply {
             "settled" => Some(SettleReply::Settled),
             "exhausted" => Some(SettleReply::Exhausted),
             "not leased" => Some(SettleReply::NotLeased),
@@ -156,29 +173,29 @@ impl JobStore for PostgresJobStore {
     }
 
     fn make_due(&self, id: Uuid, timeout: Duration) -> Reply<()> {
-        self.change(json!({"do": "make_due", "id": id.to_string()}), timeout, Value::as_null)
+        self.change(json!({"do": "make_due", "id": id}), timeout)
     }
 
     #[cfg(feature = "cli-core")]
     fn announce(&self, change: String, timeout: Duration) -> Reply<()> {
-        self.query(json!({"do": "announce", "change": change}), timeout, Value::as_null)
+        self.query(json!({"do": "announce", "change": change}), timeout)
     }
 
     fn count(&self, timeout: Duration) -> Reply<JobCounts> {
-        self.query(json!({"do": "count"}), timeout, |reply| {
-            let counts = QueueCounts {
-                due: reply["due"].as_u64()?,
-                delayed: reply["delayed"].as_u64()?,
-                running: reply["running"].as_u64()?,
-                unsupported: reply["unsupported"].as_u64()?,
-                dead: reply["dead"].as_u64()?,
-                oldest_due: duration(&reply["oldest_due_ms"]),
-            };
-            Some(JobCounts {
-                counts,
-                now: reply["now_us"].as_u64()? / 1_000,
-            })
-        })
+        Box::pin(
+            self.query(json!({"do": "count"}), timeout)
+                .map_ok(|reply: Counts| JobCounts {
+                    counts: QueueCounts {
+                        due: reply.due,
+                        delayed: reply.delayed,
+                        running: reply.running,
+                        unsupported: reply.unsupported,
+                        dead: reply.dead,
+                        oldest_due: reply.oldest_due_ms.map(Duration::from_millis),
+                    },
+                    now: reply.now_us / 1_000,
+                }),
+        )
     }
 
     fn list(&self, state: JobState, offset: u64, limit: u32, timeout: Duration) -> Reply<Vec<JobRecord>> {
@@ -187,105 +204,148 @@ impl JobStore for PostgresJobStore {
             "do": "list_jobs", "state": state, "offset": offset.min(MAX_OFFSET), "limit": limit,
             "max_bytes": MAX_REPLY_BYTES,
         });
-        self.query(request, timeout, |reply| array(reply, read_record))
-    }
-
-    fn find(&self, id: Uuid, timeout: Duration) -> Reply<FindReply> {
-        self.query(json!({"do": "find", "id": id.to_string()}), timeout, |reply| {
-            Some(match reply.as_str() {
-                Some("done") => FindReply::Done,
-                Some("cancelled") => FindReply::Cancelled,
-                _ if reply.is_null() => FindReply::Nothing,
-                _ => FindReply::Job(Box::new(read_record(reply)?)),
-            })
+        read(self.query(request, timeout), |jobs: Vec<Job>| {
+            jobs.into_iter().map(Job::into_record).collect()
         })
     }
 
-    fn cancel(&self, id: Uuid, timeout: Duration) -> Reply<Cancellation> {
-        self.change(
-            json!({"do": "cancel", "id": id.to_string()}),
-            timeout,
-            |reply| match reply.as_str() {
-                Some("cancelled") => Some(Cancellation::Cancelled),
-                Some("running") => Some(Cancellation::Running),
-                Some("done") | None => Some(Cancellation::NotFound),
-                Some(_) => None,
+    fn find(&self, id: Uuid, timeout: Duration) -> Reply<FindReply> {
+        read(
+            self.query(json!({"do": "find", "id": id}), timeout),
+            |found| match found {
+                None => Some(FindReply::Nothing),
+                Some(Found::Job(job)) => Some(FindReply::Job(Box::new(job.into_record()?))),
+                Some(Found::Ended(how)) if how == "done" => Some(FindReply::Done),
+                Some(Found::Ended(how)) => (how == "cancelled").then_some(FindReply::Cancelled),
             },
         )
     }
 
+    fn cancel(&self, id: Uuid, timeout: Duration) -> Reply<Cancellation> {
+        let reply = self.change(json!({"do": "cancel", "id": id}), timeout);
+        read(reply, |reply: Option<String>| match reply.as_deref() {
+            Some("cancelled") => Some(Cancellation::Cancelled),
+            Some("running") => Some(Cancellation::Running),
+            Some("done") | None => Some(Cancellation::NotFound),
+            Some(_) => None,
+        })
+    }
+
     fn withdraw(&self, id: Uuid, timeout: Duration) -> Reply<()> {
-        self.change(json!({"do": "withdraw", "id": id.to_string()}), timeout, |_| Some(()))
+        Box::pin(
+            self.change(json!({"do": "withdraw", "id": id}), timeout)
+                .map_ok(|IgnoredAny| ()),
+        )
     }
 
     fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> Reply<bool> {
-        let request = json!({"do": "retry", "id": id.to_string(), "request": request.to_string()});
-        self.change(request, timeout, Value::as_bool)
+        let request = json!({"do": "retry", "id": id, "request": request});
+        self.change(request, timeout)
     }
 
     fn sweep_dead(&self, until: u64, limit: u32, action: DeadJobAction, timeout: Duration) -> Reply<u64> {
         let is_retry = action == DeadJobAction::Retry;
         let request = json!({"do": "sweep_dead", "until_ms": until, "limit": limit, "send_back": is_retry});
-        self.change(request, timeout, Value::as_u64)
+        self.change(request, timeout)
     }
 }
 
-fn read_id(value: &Value) -> Option<Uuid> {
-    value.as_str()?.parse().ok()
+#[derive(Deserialize)]
+struct Counts {
+    due: u64,
+    delayed: u64,
+    running: u64,
+    unsupported: u64,
+    dead: u64,
+    oldest_due_ms: Option<u64>,
+    now_us: u64,
 }
 
-fn read_record(job: &Value) -> Option<JobRecord> {
-    Some(JobRecord {
-        id: read_id(&job["id"])?,
-        state: STATES.iter().find(|(_, name)| job["state"] == *name)?.0,
-        group: text(&job["key"])?,
-        payload: text(&job["payload"])?,
-        stored: job["stored_us"].as_u64()? / 1_000,
-        at: job["state_us"].as_u64()? / 1_000,
-        attempts_made: job["tried"].as_u64()?.try_into().ok()?,
-        max_attempts: job["attempts"].as_u64()?.try_into().ok()?,
-        worker: text(&job["worker"]),
-        cause: text(&job["cause"]),
-        error: text(&job["error"]),
-    })
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Found {
+    Ended(String),
+    Job(Box<Job>),
 }
 
-fn read_leased(reply: &Value) -> Option<LeasedJobs> {
-    let leased = |job: &Value| {
-        let record = read_record(job)?;
+#[derive(Deserialize)]
+struct Job {
+    id: Uuid,
+    state: String,
+    key: String,
+    payload: String,
+    stored_us: u64,
+    state_us: u64,
+    tried: u32,
+    attempts: u32,
+    worker: Option<String>,
+    cause: Option<String>,
+    error: Option<String>,
+    // Only a leased job has these.
+    token: Option<Uuid>,
+    delay_ms: Option<u64>,
+    early_ms: Option<u64>,
+    age_ms: Option<u64>,
+}
+
+impl Job {
+    fn into_record(self) -> Option<JobRecord> {
+        Some(JobRecord {
+            id: self.id,
+            state: STATES.iter().find(|(_, name)| self.state == *name)?.0,
+            group: self.key,
+            payload: self.payload,
+            stored: self.stored_us / 1_000,
+            at: self.state_us / 1_000,
+            attempts_made: self.tried,
+            max_attempts: self.attempts,
+            worker: self.worker,
+            cause: self.cause,
+            error: self.error,
+        })
+    }
+
+    fn into_leased(self) -> Option<LeasedJob> {
         Some(LeasedJob {
-            id: record.id,
-            token: read_id(&job["token"])?,
-            group: record.group,
-            payload: record.payload,
-            attempts_made: record.attempts_made,
-            max_attempts: record.max_attempts,
-            delay: duration(&job["delay_ms"])?,
-            early: duration(&job["early_ms"])?,
-            age: duration(&job["age_ms"])?,
+            id: self.id,
+            token: self.token?,
+            group: self.key,
+            payload: self.payload,
+            attempts_made: self.tried,
+            max_attempts: self.attempts,
+            delay: Duration::from_millis(self.delay_ms?),
+            early: Duration::from_millis(self.early_ms?),
+            age: Duration::from_millis(self.age_ms?),
         })
-    };
-    let upcoming = |job: &Value| {
-        Some(UpcomingJob {
-            id: read_id(&job[0])?,
-            group: text(&job[1])?,
+    }
+}
+
+#[derive(Deserialize)]
+struct Leased {
+    leased: Vec<Job>,
+    upcoming: Vec<(Uuid, String)>,
+    dead: Vec<Uuid>,
+    unsupported: Vec<Job>,
+    next_ms: Option<u64>,
+}
+
+impl Leased {
+    fn into_jobs(self) -> Option<LeasedJobs> {
+        let upcoming = |(id, group)| UpcomingJob { id, group };
+        let unsupported = |job: Job| UnsupportedJob {
+            id: job.id,
+            position: job.state_us,
+            payload: job.payload,
+        };
+        Some(LeasedJobs {
+            leased: self.leased.into_iter().map(Job::into_leased).collect::<Option<_>>()?,
+            upcoming: self.upcoming.into_iter().map(upcoming).collect(),
+            dead: self.dead,
+            unsupported: self.unsupported.into_iter().map(unsupported).collect(),
+            next: self.next_ms.map(Duration::from_millis),
+            lost_to_eviction: None,
         })
-    };
-    let unsupported = |job: &Value| {
-        Some(UnsupportedJob {
-            id: read_id(&job["id"])?,
-            position: job["state_us"].as_u64()?,
-            payload: text(&job["payload"])?,
-        })
-    };
-    Some(LeasedJobs {
-        leased: array(&reply["leased"], leased)?,
-        upcoming: array(&reply["upcoming"], upcoming)?,
-        dead: array(&reply["dead"], read_id)?,
-        unsupported: array(&reply["unsupported"], unsupported)?,
-        next: duration(&reply["next_ms"]),
-        lost_to_eviction: None,
-    })
+    }
 }
 
 #[cfg(test)]

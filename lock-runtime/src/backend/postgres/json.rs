@@ -1,58 +1,50 @@
 //! Requests and replies are JSON, so a later version can add a field without a new function on the server.
 
+use std::io;
 use std::time::Duration;
 
-use serde_json::Value;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::ser::{CharEscape, CompactFormatter, Formatter};
+use serde_json::{Serializer, Value};
 
-/// PostgreSQL cannot store NUL in a text, but a key may have one. This character and a digit stand for it, and for itself.
-const ESCAPE: char = '\u{1}';
-const ESCAPED_NUL: &str = "\u{1}0";
-const ESCAPED_ESCAPE: &str = "\u{1}1";
-
+/// PostgreSQL cannot store NUL in a text, but a key may have one. So U+0001 and a digit stand for NUL, and for U+0001 itself.
+pub(super) const ESCAPE: &str = r"\u0001";
 /// Two hundred years: longer than every option, and far from the end of `timestamptz`.
 const MAX_MILLIS: u64 = 200 * 365 * 24 * 60 * 60 * 1_000;
 
-pub(crate) fn encode(mut value: Value) -> String {
-    escape(&mut value);
-    value.to_string()
+struct EscapeNul;
+
+impl Formatter for EscapeNul {
+    fn write_char_escape<W: ?Sized + io::Write>(&mut self, writer: &mut W, escape: CharEscape) -> io::Result<()> {
+        match escape {
+            CharEscape::AsciiControl(byte @ (0 | 1)) => write!(writer, "{ESCAPE}{byte}"),
+            escape => CompactFormatter.write_char_escape(writer, escape),
+        }
+    }
 }
 
-pub(super) fn escape(value: &mut Value) {
+pub(crate) fn encode(request: &impl Serialize) -> String {
+    let mut json = Vec::with_capacity(256);
+    // Requests consist of texts and numbers, which cannot fail.
+    drop(request.serialize(&mut Serializer::with_formatter(&mut json, EscapeNul)));
+    String::from_utf8(json).unwrap_or_default()
+}
+
+pub(super) fn decode<T: DeserializeOwned>(mut reply: Value) -> Option<T> {
+    unescape(&mut reply);
+    serde_json::from_value(reply).ok()
+}
+
+fn unescape(value: &mut Value) {
     match value {
-        Value::String(text) if text.contains(['\0', ESCAPE]) => {
-            *text = text.replace(ESCAPE, ESCAPED_ESCAPE).replace('\0', ESCAPED_NUL);
+        Value::String(text) if text.contains('\u{1}') => {
+            *text = text.replace("\u{1}0", "\0").replace("\u{1}1", "\u{1}")
         }
-        Value::Array(values) => values.iter_mut().for_each(escape),
-        Value::Object(fields) => fields.values_mut().for_each(escape),
+        Value::Array(values) => values.iter_mut().for_each(unescape),
+        Value::Object(fields) => fields.values_mut().for_each(unescape),
         _ => {}
     }
-}
-
-/// Reads a text that [`encode`] has written.
-pub(super) fn text(value: &Value) -> Option<String> {
-    Some(
-        value
-            .as_str()?
-            .replace(ESCAPED_NUL, "\0")
-            .replace(ESCAPED_ESCAPE, "\u{1}"),
-    )
-}
-
-pub(super) fn array<T>(value: &Value, read: impl Fn(&Value) -> Option<T>) -> Option<Vec<T>> {
-    value.as_array()?.iter().map(read).collect()
-}
-
-/// Reads a value that may be `null`. The outer `None` means that it is unreadable.
-pub(super) fn optional<T>(value: &Value, read: impl Fn(&Value) -> Option<T>) -> Option<Option<T>> {
-    if value.is_null() {
-        Some(None)
-    } else {
-        read(value).map(Some)
-    }
-}
-
-pub(super) fn duration(millis: &Value) -> Option<Duration> {
-    millis.as_u64().map(Duration::from_millis)
 }
 
 /// Rounds up, so that nothing ends earlier on the server than here.
@@ -67,9 +59,9 @@ mod tests {
     #[test]
     fn a_text_is_sent_without_nul_and_comes_back_unchanged() {
         for original in ["a\0b", "\u{1}0", "\u{1}1", "\u{1}\0\u{1}\u{1}10"] {
-            let sent: Value = serde_json::from_str(&encode(original.into())).unwrap();
+            let sent: Value = serde_json::from_str(&encode(&original)).unwrap();
             assert!(!sent.as_str().unwrap().contains('\0'));
-            assert_eq!(text(&sent).unwrap(), original);
+            assert_eq!(decode::<String>(sent).unwrap(), original);
         }
     }
 }

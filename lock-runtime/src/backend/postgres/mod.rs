@@ -8,6 +8,7 @@ mod error;
 pub(crate) mod jobs;
 pub(crate) mod json;
 mod listener;
+pub(crate) mod protocol;
 pub(crate) mod schema;
 mod statement;
 mod subscriptions;
@@ -16,27 +17,30 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use futures_util::FutureExt;
 use futures_util::future::try_join;
 use futures_util::stream::{self, BoxStream};
-use serde_json::{Value, json};
+use futures_util::{FutureExt, TryFutureExt};
+use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::batcher::{Batcher, Connector, PendingReply};
 use self::endpoint::Endpoint;
+use self::protocol::{Acquire, AcquireReply, Lock, Page, Release, Request, Status, StoreResult};
+use self::statement::Encoded;
 use crate::backend::cleanup::{self, AcquireGuard, InFlight, Server};
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
     AcquireRequest, Acquired, Admin, AfterRelease, Backend, BackendError, BackendFuture, BackendResult, BoxFuture,
-    Capabilities, Claim, Fences, HeldLock, REPLY_TIMEOUT, Released, Renewed, ResultStore, StoredLock, SubscribeTo,
-    Subscription, invalid, runtime_ended,
+    Capabilities, Claim, HeldLock, REPLY_TIMEOUT, Released, Renewed, ResultStore, SubscribeTo, Subscription, invalid,
+    runtime_ended,
 };
+#[cfg(feature = "cli-core")]
+use crate::backend::{AllNamespaces, Search, SearchPage};
 use crate::background::runtime::{Deadline, RuntimeRef};
+use crate::cached_result::NewResult;
 use crate::error::LockError;
-use crate::holder::WaitingProcess;
-use crate::options::LockMode;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Each statement that renews leases flushes the disk, so there should be few.
@@ -45,6 +49,8 @@ const RENEWAL_WINDOW: Duration = Duration::from_millis(500);
 const LOCKED_ROW_DELAY: Duration = Duration::from_millis(10);
 /// The other leases of a batch wait for that at most so long.
 const LOCKED_ROW_TIMEOUT: Duration = Duration::from_millis(250);
+/// Under overload, a call with `once` has asked for the lock after this time, and reads its result under the lock.
+const MAX_LOAD_DELAY: Duration = Duration::from_millis(250);
 /// The delay before `connect` asks the function for credentials again.
 const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// An acquire takes an advisory lock for each key, and a whole server has room for some thousands.
@@ -102,11 +108,7 @@ impl Database {
         {
             let database = Arc::clone(self);
             background.spawn(async move {
-                let sweep = || {
-                    database
-                        .renewals
-                        .request(json!({"do": "sweep"}), REPLY_TIMEOUT, Value::as_bool)
-                };
+                let sweep = || database.renewals.request(Request::Sweep.into(), REPLY_TIMEOUT);
                 // After a failure, the next sweep does the work.
                 while sweep().await.is_ok_and(|has_more| has_more) {}
             });
@@ -197,7 +199,11 @@ impl PostgresBackend {
                 "with PostgreSQL, one call can lock at most {MAX_KEYS} keys; use one key for all of them"
             )));
         }
-        *in_flight = InFlight::Request(self.database.locks.send(acquire_request(claim, *request), timeout)?);
+        *in_flight = InFlight::Request(self.database.locks.send(
+            Request::Acquire(Acquire::new(claim, request)).into(),
+            timeout,
+            Some((claim.name(), timeout)),
+        )?);
         let InFlight::Request(pending) = in_flight else {
             return Err(runtime_ended());
         };
@@ -205,10 +211,14 @@ impl PostgresBackend {
         // After a failure the connection is replaced, so a release may pass the request.
         *in_flight = InFlight::Lost;
         let reply = reply?;
-        if let Some(process) = reply["old_snapshot"].as_u64() {
+        if let AcquireReply::Granted {
+            old_snapshot: Some(process),
+            ..
+        } = reply
+        {
             self.database.warn_of_old_snapshot(process);
         }
-        read_acquired(&reply, claim, *request).ok_or_else(error::unreadable_reply)
+        reply.into_acquired(claim, request).ok_or_else(error::unreadable_reply)
     }
 
     /// Queues the request at once, not at the first poll.
@@ -218,50 +228,59 @@ impl PostgresBackend {
         after: AfterRelease,
         timeout: Duration,
     ) -> impl Future<Output = BackendResult<Released>> + use<> {
-        let request = json!({
-            "do": "release", "names": [claim.name()], "token": claim.value.token.to_string(), "keep_ms": keep_ms(after), "namespace": *self.namespace,
-        });
-        let read: fn(&Value) -> _ = |reply| match reply.as_str()? {
-            "done" => Some(Released::Done),
-            "missing" => Some(Released::Missing),
-            "taken" => Some(Released::Taken),
-            _ => None,
-        };
-        self.database.locks.request(request, timeout, read)
+        let request = Request::Release(Release::new(claim, Some(after), &self.namespace));
+        self.database
+            .locks
+            .request(request.into(), timeout)
+            .map(|status| match status? {
+                Status::Done => Ok(Released::Done),
+                Status::Missing => Ok(Released::Missing),
+                Status::Taken => Ok(Released::Taken),
+                Status::Locked => Err(error::unreadable_reply()),
+            })
     }
 
-    /// A reply is `None` if another transaction keeps the row of that lease locked.
-    async fn renew_all(&self, claims: &[(&Claim, Duration)], timeout: Duration) -> BackendResult<Vec<Option<Renewed>>> {
+    async fn renew_all(&self, claims: &[(&Claim, Duration)], timeout: Duration) -> BackendResult<Vec<Status>> {
         let deadline = self.deadline(timeout)?;
-        let (mut replies, retries) = (
-            vec![None; claims.len()],
-            deadline.within(LOCKED_ROW_TIMEOUT.min(timeout / 8)),
-        );
+        let retries = deadline.within(LOCKED_ROW_TIMEOUT.min(timeout / 8));
+        let mut replies = vec![Status::Locked; claims.len()];
         loop {
-            let open = claims.iter().zip(&replies).filter(|(_, reply)| reply.is_none());
-            let leases: Value = open
-                .map(|((claim, ttl), _)| json!([claim.name(), claim.value.token.to_string(), json::millis(*ttl)]))
-                .collect();
-            let (request, read) = (json!({"do": "renew", "leases": leases}), |reply: &Value| {
-                json::array(reply, read_renewed)
-            });
-            let renewed = self.database.renewals.request(request, deadline.left(), read).await?;
-            for (reply, renewed) in replies.iter_mut().filter(|reply| reply.is_none()).zip(renewed) {
+            let open = claims
+                .iter()
+                .zip(&replies)
+                .filter(|(_, reply)| **reply == Status::Locked);
+            let leases = open.map(|((claim, ttl), _)| (claim.name(), claim.value.token, json::millis(*ttl)));
+            let request = Request::Renew {
+                leases: leases.collect(),
+            }
+            .into();
+            let renewed: Vec<Status> = self.database.renewals.request(request, deadline.left()).await?;
+            for (reply, renewed) in replies
+                .iter_mut()
+                .filter(|reply| **reply == Status::Locked)
+                .zip(renewed)
+            {
                 *reply = renewed;
             }
-            if !replies.contains(&None) || retries.left().is_zero() {
+            if !replies.contains(&Status::Locked) || retries.left().is_zero() {
                 return Ok(replies);
             }
             deadline.sleep(LOCKED_ROW_DELAY).await;
         }
     }
 
-    fn read_memo(&self, request: Value, timeout: Duration) -> BackendFuture<'static, Option<String>> {
-        Box::pin(
-            self.database
-                .locks
-                .request(request, timeout, |reply| json::optional(reply, json::text)),
-        )
+    /// Sends a request on the connection for locks. `backlog` is as for [`Batcher::send`].
+    fn send<T: DeserializeOwned + 'static>(
+        &self,
+        request: impl Into<Encoded>,
+        timeout: Duration,
+        backlog: Option<(&str, Duration)>,
+    ) -> BackendFuture<'static, T> {
+        Box::pin(batcher::reply(self.database.locks.send(
+            request.into(),
+            timeout,
+            backlog,
+        )))
     }
 }
 
@@ -285,7 +304,7 @@ impl Server for PostgresBackend {
         if pending.withdraw() {
             return None;
         }
-        let reply = async move { pending.wait().await.map(drop).map_err(Arc::new) }.shared();
+        let reply = async move { pending.wait::<IgnoredAny>().await.map(drop).map_err(Arc::new) }.shared();
         Some(move |claim: &Claim| -> BoxFuture<'static, _> {
             // Queued now, so that it comes before the caller's next acquire.
             let (release, reply) = (
@@ -358,14 +377,17 @@ impl Backend for PostgresBackend {
         claims: &'a [(&'a Claim, Duration)],
         timeout: Duration,
     ) -> BoxFuture<'a, Vec<BackendResult<Renewed>>> {
-        let locked = || {
-            BackendError::transient(
+        let read = |status| match status {
+            Status::Done => Ok(Renewed::Extended),
+            Status::Missing => Ok(Renewed::Missing),
+            Status::Taken => Ok(Renewed::Taken),
+            Status::Locked => Err(BackendError::transient(
                 "another transaction has locked the lease's row in `distributed_lock.holder`; see `pg_stat_activity`",
-            )
+            )),
         };
         Box::pin(async move {
             match self.renew_all(claims, timeout).await {
-                Ok(replies) => replies.into_iter().map(|reply| reply.ok_or_else(locked)).collect(),
+                Ok(replies) => replies.into_iter().map(read).collect(),
                 Err(failure) => claims.iter().map(|_| Err(failure.without_source())).collect(),
             }
         })
@@ -397,29 +419,21 @@ impl Backend for PostgresBackend {
 
 impl Admin for PostgresBackend {
     fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<HeldLock>> {
-        Box::pin(
-            self.database
-                .locks
-                .request(json!({"do": "inspect", "names": [name]}), timeout, read_held),
-        )
+        let lock = self.send(Request::Inspect { names: [name] }, timeout, Some((name, timeout)));
+        Box::pin(lock.map_ok(|lock: Option<Lock>| lock.map(HeldLock::from)))
     }
 
     fn list(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>> {
         let (database, prefix) = (Arc::clone(&self.database), prefix.to_owned());
         Box::pin(stream::try_unfold(String::new(), move |after| {
-            database.reports.request(
-                json!({"do": "list", "prefix": prefix, "after": after}),
-                LIST_TIMEOUT,
-                |reply| {
-                    let held = json::array(&reply["locks"], read_held)?.into_iter().flatten().collect();
-                    Some(json::text(&reply["last"]).map(|last| (held, last)))
-                },
-            )
+            let request = Request::List { prefix: &prefix, after }.into();
+            let read = |Page { locks, last }| Some((locks.into_iter().flatten().map(HeldLock::from).collect(), last?));
+            database.reports.request(request, LIST_TIMEOUT).map_ok(read)
         }))
     }
 
     #[cfg(feature = "cli-core")]
-    fn all_namespaces(&self) -> Option<Box<dyn crate::backend::AllNamespaces>> {
+    fn all_namespaces(&self) -> Option<Box<dyn AllNamespaces>> {
         Some(Box::new(self.clone()))
     }
 
@@ -430,15 +444,26 @@ impl Admin for PostgresBackend {
         only: Option<&'a str>,
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
-        let request = json!({
-            "do": "force_release", "names": [name], "by": by, "only": only, "namespace": *self.namespace,
-        });
-        Box::pin(self.database.locks.request(request, timeout, Value::as_bool))
+        let (names, namespace) = ([name], &*self.namespace);
+        self.send(
+            Request::ForceRelease {
+                names,
+                by,
+                only,
+                namespace,
+            },
+            timeout,
+            None,
+        )
     }
 
     fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
-        let request = json!({"do": "recall", "kind": "released by", "key": claim.value.token.to_string()});
-        let operator = self.read_memo(request, REPLY_TIMEOUT);
+        let (kind, key) = ("released by", &*claim.value.token.to_string());
+        let operator = self.send(
+            Request::Recall { kind, key },
+            REPLY_TIMEOUT,
+            Some((key, MAX_LOAD_DELAY)),
+        );
         Box::pin(async move { operator.await.ok().flatten() })
     }
 }
@@ -447,61 +472,54 @@ impl ResultStore for PostgresBackend {
     fn store<'a>(
         &'a self,
         claim: &'a Claim,
-        result: &'a crate::cached_result::NewResult,
+        result: &'a NewResult,
         release: Option<AfterRelease>,
         _ttl: Duration,
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
-        let request = json!({
-            "do": "release_with_result", "names": [claim.name()], "token": claim.value.token.to_string(),
-            "keep_ms": release.map(keep_ms), "namespace": *self.namespace,
-            "result": result.record, "result_ms": json::millis(result.ttl),
+        let mut request = Release::new(claim, release, &self.namespace);
+        request.result = Some(StoreResult {
+            result: &result.record,
+            result_ms: json::millis(result.ttl),
         });
-        Box::pin(self.database.locks.request(request, timeout, Value::as_bool))
+        self.send(Request::ReleaseWithResult(request), timeout, None)
     }
 
-    fn load<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
-        self.read_memo(json!({"do": "recall", "kind": "result", "key": name}), timeout)
-    }
-
-    fn load_after_acquire<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
-        self.read_memo(
-            json!({"do": "recall", "kind": "result", "key": name, "is_after_acquire": true}),
+    fn load<'a>(&'a self, key: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
+        self.send(
+            Request::Recall { kind: "result", key },
             timeout,
+            Some((key, MAX_LOAD_DELAY)),
         )
+    }
+
+    fn load_after_acquire<'a>(&'a self, key: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
+        self.send(Request::Recall { kind: "result", key }, timeout, None)
     }
 
     fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
-        Box::pin(
-            self.database
-                .locks
-                .request(json!({"do": "forget", "names": [name]}), timeout, Value::as_bool),
-        )
+        self.send(Request::Forget { names: [name] }, timeout, Some((name, timeout)))
     }
 }
 
 #[cfg(feature = "cli-core")]
-impl crate::backend::AllNamespaces for PostgresBackend {
-    fn search(&self, wanted: crate::backend::Search) -> BoxStream<'static, BackendResult<crate::backend::SearchPage>> {
+impl AllNamespaces for PostgresBackend {
+    fn search(&self, wanted: Search) -> BoxStream<'static, BackendResult<SearchPage>> {
         use futures_util::stream::{StreamExt, TryStreamExt};
 
-        let namespaces = stream::once(self.database.reports.request(
-            json!({"do": "register"}),
-            LIST_TIMEOUT,
-            |reply| {
-                Some(crate::backend::SearchPage {
-                    namespaces: json::array(reply, json::text)?,
-                    names: Vec::new(),
-                })
-            },
-        ));
-        let locks = self.list("").map_ok(|held| crate::backend::SearchPage {
+        let request = Request::Register { namespace: None }.into();
+        let namespaces = stream::once(self.database.reports.request(request, LIST_TIMEOUT));
+        let namespaces = namespaces.map_ok(|namespaces| SearchPage {
+            namespaces,
+            names: Vec::new(),
+        });
+        let locks = self.list("").map_ok(|held| SearchPage {
             namespaces: Vec::new(),
             names: held.into_iter().map(|lock| lock.name).collect(),
         });
         match wanted {
-            crate::backend::Search::Namespaces => Box::pin(namespaces),
-            crate::backend::Search::Everything => Box::pin(namespaces.chain(locks)),
+            Search::Namespaces => Box::pin(namespaces),
+            Search::Everything => Box::pin(namespaces.chain(locks)),
         }
     }
 
@@ -516,87 +534,4 @@ impl crate::backend::AllNamespaces for PostgresBackend {
             namespace: namespace.into(),
         })
     }
-}
-
-/// For how long a lock stays taken after its release.
-fn keep_ms(after: AfterRelease) -> u64 {
-    match after {
-        AfterRelease::Nothing => 0,
-        AfterRelease::TakenFor(time) => json::millis(time),
-    }
-}
-
-fn acquire_request(claim: &Claim, request: AcquireRequest) -> Value {
-    let (mode, max_holders) = match claim.value.mode {
-        LockMode::Exclusive => ("exclusive", 1),
-        LockMode::Shared => ("shared", u32::MAX),
-        LockMode::Permits(permits) => ("permits", permits),
-    };
-    let names: Value = claim.keys.all().iter().map(|key| key.name()).collect();
-    let mut fields = json!({
-        "do": "acquire", "names": names, "token": claim.value.token.to_string(), "value": claim.value.text(),
-        "mode": mode, "max_holders": max_holders, "ttl_ms": json::millis(request.ttl),
-    });
-    if let Some(queue) = request.queue {
-        fields["calls"] = queue.calls.into();
-        fields["latency_ms"] = json::millis(queue.latency).into();
-    }
-    if request.queue.is_some() || !request.waited.is_zero() {
-        fields["waited_ms"] = json::millis(request.waited).into();
-    }
-    fields
-}
-
-fn read_acquired(reply: &Value, claim: &Claim, request: AcquireRequest) -> Option<Acquired> {
-    if let Some(fence) = reply["fence"].as_u64() {
-        return Some(Acquired::Granted {
-            // One fence, so the lease is never handed off: a tie could not tell its holders apart.
-            fences: Fences::one(fence.into()),
-            free_permits: reply["free_permits"].as_u64().unwrap_or(0).try_into().ok()?,
-        });
-    }
-    let name = json::text(&reply["name"])?;
-    let holder = Some(StoredLock {
-        key_index: claim.keys.all().iter().position(|key| key.name() == name)?,
-        ..read_stored(reply)?
-    });
-    Some(match request.queue {
-        Some(_) => Acquired::Queued(holder),
-        None => Acquired::Busy(holder),
-    })
-}
-
-fn read_renewed(reply: &Value) -> Option<Option<Renewed>> {
-    match reply.as_str()? {
-        "done" => Some(Some(Renewed::Extended)),
-        "missing" => Some(Some(Renewed::Missing)),
-        "taken" => Some(Some(Renewed::Taken)),
-        "locked" => Some(None),
-        _ => None,
-    }
-}
-
-fn read_stored(reply: &Value) -> Option<StoredLock> {
-    Some(StoredLock {
-        value: json::text(&reply["value"])?,
-        remaining: Some(json::duration(&reply["remaining_ms"])?),
-        key_index: 0,
-    })
-}
-
-fn read_held(reply: &Value) -> Option<Option<HeldLock>> {
-    let waiting = |waiter: &Value| {
-        Some(WaitingProcess {
-            value: json::text(&waiter[0])?,
-            calls: waiter[1].as_u64()?,
-        })
-    };
-    json::optional(reply, |held| {
-        Some(HeldLock {
-            name: json::text(&held["name"])?,
-            lock: read_stored(held)?,
-            holders: held["holders"].as_u64()?,
-            waiting: json::array(&held["waiting"], waiting)?,
-        })
-    })
 }

@@ -1,7 +1,10 @@
 //! The two statements that run a batch of requests (`sql/requests.sql`), and their parameters.
 
-use serde_json::Value;
+use serde::Serialize;
 use tokio_postgres::types::{ToSql, Type};
+
+use super::json;
+use super::protocol::Request;
 
 /// The text of each statement, and the types of its parameters.
 pub(super) const STATEMENTS: [(&str, &[Type]); 2] = [
@@ -20,73 +23,100 @@ pub(super) const STATEMENTS: [(&str, &[Type]); 2] = [
     ),
 ];
 
-/// Requests for one transaction.
-pub(super) struct Batch {
-    /// Escaped already.
-    requests: Vec<Value>,
-    json: String,
+/// A request, as a batch needs it.
+#[derive(Default)]
+pub(super) struct Encoded {
+    /// Empty: the request only waits for the connection.
+    pub(super) json: String,
+    /// The advisory locks that it takes.
+    pub(super) names: Vec<String>,
+    /// Its lock's waiters in this process send their request in the same statement.
+    pub(super) is_release: bool,
+    /// `Some` if `run_one_lock` can run it: the token, the namespace of a release or the value of an acquire, and the ttl of an acquire.
+    parameters: Option<(String, String, Option<i64>)>,
 }
 
-/// The parameters of `run_one_lock` after the batch.
-#[derive(Debug, PartialEq)]
-pub(super) struct OneLock<'a> {
-    /// The name, the token and namespace of the release, and the token and value of the acquire.
-    texts: [Option<&'a str>; 5],
-    ttl_ms: Option<i64>,
+impl Encoded {
+    pub(super) fn new(request: &impl Serialize, names: &[&str]) -> Self {
+        let (json, names) = (
+            json::encode(request),
+            names.iter().map(|&name| name.to_owned()).collect(),
+        );
+        Self {
+            json,
+            names,
+            ..Self::default()
+        }
+    }
+}
+
+impl From<Request<'_>> for Encoded {
+    fn from(request: Request<'_>) -> Self {
+        let names = match &request {
+            Request::Acquire(acquire) => &acquire.names[..],
+            Request::Release(release) | Request::ReleaseWithResult(release) => &release.names,
+            Request::Inspect { names } | Request::ForceRelease { names, .. } | Request::Forget { names } => names,
+            _ => &[],
+        };
+        let mut encoded = Self::new(&request, names);
+        encoded.is_release = matches!(request, Request::Release(_));
+        encoded.parameters = match request {
+            // Parameters are not escaped.
+            _ if encoded.json.contains(json::ESCAPE) => None,
+            Request::Release(release) if release.keep_ms == Some(0) => {
+                Some((release.token.to_string(), release.namespace.to_owned(), None))
+            }
+            Request::Acquire(acquire) if acquire.mode == "exclusive" && acquire.names.len() == 1 => Some((
+                acquire.token.to_string(),
+                acquire.value,
+                Some(acquire.ttl_ms.cast_signed()),
+            )),
+            _ => None,
+        };
+        encoded
+    }
+}
+
+/// Requests for one transaction.
+pub(super) struct Batch {
+    pub(super) len: usize,
+    json: String,
+    /// The further parameters of `run_one_lock`. `None`: the batch needs `run`.
+    one_lock: Option<([Option<String>; 5], Option<i64>)>,
 }
 
 impl Batch {
-    /// Each request comes with its JSON text.
-    pub(super) fn new(requests: impl IntoIterator<Item = (Value, String)>) -> Self {
-        let (requests, texts): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
+    pub(super) fn new(requests: Vec<Encoded>) -> Self {
+        let texts: Vec<_> = requests.iter().map(|request| &*request.json).collect();
         Self {
-            requests,
+            len: requests.len(),
             json: format!("[{}]", texts.join(",")),
+            one_lock: one_lock(requests),
         }
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.requests.len()
-    }
-
-    /// `None`: the batch needs `run`.
-    pub(super) fn one_lock(&self) -> Option<OneLock<'_>> {
-        let is_release = |request: &Value| request["do"] == "release" && request["keep_ms"] == 0;
-        let is_acquire = |request: &Value| {
-            request["do"] == "acquire" && request["mode"] == "exclusive" && request["names"][1].is_null()
-        };
-        let (release, acquire) = match &self.requests[..] {
-            [release] if is_release(release) => (release, &Value::Null),
-            [acquire] if is_acquire(acquire) => (&Value::Null, acquire),
-            [release, acquire]
-                if is_release(release) && is_acquire(acquire) && release["names"] == acquire["names"] =>
-            {
-                (release, acquire)
-            }
-            _ => return None,
-        };
-        let name = &self.requests.first()?["names"][0];
-        let texts = [
-            name,
-            &release["token"],
-            &release["namespace"],
-            &acquire["token"],
-            &acquire["value"],
-        ];
-        Some(OneLock {
-            texts: texts.map(Value::as_str),
-            ttl_ms: acquire["ttl_ms"].as_i64(),
-        })
-    }
-
     /// Returns an index into [`STATEMENTS`], and the parameters.
-    pub(super) fn statement<'a>(&'a self, one_lock: Option<&'a OneLock<'a>>) -> (usize, Vec<&'a (dyn ToSql + Sync)>) {
+    pub(super) fn statement(&self) -> (usize, Vec<&(dyn ToSql + Sync)>) {
         let mut parameters: Vec<&(dyn ToSql + Sync)> = vec![&self.json];
-        let Some(OneLock { texts, ttl_ms }) = one_lock else {
+        let Some((texts, ttl_ms)) = &self.one_lock else {
             return (0, parameters);
         };
         parameters.extend(texts.iter().map(|text| text as &(dyn ToSql + Sync)));
         parameters.push(ttl_ms);
         (1, parameters)
     }
+}
+
+/// Returns `None` unless the requests are a release, an acquire, or both in this order, for one lock.
+fn one_lock(requests: Vec<Encoded>) -> Option<([Option<String>; 5], Option<i64>)> {
+    let (mut texts, mut ttl_ms) = ([const { None }; 5], None);
+    for mut request in requests {
+        let (name, (token, text, ttl)) = (request.names.pop(), request.parameters?);
+        let place = if request.is_release { 1 } else { 3 };
+        if ttl_ms.is_some() || texts[place].is_some() || (texts[0].is_some() && texts[0] != name) {
+            return None;
+        }
+        (texts[0], texts[place], texts[place + 1], ttl_ms) = (name, Some(token), Some(text), ttl);
+    }
+    Some((texts, ttl_ms))
 }

@@ -79,10 +79,11 @@ impl Topics {
     }
 
     /// A message is a topic, and a note of an operator or `null`.
-    pub(super) fn deliver(&self, message: &Value) {
-        let topic = json::text(&message[0]).and_then(|name| self.by_name.lock().get(&name)?.upgrade());
+    pub(super) fn deliver(&self, message: Value) {
+        let (name, change): (String, Option<String>) = json::decode(message).unwrap_or_default();
+        let topic = self.by_name.lock().get(&name).and_then(Weak::upgrade);
         if let Some(topic) = topic {
-            if let Some(change) = json::text(&message[1]) {
+            if let Some(change) = change {
                 tracing::info!(%change, "an operator changed stored calls");
             }
             topic.notify();

@@ -1,0 +1,211 @@
+//! The requests for locks, and their replies. `apply` in `sql/requests.sql` has a branch for each request.
+
+use std::time::Duration;
+
+use serde_derive::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::json::millis;
+use crate::backend::{AcquireRequest, Acquired, AfterRelease, Claim, Fences};
+use crate::holder::{HeldLock, StoredLock, WaitingProcess};
+use crate::key::Key;
+use crate::options::LockMode;
+
+/// The server takes an advisory lock for each of a request's `names`.
+#[derive(Serialize)]
+#[serde(tag = "do", rename_all = "snake_case")]
+pub(super) enum Request<'a> {
+    Register {
+        namespace: Option<&'a str>,
+    },
+    Acquire(Acquire<'a>),
+    Release(Release<'a>),
+    ReleaseWithResult(Release<'a>),
+    Renew {
+        leases: Vec<(&'a str, Uuid, u64)>,
+    },
+    Inspect {
+        names: [&'a str; 1],
+    },
+    List {
+        prefix: &'a str,
+        after: String,
+    },
+    ForceRelease {
+        names: [&'a str; 1],
+        by: &'a str,
+        only: Option<&'a str>,
+        namespace: &'a str,
+    },
+    Recall {
+        kind: &'a str,
+        key: &'a str,
+    },
+    Forget {
+        names: [&'a str; 1],
+    },
+    Sweep,
+}
+
+#[derive(Serialize)]
+pub(super) struct Acquire<'a> {
+    pub(super) names: Vec<&'a str>,
+    pub(super) token: Uuid,
+    pub(super) value: String,
+    pub(super) mode: &'static str,
+    max_holders: u32,
+    pub(super) ttl_ms: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    waited_ms: Option<u64>,
+    #[serde(flatten)]
+    position: Option<Position>,
+}
+
+#[derive(Serialize)]
+struct Position {
+    calls: u64,
+    latency_ms: u64,
+}
+
+impl<'a> Acquire<'a> {
+    pub(super) fn new(claim: &'a Claim, request: &AcquireRequest) -> Self {
+        let (mode, max_holders) = match claim.value.mode {
+            LockMode::Exclusive => ("exclusive", 1),
+            LockMode::Shared => ("shared", u32::MAX),
+            LockMode::Permits(permits) => ("permits", permits),
+        };
+        Self {
+            names: claim.keys.all().iter().map(Key::name).collect(),
+            token: claim.value.token,
+            value: claim.value.text(),
+            mode,
+            max_holders,
+            ttl_ms: millis(request.ttl),
+            waited_ms: (request.queue.is_some() || !request.waited.is_zero()).then(|| millis(request.waited)),
+            position: request.queue.map(|queue| Position {
+                calls: queue.calls,
+                latency_ms: millis(queue.latency),
+            }),
+        }
+    }
+}
+
+#[derive(Serialize)]
+pub(super) struct Release<'a> {
+    pub(super) names: [&'a str; 1],
+    pub(super) token: Uuid,
+    /// For how long the lock stays taken. `None`: only the result is stored.
+    pub(super) keep_ms: Option<u64>,
+    pub(super) namespace: &'a str,
+    #[serde(flatten)]
+    pub(super) result: Option<StoreResult<'a>>,
+}
+
+#[derive(Serialize)]
+pub(crate) struct StoreResult<'a> {
+    pub(crate) result: &'a str,
+    pub(crate) result_ms: u64,
+}
+
+impl<'a> Release<'a> {
+    pub(super) fn new(claim: &'a Claim, after: Option<AfterRelease>, namespace: &'a str) -> Self {
+        Self {
+            names: [claim.name()],
+            token: claim.value.token,
+            keep_ms: after.map(|after| match after {
+                AfterRelease::Nothing => 0,
+                AfterRelease::TakenFor(time) => millis(time),
+            }),
+            namespace,
+            result: None,
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+pub(super) enum AcquireReply {
+    Granted {
+        fence: u64,
+        #[serde(default)]
+        free_permits: u32,
+        /// The server process whose snapshot slows the lock down.
+        old_snapshot: Option<u64>,
+    },
+    Refused(Lock),
+}
+
+impl AcquireReply {
+    pub(super) fn into_acquired(self, claim: &Claim, request: &AcquireRequest) -> Option<Acquired> {
+        match self {
+            // One token, so the lease is never handed off: a tie could not tell its holders apart.
+            Self::Granted {
+                fence, free_permits, ..
+            } => Some(Acquired::Granted {
+                fences: Fences::one(fence.into()),
+                free_permits,
+            }),
+            Self::Refused(lock) => {
+                let key_index = claim.keys.all().iter().position(|key| key.name() == lock.name)?;
+                let holder = Some(StoredLock {
+                    key_index,
+                    ..HeldLock::from(lock).lock
+                });
+                Some(if request.queue.is_some() {
+                    Acquired::Queued(holder)
+                } else {
+                    Acquired::Busy(holder)
+                })
+            }
+        }
+    }
+}
+
+/// A held lock. A refusal has neither `holders` nor `waiting`.
+#[derive(Deserialize)]
+pub(super) struct Lock {
+    name: String,
+    value: String,
+    remaining_ms: u64,
+    #[serde(default)]
+    holders: u64,
+    #[serde(default)]
+    waiting: Vec<(String, u64)>,
+}
+
+impl From<Lock> for HeldLock {
+    fn from(lock: Lock) -> Self {
+        let waiting = lock
+            .waiting
+            .into_iter()
+            .map(|(value, calls)| WaitingProcess { value, calls });
+        Self {
+            name: lock.name,
+            lock: StoredLock {
+                value: lock.value,
+                remaining: Some(Duration::from_millis(lock.remaining_ms)),
+                key_index: 0,
+            },
+            holders: lock.holders,
+            waiting: waiting.collect(),
+        }
+    }
+}
+
+#[derive(Deserialize)]
+pub(super) struct Page {
+    pub(super) locks: Vec<Option<Lock>>,
+    /// The name after which the next page begins.
+    pub(super) last: Option<String>,
+}
+
+/// The reply to a release, or to the renewal of one lease.
+#[derive(Deserialize, Clone, Copy, PartialEq)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Status {
+    Done,
+    Missing,
+    Taken,
+    /// Another transaction has locked the lease's row.
+    Locked,
+}
