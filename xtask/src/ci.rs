@@ -42,7 +42,7 @@ const SIMULATED: &[&str] = &[
     "lock-runtime/src/background",
     "lock-runtime/src/lease",
     "lock-runtime/src/backend/redis",
-    "lock-runtime/src/backend/redis/redlock",
+    "lock-runtime/src/backend/cleanup.rs",
     "lock-runtime/src/backend/release_retries.rs",
 ];
 

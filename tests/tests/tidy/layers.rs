@@ -6,65 +6,74 @@ use crate::{File, assert_none, files};
 
 const SOURCES: &str = "lock-runtime/src";
 
-/// From the top. A name is a file or a folder of `lock-runtime/src`.
-const LAYERS: [&[&str]; 15] = [
+/// From the top. A name is a file or a folder of `lock-runtime/src`, and a file belongs to the longest name that fits. The names of one
+/// layer do not import each other. So there is no cycle between folders.
+const LAYERS: [&[&str]; 22] = [
     &["bin"],
     &["cli", "postgres"],
     &["queue"],
-    &["request", "guard"],
-    &["call"],
+    &["request"],
+    &["guard", "call"],
     &["builder"],
     &["manager"],
     &["acquire"],
     &["lease"],
     &["shield"],
-    &["shared"],
+    &["context"],
+    &["backend/url"],
+    &["backend/redis/redlock"],
+    &["backend/redis", "backend/postgres", "backend/memory"],
+    &["backend/redis/jobs"],
+    &["backend/redis/client"],
+    &["backend/settings"],
+    &["backend/net"],
     &["backend"],
     &["background"],
-    // Values: they import each other.
-    &[
-        "options",
-        "telemetry",
-        "error",
-        "encoding",
-        "cached_result",
-        "holder",
-        "metrics",
-        "mutex",
-        "key",
-        "fence",
-        "gate",
-        "queue_settings",
-    ],
+    VALUES,
     // Pages without code.
     &["guide"],
 ];
 
-/// Folders without a circle between their own files.
-const WITHOUT_CIRCLES: [&str; 2] = ["lease", "background"];
+/// These may import each other.
+const VALUES: &[&str] = &[
+    "options",
+    "telemetry",
+    "error",
+    "encoding",
+    "cached_result",
+    "holder",
+    "mutex",
+    "key",
+    "fence",
+    "gate",
+    "queue_settings",
+];
+
+/// Folders without a cycle between their own files.
+const WITHOUT_CYCLES: [&str; 2] = ["lease", "background"];
 
 #[test]
 fn a_layer_imports_only_layers_below_it() {
     let mut findings = Vec::new();
     for file in sources("") {
-        let Some(own) = file.module.first().filter(|name| *name != "lib") else {
+        if file.module == ["lib"] {
+            continue;
+        }
+        let Some((layer, own)) = place(&file.module) else {
+            findings.push(format!("{}: it has no place in LAYERS", file.path));
             continue;
         };
-        let Some(layer) = layer(own) else {
-            findings.push(format!("{}: `{own}` has no place in LAYERS", file.path));
-            continue;
-        };
-        for import in &file.imports {
-            let imported = import.path.first().map(String::as_str).unwrap_or_default();
-            match layer_of_import(imported) {
-                Some(below) if below >= layer => {}
-                Some(_) => findings.push(format!(
-                    "{}:{}: `{own}` is below `{imported}`, and must not import it",
-                    file.path, import.line
-                )),
+        // Macros that begin with `__` are expanded elsewhere.
+        for import in file.imports.iter().filter(|import| !import.path[0].starts_with("__")) {
+            let at = format!("{}:{}", file.path, import.line);
+            match place(&import.path) {
+                Some((other, name)) if other > layer || name == own || (other == layer && VALUES.contains(&name)) => {}
+                Some((_, name)) => {
+                    findings.push(format!("{at}: `{own}` is not above `{name}`, and must not import it"))
+                }
                 None => findings.push(format!(
-                    "{}:{}: import `{imported}` from the file that defines it",
-                    file.path, import.line
+                    "{at}: import `{}` from the file that defines it",
+                    import.path[0]
                 )),
             }
         }
@@ -73,8 +82,8 @@ fn a_layer_imports_only_layers_below_it() {
 }
 
 #[test]
-fn no_circle_of_imports_goes_through_the_leases_or_the_background() {
-    for folder in WITHOUT_CIRCLES {
+fn no_cycle_of_imports_goes_through_the_leases_or_the_background() {
+    for folder in WITHOUT_CYCLES {
         let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for file in sources(folder) {
             let imported = file.imports.iter().filter(|import| import.path[0] == folder);
@@ -88,7 +97,7 @@ fn no_circle_of_imports_goes_through_the_leases_or_the_background() {
             imports.entry(own.clone()).or_default().extend(others);
         }
         assert!(imports.len() > 3, "{folder}: nothing was read");
-        // Takes away the files that import nothing any more: what is left are circles, and who imports them.
+        // Takes away the files that import nothing any more: what is left are cycles, and who imports them.
         while let Some(done) = imports
             .iter()
             .find_map(|(name, to)| to.is_empty().then(|| name.clone()))
@@ -99,7 +108,7 @@ fn no_circle_of_imports_goes_through_the_leases_or_the_background() {
             });
         }
         assert_none(
-            "a circle of imports",
+            "a cycle of imports",
             imports.iter().map(|(name, to)| format!("{folder}/{name} → {to:?}")),
         );
     }
@@ -123,10 +132,7 @@ fn sources(folder: &str) -> Vec<Source> {
     let all = files(&format!("{SOURCES}/{folder}"), ".rs").into_iter();
     let is_test = |file: &File| {
         let path = &file.path;
-        path.ends_with("/tests.rs")
-            || path.contains("/tests/")
-            || path.contains("/test_")
-            || path.contains("/scripted_")
+        path.ends_with("/tests.rs") || path.contains("/tests/") || path.contains("/test_") || path.contains("/mock_")
     };
     all.filter(|file| !is_test(file)).map(|file| source(&file)).collect()
 }
@@ -143,27 +149,39 @@ fn source(file: &File) -> Source {
         .position(|line| line == "mod tests {")
         .unwrap_or(usize::MAX);
     let code = file.code().take_while(|(number, _)| *number <= tests);
+    // Such a line is in an inline module, and names the items of its own file.
+    let code = code.filter(|(_, line)| !(line.starts_with(' ') && line.contains("use super::")));
+    let module = segments(module.trim_end_matches("/mod"), "/");
     Source {
         path: file.path.clone(),
-        module: segments(module.trim_end_matches("/mod"), "/"),
-        imports: code.flat_map(|(number, line)| imports(number, line)).collect(),
+        imports: code.flat_map(|(number, line)| imports(&module, number, line)).collect(),
+        module,
     }
 }
 
-fn imports(line: usize, code: &str) -> Vec<Import> {
-    let starts = code
-        .match_indices("crate::")
-        .filter(|(start, _)| !code[..*start].ends_with('$'));
-    let path = |start: usize| {
-        let rest = &code[start + "crate::".len()..];
-        let end = rest.find(|c: char| c != ':' && c != '_' && !c.is_alphanumeric());
-        segments(&rest[..end.unwrap_or(rest.len())], "::")
+/// The paths in one line of `module` that begin with `crate`, `super` or `self`.
+fn imports(module: &[String], line: usize, code: &str) -> Vec<Import> {
+    let paths = code.split(|c: char| !matches!(c, ':' | '_' | '$') && !c.is_alphanumeric());
+    let resolve = |path: &str| {
+        let mut resolved = module.to_vec();
+        for segment in segments(path, "::") {
+            match &*segment {
+                "crate" => resolved.clear(),
+                "super" => drop(resolved.pop()),
+                "self" => {}
+                _ => resolved.push(segment),
+            }
+        }
+        Import { line, path: resolved }
     };
-    starts
-        .map(|(start, _)| Import {
-            line,
-            path: path(start),
-        })
+    let is_ours = |path: &&str| {
+        ["crate::", "super::", "self::"]
+            .iter()
+            .any(|start| path.starts_with(start))
+    };
+    paths
+        .filter(is_ours)
+        .map(resolve)
         .filter(|import| !import.path.is_empty())
         .collect()
 }
@@ -175,22 +193,20 @@ fn segments(path: &str, between: &str) -> Vec<String> {
         .collect()
 }
 
-fn layer(name: &str) -> Option<usize> {
-    LAYERS.iter().position(|names| names.contains(&name))
-}
-
-/// What macros name is no import: they are expanded elsewhere.
-fn layer_of_import(name: &str) -> Option<usize> {
-    if name.starts_with("__") {
-        Some(LAYERS.len())
-    } else {
-        layer(name)
-    }
+/// The index of a path's layer, and its name there.
+fn place(path: &[String]) -> Option<(usize, &'static str)> {
+    let names = LAYERS
+        .iter()
+        .enumerate()
+        .flat_map(|(layer, names)| names.iter().map(move |name| (layer, *name)));
+    names
+        .filter(|(_, name)| path.starts_with(&segments(name, "/")))
+        .max_by_key(|(_, name)| name.len())
 }
 
 #[test]
 fn this_test_sees_what_it_looks_for() {
-    let text = "use crate::lease::state::LeaseInner;\n// use crate::no;\nlet x = crate::Key::new();\nmod tests {\nuse crate::no;";
+    let text = "use crate::lease::state::LeaseInner;\n// use crate::no;\nlet x = crate::Key::new();\nuse super::url::open;\nmod tests {\nuse crate::no;";
     let file = File {
         path: "lock-runtime/src/backend/redis/mod.rs".to_owned(),
         text: text.to_owned(),
@@ -204,7 +220,16 @@ fn this_test_sees_what_it_looks_for() {
         .collect();
     assert_eq!(
         found,
-        [(1, "lease/state/LeaseInner".to_owned()), (3, "Key/new".to_owned())]
+        [
+            (1, "lease/state/LeaseInner".to_owned()),
+            (3, "Key/new".to_owned()),
+            (4, "backend/url/open".to_owned())
+        ]
     );
-    assert!(layer("backend") > layer("lease") && layer_of_import("Key").is_none());
+    let names: Vec<_> = source
+        .imports
+        .iter()
+        .map(|import| Some(place(&import.path)?.1))
+        .collect();
+    assert_eq!(names, [Some("lease"), None, Some("backend/url")]);
 }

@@ -44,6 +44,19 @@ fn only_the_redis_backend_names_the_redis_crate() {
     assert_none("no type of the redis crate leaves backend/redis", findings);
 }
 
+#[test]
+fn the_redis_client_names_no_claim() {
+    let files = files("lock-runtime/src/backend/redis/client", ".rs");
+    assert!(files.len() > 5, "nothing was read");
+    let findings = files.iter().flat_map(|file| {
+        let lines = file
+            .code()
+            .filter(|(_, line)| ["Claim", "Acquired", "Fence"].iter().any(|name| line.contains(name)));
+        lines.map(|(number, line)| at(file, number, line))
+    });
+    assert_none("pass what the client needs as an argument", findings);
+}
+
 fn at(file: &File, number: usize, line: &str) -> String {
     format!("{}:{number}: {}", file.path, line.trim())
 }
