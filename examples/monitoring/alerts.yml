@@ -1,6 +1,6 @@
-# Alert rules for Prometheus. `lock-runtime` has the feature `metrics`, and the exporter is set up as in `examples/orders/src/metrics.rs`.
+# Alert rules for Prometheus. They need the `metrics` feature of `lock-runtime` and an exporter set up as in `examples/orders/src/metrics.rs`.
 #
-# A series begins with its first event, which `increase` does not count: it sees only what is added to a series. So some rules
+# A series is created by its first event, and `increase` only counts the events after that. Some rules therefore
 # also look for a series that did not exist before (`unless … offset`).
 groups:
   - name: distributed-lock
@@ -13,20 +13,20 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "{{ $labels.instance }} lost {{ $labels.lock }} ({{ $labels.error_type }}) while it worked under it"
-          action: "Find the event `lease lost` in its log, and check what was written last: guide, `lost_leases`."
+          summary: "{{ $labels.instance }} lost {{ $labels.lock }} ({{ $labels.error_type }}) while working under the lock"
+          action: "Find the event `lease lost` in the instance's log, and check what was written last. See `lost_leases` in the guide."
 
-      # Change `le` if a ttl is shorter than 3 s: its renewals are always confirmed in the last second.
+      # Change `le` if a ttl is shorter than 3 s: its renewals would always count as late.
       - alert: DistributedLockRenewedLate
         expr: increase(distributed_lock_renewal_margin_seconds_bucket{le="1"}[5m]) > 0
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} renewed {{ $labels.lock }} less than 1 s before it was lost"
-          action: "The server, the network or the processor is too busy. Compare the event `lease renewal is late`."
+          summary: "{{ $labels.instance }} renewed {{ $labels.lock }} less than 1 s before it would have expired"
+          action: "The server, the network or the CPU is overloaded. Look for the event `lease renewal is late`."
 
       - alert: DistributedLockWaitsGrow
-        # More than ten calls more than ten minutes ago. `0 *`: there was no series yet.
+        # Fires if the waiting calls grew by more than ten in ten minutes. `0 *` covers a series that did not exist yet.
         expr: |
           sum by (lock) (distributed_lock_acquire_pending) > 10 + (
             sum by (lock) (distributed_lock_acquire_pending offset 10m)
@@ -42,7 +42,7 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $value }} stored calls are dead letters"
+          summary: "{{ $value }} jobs are dead letters"
           action: "`distributed-lock queue` shows the reasons, and `distributed-lock queue retry` runs them again."
 
       # One rule for each lock that must be acquired at least once an hour. Here it is the stock-taking of `examples/orders`.

@@ -1,4 +1,4 @@
-# A minimal configuration: `prometheus --config.file=examples/monitoring/prometheus.yml`, beside `cargo run -p orders`.
+# A minimal configuration. Run `prometheus --config.file=examples/monitoring/prometheus.yml` alongside `cargo run -p orders`.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

@@ -1,4 +1,4 @@
-//! What the examples share: three replicas of one service, and where their locks live.
+//! Code shared by the examples: three replicas of one service, and their lock backend.
 //!
 //! The tests of this package also compile and run every code block of the READMEs.
 
@@ -9,31 +9,29 @@ use lock_runtime::{LockError, LockManager};
 #[cfg(doctest)]
 mod readmes;
 
-/// One replica of a service. The examples start three in one process; in real life each is a
-/// process on a machine of its own, and nothing else changes.
+/// One replica of a service. The examples start three in one process. In production, each would be a process on its own machine, with the same code.
 #[derive(Debug)]
 pub struct Replica {
-    /// How it is called in the output, and by `inspect`.
+    /// The replica's name in the output and in the results of `inspect`.
     pub name: &'static str,
-    /// Its way to the locks. Cheap to clone; one for each process.
+    /// The replica's lock manager. It is cheap to clone; create one per process.
     pub locks: LockManager,
 }
 
 impl Replica {
-    /// Prints one line of the story.
+    /// Prints one line of output for this replica.
     pub fn says(&self, what: impl Display) {
         println!("   {:<10} {what}", self.name);
     }
 }
 
-/// Three replicas that share their locks: on the server that `LOCK_URL` names, or, without it, in
-/// this process.
+/// Creates three replicas that share their locks. The locks are on the server in `LOCK_URL`, or in memory if it is not set.
 ///
 /// # Errors
-/// When `LOCK_URL` is no URL of ours, or its server does not answer.
+/// Returns an error if `LOCK_URL` is not a supported URL or its server is unreachable.
 pub async fn replicas(example: &str) -> Result<[Replica; 3], LockError> {
     if !cfg!(feature = "postgres") && server().is_some_and(|url| url.starts_with("postgres")) {
-        // The library's error says `cargo add`, which is for a project of your own.
+        // The library's error suggests `cargo add`, which only applies to your own project.
         eprintln!("For PostgreSQL, add `--features postgres` to `cargo run`.");
         std::process::exit(1);
     }
@@ -51,15 +49,14 @@ pub async fn replicas(example: &str) -> Result<[Replica; 3], LockError> {
     ])
 }
 
-/// One more replica of the example that process `run` shows.
+/// Creates another replica for the example that runs in the process with the id `run`.
 ///
 /// # Errors
-/// As [`replicas`].
+/// Returns the same errors as [`replicas`].
 pub async fn replica(example: &str, run: u32, name: &'static str) -> Result<Replica, LockError> {
     // `memory://name` is one store for all managers of this process that use the same name.
     let url = server().unwrap_or_else(|| format!("memory://{example}"));
-    // With a namespace for each run, two runs on one server do not get into each other's way. A
-    // service would take its own name, so that all its processes do.
+    // Each run has its own namespace, so that two runs on one server do not interfere. A real service would use its name, so that all its processes share the locks.
     let builder = LockManager::builder().url(url).namespace(format!("{example}-{run}:"));
     Ok(Replica {
         name,
@@ -67,13 +64,12 @@ pub async fn replica(example: &str, run: u32, name: &'static str) -> Result<Repl
     })
 }
 
-/// Whether the locks are in this process: other processes do not see them.
+/// Returns true if the locks are in memory, where other processes cannot see them.
 #[must_use]
 pub fn is_in_this_process() -> bool {
     server().is_none_or(|url| url.starts_with("memory:"))
 }
 
-/// The server that the user names.
 fn server() -> Option<String> {
     std::env::var("LOCK_URL").ok().filter(|url| !url.is_empty())
 }

@@ -1,5 +1,4 @@
-//! The READMEs as documentation tests: each of their code blocks is compiled, and run unless it
-//! needs a server. That of `lock-runtime` is a part of its own documentation.
+//! The READMEs as doctests. Each code block is compiled, and also run unless it needs a server. The README of `lock-runtime` is tested as part of that crate's documentation.
 
 #[doc = include_str!("../../README.md")]
 mod workspace {}

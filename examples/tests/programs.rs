@@ -1,4 +1,4 @@
-//! Runs the examples as a user does: in process, and on a server.
+//! Runs the examples as a user would, both in memory and against a server.
 
 #![allow(
     clippy::unwrap_used,
@@ -17,7 +17,7 @@ const TRANSFER: &str = env!("CARGO_BIN_EXE_transfer");
 const PROJECTOR: &str = env!("CARGO_BIN_EXE_projector");
 const QUEUE_ORDERS: &str = env!("CARGO_BIN_EXE_queue_orders");
 
-/// Runs a program to its end and returns what it printed; fails with that if the program failed.
+/// Runs an example and returns its output. Panics with the output if the example fails.
 fn output_of(program: &str, lock_url: Option<&str>) -> String {
     let mut command = Command::new(program);
     command.env_remove("LOCK_URL");
@@ -34,7 +34,7 @@ fn count(text: &str, part: &str) -> usize {
     text.matches(part).count()
 }
 
-/// The program itself checks what the locks do; this is about what the reader sees.
+/// The example checks the locks' behaviour itself, so this only checks the output.
 fn assert_quickstart_tells_its_story(printed: &str) {
     for part in [
         "1. on_conflict",
@@ -50,7 +50,11 @@ fn assert_quickstart_tells_its_story(printed: &str) {
     assert_eq!(count(printed, "gets an error: lock `order:42` is held"), 2, "{printed}");
     assert_eq!(count(printed, "returned None"), 2, "{printed}");
     assert_eq!(count(printed, "puts the goods of order 43 back"), 1, "{printed}");
-    assert_eq!(count(printed, "has lost its lease, writes with fence"), 1, "{printed}");
+    assert_eq!(
+        count(printed, "has lost its lease, writes with fencing token"),
+        1,
+        "{printed}"
+    );
     assert_eq!(count(printed, ": refused"), 1, "{printed}");
     assert!(printed.trim_end().ends_with("All as it should be."), "{printed}");
 }
@@ -103,11 +107,11 @@ fn projector_has_one_leader_after_the_other() {
     }
 }
 
-/// The program itself checks how each call ended; this is about what the reader sees.
+/// The example checks each job's outcome itself, so this only checks the output.
 fn assert_queue_orders_tells_its_story(printed: &str) {
     assert_eq!(count(printed, "answers 202"), 4, "{printed}");
     assert_eq!(count(printed, "answers 200: pack"), 1, "{printed}");
-    // The one in which the worker was killed.
+    // The worker was killed during this job, so the job starts twice.
     assert_eq!(count(printed, "begins: wrap in red"), 2, "{printed}");
     assert_eq!(count(printed, "is done with it: wrap in red"), 1, "{printed}");
     assert_eq!(

@@ -36,10 +36,10 @@ pub(crate) const OPTIONS: [&str; 21] = [
     "crate",
 ];
 
-/// The parsed options. An option with a wrong value is only in `written`.
+/// The parsed options. An option with an invalid value appears only in `written`.
 #[derive(Default)]
 pub(crate) struct Args {
-    /// The option `key`: one key, or those of the list.
+    /// The keys from the `key` option, which is one key or a list.
     pub(crate) keys: Vec<Key>,
     pub(crate) ttl: Option<Given<Time>>,
     pub(crate) on_conflict: Option<Given<Policy>>,
@@ -61,7 +61,7 @@ pub(crate) struct Args {
     pub(crate) error: Option<Given<Expr>>,
     pub(crate) manager: Option<Given<Expr>>,
     pub(crate) krate: Option<Given<Path>>,
-    /// The names of all options in order, also of those with a wrong value.
+    /// The names of all options in source order, including options with an invalid value.
     pub(crate) written: Vec<Ident>,
     /// All variables in the values of the options.
     pub(crate) variables: Vec<Ident>,
@@ -81,7 +81,7 @@ impl Args {
     }
 }
 
-/// Parses all options. Adds an error for each wrong one, and continues with the next.
+/// Parses all options. An invalid option adds an error, and parsing continues with the next one.
 pub(crate) fn parse(tokens: TokenStream, errors: &mut Errors) -> Args {
     let mut args = Args::default();
     let parsed = (|input: ParseStream<'_>| {
@@ -167,12 +167,12 @@ fn option_value(input: ParseStream<'_>, name: &Ident) -> syn::Result<Value> {
     if input.peek(Token![>]) || input.peek(Token![=]) {
         return Err(input.error(format!("options are written with `=` alone: `{name} = ...`")));
     }
-    // A fork, because syn would report the rest of a list as a second error.
+    // Parse on a fork. Otherwise syn would report the rest of the list as a second error.
     if input.peek(token::Bracket)
         && let Err(error) = input.fork().parse::<Expr>()
     {
         let hint = if name == "key" {
-            "; a template has quotes, `key = [\"order:<id>\"]`"
+            "; a template needs quotes, `key = [\"order:<id>\"]`"
         } else {
             ""
         };
@@ -181,7 +181,7 @@ fn option_value(input: ParseStream<'_>, name: &Ident) -> syn::Result<Value> {
     let value: Expr = input.parse()?;
     if !input.is_empty() && !input.peek(Token![,]) {
         let hint = if name == "key" {
-            "; a template has quotes, `key = \"order:<id>\"`"
+            "; a template needs quotes, `key = \"order:<id>\"`"
         } else {
             ""
         };
@@ -213,7 +213,10 @@ fn set(args: &mut Args, name: &Ident, value: &Value, errors: &mut Errors) {
         "error" => args.error = given(name, value, option_value::function, errors),
         "manager" => args.manager = given(name, value, option_value::expression, errors),
         "crate" => args.krate = given(name, value, option_value::path, errors),
-        other => errors.at(name.span(), format!("`{other}` is listed as an option and not read")),
+        other => errors.at(
+            name.span(),
+            format!("`{other}` is listed as an option but is not read by the parser"),
+        ),
     }
 }
 
@@ -276,7 +279,6 @@ mod tests {
         given.expect("the option was given").value
     }
 
-    /// Returns a duration that is written as a string.
     fn constant(given: Option<Given<Time>>) -> Duration {
         value(given).constant().expect("the duration is a text")
     }
@@ -393,10 +395,10 @@ mod tests {
         assert!(messages[0].contains("`7` is not a key"), "{messages:?}");
         assert!(messages[1].contains("cannot contain another list"), "{messages:?}");
         assert_eq!(args.keys.len(), 1);
-        says(quote!(key = []), "an empty list names no lock");
+        says(quote!(key = []), "the list of keys is empty");
         says(
             quote!(key = [order:<id>], ttl = "1s"),
-            "a template has quotes, `key = [\"order:<id>\"]`",
+            "a template needs quotes, `key = [\"order:<id>\"]`",
         );
     }
 
@@ -450,7 +452,6 @@ mod tests {
         assert_eq!(read(quote!(reentrant,,)).1.len(), 1);
     }
 
-    /// Returns the only error message for these options.
     fn message(tokens: TokenStream) -> String {
         let (_, mut messages) = read(tokens);
         assert_eq!(messages.len(), 1, "{messages:?}");
@@ -471,8 +472,8 @@ mod tests {
 
     #[test]
     fn only_the_error_for_a_key_mentions_quotes() {
-        says(quote!(key = order:<id>), "a template has quotes");
-        assert!(!message(quote!(ttl = "1s" "2s")).contains("a template has quotes"));
+        says(quote!(key = order:<id>), "a template needs quotes");
+        assert!(!message(quote!(ttl = "1s" "2s")).contains("a template needs quotes"));
     }
 
     #[test]
@@ -541,6 +542,9 @@ mod tests {
     fn a_crate_is_a_plain_path() {
         says(quote!(crate = <A as B>::c), "write the path");
         says(quote!(crate = a::<u8>::b), "write the path");
-        says(quote!(crate = "::a"), "a path has no quotes: write `crate = ::a`");
+        says(
+            quote!(crate = "::a"),
+            "the path must not be quoted: write `crate = ::a`",
+        );
     }
 }

@@ -1,6 +1,4 @@
-//! Parses functions that `#[async_trait]` has rewritten. `#[async_trait]` stands on the impl or the trait, so it expands before
-//! `#[distributed_lock]` on a method. The method is then no `async fn`: it returns a boxed future. The lock must be acquired inside
-//! this future.
+//! Parses functions that `#[async_trait]` has rewritten. `#[async_trait]` is placed on the impl or the trait, so it expands before `#[distributed_lock]` on a method. By then the method is a plain `fn` that returns a boxed future, and the lock must be acquired inside that future.
 
 use crate::item::{Body, Form};
 use crate::params::{Param, ParamKind};
@@ -94,7 +92,7 @@ fn take_patterns(statements: TokenStream, params: &mut [Param]) -> TokenStream {
     rest.into_iter().collect()
 }
 
-/// Restores the pattern of one parameter. Returns `None` if the statement is another one.
+/// Restores the pattern of one parameter. Returns `None` if the statement does not destructure a parameter.
 fn take_pattern(statement: &[TokenTree], params: &mut [Param]) -> Option<()> {
     let start = statement
         .iter()

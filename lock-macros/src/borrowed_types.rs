@@ -67,7 +67,7 @@ pub(crate) fn owned(ty: &Type) -> String {
     }
 }
 
-/// Returns the tokens as text, with the usual spaces.
+/// Formats the tokens with conventional spacing, for error messages.
 pub(crate) fn written(ty: &impl ToTokens) -> String {
     let mut text = ty.to_token_stream().to_string();
     for (spaced, close) in [

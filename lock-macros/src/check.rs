@@ -71,17 +71,16 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
     })
 }
 
-/// Returns a constant duration and its tokens. The runtime checks the others.
+/// Returns the duration and its tokens if it is a constant. Expressions are checked at run time.
 fn constant(given: Option<&Given<Time>>) -> Option<(&TokenStream, Duration)> {
     given.and_then(|given| given.value.constant().map(|duration| (&given.at, duration)))
 }
 
-/// Reports a missing `key`.
 fn check_key_is_given(args: &Args, errors: &mut Errors) {
     if !args.has("key") {
         errors.at(
             Span::call_site(),
-            "`key` is missing: name what is locked, for example `#[distributed_lock(key = \"order:<id>\")]`",
+            "`key` is missing: name the resource to lock, for example `#[distributed_lock(key = \"order:<id>\")]`",
         );
     }
 }
@@ -102,8 +101,7 @@ fn check_ttl(args: &Args, errors: &mut Errors) {
     }
 }
 
-/// Reports a `renew` above half of the `ttl`: there must be time for a second renewal if the first fails. Without a `ttl`, the
-/// runtime compares it with the manager's.
+/// Reports a `renew` above half of the `ttl`, which leaves no time to retry a failed renewal. If `ttl` is not set, the runtime compares `renew` with the manager's TTL.
 fn check_renew(args: &Args, errors: &mut Errors) {
     if let (
         Some((_, ttl)),
@@ -122,7 +120,6 @@ fn check_renew(args: &Args, errors: &mut Errors) {
     }
 }
 
-/// Reports a `max_hold` below the `ttl`.
 fn check_max_hold(args: &Args, errors: &mut Errors) {
     if let (Some((_, ttl)), Some((at, max_hold))) = (constant(args.ttl.as_ref()), constant(args.max_hold.as_ref()))
         && max_hold < ttl
@@ -130,7 +127,9 @@ fn check_max_hold(args: &Args, errors: &mut Errors) {
         let ttl = display(ttl);
         errors.over(
             at,
-            format!("`max_hold` ends before the first lease does: write at least the ttl, `max_hold = \"{ttl}\"`, or a shorter `ttl`"),
+            format!(
+                "`max_hold` is shorter than the ttl: write at least the ttl, `max_hold = \"{ttl}\"`, or a shorter `ttl`"
+            ),
         );
     }
 }
@@ -139,7 +138,7 @@ fn check_max_hold(args: &Args, errors: &mut Errors) {
 fn check_options_of_a_policy(args: &Args, errors: &mut Errors) {
     let written = match &args.on_conflict {
         Some(given) => given.at.to_string(),
-        // The wrong value is an error already.
+        // The invalid value has already been reported.
         None if args.has("on_conflict") => return,
         None => "\"fail\"".to_owned(),
     };
@@ -148,7 +147,7 @@ fn check_options_of_a_policy(args: &Args, errors: &mut Errors) {
         let (of, never, needed) = match name.to_string().as_str() {
             "wait" | "backoff" => (Policy::Retry, "never waits", "retry"),
             "formerly" if args.has("once") => continue,
-            "delay" | "attempts" | "formerly" => (Policy::Queue, "never stores a call", "queue"),
+            "delay" | "attempts" | "formerly" => (Policy::Queue, "never enqueues a job", "queue"),
             _ => continue,
         };
         if policy != of {
@@ -163,32 +162,30 @@ fn check_options_of_a_policy(args: &Args, errors: &mut Errors) {
     }
 }
 
-/// Reports `fingerprint` without `once`.
 fn check_fingerprint_needs_once(args: &Args, errors: &mut Errors) {
     if let Some(name) = args.written.iter().find(|name| *name == "fingerprint")
         && !args.has("once")
     {
         errors.at(
             name.span(),
-            "`fingerprint` is compared with that of a remembered result: write `once = \"24h\"`, or leave `fingerprint` out",
+            "`fingerprint` needs `once`, because it is compared with the fingerprint of a cached result: write `once = \"24h\"`, or leave `fingerprint` out",
         );
     }
 }
 
-/// Reports `compensate` together with `on_lost = "continue"`.
 fn check_compensate_needs_abort(args: &Args, errors: &mut Errors) {
     if let (Some(on_lost), Some(_)) = (&args.on_lost, &args.compensate)
         && on_lost.value == OnLost::Continue
     {
         errors.at(
             later(args, ["on_lost", "compensate"]),
-            "`compensate` runs after an aborted body, but `on_lost = \"continue\"` never aborts the body: leave one of the two \
-             out",
+            "`compensate` runs after an aborted body, but `on_lost = \"continue\"` never aborts the body: remove one of \
+             them",
         );
     }
 }
 
-/// Returns the span of the option that stands later in the attribute.
+/// Returns the span of whichever of the two options comes later in the attribute.
 fn later(args: &Args, options: [&str; 2]) -> Span {
     let later = args
         .written
@@ -201,51 +198,50 @@ fn later(args: &Args, options: [&str; 2]) -> Span {
 const EXCLUSIVE: [([&str; 2], &str); 9] = [
     (
         ["shared", "permits"],
-        "`shared` allows any number of holders, but `permits` limits their number: leave one of the two out",
+        "`shared` allows any number of holders, but `permits` limits their number: remove one of them",
     ),
     (
         ["once", "key"],
-        "`once` remembers one result for one key, but `key` is a list: write `once` on a function with a request id as its key, \
-         `key = \"transfer:<request_id>\"`, and call this one from it",
+        "`once` caches one result for one key, but `key` is a list: put `once` on a wrapper function with a request id as its key, \
+         `key = \"transfer:<request_id>\"`, and call this function from the wrapper",
     ),
     (
         ["once", "on_conflict"],
-        "`once` returns the result of an earlier call, but `on_conflict = \"queue\"` stores a call and returns no result: write \
+        "`once` returns the result of an earlier call, but `on_conflict = \"queue\"` enqueues a job and returns no result: write \
          `on_conflict = \"retry\"`, or leave `once` out",
     ),
     (
         ["once", "shared"],
-        "with `once` one call runs and the others get its result, but with `shared` they run at the same time: leave one of the two \
-         out",
+        "with `once` one call runs and the others get its result, but with `shared` they run at the same time: remove one of \
+         them",
     ),
     (
         ["once", "permits"],
-        "with `once` one call runs and the others get its result, but with `permits` several run at the same time: leave one of the \
-         two out",
+        "with `once` one call runs and the others get its result, but with `permits` several run at the same time: remove one of \
+         them",
     ),
     (
         ["once", "reentrant"],
-        "`once` remembers one result for one key, but with `reentrant` a nested call for the same key has a result, too: leave one \
-         of the two out",
+        "`once` caches one result for one key, but with `reentrant` a nested call for the same key would produce a second result: remove \
+         one of them",
     ),
     (
         ["on_conflict", "key"],
-        "stored calls of one key run one after the other, so `on_conflict = \"queue\"` needs one key, but `key` is a list: write one \
+        "jobs with the same key run one after the other, so `on_conflict = \"queue\"` needs one key, but `key` is a list: write one \
          key, or `on_conflict = \"retry\"`",
     ),
     (
         ["on_conflict", "shared"],
-        "stored calls of one key run one after the other, but with `shared` they would run at the same time: write \
+        "jobs with the same key run one after the other, but with `shared` they would run at the same time: write \
          `on_conflict = \"retry\"`, or leave `shared` out",
     ),
     (
         ["on_conflict", "permits"],
-        "stored calls of one key run one after the other, but with `permits` several would run at the same time: write \
+        "jobs with the same key run one after the other, but with `permits` several would run at the same time: write \
          `on_conflict = \"retry\"`, or leave `permits` out",
     ),
 ];
 
-/// Reports options that exclude each other.
 fn check_exclusive_options(args: &Args, errors: &mut Errors) {
     let is_used = |option: &str| match option {
         "key" => args.keys.len() > 1,
@@ -270,7 +266,6 @@ fn check_exclusive_options(args: &Args, errors: &mut Errors) {
     }
 }
 
-/// Reports `permits = n` with a parameter `n`: the number is a constant.
 fn check_permits_are_constant(args: &Args, item: &Item, errors: &mut Errors) {
     let Some(Permits::Expression(expr)) = args.permits.as_ref().map(|given| &given.value) else {
         return;
@@ -289,28 +284,28 @@ fn check_permits_are_constant(args: &Args, item: &Item, errors: &mut Errors) {
     }
 }
 
-/// Reports return types that are certainly not a `Result`. The compiler checks the others, because an alias of `Result` is allowed.
+/// Reports return types that cannot be a `Result`. Any other type may be an alias of `Result`, so it is left to the compiler.
 fn check_output(item: &Item, errors: &mut Errors) {
     let name = &item.sig.ident;
     let example = "write `-> Result<T, E>` with an `E: From<LockError>`";
     match &item.body.output {
         None => errors.at(
             name.span(),
-            format!("`{name}` returns nothing, so it cannot return an error of the lock: write `-> Result<(), E>` with an `E: From<LockError>`"),
+            format!("`{name}` returns nothing, so it cannot return a lock error: write `-> Result<(), E>` with an `E: From<LockError>`"),
         ),
         Some(Type::Tuple(unit)) if unit.elems.is_empty() => errors.over(
             unit,
-            format!("`{name}` returns `()`, so it cannot return an error of the lock: write `-> Result<(), E>` with an `E: From<LockError>`"),
+            format!("`{name}` returns `()`, so it cannot return a lock error: write `-> Result<(), E>` with an `E: From<LockError>`"),
         ),
         Some(Type::Never(never)) => errors.over(
             never,
-            format!("`{name}` never returns, so it cannot return an error of the lock: {example}"),
+            format!("`{name}` never returns, so it cannot return a lock error: {example}"),
         ),
         Some(_) => {}
     }
 }
 
-/// Checks each key by itself, so that one error does not hide another. Returns `None` after an error.
+/// Checks each key separately, so that one error does not hide another. Returns `None` after an error.
 fn check_keys(keys: Vec<KeyOption>, item: Option<&Item>, used: &[Ident], errors: &mut Errors) -> Option<Vec<Key>> {
     let mut templates = BTreeSet::new();
     let checked: Vec<Option<Key>> = keys
@@ -335,7 +330,7 @@ fn check_keys(keys: Vec<KeyOption>, item: Option<&Item>, used: &[Ident], errors:
 /// Parses a template. `used` are the variables in the values of all options.
 fn check_template(literal: &LitStr, item: Option<&Item>, used: &[Ident], errors: &mut Errors) -> Option<Key> {
     if !literal.suffix().is_empty() {
-        errors.over(literal, "a key has no suffix: write the string alone");
+        errors.over(literal, "a key cannot have a literal suffix: remove the suffix");
         return None;
     }
     match template::parse(&literal.value()) {
@@ -363,7 +358,6 @@ mod tests {
     use proc_macro2::TokenStream;
     use quote::quote;
 
-    /// Returns the error messages for these options and this function.
     fn on(options: TokenStream, function: TokenStream) -> Vec<String> {
         let mut errors = Errors::new();
         let args = args::parse(options, &mut errors);
@@ -409,7 +403,7 @@ mod tests {
             quote!(key = "k", on_conflict = "retry", wait = "1s", backoff = "1ms..1ms"),
             quote!(key = "k", on_lost = "abort", compensate = undo(id)),
             quote!(key = "k", on_lost = "continue"),
-            // Hash tags: the name is no parameter, or a placeholder or another option uses it.
+            // These are hash tags: the name is not a parameter, or a placeholder or another option uses it.
             quote!(key = "{shop}:<id>"),
             quote!(key = "{id}:<id>", error = refuse),
             quote!(key = "{type}:<id>", manager = r#type.locks),

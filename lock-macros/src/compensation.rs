@@ -34,8 +34,8 @@ pub(crate) fn check(call: &Expr, item: &Item, errors: &mut Errors) -> Compensati
                 Passing::Exclusive => errors.at(
                     name.span(),
                     format!(
-                        "the body has `{name}` by `&mut`, so the compensation cannot have it too: pass what it needs \
-                         of `{name}` as a parameter of its own"
+                        "the body borrows `{name}` by `&mut`, so the compensation cannot use it: pass the values \
+                         that it needs from `{name}` as separate parameters"
                     ),
                 ),
                 Passing::Shared | Passing::Owned if param.is_receiver() => {
@@ -55,7 +55,7 @@ pub(crate) fn check(call: &Expr, item: &Item, errors: &mut Errors) -> Compensati
     }
 }
 
-/// Replaces `self` by the name of its clone, because no variable can be called `self`.
+/// Replaces `self` with the name of its clone, because a variable cannot be named `self`.
 fn rename_self(tokens: TokenStream, this: &Ident) -> TokenStream {
     tokens
         .into_iter()

@@ -1,5 +1,4 @@
-//! Makes sure that all parameters are dropped before the lock is released. For this it changes the signature, the block around the
-//! body, and the body.
+//! Ensures that all parameters are dropped before the lock is released, by rewriting the signature, the block around the body, and the body.
 
 use crate::item::Item;
 use crate::params::{Param, ParamKind};
@@ -60,7 +59,7 @@ fn is_named(typed: &PatType, name: &Ident) -> bool {
 
 fn rename(typed: &PatType, hidden: &Ident) -> PatType {
     let mut renamed = typed.clone();
-    // `destructure_parameters` writes the lint levels beside the pattern.
+    // `destructure_parameters` puts the lint attributes on the `let` that contains the pattern.
     renamed.attrs.retain(|attr| !is_lint_level(attr));
     *renamed.pat = patterns::in_parentheses(hidden);
     renamed
@@ -72,8 +71,7 @@ fn is_lint_level(attr: &Attribute) -> bool {
         .any(|level| attr.path().is_ident(level))
 }
 
-/// Returns true for attributes of the compiler and its tools, which are no macros. A macro would see a parameter with `#[cfg(doc)]`
-/// twice.
+/// Returns true for built-in and tool attributes, which are not macros. A macro would see both the `#[cfg(doc)]` and the `#[cfg(not(doc))]` copy of a parameter.
 pub(crate) fn is_inert(attr: &Attribute) -> bool {
     const INERT: [&str; 15] = [
         "doc",
@@ -101,7 +99,6 @@ pub(crate) fn is_inert(attr: &Attribute) -> bool {
     }
 }
 
-/// Returns true if the body must destructure a parameter.
 pub(crate) fn has_patterns(item: &Item) -> bool {
     item.params
         .iter()

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The longest duration of an option. The sum of a clock's time and this duration cannot overflow.
+/// The longest duration that an option accepts. Adding it to the current time cannot overflow.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(100 * 31_557_600);
 
 /// The shortest `ttl`. A shorter lease could expire before a renewal over a network is complete.
@@ -30,7 +30,7 @@ pub(crate) fn parse_range(text: &str) -> Result<(Duration, Duration), String> {
     let (min, max) = (parse(min.trim())?, parse(max.trim())?);
     if min > max {
         return Err(format!(
-            "`{text}` begins above its end: write the smaller bound first, \"{}..{}\"",
+            "`{text}` has its bounds in the wrong order: write the smaller bound first, \"{}..{}\"",
             display(max),
             display(min),
         ));
@@ -43,7 +43,6 @@ pub(crate) fn display(duration: Duration) -> String {
     humantime::format_duration(duration).to_string()
 }
 
-/// Returns the message for an error of humantime.
 fn explain(text: &str, error: &humantime::DurationError) -> String {
     use humantime::DurationError as Error;
     match error {

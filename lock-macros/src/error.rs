@@ -1,10 +1,10 @@
-//! Collects the errors of one attribute, so that the compiler reports all of them at once.
+//! Collects the errors of one attribute, so that the compiler reports all of them together.
 
 use proc_macro2::{Span, TokenStream};
 use quote::ToTokens;
 use std::fmt::Display;
 
-/// The errors found so far. It panics if it is dropped without [`Errors::finish`]: an error would be ignored.
+/// The errors found so far. Dropping this without calling [`Errors::finish`] panics, so that errors cannot be lost silently.
 #[derive(Debug, Default)]
 pub(crate) struct Errors {
     found: Vec<syn::Error>,
@@ -16,7 +16,6 @@ impl Errors {
         Errors::default()
     }
 
-    /// Adds an error at `span`.
     pub(crate) fn at(&mut self, span: Span, message: impl Display) {
         self.found.push(syn::Error::new(span, message));
     }
@@ -26,7 +25,6 @@ impl Errors {
         self.found.push(syn::Error::new_spanned(tokens, message));
     }
 
-    /// Adds an error of syn.
     pub(crate) fn push(&mut self, error: syn::Error) {
         self.found.push(error);
     }
@@ -51,7 +49,7 @@ impl Drop for Errors {
     fn drop(&mut self) {
         // A second panic while unwinding would abort the compiler.
         if !std::thread::panicking() {
-            assert!(self.asked, "forgot to ask for the errors");
+            assert!(self.asked, "`Errors` was dropped without calling `finish`");
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Converts the plan and the function to tokens. The generated code is short, because the user compiles it for each function. The
-//! rest is ordinary code in `lock_runtime::__private`.
+//! Generates code from the plan and the function. The generated code is kept short, because it is compiled for every annotated function. Most of the logic is ordinary code in `lock_runtime::__private`.
 //!
 //! All generated names have the span `Span::mixed_site()`, so that they cannot conflict with the user's names. All paths are
 //! absolute, so that they work even if the user shadows a name.
@@ -56,12 +55,9 @@ pub(crate) fn expand(plan: &Plan, item: &Item) -> TokenStream {
 /// return Complete { call: &mut __call, body: pin!(Some(async move { .. })) }.await;
 /// ```
 ///
-/// The body's locals and the parameters must be dropped before the lock is released. If the call is cancelled, the order of
-/// declaration does this: `__call` owns the lock and is declared before the body. If the body completes, `Complete` drops the body
-/// before it releases the lock.
+/// The body's locals and the parameters must be dropped before the lock is released. On cancellation, the declaration order guarantees this: `__call` owns the lock and is declared before the body. On completion, `Complete` drops the body before it releases the lock.
 ///
-/// The body is passed as `Pin<&mut _>`, because a future that is passed by value takes its space twice. There are few statements,
-/// few types and one `await`, because each of them costs compile time.
+/// The body is passed as `Pin<&mut _>`, because a future that is passed by value takes up its space twice. The expansion uses few statements, few types and a single `await` to keep compile times low.
 fn wrap(plan: &Plan, item: &Item) -> TokenStream {
     if plan.queue.is_some() || plan.compensation.is_some() || plan.once.is_some() || drop_order::has_patterns(item) {
         return wrap_in_steps(plan, item);
@@ -110,8 +106,7 @@ fn wrap(plan: &Plan, item: &Item) -> TokenStream {
 /// return __output;
 /// ```
 ///
-/// With `once`, [`run_once`] writes the call in the last statement of the block. With `on_conflict = "queue"`, the type is
-/// `__private::queue::JobCall`, and [`queue_expand::enter`] writes the last two statements of the block.
+/// With `once`, [`run_once`] generates the call in the last statement of the block. With `on_conflict = "queue"`, the type is `__private::queue::JobCall`, and [`queue_expand::enter`] generates the last two statements of the block.
 ///
 /// The block drops the body before `Call::end` releases the lock.
 fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
@@ -184,7 +179,7 @@ fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
 
 /// Output: `Call::run_once(&mut __call, result_codec::<Ret, _>(), Once { ttl: Duration::new(86400, 0), .. }, __body)`
 ///
-/// If the value of the return type cannot be stored, the compiler reports this at the type.
+/// If the result cannot be cached, the compiler reports the error at the return type.
 fn run_once(private: &Private<'_>, once: &OncePlan, item: &Item, [call, body]: [&TokenStream; 2]) -> TokenStream {
     let ty = erased_return_type::erased(item);
     let span = item.body.output.as_ref().map_or_else(mixed_site, located);
@@ -242,8 +237,7 @@ fn body_future(private: &Private<'_>, item: &Item) -> TokenStream {
         quote_spanned!(span=> if false { return #private::never::<#ty>(); })
     });
     let captures = drop_order::capture_parameters(item);
-    // The block gets the span of the function's braces: the edition of this span decides when the temporaries of the last
-    // expression are dropped, and the compiler reports a missing return value there.
+    // The block gets the span of the function's braces for two reasons: the span's edition decides when the temporaries of the tail expression are dropped, and the compiler reports a missing return value at this span.
     let mut block = Group::new(Delimiter::Brace, item.body.statements.clone());
     block.set_span(item.braces.span());
     quote_spanned! {mixed_site()=>
@@ -462,7 +456,7 @@ fn set_durations(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> Toke
                     quote_spanned!(mixed_site()=> #private::Call::set(&mut #call, #private::CallOptions::#setter, #value);)
                 }
             };
-            // With the type written here, the compiler reports a value of another type at the expression.
+            // The type annotation makes the compiler report a type mismatch at the user's expression.
             let ty = quote_spanned!(located(expr)=> ::core::time::Duration);
             quote_spanned! {mixed_site()=>
                 let #value: #ty = #expr;
@@ -479,7 +473,7 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
         Policy::Fail => quote!(fail),
         Policy::Retry => quote!(retry),
         Policy::Skip => quote!(skip),
-        // The call does not wait for the lock: it is stored.
+        // The call enqueues a job instead of waiting for the lock.
         Policy::Queue => quote!(queue),
     };
     let templates = plan.keys.iter().filter_map(|key| match key {
@@ -488,7 +482,7 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
     });
     let name = templates.collect::<Vec<_>>().join(" + ");
     let path = function_path(item);
-    // `set_durations` writes the durations that are expressions.
+    // Durations that are expressions are handled by `set_durations`.
     let duration_setter = |name: &str, time: Option<&Time>| {
         let name = mixed(name);
         time.and_then(Time::constant)

@@ -1,5 +1,4 @@
-//! Parses the function below the attribute. The body stays as tokens, because it may be invalid while the user types. The function
-//! must still exist then, so that its callers have no errors.
+//! Parses the annotated function. The body is kept as raw tokens, because it may be invalid while the user is typing. The function must still be emitted in that case, so that its callers do not get errors too.
 
 use crate::async_trait;
 use crate::error::Errors;
@@ -15,7 +14,7 @@ pub(crate) struct Item {
     pub(crate) vis: Visibility,
     pub(crate) sig: Signature,
     pub(crate) params: Vec<Param>,
-    /// The braces around the function's body. Their span is needed.
+    /// The braces around the function's body, kept for their span.
     pub(crate) braces: Group,
     pub(crate) body: Body,
 }
@@ -28,7 +27,6 @@ pub(crate) struct Body {
     pub(crate) form: Form,
 }
 
-/// The form of the async function.
 pub(crate) enum Form {
     /// `async fn`
     AsyncFn,
@@ -79,8 +77,8 @@ pub(crate) fn parse(tokens: TokenStream, errors: &mut Errors) -> Option<Item> {
             None => {
                 errors.at(
                     sig.ident.span(),
-                    "the output of `#[async_trait]` has a shape that `#[distributed_lock]` does not know: \
-                     write the lock on an `async fn` of its own and call that from here",
+                    "the output of `#[async_trait]` has a form that `#[distributed_lock]` does not recognize: \
+                     put the attribute on a separate `async fn` and call it from this method",
                 );
                 return None;
             }
@@ -112,7 +110,6 @@ fn head(input: ParseStream<'_>) -> syn::Result<Head> {
     })
 }
 
-/// Reports functions that cannot have a lock.
 fn check_signature(sig: &Signature, asynchronous: bool, has_body: bool, errors: &mut Errors) {
     if let Some(constness) = &sig.constness {
         errors.at(
@@ -123,8 +120,8 @@ fn check_signature(sig: &Signature, asynchronous: bool, has_body: bool, errors: 
         errors.at(
             sig.fn_token.span,
             format!(
-                "`{}` is not async, and a lock is awaited: write `async fn`. If it is one already, an attribute above has \
-                 rewritten it (as those of async tests and `#[async_recursion]` do): write `#[distributed_lock]` above that one",
+                "`{}` is not async, but acquiring a lock needs `.await`: write `async fn`. If it already is async, another attribute \
+                 has rewritten it (for example an async test attribute or `#[async_recursion]`): put `#[distributed_lock]` above that attribute",
                 sig.ident,
             ),
         );
@@ -168,8 +165,7 @@ pub(crate) fn without_group(tokens: TokenStream) -> TokenStream {
     }
 }
 
-/// Converts the inner attributes `#![..]` of the body to attributes of the function, where they have the same meaning. They must be
-/// first in a body, so they cannot stand after the generated statements.
+/// Moves the body's inner attributes (`#![..]`) to the function, where they mean the same. Inner attributes must come first in a body, so they cannot follow the generated statements.
 fn split_inner_attributes(body: TokenStream) -> (Vec<Attribute>, TokenStream) {
     let split = |input: ParseStream<'_>| {
         let inner = input.call(Attribute::parse_inner)?;
@@ -186,7 +182,7 @@ fn split_inner_attributes(body: TokenStream) -> (Vec<Attribute>, TokenStream) {
     }
 }
 
-/// Returns the error for an attribute on another item, such as a struct. Returns `None` for a function.
+/// Returns the error for an item that is not a function, such as a struct. Returns `None` for a function.
 fn wrong_item(tokens: TokenStream) -> Option<syn::Error> {
     let keyword = |input: ParseStream<'_>| {
         input.call(Attribute::parse_outer)?;
@@ -223,7 +219,7 @@ fn item_keyword(rest: TokenStream) -> Option<(String, Span)> {
             "macro_rules" => "a macro",
             "unsafe" | "pub" | "auto" | "default" => continue,
             "fn" | "async" => return None,
-            _ => "no function",
+            _ => "not a function",
         };
         return Some((kind.to_owned(), tree.span()));
     }
@@ -235,7 +231,6 @@ mod tests {
     use super::*;
     use quote::quote;
 
-    /// Returns the error messages for this item.
     fn function(item: TokenStream) -> Vec<String> {
         let mut errors = Errors::new();
         let parsed = parse(item, &mut errors);
@@ -331,7 +326,7 @@ mod tests {
         assert_eq!(
             function(quote!(async fn)).len(),
             1,
-            "what is being typed is an error of syn's"
+            "an incomplete function causes one syn error"
         );
     }
 

@@ -1,4 +1,4 @@
-//! Converts the value of each option. The functions return only the message of an error; the caller reports it at the value.
+//! Parses the value of each option. On error, these functions return only the message, and the caller attaches the span of the value.
 
 use crate::duration;
 use crate::suggest::{list, suggest};
@@ -13,7 +13,6 @@ pub(crate) enum Key {
     Expression(Expr),
 }
 
-/// The option `on_conflict`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Policy {
     Fail,
@@ -22,10 +21,9 @@ pub(crate) enum Policy {
     Queue,
 }
 
-/// A duration.
 #[derive(Clone)]
 pub(crate) enum Time {
-    /// A string, which is parsed already.
+    /// Parsed from a string literal at compile time.
     Constant(Duration),
     /// An expression that is evaluated for each call.
     Expression(Expr),
@@ -40,35 +38,30 @@ impl Time {
     }
 }
 
-/// The option `wait`.
 pub(crate) enum Wait {
     AtMost(Time),
     Forever,
 }
 
-/// The option `renew`.
 pub(crate) enum Renew {
     Every(Time),
     Never,
 }
 
-/// The option `permits`.
 pub(crate) enum Permits {
     Number(u32),
     /// A constant expression.
     Expression(Expr),
 }
 
-/// The option `on_lost`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnLost {
     Abort,
     Continue,
 }
 
-/// The value of an option.
 pub(crate) enum Value {
-    /// The option has no value. Contains its name.
+    /// An option without a value. Contains the option's name.
     Flag(Ident),
     Expr(Expr),
 }
@@ -117,7 +110,7 @@ pub(crate) fn key(_: &Ident, value: &Value) -> Result<Key, String> {
             )),
         },
         Value::Expr(Expr::Array(list)) if list.elems.is_empty() => Err(
-            "an empty list names no lock: write a key, `key = \"order:<id>\"`, or several, `key = [\"account:<from>\", \"account:<to>\"]`"
+            "the list of keys is empty: write a key, `key = \"order:<id>\"`, or several, `key = [\"account:<from>\", \"account:<to>\"]`"
                 .to_owned(),
         ),
         Value::Expr(Expr::Array(_)) => {
@@ -191,7 +184,6 @@ pub(crate) fn policy(name: &Ident, value: &Value) -> Result<Policy, String> {
     Ok(policy)
 }
 
-/// Returns an error for a part of the attribute whose feature is off.
 fn needs_feature(what: &str, feature: &str, is_on: bool) -> Result<(), String> {
     if is_on {
         return Ok(());
@@ -202,13 +194,13 @@ fn needs_feature(what: &str, feature: &str, is_on: bool) -> Result<(), String> {
 }
 
 pub(crate) fn attempts(name: &Ident, value: &Value) -> Result<u32, String> {
-    let example = "write how often a call is tried at most, `attempts = 20`";
-    number(name, value, example, "a call that is never tried would never run")
+    let example = "write the maximum number of attempts per job, `attempts = 20`";
+    number(name, value, example, "a job with no attempts would never run")
 }
 
 pub(crate) fn permits(name: &Ident, value: &Value) -> Result<Permits, String> {
     match value {
-        // `-1` is an expression for syn.
+        // syn parses `-1` as a unary expression, not as a literal.
         Value::Flag(_) | Value::Expr(Expr::Lit(_) | Expr::Unary(_)) => {
             let example = "write how many callers may hold the lock at the same time, `permits = 4`";
             number(name, value, example, "without permits nobody could hold the lock").map(Permits::Number)
@@ -217,7 +209,7 @@ pub(crate) fn permits(name: &Ident, value: &Value) -> Result<Permits, String> {
     }
 }
 
-/// Converts a number of at least 1. `zero` is the reason why it cannot be 0.
+/// Parses a number of at least 1. `zero` is the error text that explains why 0 is not allowed.
 fn number(name: &Ident, value: &Value, example: &str, zero: &str) -> Result<u32, String> {
     let Some(Lit::Int(number)) = value.literal() else {
         return Err(match value.string() {
@@ -229,14 +221,14 @@ fn number(name: &Ident, value: &Value, example: &str, zero: &str) -> Result<u32,
     };
     if !number.suffix().is_empty() && number.suffix() != "u32" {
         return Err(format!(
-            "`{name}` is a number of {name}, without a unit: write `{name} = {}`",
+            "`{name}` is a plain number, without a unit: write `{name} = {}`",
             number.base10_digits()
         ));
     }
     match number.base10_parse() {
         Ok(0) => Err(format!("{zero}: write at least `{name} = 1`")),
         Ok(number) => Ok(number),
-        Err(_) => Err(format!("`{number}` is too many: at most {}", u32::MAX)),
+        Err(_) => Err(format!("`{number}` is too large: write at most {}", u32::MAX)),
     }
 }
 
@@ -285,9 +277,9 @@ pub(crate) fn expression(name: &Ident, value: &Value) -> Result<Expr, String> {
 
 pub(crate) fn bytes(name: &Ident, value: &Value) -> Result<Expr, String> {
     match value {
-        // A text is no template here, so it would be the same for all calls.
+        // A string literal is not a template here, so it would be the same for all calls.
         Value::Expr(Expr::Lit(_)) | Value::Flag(_) => Err(format!(
-            "`{name}` needs an expression of the parameters that is `AsRef<[u8]>`, for example `{name} = amount.to_be_bytes()`"
+            "`{name}` needs an expression that uses the parameters and implements `AsRef<[u8]>`, for example `{name} = amount.to_be_bytes()`"
         )),
         Value::Expr(expr) => Ok(expr.clone()),
     }
@@ -302,7 +294,7 @@ pub(crate) fn function(name: &Ident, value: &Value) -> Result<Expr, String> {
         Value::Expr(Expr::Call(call)) => {
             let function = call.func.to_token_stream().to_string().replace(' ', "");
             Err(format!(
-                "`{name}` needs the function itself, not a call of it: write `{name} = {function}`"
+                "`{name}` needs the function itself, not a call to it: write `{name} = {function}`"
             ))
         }
         Value::Expr(expr) => Ok(expr.clone()),
@@ -321,7 +313,7 @@ pub(crate) fn call(name: &Ident, value: &Value) -> Result<Expr, String> {
             ))
         }
         _ => Err(format!(
-            "`{name}` needs a call whose future has the function's return type: {example}"
+            "`{name}` needs a call to an async function with the same return type as this function: {example}"
         )),
     }
 }
@@ -331,7 +323,7 @@ pub(crate) fn path(name: &Ident, value: &Value) -> Result<Path, String> {
     match value {
         Value::Expr(Expr::Path(path)) if path.qself.is_none() && is_plain(&path.path) => Ok(path.path.clone()),
         _ => match value.string() {
-            Some(text) => Err(format!("a path has no quotes: write `{name} = {text}`")),
+            Some(text) => Err(format!("the path must not be quoted: write `{name} = {text}`")),
             None => Err(example),
         },
     }
@@ -359,7 +351,7 @@ fn one_of<T: Copy>(name: &Ident, value: &Value, one: &str, several: &str, allowe
     }
 }
 
-/// Returns the message for a value without quotes. `ttl = 10s` is a number with a suffix for Rust, so the message can quote it.
+/// Returns the message for an unquoted value. Rust lexes `10s` as a number with a suffix, so the message can suggest `"10s"`.
 fn as_string(name: &Ident, value: &Value, example: &str, what: &str) -> String {
     let quoted = match value.literal() {
         Some(Lit::Int(number)) if !number.suffix().is_empty() => number.to_string(),

@@ -1,5 +1,4 @@
-//! The attributes `#[state]` and `#[serde(..)]` of parameters. The compiler does not know them on parameters, so they are always
-//! removed from the signature, even if there are errors.
+//! Parses the parameter attributes `#[state]` and `#[serde(..)]`. The compiler rejects them on parameters, so they are always removed from the signature, even if there are errors.
 
 use crate::error::Errors;
 use crate::plan::Missing;
@@ -39,7 +38,7 @@ pub(crate) fn take(attrs: &mut Vec<Attribute>) -> QueueAttributes {
     queue_attrs
 }
 
-/// Removes these attributes from a signature. Returns them for each parameter in order.
+/// Removes `#[state]` and `#[serde(..)]` from a signature, and returns them in parameter order.
 pub(crate) fn take_all(sig: &mut Signature) -> Vec<QueueAttributes> {
     sig.inputs
         .iter_mut()
@@ -50,7 +49,7 @@ pub(crate) fn take_all(sig: &mut Signature) -> Vec<QueueAttributes> {
         .collect()
 }
 
-/// Returns the item without these attributes.
+/// Returns the item without `#[state]` and `#[serde(..)]` on its parameters.
 pub(crate) fn without(item: TokenStream) -> TokenStream {
     let head = |input: ParseStream<'_>| {
         let attrs = input.call(Attribute::parse_outer)?;
@@ -77,7 +76,6 @@ pub(crate) fn without(item: TokenStream) -> TokenStream {
     tokens
 }
 
-/// The end of the error messages for `#[serde(..)]`.
 const SUPPORTED: &str = "write `#[serde(default)]`, `#[serde(default = \"path\")]` or `#[serde(alias = \"former name\")]`; anything else belongs on the type";
 
 /// Reads `#[serde(default)]`, `#[serde(default = "path")]` and `#[serde(alias = "name")]`.
@@ -112,7 +110,7 @@ fn parse_serde_option(meta: &ParseNestedMeta<'_>, serde: &mut Serde) -> syn::Res
             Missing::Default(meta.path.span())
         };
         if serde.default.replace(default).is_some() {
-            return Err(meta.error("a second default: write one"));
+            return Err(meta.error("a second default is not allowed: remove one"));
         }
         return Ok(());
     }

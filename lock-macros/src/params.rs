@@ -7,7 +7,6 @@ use quote::{ToTokens, format_ident};
 use syn::ext::IdentExt;
 use syn::{Attribute, FnArg, Ident, Pat, ReceiverKind, Signature, Type};
 
-/// A parameter of the function.
 pub(crate) struct Param {
     /// All attributes except for `queue_attrs`.
     pub(crate) attrs: Vec<Attribute>,
@@ -29,7 +28,7 @@ pub(crate) enum ParamKind {
         bindings: Vec<Ident>,
         hidden: Vec<Ident>,
     },
-    /// `Point { x, .. }: T`: the values behind `..` cannot get a name. So the parameter gets one, and the body destructures it.
+    /// `Point { x, .. }: T`: the fields skipped by `..` cannot be named, so the whole parameter gets a hidden name and the body destructures it.
     Pattern {
         hidden: Ident,
         pat: Box<Pat>,
@@ -37,7 +36,7 @@ pub(crate) enum ParamKind {
     },
 }
 
-/// The way to copy the value of a parameter for the compensation.
+/// How a parameter is passed, which decides how it is copied for the compensation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Passing {
     /// `&T` and `&self`: the reference is copied
@@ -141,8 +140,7 @@ fn pattern(pat: &Pat, passing: Passing, hidden: Ident, used: &[Ident], has_other
         Passing::Owned if !has_other_macros => None,
         Passing::Owned => patterns::complete(pat, &hidden),
     };
-    // If another macro uses a name of this pattern, the pattern must stay. Its values without a name are then dropped after the lock is
-    // released.
+    // If another macro uses a name from this pattern, the pattern must stay in the signature. Its unnamed values are then dropped after the lock is released.
     let is_used = || bindings.iter().any(|name| used.contains(name));
     match complete.or_else(|| is_used().then(|| (pat.clone(), Vec::new()))) {
         Some((pat, hidden)) => ParamKind::Complete {
@@ -158,7 +156,6 @@ fn pattern(pat: &Pat, passing: Passing, hidden: Ident, used: &[Ident], has_other
     }
 }
 
-/// Returns the way to copy a value of this type.
 fn passing(ty: &Type) -> Passing {
     match ty {
         Type::Reference(reference) if reference.mutability.is_some() => Passing::Exclusive,

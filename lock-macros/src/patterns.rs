@@ -71,7 +71,7 @@ fn name_wildcards(pat: &mut Pat, prefix: &Ident, hidden: &mut Vec<Ident>) -> boo
                     .iter_mut()
                     .all(|field| name_wildcards(&mut field.pat, prefix, hidden))
         }
-        // All cases must bind the same names, and hidden names differ.
+        // All alternatives must bind the same names, but each hidden name is unique.
         Pat::Or(pat) => {
             let hidden_before = hidden.len();
             pat.cases.iter_mut().all(|pat| name_wildcards(pat, prefix, hidden)) && hidden.len() == hidden_before

@@ -72,8 +72,7 @@ fn at_literal<'a>(binding: &Ident, literal: Span, bindings: impl Iterator<Item =
     name
 }
 
-/// Returns an error message for each `{id}`, `${id}` and `#{id}` in the literal text, if `id` is a parameter. This is how other
-/// languages write placeholders. As literal text, it would make one lock for all values of `id`.
+/// Returns an error message for each `{id}`, `${id}` and `#{id}` in the literal text where `id` is a parameter. Other languages write placeholders this way, but here it is literal text, so all values of `id` would share one lock.
 ///
 /// A hash tag for Redis Cluster looks the same. So `{id}` is accepted if a placeholder uses `id`, too, or if the key has placeholders
 /// and another option uses `id`.
@@ -107,14 +106,14 @@ pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident])
         .filter(|(_, placeholder)| is_mistake(placeholder))
         .map(|(written, Placeholder { text, .. })| {
             format!(
-                "`{written}` is literal text, so that one lock would stand for every value of `{text}`: write `<{text}>`; if \
-                 you mean the text, write the key as an expression"
+                "`{written}` is literal text, so all values of `{text}` would share one lock: write `<{text}>`; if \
+                 you mean the literal text, write the key as an expression"
             )
         })
         .collect()
 }
 
-/// Returns each `{name}` in a text that could be a placeholder: its text, and the placeholder that the user probably wanted.
+/// Finds each `{name}` that looks like a placeholder. Returns the text as written and the placeholder that the user probably meant.
 fn braces(text: &str) -> Vec<(String, Placeholder)> {
     let mut found = Vec::new();
     for (start, _) in text.match_indices('{') {
@@ -143,7 +142,6 @@ fn identifier(name: &str, span: Span) -> Ident {
     }
 }
 
-/// Returns the error message for a placeholder that names no parameter.
 fn unknown<'a>(placeholder: &Placeholder, bindings: impl Iterator<Item = &'a Ident>) -> String {
     let Placeholder { root, text, .. } = placeholder;
     // Names that begin with `__` come from other macros.
@@ -153,7 +151,7 @@ fn unknown<'a>(placeholder: &Placeholder, bindings: impl Iterator<Item = &'a Ide
         .collect();
     let names = || names.iter().map(String::as_str);
     if root == "self" {
-        return format!("`<{text}>` names `self`, and the function has none: name a parameter");
+        return format!("`<{text}>` names `self`, but the function is not a method: use a parameter");
     }
     if names().next().is_none() {
         return format!("`<{text}>` names no parameter: the function has none; write `<<` for the character `<`");

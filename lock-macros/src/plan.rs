@@ -5,15 +5,15 @@ use proc_macro2::{Span, TokenStream};
 use std::time::Duration;
 use syn::{Expr, ExprPath, Ident, LitStr, Path, Type};
 
-/// All that the expansion needs, except for the function.
+/// Everything that the expansion needs, apart from the function itself.
 pub(crate) struct Plan {
-    /// `None`: `::lock_runtime`
+    /// Defaults to `::lock_runtime`.
     pub(crate) krate: Option<Path>,
     pub(crate) options: LockOptions,
-    /// At least one.
+    /// Never empty.
     pub(crate) keys: Vec<Key>,
     pub(crate) manager: Option<Expr>,
-    /// The option `error`. `None`: `From`
+    /// The `error` option. Without it, errors are converted with `From`.
     pub(crate) error: Option<Expr>,
     pub(crate) compensation: Option<Compensation>,
     pub(crate) once: Option<OncePlan>,
@@ -21,7 +21,6 @@ pub(crate) struct Plan {
     pub(crate) queue: Option<QueuePlan>,
 }
 
-/// The options of the lock.
 pub(crate) struct LockOptions {
     pub(crate) policy: Policy,
     pub(crate) ttl: Option<Time>,
@@ -43,7 +42,6 @@ pub(crate) enum Key {
     Expression(Expr),
 }
 
-/// A part of a template.
 pub(crate) enum KeyPart {
     Literal(String),
     /// An expression that borrows the value.
@@ -62,31 +60,30 @@ pub(crate) struct Compensation {
     pub(crate) reason: Option<Ident>,
 }
 
-/// The options for remembered results.
+/// The options for cached results.
 pub(crate) struct OncePlan {
-    /// The option `once`: how long a result is remembered.
+    /// The `once` option: how long a result is cached.
     pub(crate) ttl: Time,
     pub(crate) fingerprint: Option<Expr>,
     pub(crate) formerly: Vec<LitStr>,
 }
 
-/// The options for stored calls.
+/// The options for jobs.
 pub(crate) struct QueuePlan {
-    /// The span of `"queue"`, for errors about the conditions of this policy.
+    /// The span of `"queue"`, for errors about the requirements of this policy.
     pub(crate) policy_span: Span,
     pub(crate) delay: Time,
     pub(crate) attempts: u32,
-    /// The option `formerly`.
     pub(crate) formerly: Vec<LitStr>,
     /// All parameters, in the order of the signature.
     pub(crate) arguments: Vec<Argument>,
 }
 
-/// The source of an argument of a stored call.
+/// Where a worker gets an argument from when it runs a job.
 pub(crate) enum Argument {
     /// `#[state]`: the worker's value of this type.
     State(Box<Type>),
-    /// The stored value.
+    /// The value stored in the job.
     Stored(Box<Stored>),
 }
 
@@ -94,12 +91,12 @@ pub(crate) enum Argument {
 pub(crate) struct Stored {
     pub(crate) name: Ident,
     pub(crate) ty: Type,
-    /// The names in earlier versions of the program.
+    /// The parameter's names in earlier versions of the application.
     pub(crate) aliases: Vec<LitStr>,
     pub(crate) default: Option<Missing>,
 }
 
-/// The value of a parameter that is missing in a stored call.
+/// The default for an argument that is missing from a job.
 pub(crate) enum Missing {
     /// `#[serde(default)]`, with the span of `default`.
     Default(Span),

@@ -1,5 +1,4 @@
-//! The expansion of `on_conflict = "queue"`: the items that a worker needs to find and call the function, and the code that runs the
-//! body or stores the call.
+//! The expansion of `on_conflict = "queue"`: the items that a worker needs to find and call the function, and the code that runs the body or enqueues a job.
 
 use crate::expand::function_path;
 use crate::item::Item;
@@ -21,8 +20,7 @@ use quote::{format_ident, quote_spanned};
 /// submit! { Registered::new(&__DISTRIBUTED_LOCK_FUNCTION) }
 /// ```
 ///
-/// These items stand inside the function, so that those of two functions in one module do not conflict. Each type appears in one
-/// constant, so that a type that cannot be stored causes one error.
+/// These items are placed inside the function, so that they do not conflict with the items of another function in the same module. Each type appears in one constant, so that a type that cannot be stored causes only one error.
 pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenStream {
     let function = function();
     let run = run_name();
@@ -67,7 +65,7 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
 
 /// Output: `.formerly(&["shop::send"])`
 ///
-/// Its span is the first path: the compiler reports there that a former path is also the current one.
+/// Uses the span of the first path. If a former path equals the current path, the compiler reports the error there.
 fn former_paths(queue: &QueuePlan) -> Option<TokenStream> {
     let paths = &queue.formerly;
     let span = located(paths.first()?);
@@ -120,8 +118,7 @@ fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
 ///
 /// The worker calls the function by its name, as the user does, so that the lock and all other attributes of the function apply.
 ///
-/// For a method this name is wrong. If nothing has this name, the compiler reports an error at `"queue"`. If another function has
-/// it, the runtime reports an error, because a call succeeded and did not request the lock.
+/// A method cannot be called by its bare name. If no function has that name, the compiler reports an error at `"queue"`. If an unrelated function has it, the runtime reports an error, because the call succeeded without requesting the lock.
 fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenStream {
     let run = run_name();
     let job_run = mixed("__job_run");
@@ -148,8 +145,7 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
             };
         }
     });
-    // The call goes through a macro for two reasons: a parameter with the same name cannot hide the function, and if there is no
-    // such function, the compiler's error has the name of the macro, which tells the reason.
+    // The call goes through a macro for two reasons: a parameter with the same name cannot shadow the function, and if the function does not exist, the compiler's error shows the macro's name, which explains the cause.
     let policy_span = queue.policy_span.resolved_at(mixed_site());
     let mut function = item.sig.ident.clone();
     function.set_span(policy_span);
@@ -249,7 +245,6 @@ fn run_name() -> TokenStream {
     mixed("distributed_lock_run")
 }
 
-/// Returns the name of the constant for the parameter at `position`.
 fn parameter(position: usize) -> proc_macro2::Ident {
     format_ident!("__DISTRIBUTED_LOCK_PARAMETER_{position}", span = mixed_site())
 }

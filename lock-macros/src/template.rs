@@ -1,13 +1,11 @@
 //! Key templates: literal text with placeholders `<parameter.field.0.method()>`.
 
-/// One of these must stand between two values. The runtime percent-encodes them inside values, so that different values never make
-/// the same key.
+/// Two placeholders must have one of these characters between them. The runtime percent-encodes them inside values, so that different values never produce the same key.
 const SEPARATORS: [char; 4] = [':', '/', '|', '#'];
 
-/// The maximal length of a key in bytes, after encoding.
+/// The maximum length of a key in bytes, after encoding.
 const MAX_KEY_BYTES: usize = 1024;
 
-/// A part of a template.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Part {
     Literal(String),
@@ -39,7 +37,7 @@ pub(crate) enum Access {
 pub(crate) fn parse(text: &str) -> Result<Vec<Part>, Vec<String>> {
     if text.is_empty() {
         return Err(vec![
-            "the key is empty: name what is locked, for example `key = \"order:<id>\"`".to_owned(),
+            "the key is empty: name the resource to lock, for example `key = \"order:<id>\"`".to_owned(),
         ]);
     }
     let mut problems = Vec::new();
@@ -91,7 +89,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Part>, Vec<String>> {
     if problems.is_empty() { Ok(parts) } else { Err(problems) }
 }
 
-/// Returns the position for an error message: characters, the first is 1.
+/// Formats a byte offset as a 1-based character position, for error messages.
 fn describe_position(text: &str, position: usize) -> String {
     format!("character {} of the key", text[..position].chars().count() + 1)
 }
@@ -138,7 +136,6 @@ pub(crate) fn placeholder(text: &str) -> Result<Placeholder, String> {
     })
 }
 
-/// Returns the part of the error message that tells why `piece` is not a name.
 fn not_a_name(piece: &str) -> String {
     if piece.is_empty() {
         "has a part without a name".to_owned()
@@ -147,7 +144,7 @@ fn not_a_name(piece: &str) -> String {
     }
 }
 
-/// Returns the identifier without `r#`, or `None` if `text` is no identifier.
+/// Returns the identifier without `r#`, or `None` if `text` is not an identifier.
 fn name(text: &str) -> Option<String> {
     let plain = text.strip_prefix("r#").unwrap_or(text);
     let raw = format!("r#{plain}");
@@ -161,7 +158,6 @@ fn is_identifier(text: &str) -> bool {
     !text.contains(|c: char| c.is_whitespace() || c == '/') && syn::parse_str::<syn::Ident>(text).is_ok()
 }
 
-/// Reports placeholders without a separator between them.
 fn check_separators(parts: &[Part]) -> Vec<String> {
     let mut problems = Vec::new();
     let mut previous: Option<&Placeholder> = None;
@@ -187,7 +183,7 @@ fn check_separators(parts: &[Part]) -> Vec<String> {
     problems
 }
 
-/// Reports a template whose text alone is longer than a key may be.
+/// Reports a template whose literal text alone exceeds the maximum key length.
 fn check_length(parts: &[Part]) -> Option<String> {
     let literal: usize = parts
         .iter()
@@ -196,8 +192,9 @@ fn check_length(parts: &[Part]) -> Option<String> {
             Part::Placeholder(_) => 0,
         })
         .sum();
-    (literal > MAX_KEY_BYTES)
-        .then(|| format!("the key has {literal} bytes without its values, and at most {MAX_KEY_BYTES} are allowed"))
+    (literal > MAX_KEY_BYTES).then(|| {
+        format!("the key has {literal} bytes without its placeholders, but at most {MAX_KEY_BYTES} are allowed")
+    })
 }
 
 #[cfg(test)]

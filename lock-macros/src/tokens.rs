@@ -1,4 +1,4 @@
-//! Functions that all parts of the expansion use.
+//! Token and span helpers shared by all parts of the expansion.
 
 use crate::plan::Plan;
 use proc_macro2::{Span, TokenStream};
@@ -20,7 +20,6 @@ impl<'a> Private<'a> {
         }
     }
 
-    /// Returns the same path with another span.
     pub(crate) fn at(&self, span: Span) -> Private<'a> {
         Private {
             krate: self.krate,

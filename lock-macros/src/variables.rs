@@ -3,8 +3,7 @@
 use proc_macro2::{Ident, Literal, TokenStream, TokenTree};
 use quote::ToTokens;
 
-/// Returns all identifiers that can be variables: no fields, methods or parts of a path. Names in the format strings of macros are
-/// included.
+/// Returns all identifiers that may be variables, including names in the format strings of macros. Skips fields, methods and path segments.
 pub(crate) fn find(tokens: TokenStream) -> Vec<Ident> {
     let mut variables = Vec::new();
     collect(tokens, false, &mut variables);

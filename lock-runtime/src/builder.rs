@@ -20,7 +20,7 @@ use crate::key::Key;
 use crate::manager::{LockManager, ManagerInner};
 use crate::options::{MAX_DURATION, check_ttl};
 
-/// How long [`LockManagerBuilder::connect`] waits for the backend; its documentation promises an answer within 5 s.
+/// Must stay below the 5 s that [`LockManagerBuilder::connect`] documents.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The settings of a [`LockManager`], from [`LockManager::builder`].
@@ -39,7 +39,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// # Ok(())
 /// # }
 /// ```
-#[must_use = "a builder does nothing before it connects"]
+#[must_use = "a builder does nothing until you call `connect` or `connect_lazy`"]
 #[derive(Clone)]
 pub struct LockManagerBuilder {
     address: Option<BackendAddress>,
@@ -80,15 +80,13 @@ impl std::fmt::Debug for LockManagerBuilder {
 }
 
 impl LockManagerBuilder {
-    /// Sets the URL of the backend, such as `redis://127.0.0.1:6379`. The page [`servers`](crate::guide::servers) lists all
-    /// forms. Required, unless [`redlock`](Self::redlock) is set.
+    /// Sets the URL of the backend, such as `redis://127.0.0.1:6379`. See [`servers`](crate::guide::servers) for all URL formats. Required, unless [`redlock`](Self::redlock) is set.
     pub fn url(mut self, url: impl Into<String>) -> Self {
         self.address = Some(BackendAddress::Url(url.into()));
         self
     }
 
-    /// Stores the locks on a majority of independent servers. Takes the URL of each server: `redis://`, `rediss://` or
-    /// `unix://`. Replaces [`url`](Self::url).
+    /// Uses Redlock: each lock is stored on a majority of these servers. Takes the URL of each server: `redis://`, `rediss://` or `unix://`. Replaces [`url`](Self::url).
     ///
     /// If all servers have the same user, password and database, the URL `redlock://host:port,host:port,host:port` does the
     /// same.
@@ -101,18 +99,15 @@ impl LockManagerBuilder {
     ///
     /// If fewer confirm it in time, the lock is released, and the call returns [`LockError::Unavailable`].
     ///
-    /// A failover loses fewer locks with this, but it can still lose one: a replica that does not have the lock may become
-    /// the master. Protect important data with the [fence](crate::Fence). `memory://`, PostgreSQL and independent servers (redlock) do
-    /// not support this option.
+    /// This makes it less likely that a failover loses a lock, but not impossible: a replica that does not have the lock may become the master. Protect important data with the [fencing token](crate::Fence). `memory://`, PostgreSQL and Redlock do not support this option.
     pub fn min_replicas(mut self, replicas: usize) -> Self {
         self.settings.min_replicas = replicas;
         self
     }
 
-    /// Sets a `postgres://` URL that leads to the same database as [`url`](Self::url), but not through a pooler in transaction
-    /// mode. The manager opens one connection there, on which it learns of releases at once.
+    /// Sets a `postgres://` URL for the same database as [`url`](Self::url) that bypasses a transaction-mode pooler. The manager opens one connection to it, to be notified of releases immediately.
     ///
-    /// Behind a pooler and without this URL, waiters look again every 500 ms. Without a pooler you do not need it.
+    /// Behind a pooler and without this URL, waiters poll every 500 ms. Without a pooler you do not need it.
     #[cfg(feature = "postgres")]
     pub fn notifications_url(mut self, url: impl Into<String>) -> Self {
         self.settings.notifications_url = Some(url.into());
@@ -140,16 +135,12 @@ impl LockManagerBuilder {
     /// # }
     /// ```
     ///
-    /// If the server refuses the password, the manager calls `credentials` again, at once and then after growing delays, for
-    /// up to 3 s. So a password that has just changed fails no call. If `credentials` returns an error, panics, or takes
-    /// longer than 3 s, the backend is unavailable ([`LockError::Unavailable`]) until the next connection succeeds.
+    /// If the server rejects the password, the manager calls `credentials` again, first immediately and then with backoff, for up to 3 s, so calls do not fail just because the password was rotated. If `credentials` returns an error, panics, or takes longer than 3 s, the backend is unavailable ([`LockError::Unavailable`]) until the next connection succeeds.
     ///
     /// The future must not block: it runs on the background thread of the manager, which also renews the leases. Several of
     /// these futures may run at the same time, and the manager may drop one before it ends.
     ///
-    /// All connections use these credentials: to one server, to the master behind sentinels, to each node of a cluster, and
-    /// to each independent server. Sentinels use `sentinel_user` and `sentinel_password` from the URL; if these are missing
-    /// and a sentinel requires a password, it gets these credentials, too. `memory://` does not call `credentials`.
+    /// These credentials are used for a single server, the master behind Sentinel, each cluster node and each Redlock server. Sentinels themselves use `sentinel_user` and `sentinel_password` from the URL, and fall back to these credentials if the URL has none and a sentinel requires a password. `memory://` does not call `credentials`.
     pub fn credentials<F, A, U, P>(mut self, credentials: F) -> Self
     where
         F: Fn() -> A + Send + Sync + 'static,
@@ -161,38 +152,29 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Opens a connection on each tokio runtime that uses this manager more than once. Default: true, but false in programs
-    /// that are built with `panic = "abort"`.
+    /// Opens a connection on each tokio runtime that uses this manager more than once. Default: true, unless the application is built with `panic = "abort"`.
     ///
-    /// Acquires and releases then run on the runtime of the caller, which is faster than the background thread of the
-    /// manager. With independent servers (redlock), it is one connection to each server. With PostgreSQL, there are none.
+    /// Acquires and releases then run on the caller's runtime, which is faster than going through the manager's background thread. With Redlock, each runtime opens one connection per server. With PostgreSQL, this setting has no effect.
     ///
-    /// Set this to false if a runtime was built without `enable_io`. Tokio panics when a connection is opened there. The
-    /// manager catches this panic and does not try again, but the panic hook of the program reports it.
+    /// Set this to false if a runtime was built without `enable_io`, because tokio panics when a connection is opened on such a runtime. The manager catches the panic and does not retry, but the application's panic hook still reports it.
     pub fn connection_per_runtime(mut self, per_runtime: bool) -> Self {
         self.settings.runtime_connections = per_runtime;
         self
     }
 
-    /// Passes a lease to the next waiter in this process, without a request to the backend. Default: true.
+    /// Hands a lease off to the next waiter in this process, without a request to the backend. Default: true.
     ///
-    /// Each waiter gets a new fence; the token in the backend stays the same. After the backend has granted a lease, it is
-    /// passed on for 100 ms, to at most 63 callers, and to no more than were waiting at that moment. Independent servers
-    /// (redlock) and PostgreSQL do not support this.
+    /// Each waiter gets a new fencing token, while the owner token in the backend stays the same. A lease is handed off for up to 100 ms after the backend granted it, to at most 63 callers, and to no more callers than were waiting at the time of the grant. Redlock and PostgreSQL do not support hand-offs.
     ///
-    /// Set this to false if each caller needs its own token, or if processes must get the lock in the order in which they
-    /// came.
+    /// Set this to false if each caller needs its own owner token, or if processes must get the lock in order of arrival.
     pub fn hand_off(mut self, hand_off: bool) -> Self {
         self.hand_off = hand_off;
         self
     }
 
-    /// Leaves a busy lock free now and then, for clients of other libraries. Default: true if the [`namespace`](Self::namespace) is
-    /// empty.
+    /// Periodically leaves a contended lock free, so that clients of other libraries can acquire it. Default: true if the [`namespace`](Self::namespace) is empty.
     ///
-    /// A release passes the lock to the next waiter of this library in one step, so a client that polls, such as `Lock` of redis-py,
-    /// never finds it free. With this setting, an exclusive lock that always has waiters stays free for 110 ms after every 1.6 s, which
-    /// costs 7 % of its throughput. Only for one Redis server, sentinels and clusters: other backends have no such queue or clients.
+    /// A release atomically passes the lock to the next waiter that uses this library, so a polling client, such as redis-py's `Lock`, never finds it free. With this setting, an exclusive lock that always has waiters is left free for 110 ms after every 1.6 s, which costs 7 % of its throughput. This applies only to a single Redis server, Sentinel and Cluster: the other backends have no such wait queue or no such clients.
     pub fn turns_for_pollers(mut self, turns: bool) -> Self {
         self.settings.turns_for_pollers = Some(turns);
         self
@@ -206,35 +188,32 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Limits how many calls are stored at the same time (`on_conflict = "queue"`), without the dead letters. Default:
-    /// 10,000,000.
+    /// Limits the number of jobs in the queue (`on_conflict = "queue"`), not counting dead letters. Default: 10,000,000.
     ///
-    /// Above the limit, a call whose lock is taken returns [`LockError::QueueFull`].
+    /// When the queue is full, a call whose lock is held returns [`LockError::QueueFull`].
     #[cfg(feature = "queue")]
     pub fn max_queued_calls(mut self, calls: u64) -> Self {
         self.queue.max_calls = calls;
         self
     }
 
-    /// Limits the size of a stored call: the bytes of its JSON, with the names of the function and its parameters. Default:
-    /// 1 MiB.
+    /// Limits the size of a job, in bytes of JSON, including the names of the function and its parameters. Default: 1 MiB.
     ///
-    /// A larger call whose lock is taken returns [`LockError::CallTooLarge`].
+    /// A call that would enqueue a larger job returns [`LockError::CallTooLarge`].
     #[cfg(feature = "queue")]
     pub fn max_call_size(mut self, bytes: usize) -> Self {
         self.queue.max_payload_bytes = bytes;
         self
     }
 
-    /// Passes the context of a distributed trace from the caller of a stored call to the worker that runs it. Default: no
-    /// context is passed.
+    /// Propagates the distributed trace context from the caller that enqueues a job to the worker that runs it. Default: no context is propagated.
     #[cfg(feature = "queue")]
     pub fn trace_propagation(mut self, propagation: impl crate::queue_settings::TracePropagation) -> Self {
         self.queue.propagation = Some(Arc::new(propagation));
         self
     }
 
-    /// For a manager that acquires no locks. It can list and release those of independent servers that may not vote yet.
+    /// Marks a manager that never acquires locks, so it can also list and release locks on Redlock servers that may not vote yet.
     #[cfg(feature = "cli-core")]
     pub(crate) fn operator(mut self) -> Self {
         self.settings.is_operator = true;
@@ -251,12 +230,9 @@ impl LockManagerBuilder {
 
     /// Sets the prefix of every key and channel in the backend. Default: `lock:`.
     ///
-    /// Processes share a lock if they use the same namespace and the same key. Split the two in the same way everywhere: `"shop:"`
-    /// with `"order:1"`, and `""` with `"shop:order:1"`, are the same lock, but their fences are not comparable, and a release on one
-    /// side does not wake the waiters of the other.
+    /// Processes contend for the same lock if they use the same namespace and the same key. Split namespace and key the same way everywhere. `"shop:"` with `"order:1"` is the same lock as `""` with `"shop:order:1"`, but their fencing tokens are not comparable, and a release under one namespace does not wake the waiters under the other.
     ///
-    /// The empty namespace is allowed. It is for clients that follow the lock pattern of the Redis documentation: they and
-    /// this library then exclude each other. A hash tag must be complete, as in `{shop}:`.
+    /// The empty namespace is allowed. Use it to share locks with clients that follow the lock pattern in the Redis documentation. A hash tag must be complete, as in `{shop}:`.
     pub fn namespace(mut self, namespace: impl Into<String>) -> Self {
         self.settings.namespace = namespace.into();
         self
@@ -273,37 +249,32 @@ impl LockManagerBuilder {
 
     /// Sets how long a lease lives without renewal, for calls that set no `ttl`. Default: 30 s. At least 100 ms.
     ///
-    /// With independent servers (redlock), a server that has lost its data grants no lock until the longest ttl in use is
-    /// over. If too few of the other servers know that ttl, the server waits at least for `default_ttl`.
+    /// With Redlock, a server that has lost its data grants no locks until the longest ttl in use has elapsed. If too few of the other servers know that ttl, the server waits for at least `default_ttl`.
     pub fn default_ttl(mut self, ttl: Duration) -> Self {
         self.settings.default_ttl = ttl;
         self
     }
 
-    /// Sets how long a call waits for a lock that somebody else holds, and for a backend that is unavailable, if the call
-    /// sets no `wait`.
+    /// Sets how long a call without its own `wait` waits for a held lock or an unavailable backend.
     ///
-    /// Default: 10 s for the backend, and for the lock the longer of 10 s and the call's `ttl` + 5 s. So a call outlasts a
-    /// holder that was killed, if both use the same `ttl`. Calls with `on_conflict = "skip"` wait for the backend only.
+    /// Default: 10 s for the backend. For the lock, the default is 10 s or the call's `ttl` + 5 s, whichever is longer, so that a call outlasts a killed holder with the same `ttl`. Calls with `on_conflict = "skip"` wait for the backend only.
     pub fn default_wait(mut self, wait: Duration) -> Self {
         self.default_wait = Some(wait);
         self
     }
 
-    /// Checks the settings, and connects with the first call. Use this for a program that may start before its server.
+    /// Validates the settings, and defers connecting until the first call. Use this if the application may start before its server.
     ///
-    /// Until the server is there, calls return an error with [`is_unavailable`](LockError::is_unavailable). They also return
-    /// the errors that [`connect`](Self::connect) would return, for a replica, an old version or a wrong password. When the
-    /// cause is gone, calls work without a restart.
+    /// Until the server is reachable, calls return an error for which [`is_unavailable`](LockError::is_unavailable) is true. Calls also return the errors that [`connect`](Self::connect) would return if the server is a replica, is too old or rejects the password. Once the cause is fixed, calls succeed without a restart.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] or [`LockError::InvalidUrl`], with what to write instead.
+    /// [`LockError::InvalidOption`] or [`LockError::InvalidUrl`]. The message says how to fix the setting.
     pub fn connect_lazy(self) -> Result<LockManager, LockError> {
         let invalid = |option, reason: &str| LockError::invalid_option(None, option, reason);
         check_ttl(self.settings.default_ttl).map_err(|reason| invalid("default_ttl", &reason))?;
         if self.default_wait > Some(MAX_DURATION) {
-            return Err(invalid("default_wait", "it is over 100 years; write a shorter time"));
+            return Err(invalid("default_wait", "it is over 100 years; use a shorter duration"));
         }
         let owner = self.owner.unwrap_or_else(default_owner);
         if owner.len() > 256 || owner.chars().any(char::is_control) {
@@ -325,7 +296,7 @@ impl LockManagerBuilder {
             ));
         };
         let (backend, clock_source) = url::open(&address, &self.settings)?;
-        // Here, because the thread that creates the manager is mostly the main thread; the first call may come from another.
+        // Registered here because the manager is usually created on the main thread, while the first call may come from another thread.
         crate::background::exit::wait_at_thread_exit();
         let mut context = ManagerContext::new(
             backend,
@@ -347,8 +318,7 @@ impl LockManagerBuilder {
     ///
     /// # Errors
     ///
-    /// Within 5 s: [`LockError::InvalidOption`] or [`LockError::InvalidUrl`] with what to write instead, or
-    /// [`LockError::Unavailable`] with the cause.
+    /// Fails within 5 s with [`LockError::InvalidOption`] or [`LockError::InvalidUrl`] if a setting is wrong, or with [`LockError::Unavailable`] if the backend cannot be used. The message gives the cause.
     ///
     /// # Cancel safety
     ///
@@ -357,14 +327,14 @@ impl LockManagerBuilder {
         let manager = self.connect_lazy()?;
         let backend = Arc::clone(&manager.0.context.backend);
         let background = manager.0.background(&Key::from(""))?;
-        // In a task, so that a connection that is being opened is kept. The caller's subscriber gets the warnings of the check.
+        // Spawned, so that a connection that is still being opened is kept. Warnings from the check go to the caller's subscriber.
         let check = async move { backend.check(CONNECT_TIMEOUT).await };
         match unconstrained(background.spawn(check.with_current_subscriber())).await {
             Ok(result) => result?,
             Err(error) => {
                 return Err(LockError::backend(
                     None,
-                    "the connection attempt was interrupted; try again",
+                    "the connection attempt was interrupted; retry it",
                     Some(error.into()),
                 ));
             }
@@ -374,13 +344,11 @@ impl LockManagerBuilder {
 }
 
 impl LockManager {
-    /// Connects to the backend at `url`, such as `redis://127.0.0.1:6379`. The page [`servers`](crate::guide::servers) lists
-    /// all forms.
+    /// Connects to the backend at `url`, such as `redis://127.0.0.1:6379`. See [`servers`](crate::guide::servers) for all URL formats.
     ///
     /// # Errors
     ///
-    /// Within 5 s: [`LockError::InvalidUrl`] if a part of the URL is wrong, such as the user, the password or the database;
-    /// [`LockError::Unavailable`] if no server answers there. The text names the part of the URL.
+    /// Fails within 5 s with [`LockError::InvalidUrl`] if a part of the URL is wrong, such as the user, the password or the database, or with [`LockError::Unavailable`] if no server replies. The message names the part of the URL to check.
     ///
     /// # Cancel safety
     ///
@@ -389,12 +357,11 @@ impl LockManager {
         Self::builder().url(url).connect().await
     }
 
-    /// Creates a manager that connects with the first call, for a program that may start before its server. See
-    /// [`LockManagerBuilder::connect_lazy`].
+    /// Creates a manager that connects on the first call, for an application that may start before its server. See [`LockManagerBuilder::connect_lazy`].
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidUrl`], with what to write instead.
+    /// [`LockError::InvalidUrl`]. The message says how to fix the URL.
     pub fn connect_lazy(url: impl Into<String>) -> Result<Self, LockError> {
         Self::builder().url(url).connect_lazy()
     }
@@ -405,8 +372,7 @@ impl LockManager {
     }
 }
 
-/// Returns true if a key behind the namespace cannot change the hash tag (Redis Cluster specification). Only then do a lock
-/// and its helper keys have the same slot.
+/// Returns true if appending a key to the namespace cannot change the hash tag (see the Redis Cluster specification). Otherwise a lock and its helper keys could end up in different slots.
 fn has_complete_hash_tag(namespace: &str) -> bool {
     match namespace.split_once('{') {
         None => true,

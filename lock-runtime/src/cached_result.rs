@@ -1,4 +1,4 @@
-//! The record that `once` stores for a success: the value, and which call it answers.
+//! The record that `once` caches after a success: the value, and the function and fingerprint it belongs to.
 //!
 //! ```json
 //! {"function":"shop::charge","fingerprint":"9f86d0…","value":{"receipt":7}}
@@ -25,18 +25,17 @@ pub fn fingerprint<T: AsRef<[u8]> + ?Sized>(request: &T) -> Fingerprint {
     Fingerprint(hash.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// The annotated function of a call.
 #[derive(Clone, Copy)]
 pub(crate) struct Function {
-    /// Its module and its name, as operators see it.
+    /// The module path and name that operators see.
     pub(crate) path: &'static str,
-    /// The type name of an item inside it. Methods of two types in one module have the same path, and differ only here.
+    /// The type name of an item declared inside the function. It distinguishes methods of two types in one module, which have the same `path`.
     pub(crate) inner_item: &'static str,
     pub(crate) formerly: &'static [&'static str],
 }
 
 impl Function {
-    /// Its path with the type of a method, such as `shop::Refund::run`.
+    /// Returns the path including a method's type, such as `shop::Refund::run`.
     fn qualified_path(&self) -> String {
         let function = self
             .inner_item
@@ -55,9 +54,8 @@ pub(crate) struct ResultSpec {
     /// `None` for a [`LockRequest`](crate::LockRequest).
     pub(crate) function: Option<Function>,
     pub(crate) fingerprint: Option<Fingerprint>,
-    /// For how long a result is stored.
     pub(crate) ttl: Duration,
-    /// For the type of the function's value.
+    /// Checks that a value round-trips as the function's return type.
     #[cfg_attr(
         not(feature = "postgres"),
         expect(dead_code, reason = "only `Tie::with_result` reads it")
@@ -66,7 +64,7 @@ pub(crate) struct ResultSpec {
 }
 
 impl ResultSpec {
-    /// The record of a success. One whose value cannot be stored has the reason instead, so that it still counts.
+    /// Builds the record of a success. If the value cannot be stored, the record holds the reason instead, so that the body still does not run again.
     pub(crate) fn record(&self, value: Result<&RawValue, &str>) -> String {
         let path = self.function.map(|function| function.path);
         let qualified = self.function.map(|function| function.qualified_path());
@@ -85,7 +83,7 @@ impl ResultSpec {
         object(labels.chain(value.ok().map(|value| ("value", value.to_string()))))
     }
 
-    /// Returns the value of `record`, if it answers this call.
+    /// Returns the value in `record`, if its function and fingerprint match this call.
     pub(crate) fn read<T>(
         &self,
         key: &Key,
@@ -123,20 +121,20 @@ impl ResultSpec {
                 .any(|former| *former == path || *former == qualified);
             if !is_former && qualified != own.qualified_path() {
                 return Some(format!(
-                    "it is the result of `{qualified}`; give each function a key of its own, or, if this one was renamed, write `formerly = \"{path}\"`"
+                    "it is the result of `{qualified}`; give each function its own key, or, if this function was renamed, write `formerly = \"{path}\"`"
                 ));
             }
         }
         let own = self.fingerprint.as_ref().map(|hash| &*hash.0);
         (field::<String>(fields, "fingerprint").as_deref() != own)
-            .then(|| "it has another `fingerprint`; use a new key for a new request".to_owned())
+            .then(|| "it has a different `fingerprint`; use a new key for a new request".to_owned())
     }
 }
 
-/// The result that the release of a lease stores.
+/// A result to be cached when the lease is released.
 pub(crate) struct PendingResult {
     pub(crate) spec: ResultSpec,
-    /// `Some` from the moment at which the body has returned `Ok`. A std mutex, held for a move.
+    /// Set once the body has returned `Ok`.
     record: Mutex<Option<String>>,
     /// Cancelled when the release that stores the record has ended.
     pub(crate) released: CancellationToken,
@@ -165,7 +163,6 @@ impl PendingResult {
     }
 }
 
-/// A record that will be stored, and for how long.
 pub(crate) struct NewResult {
     pub(crate) record: String,
     pub(crate) ttl: Duration,

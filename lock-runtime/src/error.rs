@@ -9,24 +9,23 @@ use crate::key::{Key, Keys};
 
 /// The errors of annotated functions, requests, guards and managers.
 ///
-/// The text names the lock and says what to do. Prefer the predicates, such as [`is_conflict`](Self::is_conflict), to a
-/// `match` on the variants: a new version may add variants.
+/// The message names the lock and says what to do. Prefer the predicates, such as [`is_conflict`](Self::is_conflict), to a `match` on the variants: a new version may add variants.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
-    /// Somebody else holds the lock. The body did not run. Try again later, or wait longer.
+    /// Another caller holds the lock. The body did not run. Retry later, or wait longer.
     #[error(
-        "lock `{key}` is held by {} (waited {:?}); try again later, or wait longer with `on_conflict = \"retry\"` and `wait`",
+        "lock `{key}` is held by {} (waited {:?}); retry later, or set a longer `wait` (which applies to `on_conflict = \"retry\"`)",
         held_by(.holder.as_deref()),
         whole_millis(*.waited)
     )]
     #[non_exhaustive]
     Conflict {
-        /// The requested lock. Of several: the one that was taken.
+        /// The requested lock. If several were requested, this is the one that was held.
         key: Key,
         /// How long the call waited.
         waited: Duration,
-        /// The holder at the last attempt, if the backend named it.
+        /// The holder at the last attempt, if the backend reported it.
         holder: Option<Box<Holder>>,
     },
     /// The backend did not reply, or refused the request: it is out of memory, read-only or still loading, or the user lacks
@@ -41,10 +40,9 @@ pub enum LockError {
         /// The error of the client library, if there is one.
         source: Option<Box<dyn Error + Send + Sync>>,
     },
-    /// The lease was lost before the body ended. The body was dropped; if it ended after the loss, its result was dropped.
-    /// Check what it wrote last.
+    /// The lease was lost before the body finished. The body was dropped or, if it finished after the loss, its result was discarded. Check the body's last writes.
     #[error(
-        "the lease on lock `{key}` was lost ({reason}); the body may have written after that: check its last writes, and protect them with the fence"
+        "the lease on lock `{key}` was lost ({reason}); the body may have written after that: check its last writes, and protect them with the fencing token"
     )]
     #[non_exhaustive]
     Lost {
@@ -63,14 +61,12 @@ pub enum LockError {
     Reentered {
         /// The requested lock.
         key: Key,
-        /// The call wants more than the surrounding body holds: further locks, or a lock for itself that the body shares with
-        /// others.
+        /// True if the call needs more than the surrounding body holds: additional keys, or exclusive access to a lock that the body shares with others.
         wants_more: bool,
     },
-    /// The call names no manager, and none is installed. Call [`install`](crate::LockManager::install) when the program
-    /// starts.
+    /// The call specifies no manager, and none is installed. Call [`install`](crate::LockManager::install) at application startup.
     #[error(
-        "no lock manager{}: call `LockManager::connect(url).await?.install()?` when the program starts, or write `manager = …` in the attribute",
+        "no lock manager{}: call `LockManager::connect(url).await?.install()?` at application startup, or write `manager = …` in the attribute",
         for_key(.key.as_ref())
     )]
     #[non_exhaustive]
@@ -87,9 +83,9 @@ pub enum LockError {
     #[error("invalid lock key `{key}`: {reason}")]
     #[non_exhaustive]
     InvalidKey {
-        /// The key, cut to 80 characters.
+        /// The key, truncated to 80 characters.
         key: Key,
-        /// The mistake, and what to write instead.
+        /// What is wrong, and how to fix it.
         reason: String,
     },
     /// The URL of the backend is wrong.
@@ -98,10 +94,10 @@ pub enum LockError {
     InvalidUrl {
         /// The part of the URL that is wrong: scheme, host, port, user, password, database, path, …
         part: &'static str,
-        /// The mistake, and what to write instead. It never contains the password.
+        /// What is wrong, and how to fix it. Never contains the password.
         reason: String,
     },
-    /// The value of an option is out of its bounds, or the option does not fit the others.
+    /// An option is out of range, or conflicts with another option.
     #[error("invalid lock option `{option}`{}: {reason}", for_key(.key.as_ref()))]
     #[non_exhaustive]
     InvalidOption {
@@ -109,7 +105,7 @@ pub enum LockError {
         key: Option<Key>,
         /// The name of the option.
         option: &'static str,
-        /// The mistake, and what to write instead.
+        /// What is wrong, and how to fix it.
         reason: String,
     },
     /// The backend has a value of another type under this key, so it is not a lock. The value was not changed.
@@ -121,35 +117,35 @@ pub enum LockError {
         /// The requested lock.
         key: Key,
     },
-    /// The call was not stored, because the queue is full. The body did not run.
+    /// The job was not enqueued, because the queue is full. The body did not run.
     #[cfg(feature = "queue")]
     #[error(
-        "the call for lock `{key}` was not stored, because the queue is full: {stored} calls are stored already; check that workers run, or allow more calls with `LockManagerBuilder::max_queued_calls`"
+        "the job for lock `{key}` was not enqueued, because the queue is full: it already has {stored} jobs; check that workers are running, or raise the limit with `LockManagerBuilder::max_queued_calls`"
     )]
     #[non_exhaustive]
     QueueFull {
         /// The requested lock.
         key: Key,
-        /// The number of stored calls.
+        /// The number of jobs in the queue.
         stored: u64,
     },
-    /// The call was not stored, because its arguments are too large. The body did not run.
+    /// The job was not enqueued, because its arguments are too large. The body did not run.
     #[cfg(feature = "queue")]
     #[error(
-        "the call for lock `{key}` was not stored: it has {bytes} bytes as JSON, and at most {limit} are allowed; pass an identifier in place of large data, or allow more bytes with `LockManagerBuilder::max_call_size`"
+        "the job for lock `{key}` was not enqueued: it has {bytes} bytes as JSON, and at most {limit} are allowed; pass an identifier instead of large data, or raise the limit with `LockManagerBuilder::max_call_size`"
     )]
     #[non_exhaustive]
     CallTooLarge {
         /// The requested lock.
         key: Key,
-        /// The size of this call, in bytes of JSON.
+        /// The size of the job, in bytes of JSON.
         bytes: usize,
-        /// The largest size that is allowed, in bytes.
+        /// The maximum size, in bytes.
         limit: usize,
     },
-    /// The call was not stored, because an argument would not come back equal. The body did not run.
+    /// The job was not enqueued, because an argument does not survive serialization and deserialization unchanged. The body did not run. The message does not include the cause; get it from [`source()`](std::error::Error::source).
     #[cfg(feature = "queue")]
-    #[error("the call for lock `{key}` was not stored: its argument `{argument}` cannot be serialized and read again")]
+    #[error("the job for lock `{key}` was not enqueued: its argument `{argument}` cannot be serialized and read back")]
     #[non_exhaustive]
     Unstorable {
         /// The requested lock.
@@ -159,21 +155,20 @@ pub enum LockError {
         /// The error of its `Serialize` or `Deserialize` implementation.
         source: Box<dyn Error + Send + Sync>,
     },
-    /// The backend does not have this option. No request was sent, and a retry cannot succeed.
+    /// The backend does not support this option. No request was sent, and a retry cannot succeed.
     #[error("the lock backend does not support {option}{}; use {backends}", for_key(.key.as_ref()))]
     #[non_exhaustive]
     Unsupported {
         /// The requested lock, if the error is about one.
         key: Option<Key>,
-        /// The option, as the text names it.
+        /// The option, as it appears in the message.
         option: &'static str,
-        /// The URL schemes of the backends that have it.
+        /// The URL schemes of the backends that support the option.
         backends: &'static str,
     },
-    /// The remembered result for this key belongs to another annotated function, or to a call with another `fingerprint`. The
-    /// body did not run.
+    /// The cached result for this key belongs to another annotated function, or to a call with a different `fingerprint`. The body did not run.
     #[cfg(feature = "once")]
-    #[error("the remembered result of lock `{key}` does not answer this call: {reason}")]
+    #[error("the cached result of lock `{key}` does not match this call: {reason}")]
     #[non_exhaustive]
     ResultMismatch {
         /// The requested lock.
@@ -181,17 +176,16 @@ pub enum LockError {
         /// What differs, and what to do.
         reason: String,
     },
-    /// An earlier call has succeeded, but its result cannot be read: it has another type, or could not be serialized. The body
-    /// did not run.
+    /// An earlier call succeeded, but its cached result cannot be read: it has a different type, or could not be serialized. The body did not run. The message does not include the cause; get it from [`source()`](std::error::Error::source).
     #[cfg(feature = "once")]
     #[error(
-        "the remembered result of lock `{key}` cannot be read as the type that this function returns; if the body may run again, remove it with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key"
+        "the cached result of lock `{key}` cannot be read as the type that this function returns; if the body may run again, remove it with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key"
     )]
     #[non_exhaustive]
     UnreadableResult {
         /// The requested lock.
         key: Key,
-        /// The error of `Deserialize`.
+        /// The deserialization error, or the reason why the value could not be stored.
         source: Box<dyn Error + Send + Sync>,
     },
     /// The settings of a worker are wrong.
@@ -199,12 +193,11 @@ pub enum LockError {
     #[error("invalid worker: {reason}")]
     #[non_exhaustive]
     InvalidWorker {
-        /// The mistake, and what to write instead.
+        /// What is wrong, and how to fix it.
         reason: String,
     },
-    /// The manager was shut down, or its shutdown has begun. During a shutdown, running bodies can still acquire further
-    /// locks.
-    #[error("the lock manager is shut down, so it refused the call{}; when the program stops, call `shutdown` after everything that uses locks has ended", for_key(.key.as_ref()))]
+    /// The manager is shut down or is shutting down. During a shutdown, bodies that are already running can still acquire more locks.
+    #[error("the lock manager is shut down, so it refused the call{}; call `shutdown` only after everything that uses locks has finished", for_key(.key.as_ref()))]
     #[non_exhaustive]
     ShutDown {
         /// The requested lock, if the error is about one.
@@ -214,7 +207,7 @@ pub enum LockError {
 
 fn after_reentry(wants_more: bool) -> &'static str {
     if wants_more {
-        "it wants more than that body holds: lock all keys in the surrounding function, without `shared` and `permits`, and write `reentrant` on this one"
+        "it needs more than that body holds: lock all keys in the surrounding function, without `shared` or `permits`, and write `reentrant` on this one"
     } else {
         "write `reentrant` to share the lease, or use another key; if no function calls itself here, another attribute (`#[cached]` and `#[server]` do this) has copied the function together with `#[distributed_lock]`: write `#[distributed_lock]` above that attribute"
     }
@@ -240,7 +233,7 @@ impl LockError {
         Self::backend(None, reason, None)
     }
 
-    /// Creates an [`Unavailable`](Self::Unavailable). Log lines need the source's text in `reason`, but a report that prints the chain of sources would show it twice.
+    /// Creates an [`Unavailable`](Self::Unavailable). Removes the source's message from `reason`: log lines need it there, but an error report that prints the source chain would show it twice.
     pub(crate) fn backend(
         key: Option<Key>,
         reason: impl Into<String>,
@@ -260,7 +253,7 @@ impl LockError {
         Self::InvalidOption { key, option, reason }
     }
 
-    /// Returns true if somebody else holds the lock. A later call may succeed.
+    /// Returns true if another caller holds the lock. A later call may succeed.
     #[must_use]
     pub fn is_conflict(&self) -> bool {
         matches!(self, Self::Conflict { .. })
@@ -284,8 +277,7 @@ impl LockError {
         matches!(self, Self::Reentered { .. })
     }
 
-    /// The holder of the lock when the call gave up: its owner label, and how long its lease still lives without a renewal.
-    /// `None` if the error is no [conflict](Self::is_conflict), or the backend did not name the holder.
+    /// Returns who held the lock at the call's last attempt, including the owner label and the remaining ttl. Returns `None` if the error is not a [conflict](Self::is_conflict), or the backend did not report the holder.
     #[must_use]
     pub fn holder(&self) -> Option<&Holder> {
         match self {
@@ -294,7 +286,7 @@ impl LockError {
         }
     }
 
-    /// The error names the one of `keys` that `holder` has.
+    /// Creates a conflict for the key in `keys` that `holder` holds.
     pub(crate) fn held_by(keys: &Keys, waited: Duration, holder: Option<StoredLock>) -> Self {
         let key = holder
             .as_ref()
@@ -314,7 +306,7 @@ impl LockError {
         }
     }
 
-    /// The lock that the error is about, if it is about one.
+    /// Returns the key of the affected lock, if any.
     #[must_use]
     pub fn key(&self) -> Option<&Key> {
         match self {
@@ -340,10 +332,9 @@ impl LockError {
 }
 
 fn held_by(holder: Option<&Holder>) -> String {
-    holder.map_or_else(|| "somebody else".to_owned(), Holder::describe)
+    holder.map_or_else(|| "another caller".to_owned(), Holder::describe)
 }
 
-/// " for lock `…`", or an empty text if the error is about no lock.
 fn for_key(key: Option<&Key>) -> impl fmt::Display {
     key.map_or_else(String::new, |key| format!(" for lock `{key}`"))
 }
@@ -354,13 +345,13 @@ fn for_key(key: Option<&Key>) -> impl fmt::Display {
 pub enum LostReason {
     /// No renewal was confirmed before the deadline: the backend did not reply in time, or the machine slept.
     Expired,
-    /// Somebody else holds the lock now.
+    /// Another caller holds the lock now.
     Taken,
     /// The key is gone: an operator deleted it, the server evicted it, or the server lost it in a restart or a failover.
     Missing,
-    /// `max_hold` is over.
+    /// The lease was held for longer than `max_hold`.
     MaxHold,
-    /// The manager was shut down, and the grace for its running bodies is over.
+    /// The manager was shut down, and the grace period for running bodies has ended.
     Shutdown,
 }
 
@@ -368,9 +359,9 @@ impl fmt::Display for LostReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Expired => "it expired before a renewal was confirmed",
-            Self::Taken => "somebody else holds it now",
+            Self::Taken => "another caller holds it now",
             Self::Missing => "its key is gone",
-            Self::MaxHold => "`max_hold` is over",
+            Self::MaxHold => "`max_hold` was exceeded",
             Self::Shutdown => "the manager was shut down",
         })
     }

@@ -1,24 +1,19 @@
-//! `Fence`: a number that lets a resource refuse writes of earlier holders.
+//! `Fence`: the fencing token that lets a resource reject writes from former holders.
 
 use std::fmt;
 
-/// A number that grows with every new holder of a key. Store it with each write, and refuse writes with a smaller one: they
-/// come from an earlier holder, whose lease is over.
+/// A fencing token: a number that increases with every new holder of a key. Store it with each write, and reject writes with a smaller token, because they come from a former holder whose lease has ended.
 ///
-/// The fences of a key grow also across `FLUSHALL`, a restart without persistence, and a failover, as long as the server's
-/// clock goes forward: the server takes the larger of the last fence + 1 and its time in microseconds. A renewal does not
-/// change the fence, and a nested call that shares the lease has the same one.
+/// A key's fencing tokens keep increasing across `FLUSHALL`, a restart without persistence and a failover, as long as the server's clock moves forward: the server issues the last token + 1 or its current time in microseconds, whichever is larger. A renewal does not change the token, and a nested call that shares the lease gets the same token.
 ///
-/// A fence is printed as a plain number. It fits into an SQL `BIGINT`, and stays below 2^53, so JSON and Lua do not round
-/// it.
+/// A fencing token is printed as a plain number. It fits into an SQL `BIGINT`, and stays below 2^53, so JSON and Lua do not round it.
 ///
-/// The idea is from Martin Kleppmann ("How to do distributed locking", 2016). The page of the Redis documentation on
-/// distributed locks recommends it.
+/// The idea is from Martin Kleppmann ("How to do distributed locking", 2016), and the Redis documentation on distributed locks recommends it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fence(u64);
 
 impl Fence {
-    /// The fence as a number.
+    /// Returns the fencing token as a number.
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0

@@ -10,13 +10,9 @@ use crate::lease::release::{PendingRelease, ReleaseOutcome};
 
 /// Holds a lock until it is released or dropped. The lease is renewed in the background meanwhile.
 ///
-/// A drop releases the lock in the background. This works everywhere: in a task, in a thread without a runtime, while a
-/// runtime shuts down. When a thread ends, it waits up to 1 s for these releases. On Windows no thread waits, and with musl
-/// and on Android the main thread does not: if the program ends there right after the drop, the lock may stay taken until
-/// its ttl is over. [`release`](Self::release) or [`shutdown`](crate::LockManager::shutdown) before the end prevents this.
+/// Dropping the guard releases the lock in the background. This works in a task, on a thread without a runtime, and while a runtime shuts down. An exiting thread waits up to 1 s for these releases, except on Windows, and except for the main thread with musl and on Android. On those platforms, if the process exits right after the drop, the lock may stay held until its ttl expires. To prevent this, call [`release`](Self::release) or [`shutdown`](crate::LockManager::shutdown) before exiting.
 ///
-/// [`release`](Self::release) also tells if the lock was still held. `std::mem::forget` keeps the lock for ever, unless
-/// [`max_hold`](crate::LockRequest::max_hold) is set.
+/// Unlike a drop, [`release`](Self::release) reports whether the lock was still held. `std::mem::forget` keeps the lock forever, unless [`max_hold`](crate::LockRequest::max_hold) is set.
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {
     handle: LeaseHandle,
@@ -28,13 +24,13 @@ impl LockGuard {
         Self { handle }
     }
 
-    /// The lease: key, fence, remaining time. Bodies get the same from [`current()`](crate::current).
+    /// Returns the lease, with its key, fencing token and remaining time. A body gets its lease from [`current()`](crate::current).
     #[must_use]
     pub fn lease(&self) -> &Lease {
         self.handle.lease()
     }
 
-    /// The fence of this lease.
+    /// Returns the fencing token of this lease.
     #[must_use]
     pub fn fence(&self) -> Fence {
         self.lease().fence()
@@ -47,14 +43,12 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// - [`LockError::Lost`] if the lock was no longer held. Somebody else may have held it already: check what was written
-    ///   last.
-    /// - [`LockError::Unavailable`] if the backend did not reply within 1 s. The release is tried again in the background
-    ///   until the ttl is over.
+    /// - [`LockError::Lost`] if the lock was no longer held. Another caller may have acquired it in the meantime, so check the last writes.
+    /// - [`LockError::Unavailable`] if the backend did not reply within 1 s. The release is retried in the background until the ttl expires.
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe: if the future is dropped, the release goes on in the background.
+    /// Cancel safe: if the future is dropped, the release continues in the background.
     pub async fn release(mut self) -> Result<(), LockError> {
         let pending = self.handle.release();
         let lease = self.handle.inner();

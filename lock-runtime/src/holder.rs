@@ -14,18 +14,18 @@ pub(crate) struct StoredLock {
     pub(crate) value: String,
     /// The remaining time without a renewal; `None`: the lock has no ttl.
     pub(crate) remaining: Option<Duration>,
-    /// In the reply to a claim for several locks: which of its keys this is. Otherwise 0.
+    /// In the reply to a multi-key claim, the index of this lock among the claim's keys. Otherwise 0.
     pub(crate) key_index: usize,
 }
 
-/// A held lock, and who waits for it.
+/// A held lock and its waiters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct HeldLock {
     /// Includes the namespace.
     pub(crate) name: String,
     /// The oldest holder.
     pub(crate) lock: StoredLock,
-    /// How many hold the lock at the same time, at least 1.
+    /// The number of concurrent holders, at least 1.
     pub(crate) holders: u64,
     pub(crate) waiting: Vec<WaitingProcess>,
 }
@@ -43,12 +43,11 @@ pub struct Holder {
 /// A process that waits for a lock. [`Holder::waiting`] lists them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WaitingProcess {
-    /// The value with which the process would hold the lock. Empty: the backend does not know it.
+    /// The value that the process would store as the holder. Empty if the backend does not know it.
     pub(crate) value: String,
     pub(crate) calls: u64,
 }
 
-/// The parts of a stored value.
 struct ValueParts<'a> {
     token: &'a str,
     owner: &'a str,
@@ -58,7 +57,7 @@ struct ValueParts<'a> {
 
 impl<'a> ValueParts<'a> {
     fn of(value: &'a str) -> Self {
-        // Without a token of this library, the value may be anything, also a secret. So no part of it is a label.
+        // A value that does not start with one of our owner tokens could be anything, even a secret, so none of it is shown as a label.
         let Some((token, label)) = value
             .split_once(' ')
             .filter(|(token, _)| Uuid::try_parse(token).is_ok())
@@ -82,7 +81,7 @@ impl<'a> ValueParts<'a> {
     }
 }
 
-/// Returns true if others may hold a lock together with the claim that stored this value (see [`LockMode`](crate::options::LockMode)).
+/// Returns true if the claim that stored this value allows concurrent holders (see [`LockMode`](crate::options::LockMode)).
 pub(crate) fn is_shared(value: &[u8]) -> bool {
     let mut parts = value.split(|byte| *byte == b'\t').skip(2);
     let is_number = |part: &[u8]| !part.is_empty() && part.iter().all(u8::is_ascii_digit);
@@ -93,20 +92,18 @@ pub(crate) fn is_shared(value: &[u8]) -> bool {
         && parts.next().is_none()
 }
 
-/// How many holders the claim with this value allows, if it has a number.
+/// Returns the number of semaphore permits in a stored value, if it has one.
 pub(crate) fn permits_of(value: &str) -> Option<u32> {
     is_shared(value.as_bytes())
         .then(|| value.rsplit('\t').next()?.parse().ok())
         .flatten()
 }
 
-/// The token in a stored value.
 pub(crate) fn token_of(value: &str) -> &str {
     ValueParts::of(value).token
 }
 
 impl Holder {
-    /// The holder that refused a call for `key`.
     pub(crate) fn of_conflict(key: Key, lock: StoredLock) -> Self {
         Self {
             key,
@@ -117,7 +114,7 @@ impl Holder {
         }
     }
 
-    /// `own_fence`: returns the fence of the lease with this token, if the manager that asks has it.
+    /// `own_fence` looks up the fencing token for an owner token among this manager's own leases.
     pub(crate) fn new(key: Key, held: HeldLock, own_fence: impl FnOnce(Uuid) -> Option<Fence>) -> Self {
         let token = Uuid::try_parse(token_of(&held.lock.value));
         Self {
@@ -145,65 +142,56 @@ impl Holder {
     /// The path of the annotated function that holds the lock, such as `shop::orders::ship`. For a lock without the
     /// attribute: the [name of the request](crate::LockRequest::name). Empty if another client library holds the lock.
     ///
-    /// If several calls of one process waited for the lock, they may hold it one after the other. Then this is the function of
-    /// the first one.
+    /// If several calls in one process waited for the lock, it may be handed off from one to the next. In that case, this is the function of the first call.
     #[must_use]
     pub fn function(&self) -> &str {
         self.parts().function
     }
 
-    /// The time of the request by which the holder's process got the lock, by the clock of that process. `None` if another
-    /// client library holds the lock.
+    /// When the holder's process sent the request that acquired the lock, according to that process's clock. `None` if another client library holds the lock.
     #[must_use]
     pub fn since(&self) -> Option<SystemTime> {
         self.parts().since
     }
 
-    /// The fence of the lease, if this manager holds the lock. `None` for the locks of other managers: their fences are not
-    /// stored.
+    /// The fencing token of the lease, if this manager holds the lock. `None` if another manager holds it, because fencing tokens are not stored with the lock.
     #[must_use]
     pub fn fence(&self) -> Option<Fence> {
         self.fence
     }
 
-    /// The random token of the holder.
+    /// The holder's random owner token.
     #[must_use]
     pub fn token(&self) -> &str {
         self.parts().token
     }
 
-    /// How long the lock stays taken if it is neither renewed nor released. [`Duration::MAX`] if it has no ttl; only other
-    /// client libraries store such locks.
+    /// How long the lock stays held if it is neither renewed nor released. [`Duration::MAX`] if it has no ttl; only other client libraries store such locks.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.lock.remaining.unwrap_or(Duration::MAX)
     }
 
-    /// How many calls hold the lock at the same time, with this one: more than 1 only if they use `shared` or `permits`. This one holds
-    /// it for the longest time. In the holder that an error names, it is always 1.
+    /// The number of concurrent holders, including this one, which is the oldest. It exceeds 1 only with `shared` or `permits`. Always 1 for a holder that comes from an error.
     #[must_use]
     pub fn shared_by(&self) -> u64 {
         self.holders
     }
 
-    /// How many calls wait for the lock, in all processes. A change is seen at the next request of that process: after half a
-    /// second at the latest, unless the call has a longer [`backoff`](crate::LockRequest::backoff).
+    /// The number of calls that wait for the lock, across all processes. Each process updates its count with its next request, which is within half a second unless the call has a longer [`backoff`](crate::LockRequest::backoff).
     ///
-    /// With independent servers (redlock), this is the number of processes that wait. In the holder that an error names, it is
-    /// always 0.
+    /// With Redlock, this is the number of waiting processes. Always 0 for a holder that comes from an error.
     #[must_use]
     pub fn waiters(&self) -> u64 {
         self.waiting.iter().map(WaitingProcess::calls).sum()
     }
 
-    /// The processes that wait for the lock. On one server and in a cluster, they get it in this order. Empty in the holder that
-    /// an error names.
+    /// The processes that wait for the lock. On a single server and in a cluster, they get the lock in this order. Empty for a holder that comes from an error.
     #[must_use]
     pub fn waiting(&self) -> &[WaitingProcess] {
         &self.waiting
     }
 
-    /// The holder and its remaining time, for the text of an error.
     pub(crate) fn describe(&self) -> String {
         let owner = match (self.owner(), self.function()) {
             ("", _) => "a client without an owner label".to_owned(),
@@ -226,26 +214,26 @@ impl Holder {
 }
 
 impl WaitingProcess {
-    /// The owner label of the process, as in [`Holder::owner`]. Empty with independent servers (redlock), which do not know it.
+    /// The owner label of the process, as in [`Holder::owner`]. Empty with Redlock, whose servers do not know it.
     #[must_use]
     pub fn owner(&self) -> &str {
         ValueParts::of(&self.value).owner
     }
 
-    /// The function whose call waits for the longest time, as in [`Holder::function`]. Empty with independent servers.
+    /// The function of the longest-waiting call, as in [`Holder::function`]. Empty with Redlock.
     #[must_use]
     pub fn function(&self) -> &str {
         ValueParts::of(&self.value).function
     }
 
-    /// How many calls of the process wait.
+    /// The number of waiting calls in the process.
     #[must_use]
     pub fn calls(&self) -> u64 {
         self.calls
     }
 }
 
-/// Rounds a measured time down for a message: the network makes more digits meaningless.
+/// Rounds a measured time down for display, because network latency makes more digits meaningless.
 pub(crate) fn whole_millis(time: Duration) -> Duration {
     Duration::from_millis(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }

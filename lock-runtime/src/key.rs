@@ -9,7 +9,7 @@ use percent_encoding::percent_encode_byte;
 
 use crate::error::LockError;
 
-/// The largest length of an encoded key, in bytes, without the namespace.
+/// The maximum length of an encoded key, without the namespace.
 const MAX_KEY_BYTES: usize = 1_024;
 /// The prefix of this library's own keys and channels, after the namespace.
 pub(crate) const RESERVED_PREFIX: &str = "distributed-lock:";
@@ -18,19 +18,18 @@ pub(crate) const RESERVED_PREFIX: &str = "distributed-lock:";
 ///
 /// | constructor | what it does |
 /// | --- | --- |
-/// | `Key::from` | takes a text as it is; the key is checked when it is used |
-/// | [`Key::new`] | takes a text as it is, and checks it at once |
+/// | `Key::from` | uses the string as is; the key is validated when it is used |
+/// | [`Key::new`] | uses the string as is, and validates it immediately |
 /// | [`Key::from_segments`] | encodes values and joins them with `:` |
 #[derive(Clone)]
 pub struct Key {
-    /// The namespace of the manager that used the key last, and the key. One text, so that the full name needs no copy.
+    /// The namespace of the manager that last used the key, followed by the key. They share one string, so that the full name needs no copy.
     text: String,
-    /// The length of the namespace in `text`, in bytes.
     namespace_len: usize,
 }
 
 impl Key {
-    /// Creates a key from a text as it is, and checks it.
+    /// Creates a key from a string without encoding it, and validates it.
     ///
     /// # Errors
     ///
@@ -42,14 +41,14 @@ impl Key {
         Ok(key)
     }
 
-    /// Encodes each segment and joins them with `:`. Two different lists never make the same key.
+    /// Encodes each segment and joins them with `:`. Two different lists never produce the same key.
     ///
     /// ```
     /// # use lock_runtime::Key;
     /// assert_eq!(Key::from_segments(["order", "1:2", "3"]).as_str(), "order:1%3A2:3");
     /// ```
     ///
-    /// The key is checked when it is used. Without segments, or with one empty segment, the key is empty, and so invalid.
+    /// The key is validated when it is used. With no segments, or a single empty segment, the key is empty and therefore invalid.
     pub fn from_segments<I>(segments: I) -> Self
     where
         I: IntoIterator,
@@ -71,7 +70,7 @@ impl Key {
         self.text.get(self.namespace_len..).unwrap_or_default()
     }
 
-    /// The full name of the lock: the key after its [namespace](Self::set_namespace).
+    /// The full name of the lock: the [namespace](Self::set_namespace) followed by the key.
     pub(crate) fn name(&self) -> &str {
         &self.text
     }
@@ -82,7 +81,6 @@ impl Key {
         self.text.get(..self.namespace_len).unwrap_or_default()
     }
 
-    /// Replaces the namespace.
     pub(crate) fn set_namespace(&mut self, namespace: &str) {
         if self.namespace_len > 0 {
             self.text.drain(..self.namespace_len);
@@ -101,7 +99,7 @@ impl Key {
 
     pub(crate) fn text_mut(&mut self) -> &mut String {
         if self.text.capacity() == 0 {
-            // Enough for a word, a separator and a UUID, as most keys are.
+            // Enough for the typical key: a word, a separator and a UUID.
             self.text.reserve(48);
         }
         &mut self.text
@@ -111,7 +109,7 @@ impl Key {
         let reason = match self.text.len() - self.namespace_len {
             0 => "it is empty; a key needs at least one character".to_owned(),
             1..=MAX_KEY_BYTES if self.as_str().starts_with(RESERVED_PREFIX) => format!(
-                "keys that begin with `{RESERVED_PREFIX}` are reserved for this library; begin it with another word"
+                "keys that begin with `{RESERVED_PREFIX}` are reserved for this library; use a different prefix"
             ),
             1..=MAX_KEY_BYTES => return Ok(()),
             length => format!(
@@ -136,12 +134,11 @@ impl Key {
 #[derive(Debug, Clone)]
 pub(crate) struct Keys {
     first: Key,
-    /// All keys, each once, in the order in which the call names them. `None`: there is only the first.
+    /// All keys without duplicates, in the caller's order. `None` if there is only one.
     all: Option<Arc<[Key]>>,
 }
 
 impl Keys {
-    /// The first key that the call names.
     pub(crate) fn first(&self) -> &Key {
         &self.first
     }
@@ -158,11 +155,7 @@ impl Keys {
         self.all().iter().any(|key| key.name() == name)
     }
 
-    /// Checks and changes each key.
-    ///
-    /// # Errors
-    ///
-    /// The first error of `change`.
+    /// Applies `change` to each key, and stops at the first error.
     pub(crate) fn try_change(&mut self, change: impl Fn(&mut Key) -> Result<(), LockError>) -> Result<(), LockError> {
         change(&mut self.first)?;
         if let Some(all) = &self.all {
@@ -181,7 +174,7 @@ impl From<Key> for Keys {
 }
 
 impl From<Vec<Key>> for Keys {
-    /// Without keys, the first one is empty, and so invalid.
+    /// An empty list yields the empty key, which is invalid.
     fn from(keys: Vec<Key>) -> Self {
         let mut all: Vec<Key> = Vec::with_capacity(keys.len());
         for key in keys {
@@ -253,7 +246,7 @@ impl serde::Serialize for Key {
     }
 }
 
-/// Checks the key, as [`Key::new`] does.
+/// Validates the key, like [`Key::new`].
 #[cfg(feature = "serde")]
 impl<'de> serde::Deserialize<'de> for Key {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -293,8 +286,7 @@ impl fmt::Display for Key {
 
 /// Appends `value` to `text`. Percent-encodes the characters that separate values in a key.
 pub(crate) fn encode_into(text: &mut String, value: &(impl Display + ?Sized)) {
-    // A `String` accepts every write. If the `Display` implementation itself fails, the key has what it wrote until
-    // then; `to_string` would panic.
+    // Writing to a `String` cannot fail. If the `Display` implementation itself fails, the key keeps the partial output, whereas `to_string` would panic.
     let _ = write!(Encoder(text), "{value}");
 }
 
@@ -322,8 +314,7 @@ impl Write for Encoder<'_> {
     }
 }
 
-/// Returns true for the separators that a template may have between two values, for `%`, for the braces of a Redis Cluster
-/// hash tag, and for characters that cannot be read in a log.
+/// Returns true for the separators that a template may have between two values, for `%`, for the braces of a Redis Cluster hash tag, and for characters that are invisible in a log.
 fn must_be_encoded(character: char) -> bool {
     matches!(character, '\0'..=' ' | '%' | ':' | '/' | '|' | '#' | '{' | '}' | '\u{7f}'..='\u{9f}')
 }

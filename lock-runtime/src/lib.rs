@@ -4,13 +4,13 @@
 //!
 //! # Guide
 //!
-//! [`guide`] has all pages. Begin with one of these:
+//! The [`guide`] module lists all pages. Start with one of these:
 //!
 //! - [`guide::attribute`]: all options of [`distributed_lock`], and its errors
 //! - [`guide::choosing`]: which lock for which task
 //! - [`guide::servers`]: the URLs of all kinds of servers
 //! - [`guide::production`]: a checklist
-//! - [`guide::troubleshooting`]: error texts, log lines and behaviour, with what to do
+//! - [`guide::troubleshooting`]: error messages, log lines and symptoms, and how to fix them
 //!
 //! # Features
 //!
@@ -22,7 +22,7 @@
 //! | `queue` | yes | `on_conflict = "queue"`, with [`Queue`] and [`Worker`]: [`guide::jobs`] |
 //! | `serde` | yes | `Serialize` and `Deserialize` for [`Key`] and [`Fence`] |
 //! | `tower` | no | `ShieldLayer`, for axum and tonic: [`guide::cancellation`] |
-//! | `metrics` | no | metrics through the crate `metrics`: [`guide::operating`] |
+//! | `metrics` | no | metrics through the `metrics` crate: [`guide::operating`] |
 //! | `postgres` | no | URLs with `postgres://`, and transactions that are tied to a lease: [`guide::postgres`] |
 //! | `tls-ring`, `tls-aws-lc-rs`, `tls` | no | URLs with `rediss://` or `sslmode`: [`guide::servers`] |
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -116,14 +116,14 @@ pub use request::LockRequest;
 pub use shield::layer::{ShieldLayer, ShieldService};
 pub use shield::{Shield, shield};
 
-/// A network that a test simulates: deterministic, with the real client in it.
+/// A simulated network, for deterministic tests that run the real client.
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod simulation {
     pub use crate::backend::net::stream::{Connecting, Network, Stream};
 }
 
-/// What the attribute's expansion calls. Not for use by hand: it may change with every version.
+/// Items used by the attribute's generated code. Not a public API: they may change in any version.
 #[doc(hidden)]
 pub mod __private {
     #[cfg(feature = "once")]

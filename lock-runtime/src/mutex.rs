@@ -2,9 +2,9 @@
 
 use std::sync::{MutexGuard, PoisonError};
 
-/// The mutex of std, for data that is valid after a panic: nothing here panics between two changes that belong together.
+/// A std mutex that ignores poisoning. The data stays valid after a panic, because no code in this crate panics between two related updates.
 ///
-/// Hold it for a few operations only. Do not wake a task or drop a lease under it, because that runs the code of others.
+/// Hold it only briefly. Do not wake a task or drop a lease while holding it, because both can run arbitrary code.
 #[derive(Debug, Default)]
 pub(crate) struct Mutex<T>(std::sync::Mutex<T>);
 

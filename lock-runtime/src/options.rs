@@ -1,4 +1,4 @@
-//! The options of an annotated function or a request: as written, and as checked.
+//! The options of an annotated function or a request, before and after validation.
 
 use std::time::Duration;
 
@@ -8,51 +8,47 @@ use crate::telemetry::metrics::LockMetrics;
 
 /// The shortest ttl. With a shorter one, a single slow reply would end the lease.
 pub(crate) const MIN_TTL: Duration = Duration::from_millis(100);
-/// The shortest time between two renewals. More renewals load the server and protect nothing.
+/// The shortest renewal interval. More frequent renewals would load the server without adding safety.
 const MIN_RENEW: Duration = Duration::from_millis(1);
-/// The longest duration of every option, as in the attribute: 100 years. The sum of two such durations does not overflow.
+/// The upper limit for every duration option: 100 years, as in the attribute. The sum of two such durations does not overflow.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(100 * 31_557_600);
-/// How long a lease lives without renewal, unless the manager or the call sets a ttl.
 pub(crate) const DEFAULT_TTL: Duration = Duration::from_secs(30);
-/// How long a call waits for a lock or for an unavailable backend, unless the manager or the call sets a wait.
 pub(crate) const DEFAULT_WAIT: Duration = Duration::from_secs(10);
 /// Added to the ttl for the default wait, because a killed holder keeps the lock for one ttl.
 const DEFAULT_WAIT_AFTER_TTL: Duration = Duration::from_secs(5);
 /// The shortest and the longest delay between two attempts, unless the call sets a backoff.
 const DEFAULT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 
-/// The position of a call. A shutdown treats the two differently.
+/// Whether a call is made from inside a locked body. A shutdown treats the two cases differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Caller {
     /// Refused when a shutdown begins.
     Outside,
-    /// Nested in a running body, which may need this lock to end. Refused when the grace of the shutdown is over.
+    /// Nested in a running body, which may need this lock to finish. Refused only when the shutdown's grace period has ended.
     InBody,
 }
 
-/// The reaction to a lock that somebody else holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnConflict {
     Fail,
     Retry,
     Skip,
-    /// As `Fail`: the caller then stores the call.
+    /// Acquires like `Fail`. On a conflict, the caller enqueues a job.
     Queue,
 }
 
-/// The reaction of a body to the loss of its lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnLost {
     Abort,
     Continue,
 }
 
-/// Who stops a body that is not to run to its end.
+/// Who would drop a body before it finishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StoppedBy {
-    /// The caller drops it, which is mostly an accident: a shield prevents it, and otherwise a warning names it.
+    /// The caller, usually by accident. A shield prevents this; without one, a warning is logged.
     Caller,
-    /// `lead`, or a worker. Both do so by design.
+    /// Leader election (`lead`) or a worker, both of which drop bodies by design.
     Library,
 }
 
@@ -63,12 +59,12 @@ pub(crate) enum LockMode {
     Exclusive,
     /// All other calls with this mode.
     Shared,
-    /// Other calls with permits, as long as there are at most so many holders. At least 2.
+    /// Other calls with semaphore permits, up to this number of holders in total. At least 2.
     Permits(u32),
 }
 
 impl LockMode {
-    /// Returns true if a call with this mode can join so many compatible holders.
+    /// Returns true if a call with this mode can join `holders` existing compatible holders.
     pub(crate) fn allows(self, holders: usize) -> bool {
         match self {
             Self::Exclusive => holders == 0,
@@ -86,17 +82,15 @@ impl LockMode {
     }
 }
 
-/// How often a lease is renewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Renew {
-    /// After each third of the ttl.
+    /// Every third of the ttl.
     Third,
     Every(Duration),
     Never,
 }
 
-/// The code that wants a lock, for operators. Known at compile time, so there are as many as there are such places in the
-/// program, however many keys there are.
+/// The code that requests a lock, as shown to operators. It is known at compile time, so the number of distinct values does not grow with the number of keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CallSite {
     /// The template of the key, such as `order:<id>`, or the name of a request.
@@ -105,7 +99,7 @@ pub(crate) struct CallSite {
     pub(crate) function: &'static str,
 }
 
-/// The options of an annotated function or a request, as written. `None`: the manager's default applies.
+/// The options of an annotated function or a request, before validation. `None` means that the manager's default applies.
 #[derive(Debug, Clone, Copy)]
 pub struct CallOptions {
     pub(crate) site: CallSite,
@@ -167,7 +161,7 @@ impl CallOptions {
         Self::new(OnConflict::Queue)
     }
 
-    /// `name`: the template of the key. Empty if the key is an expression; then the function names the lock.
+    /// `name` is the key template. It is empty if the key is an expression, in which case the function's path is used.
     #[must_use]
     pub const fn site(mut self, name: &'static str, function: &'static str) -> Self {
         let name = if name.is_empty() { function } else { name };
@@ -187,7 +181,7 @@ impl CallOptions {
         self
     }
 
-    /// The options of a worker's call, which waits like one with `on_conflict = "retry"`.
+    /// Adapts the options for a worker that runs a job, which waits for the lock as with `on_conflict = "retry"`.
     #[cfg(feature = "queue")]
     pub(crate) const fn for_worker(mut self, wait: Duration) -> Self {
         self.stopped_by = StoppedBy::Library;
@@ -201,20 +195,18 @@ impl CallOptions {
         self.wait(MAX_DURATION)
     }
 
-    /// The options of a call that leads: it waits without a limit, and its body is dropped when the lease is lost.
+    /// Adapts the options for leader election: the call waits without a limit, and its body is dropped when the lease is lost.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] if the caller wants something else.
+    /// [`LockError::InvalidOption`] if the caller has set `wait` or `continue_when_lost`.
     pub(crate) fn lead(mut self, key: &Key) -> Result<Self, LockError> {
         self.stopped_by = StoppedBy::Library;
         let (option, reason) = match (self.wait, self.on_lost) {
-            (Some(wait), _) if wait != MAX_DURATION => {
-                ("wait", "`lead` waits for as long as it takes; leave `wait` out")
-            }
+            (Some(wait), _) if wait != MAX_DURATION => ("wait", "`lead` always waits without a limit; remove `wait`"),
             (_, OnLost::Continue) => (
                 "continue_when_lost",
-                "another replica leads after a loss, so `lead` drops the work; leave `continue_when_lost` out",
+                "`lead` always drops the work when the lease is lost, because another replica takes over; remove `continue_when_lost`",
             ),
             (_, OnLost::Abort) => return Ok(self.wait_forever()),
         };
@@ -276,7 +268,7 @@ impl CallOptions {
     }
 }
 
-/// The checked options of one acquire and its lease, with the manager's defaults filled in.
+/// The validated options of one acquire and its lease, with the manager's defaults filled in.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ResolvedOptions {
     pub(crate) site: CallSite,
@@ -284,20 +276,19 @@ pub(crate) struct ResolvedOptions {
     pub(crate) wait: WaitLimits,
     pub(crate) backoff: (Duration, Duration),
     pub(crate) mode: LockMode,
-    /// Set from the position of the call, not from its options.
+    /// Depends on where the call is made, not on its options.
     pub(crate) caller: Caller,
-    /// The call has `once`, and needs no lock if another one stores a result.
+    /// True if the call has `once`, and so stops needing the lock when another call caches a result.
     pub(crate) awaits_result: bool,
-    /// The time that the call has spent behind a limit on requests. It counts towards its wait.
+    /// The time already spent waiting for a limit on concurrent requests. It counts towards the call's `wait`.
     pub(crate) delay: Duration,
 }
 
-/// How long a call waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct WaitLimits {
-    /// For a lock that somebody else holds; `None`: not at all.
+    /// How long to wait for a held lock. `None` means no waiting.
     pub(crate) holder: Option<Duration>,
-    /// For a backend that is unavailable; `None`: only until the result of the request is known.
+    /// How long to wait for an unavailable backend. `None` means only until the outcome of the request is known.
     pub(crate) backend: Option<Duration>,
 }
 
@@ -305,7 +296,7 @@ pub(crate) struct WaitLimits {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LeaseOptions {
     pub(crate) metrics: LockMetrics,
-    /// [`CallSite::function`]. After a hand-off, the claim names another one.
+    /// [`CallSite::function`]. After a hand-off, it can differ from the function in the claim.
     pub(crate) function: &'static str,
     pub(crate) stopped_by: StoppedBy,
     pub(crate) ttl: Duration,
@@ -316,11 +307,10 @@ pub(crate) struct LeaseOptions {
 }
 
 impl CallOptions {
-    /// `default_wait`: the manager's; `None` if it was not set.
     fn wait_limits(&self, default_wait: Option<Duration>, ttl: Duration) -> WaitLimits {
         let (holder, backend) = match (self.on_conflict, self.wait.or(default_wait)) {
             (OnConflict::Fail | OnConflict::Queue, _) => (None, None),
-            // A scheduled job calls on all replicas in the same second. Without a wait, a short outage would skip all of them.
+            // A scheduled task fires on all replicas in the same second. Without a wait for the backend, a short outage would make all of them miss the run.
             (OnConflict::Skip, _) => (None, Some(default_wait.unwrap_or(DEFAULT_WAIT))),
             (OnConflict::Retry, Some(wait)) => (Some(wait), Some(wait)),
             (OnConflict::Retry, None) => {
@@ -339,11 +329,11 @@ impl CallOptions {
 }
 
 impl ResolvedOptions {
-    /// Checks the options and fills in the manager's defaults.
+    /// Validates the options and fills in the manager's defaults.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] with the name of the option and what to write instead.
+    /// [`LockError::InvalidOption`] with the name of the option and how to fix it.
     pub(crate) fn new(
         options: &CallOptions,
         default_ttl: Duration,
@@ -385,7 +375,7 @@ impl ResolvedOptions {
         if min.is_zero() || min > max {
             return invalid(
                 "backoff",
-                format!("{min:?}..{max:?}: the first bound must be above zero, and not above the second one"),
+                format!("{min:?}..{max:?}: the minimum must be above zero, and must not exceed the maximum"),
             );
         }
         let mode = match (options.shared, options.permits) {
@@ -413,7 +403,7 @@ impl ResolvedOptions {
             ("backoff", Some(max)),
         ];
         if let Some((option, _)) = durations.iter().find(|(_, duration)| *duration > Some(MAX_DURATION)) {
-            return invalid(option, "it is over 100 years; write a shorter time".to_owned());
+            return invalid(option, "it is over 100 years; use a shorter duration".to_owned());
         }
         Ok(Self {
             site: options.site,
@@ -441,7 +431,6 @@ fn round_down_to_millis(duration: Duration) -> Duration {
     Duration::new(duration.as_secs(), duration.subsec_millis() * 1_000_000)
 }
 
-/// Returns an error text if the ttl is out of bounds.
 pub(crate) fn check_ttl(ttl: Duration) -> Result<(), String> {
     if ttl < MIN_TTL {
         Err(format!(
@@ -449,7 +438,7 @@ pub(crate) fn check_ttl(ttl: Duration) -> Result<(), String> {
         ))
     } else if ttl > MAX_DURATION {
         Err(
-            "it is over 100 years, and a killed holder would keep the lock for so long; write a shorter time"
+            "it is over 100 years, and a killed holder would keep the lock for that long; use a shorter duration"
                 .to_owned(),
         )
     } else {
@@ -545,7 +534,7 @@ mod tests {
         for (ttl, holder) in [(1, 10), (5, 10), (6, 11), (60, 65)] {
             let options = CallOptions::retry().ttl(SECOND * ttl);
             assert_eq!(with(&options, None), waits(SECOND * holder, SECOND * 10), "{ttl} s");
-            // A default of the manager replaces this one, and a wait of the call replaces both.
+            // The manager's default overrides the built-in one, and the call's `wait` overrides both.
             assert_eq!(with(&options, Some(SECOND * 2)), waits(SECOND * 2, SECOND * 2));
             assert_eq!(with(&options.wait(SECOND), Some(SECOND * 2)), waits(SECOND, SECOND));
             assert_eq!(with(&options.wait_forever(), None), waits(MAX_DURATION, MAX_DURATION));

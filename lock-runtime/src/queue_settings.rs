@@ -1,11 +1,10 @@
-//! The options of a manager for stored calls.
+//! A manager's settings for the job queue.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tracing::Span;
 
-/// The options of `LockManagerBuilder` for stored calls.
 #[derive(Clone)]
 pub(crate) struct QueueSettings {
     pub(crate) max_payload_bytes: usize,
@@ -24,7 +23,7 @@ impl Default for QueueSettings {
     }
 }
 
-/// Passes the context of a distributed trace from the caller of a stored call to the worker that runs it.
+/// Propagates the distributed trace context from the caller that enqueues a job to the worker that runs it.
 ///
 /// `tracing` has no context that another process can use. Implement this trait for a system that has one. With OpenTelemetry,
 /// `inject` calls the propagator's `inject_context` with the current context. `extract` calls the propagator's `extract`, and
@@ -44,7 +43,7 @@ impl Default for QueueSettings {
 ///
 ///     fn extract(&self, carrier: &BTreeMap<String, String>, span: &tracing::Span) {
 ///         if let Some(id) = carrier.get("request-id") {
-///             span.in_scope(|| tracing::info!(id, "the call was stored by this request"));
+///             span.in_scope(|| tracing::info!(id, "the job was enqueued by this request"));
 ///         }
 ///     }
 /// }
@@ -59,10 +58,9 @@ impl Default for QueueSettings {
 /// # }
 /// ```
 pub trait TracePropagation: Send + Sync + 'static {
-    /// Writes the current context into `carrier`. Called in the caller's span when a call is stored.
+    /// Writes the current context into `carrier`. Called in the caller's span when a job is enqueued.
     fn inject(&self, carrier: &mut BTreeMap<String, String>);
 
-    /// Connects `span` to the context in `carrier`. Called before each run of the call; `span` is the span of the run. Not called
-    /// if `carrier` is empty.
+    /// Connects `span`, the span of one run of a job, to the context in `carrier`. Called before each run, unless `carrier` is empty.
     fn extract(&self, carrier: &BTreeMap<String, String>, span: &Span);
 }

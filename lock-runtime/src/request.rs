@@ -22,10 +22,10 @@ use crate::manager::LockManager;
 use crate::options::{CallOptions, Caller};
 use crate::telemetry;
 
-/// The bounds of the delay before `lead` asks a backend again that has refused it.
+/// The backoff range for `lead` after the backend has refused a request.
 const REFUSED_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
-/// A request for a lock, from [`LockManager::lock`], or for several, from [`LockManager::lock_all`]. Its options are those of the attribute.
+/// A request for one lock ([`LockManager::lock`]) or several ([`LockManager::lock_all`]). It has the same options as the attribute.
 ///
 /// ```
 /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), lock_runtime::LockError> {
@@ -37,7 +37,7 @@ const REFUSED_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Durat
 /// # Ok(())
 /// # }
 /// ```
-#[must_use = "a request does nothing before it is acquired or run"]
+#[must_use = "a request does nothing until it is acquired or run"]
 #[derive(Debug, Clone)]
 pub struct LockRequest {
     manager: LockManager,
@@ -48,7 +48,7 @@ pub struct LockRequest {
 }
 
 impl LockManager {
-    /// Creates a request for the lock `key`. The key is used as it is, and checked when the lock is acquired.
+    /// Creates a request for the lock `key`. The key is not encoded, and is validated when the lock is acquired.
     #[track_caller]
     pub fn lock(&self, key: impl Into<Key>) -> LockRequest {
         self.request_for(key.into().into(), Location::caller())
@@ -56,8 +56,7 @@ impl LockManager {
 
     /// Creates a request for several locks. It gets all of them, or none.
     ///
-    /// The order of the keys does not matter: two requests cannot deadlock. A key that is named twice counts once. While the request
-    /// waits, it holds none of the locks.
+    /// The order of the keys does not matter: two requests cannot deadlock. Duplicate keys are ignored. While the request waits, it holds none of the locks.
     ///
     /// ```
     /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), lock_runtime::LockError> {
@@ -67,7 +66,7 @@ impl LockManager {
     /// # }
     /// ```
     ///
-    /// Without a key, the request fails with [`LockError::InvalidKey`].
+    /// If `keys` is empty, the request fails with [`LockError::InvalidKey`].
     #[track_caller]
     pub fn lock_all<K: Into<Key>>(&self, keys: impl IntoIterator<Item = K>) -> LockRequest {
         let keys: Vec<Key> = keys.into_iter().map(Into::into).collect();
@@ -75,7 +74,7 @@ impl LockManager {
     }
 
     fn request_for(&self, keys: Keys, caller: &'static Location<'static>) -> LockRequest {
-        // Without a line, which other changes of the file move.
+        // The line number is left out, because unrelated edits to the file would change it.
         let file = caller.file();
         LockRequest {
             manager: self.clone(),
@@ -88,12 +87,9 @@ impl LockManager {
 }
 
 impl LockRequest {
-    /// Names the request in metrics and for operators ([`Holder::function`](crate::Holder::function)), as the template of the key
-    /// and the path of the function do for an annotated function. Default: the source file that calls
-    /// [`lock`](LockManager::lock).
+    /// Sets the name under which the request appears in metrics and to operators ([`Holder::function`](crate::Holder::function)). It takes the place of an annotated function's key template and path. Default: the source file that calls [`lock`](LockManager::lock).
     ///
-    /// One name for all keys, because each name is a time series: `"order"`, and not `"order:42"`. The name ends at its first control
-    /// character.
+    /// Use one name for all keys (`"order"`, not `"order:42"`), because each name creates a time series. The name is truncated at its first control character.
     pub fn name(mut self, name: &'static str) -> Self {
         let name = name.split(char::is_control).next().unwrap_or_default();
         self.options = self.options.site(name, name);
@@ -106,23 +102,19 @@ impl LockRequest {
         self
     }
 
-    /// Sets how long [`acquire`](Self::acquire) and [`run`](Self::run) wait for a lock that somebody else holds, and for a
-    /// backend that is unavailable. Zero: they do not wait. Default: [the
-    /// manager's](crate::LockManagerBuilder::default_wait).
+    /// Sets how long [`acquire`](Self::acquire) and [`run`](Self::run) wait for a held lock or an unavailable backend. Zero disables waiting. Default: the manager's [`default_wait`](crate::LockManagerBuilder::default_wait).
     pub fn wait(mut self, wait: Duration) -> Self {
         self.options = self.options.wait(wait);
         self
     }
 
-    /// Lets [`acquire`](Self::acquire) and [`run`](Self::run) wait without a limit, for the lock and for a backend that is
-    /// unavailable. While the backend is unavailable, events say so, with the number of waiting acquires.
+    /// Lets [`acquire`](Self::acquire) and [`run`](Self::run) wait without a limit for a held lock or an unavailable backend. An outage is logged, together with the number of waiting acquires.
     pub fn wait_forever(mut self) -> Self {
         self.options = self.options.wait_forever();
         self
     }
 
-    /// Sets the shortest and the longest delay after which a waiting request tries again, if no notification came before.
-    /// Each delay is random between the two. Default: 20 ms and 500 ms.
+    /// Sets the range of the random delay after which a waiting request retries, unless a notification wakes it earlier. Default: 20 ms to 500 ms.
     pub fn backoff(mut self, min: Duration, max: Duration) -> Self {
         self.options = self.options.backoff(min, max);
         self
@@ -147,8 +139,7 @@ impl LockRequest {
         self
     }
 
-    /// Keeps the lock taken until this time after the acquire, even if it is released earlier. Use this for scheduled jobs
-    /// on machines whose clocks differ. Default: a release frees the lock at once.
+    /// Keeps the lock held for at least this long after the acquire, even if it is released earlier. Use this for scheduled tasks on machines whose clocks differ. Default: a release frees the lock immediately.
     pub fn hold_at_least(mut self, hold_at_least: Duration) -> Self {
         self.options = self.options.hold_at_least(hold_at_least);
         self
@@ -161,19 +152,17 @@ impl LockRequest {
         self
     }
 
-    /// Requests with `shared` hold the lock together. All other requests wait until none of them holds it: many readers, or one writer.
-    /// When a writer waits, later readers wait behind it.
+    /// Requests a shared (read) lock. Any number of `shared` requests can hold the lock together, and all other requests wait until they have released it: many readers, or one writer. While a writer waits, new readers wait behind it.
     ///
-    /// Not together with [`permits`](Self::permits), and not on independent servers (redlock).
+    /// Cannot be combined with [`permits`](Self::permits), and is not supported with Redlock.
     pub fn shared(mut self) -> Self {
         self.options = self.options.shared();
         self
     }
 
-    /// Sets how many requests with `permits` may hold the lock at the same time. They exclude all requests without it. Each request
-    /// counts by its own number, so two versions of a program may name different ones. Default: 1.
+    /// Uses the lock as a semaphore: up to `permits` requests with this option can hold it at the same time, and they exclude all requests without it. Each request applies its own limit, so two versions of an application may use different numbers. Default: 1.
     ///
-    /// Not together with [`shared`](Self::shared), and not on independent servers (redlock).
+    /// Cannot be combined with [`shared`](Self::shared), and is not supported with Redlock.
     pub fn permits(mut self, permits: u32) -> Self {
         self.options = self.options.permits(permits);
         self
@@ -186,40 +175,36 @@ impl LockRequest {
         self
     }
 
-    /// Sets what [`run_once`](Self::run_once) was asked to do, such as the body of an HTTP request with an idempotency key. Its
-    /// SHA-256 is stored with the result. A later call with another fingerprint, or with none, gets
-    /// [`LockError::ResultMismatch`].
+    /// Sets the input that identifies a [`run_once`](Self::run_once) call, such as the body of an HTTP request with an idempotency key. Its SHA-256 hash is stored with the result. A later call with a different fingerprint, or with none, gets [`LockError::ResultMismatch`].
     ///
-    /// Only with `run_once`: the other ways to end this request return [`LockError::InvalidOption`].
+    /// Only `run_once` supports this option. The other methods that acquire the lock return [`LockError::InvalidOption`].
     #[cfg(feature = "once")]
     pub fn fingerprint(mut self, request: impl AsRef<[u8]>) -> Self {
         self.fingerprint = Some(fingerprint(&request));
         self
     }
 
-    /// The parts of a request that stores no result.
+    /// Splits a request that caches no result into its parts, and rejects a fingerprint.
     fn without_result(self) -> Result<(LockManager, Keys, CallOptions), LockError> {
         #[cfg(feature = "once")]
         if self.fingerprint.is_some() {
             return Err(LockError::invalid_option(
                 Some(self.keys.first()),
                 "fingerprint",
-                "it is compared with that of a remembered result; use `run_once`, or leave it out",
+                "a fingerprint only applies to cached results; use `run_once`, or remove `fingerprint`",
             ));
         }
         Ok((self.manager, self.keys, self.options))
     }
 
-    /// Acquires the lock. If somebody else holds it, waits at most for the time that [`wait`](Self::wait) sets.
+    /// Acquires the lock. If it is held, waits for up to [`wait`](Self::wait).
     ///
     /// # Errors
     ///
-    /// - [`LockError::Conflict`] if somebody else still holds the lock after this time.
-    /// - [`LockError::Unavailable`] if the backend gives no clear reply until 1 s after this time; after 11 s if neither the
-    ///   request nor the manager sets a wait; within 5 s if the wait is zero.
+    /// - [`LockError::Conflict`] if the lock is still held when the wait ends.
+    /// - [`LockError::Unavailable`] if the backend has given no definite reply 1 s after the wait ends. This takes 11 s if neither the request nor the manager sets a wait, and up to 5 s if the wait is zero.
     /// - [`LockError::Lost`] if a [`reentrant`](Self::reentrant) request would share a lease that is lost.
-    /// - [`LockError::InvalidKey`], [`LockError::InvalidOption`], [`LockError::Unsupported`], [`LockError::WrongType`],
-    ///   [`LockError::Reentered`] and [`LockError::ShutDown`] at once; their texts say what to do.
+    /// - [`LockError::InvalidKey`], [`LockError::InvalidOption`], [`LockError::Unsupported`], [`LockError::WrongType`], [`LockError::Reentered`] and [`LockError::ShutDown`] are returned immediately. Their messages say what to do.
     ///
     /// # Cancel safety
     ///
@@ -230,11 +215,11 @@ impl LockRequest {
         Ok(LockGuard::new(handle))
     }
 
-    /// Acquires the lock if it is free. Returns `None` if somebody else holds it.
+    /// Acquires the lock if it is free. Returns `None` if it is held.
     ///
     /// # Errors
     ///
-    /// Those of [`acquire`](Self::acquire) without a wait, except for the conflict.
+    /// The same as for [`acquire`](Self::acquire) with a wait of zero, except that a conflict is not an error.
     ///
     /// # Cancel safety
     ///
@@ -252,28 +237,22 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// Those of [`acquire`](Self::acquire); the body did not run then. [`LockError::Lost`] if the lease was lost before the
-    /// body ended.
+    /// Any error of [`acquire`](Self::acquire), in which case the body did not run, or [`LockError::Lost`] if the lease was lost before the body finished.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, first the body is dropped, then the lock is released. Inside a [`shield`](crate::shield), the body
-    /// goes on.
+    /// If the future is dropped, the body is dropped first, and then the lock is released. Inside a [`shield`](crate::shield), the body continues.
     pub async fn run<F: Future>(self, body: F) -> Result<F::Output, LockError> {
         let (manager, keys, options) = self.without_result()?;
         let handle = manager.acquire(keys, &options).await?;
         run::run(handle, options.on_lost, body).await
     }
 
-    /// Runs `body` as [`run`](Self::run) does, unless an earlier call for this key has succeeded in the last `result_ttl`. Then it
-    /// returns the result of that call, and does not run.
+    /// Runs `body` like [`run`](Self::run), unless a call for this key succeeded within the last `result_ttl`. In that case, returns the cached result without running `body`.
     ///
-    /// The key, or the [`fingerprint`](Self::fingerprint), must contain everything that the result depends on. The first call that returns `Ok` is remembered,
-    /// from its end on. An `Err`, a panic, a lost lease and a crash are not: the next call runs, and one that waits runs at once. The
-    /// call holds the lock until its result is stored. If that cannot be done within one ttl, an event says so, and the next call runs
-    /// again. [`LockManager::forget`] removes a result.
+    /// The key or the [`fingerprint`](Self::fingerprint) must cover everything that the result depends on. The first `Ok` is cached for `result_ttl`, counted from the end of the call. After an `Err`, a panic, a lost lease or a crash, nothing is cached: the next call runs its body, and a call that is already waiting does so immediately. The lock is held until the result is stored. If storing does not succeed within one ttl, a warning is logged, and the next call runs its body again. [`LockManager::forget`] removes a cached result.
     ///
-    /// Needs the feature `queue`. Not on independent servers (redlock).
+    /// Requires the feature `once`. Not supported with Redlock.
     ///
     /// ```
     /// # async fn close_books() -> Result<u64, std::io::Error> { Ok(1) }
@@ -289,17 +268,17 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// - Those of [`run`](Self::run).
-    /// - [`LockError::ResultMismatch`] if the remembered result has another fingerprint.
-    /// - [`LockError::UnreadableResult`] if it has another type, or its value could not be serialized.
+    /// - Any error of [`run`](Self::run).
+    /// - [`LockError::ResultMismatch`] if the cached result has a different fingerprint.
+    /// - [`LockError::UnreadableResult`] if the cached result has a different type, or its value could not be serialized.
     /// - [`LockError::InvalidOption`] with [`shared`](Self::shared), [`permits`](Self::permits), [`reentrant`](Self::reentrant) or several
     ///   keys.
     ///
-    /// The inner `Result` is that of `body`.
+    /// The inner `Result` is the output of `body`.
     ///
     /// # Cancel safety
     ///
-    /// As [`run`](Self::run). Once `body` has returned `Ok`, its result is stored, also if the future is dropped.
+    /// The same as for [`run`](Self::run). Once `body` has returned `Ok`, its result is stored even if the future is dropped.
     #[cfg(feature = "once")]
     pub async fn run_once<T, E>(
         self,
@@ -326,7 +305,9 @@ impl LockRequest {
             return Err(LockError::invalid_option(
                 Some(key).as_ref(),
                 option,
-                format!("a remembered result belongs to one call for one key; leave out `{option}` or `run_once`"),
+                format!(
+                    "a cached result belongs to a single call and a single key; remove `{option}`, or do not use `run_once`"
+                ),
             ));
         }
         let result_codec = result_codec::<Result<T, E>, T>();
@@ -344,13 +325,9 @@ impl LockRequest {
         run::end(handle, outcome?).await
     }
 
-    /// Runs `work` on one replica at a time, for as long as the replicas live: a projection, a scheduler, or a loop that polls a
-    /// feed.
+    /// Leader election: runs `work` on one replica at a time. Use it for long-running work, such as a projection, a scheduler, or a loop that polls a feed.
     ///
-    /// Waits until this replica has the lock, however long that takes, also while the backend is unavailable or refuses logins.
-    /// Then it calls `work`.
-    /// If the lease is lost, it drops the future of `work`, waits again, and calls `work` anew, with a new lease and a larger fence.
-    /// It returns the output of `work` when that has ended; then another replica leads.
+    /// Waits without a limit until this replica holds the lock, even while the backend is unavailable or refuses logins, and then calls `work`. If the lease is lost, `lead` drops the future of `work`, waits for the lock again, and calls `work` with a new lease and a larger fencing token. When `work` finishes, `lead` returns its output, and another replica becomes the leader.
     ///
     /// ```
     /// # async fn project(_lease: &lock_runtime::Lease) {}
@@ -369,11 +346,10 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// - [`LockError::ShutDown`] at the beginning of [`LockManager::shutdown`], whose grace is for work that comes to an end. The future
-    ///   of `work` is dropped, and the next replica leads at once.
+    /// - [`LockError::ShutDown`] as soon as [`LockManager::shutdown`] begins, because the grace period is meant for work that finishes by itself. The future of `work` is dropped, and the next replica takes over immediately.
     /// - [`LockError::InvalidOption`] with [`wait`](Self::wait) or [`continue_when_lost`](Self::continue_when_lost), which have no meaning
     ///   here.
-    /// - The errors of [`acquire`](Self::acquire) that no wait can mend, at once.
+    /// - Any error of [`acquire`](Self::acquire) that waiting cannot fix, which is returned immediately.
     ///
     /// # Cancel safety
     ///
@@ -390,7 +366,7 @@ impl LockRequest {
             loop {
                 let handle = match manager.acquire(keys.clone(), &options).await {
                     Ok(handle) => handle,
-                    // A refused login or a missing permission. Nobody would start a standby again when that is over.
+                    // The login was refused, or a permission is missing. Keep retrying, because nobody would restart a standby replica after the fix.
                     Err(LockError::Unavailable { reason, .. }) => {
                         let (context, background) = (&manager.0.context, manager.0.background(keys.first())?);
                         if refusals.is_due(background.clock.now()) {

@@ -20,11 +20,11 @@ enum BankError {
     Database(#[from] sqlx::Error),
 }
 
-/// The tie decides about the commit, so the body can go on after a lost lease. Then its result is that of the commit.
+/// The tie decides whether the commit succeeds, so the body can safely continue after a lost lease. The function then returns the result of the commit.
 #[distributed_lock(key = ["account:<from>", "account:<to>"], ttl = "2s", on_conflict = "retry", on_lost = "continue")]
 async fn transfer(pool: &PgPool, from: i64, to: i64, amount: i64) -> Result<(), BankError> {
     let mut tx = pool.begin().await?;
-    // Before the first read: it then sees what every earlier holder has committed.
+    // Tie the transaction before the first read, so that the read sees what every earlier holder has committed.
     let tie = Tie::current()?;
     sqlx::query(Tie::SQL)
         .bind(tie.locks())
@@ -45,7 +45,7 @@ async fn transfer(pool: &PgPool, from: i64, to: i64, amount: i64) -> Result<(), 
     Ok(())
 }
 
-/// Stands for a request to another service.
+/// Simulates a request to another service.
 async fn check_for_fraud(id: i64, balance: i64) {
     println!("account {id} has {balance}");
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -61,7 +61,7 @@ async fn post_transfer(
     let status = match &error {
         BankError::Overdrawn => StatusCode::UNPROCESSABLE_ENTITY,
         BankError::Database(sqlx::Error::RowNotFound) => StatusCode::NOT_FOUND,
-        // Nothing was written, so the client can try again.
+        // Nothing was written, so the client can retry.
         BankError::Database(sqlx::Error::Database(error)) if error.code().as_deref() == Some(Tie::LOST) => {
             StatusCode::CONFLICT
         }

@@ -1,4 +1,4 @@
-//! Three replicas, of which one stands still in the middle of a transfer.
+//! Runs three replicas and pauses one of them in the middle of a transfer.
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::net::TcpStream;
@@ -75,8 +75,8 @@ fn a_replica_that_stood_still_does_not_spend_the_money_again() {
     );
     expect("C transfers 50 from 3 to 2", c.post("/transfer/3/2/50"), "200 OK");
     a.signal("-CONT");
-    // The server has closed the connection of its transaction, which was idle for one ttl.
-    expect("A goes on", late, "500 Internal Server Error");
+    // The server has closed A's connection, because its transaction was idle for one TTL.
+    expect("A resumes", late, "500 Internal Server Error");
     let balances = server.sql("SELECT array_agg(balance ORDER BY id) FROM accounts");
     println!("balances: {balances}");
     assert_eq!(balances, "{0,150,150}");

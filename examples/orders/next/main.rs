@@ -1,5 +1,4 @@
-//! The next version of the service, for the test of a deploy: it has a function with a queue which the workers of the
-//! version before do not know.
+//! The next version of the service, used by the deploy test. It adds a queued function that the workers of the previous version do not know.
 
 use std::error::Error;
 

@@ -1,11 +1,11 @@
-//! What each error of the service is in HTTP.
+//! Maps the service's errors to HTTP responses.
 
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use lock_runtime::LockError;
 use orders_service::ShopError;
 
-/// The service's error, on its way to an answer.
+/// Wraps the service's error so that it can be converted to a response.
 #[derive(Debug)]
 pub struct ShopFailure(pub ShopError);
 
@@ -26,11 +26,11 @@ impl IntoResponse for ShopFailure {
     }
 }
 
-/// The status, and after how many seconds it is worth trying again.
+/// Returns the status code and the `Retry-After` delay in seconds.
 fn answer(error: &ShopError) -> (StatusCode, Option<u32>) {
     match error {
         ShopError::Lock(error) => answer_of_lock(error),
-        // Undone, so that the client may simply try again.
+        // The work was undone, so the client can safely retry.
         ShopError::Stopped { .. } => (StatusCode::SERVICE_UNAVAILABLE, Some(1)),
         ShopError::Shipped { .. } | ShopError::Cancelled { .. } | ShopError::Stale { .. } => {
             (StatusCode::CONFLICT, None)
@@ -41,17 +41,16 @@ fn answer(error: &ShopError) -> (StatusCode, Option<u32>) {
 
 fn answer_of_lock(error: &LockError) -> (StatusCode, Option<u32>) {
     if error.is_conflict() {
-        // Somebody works on it now; nobody knows for how long, because the lease is renewed.
+        // Another caller holds the lock. The remaining time is unknown, because the lease is renewed.
         (StatusCode::CONFLICT, Some(1))
     } else if matches!(error, LockError::ShutDown { .. }) {
-        // This replica stops; another one answers.
+        // This replica is shutting down. Another one can handle the retry.
         (StatusCode::SERVICE_UNAVAILABLE, Some(1))
     } else if error.is_unavailable() {
-        // The lock server is down or does not answer. The body did not run.
+        // The lock server is down or timed out. The body did not run.
         (StatusCode::SERVICE_UNAVAILABLE, Some(5))
     } else {
-        // Lost in the middle, with nothing to undo it: how much was done is not known, so this is
-        // no invitation to try again. And what only a mistake in the program can bring about.
+        // Either the lease was lost during a body without a compensation, or the application has a bug. It is unknown how much work was done, so the client is not told to retry.
         (StatusCode::INTERNAL_SERVER_ERROR, None)
     }
 }

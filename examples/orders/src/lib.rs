@@ -1,5 +1,4 @@
-//! The program of the example `orders`, from its start to its end. How it stops is what to look at: a deploy fails no
-//! request, and leaves no lock behind.
+//! Startup and shutdown of the `orders` example. The shutdown order is the interesting part: a deploy fails no requests and leaves no locks behind.
 
 mod answers;
 mod metrics;
@@ -21,21 +20,20 @@ use tokio::time::{sleep, timeout};
 pub use crate::answers::ShopFailure;
 pub use crate::routes::routes;
 
-/// How long a balancer may go on sending requests here when the service was told to stop. In Kubernetes some seconds more.
+/// How long a load balancer may keep sending requests after the service was told to stop. Allow a few seconds more in Kubernetes.
 pub const DRAIN: Duration = Duration::from_secs(2);
-/// How long what is running gets to finish, at each step. All steps together must be over before the process is killed: in
-/// Kubernetes after 30 s.
+/// How long running work gets to finish at each shutdown step. All steps must finish before the process is killed, which Kubernetes does after 30 s.
 const GRACE: Duration = Duration::from_secs(7);
 
-/// Answers requests, and runs the calls that were stored, until the process is told to stop.
+/// Serves requests and runs jobs until the process is told to stop.
 ///
 /// # Errors
-/// When the lock server cannot be reached at the start, or the address is taken.
+/// Returns an error if the lock server is unreachable at startup, or if the address is in use.
 pub async fn serve(routes: Router<Shop>) -> Result<(), Box<dyn Error>> {
     let told_to_stop = told_to_stop()?;
-    // A handler that holds a lock goes on when its client hangs up.
+    // A handler that holds a lock keeps running when its client disconnects.
     let routes = routes.layer(ShieldLayer::new());
-    // Before the manager, which tells the recorder what its metrics mean.
+    // Install the recorder before creating the manager, which registers the descriptions of its metrics.
     let routes = routes.merge(metrics::route()?);
     let url = variable("LOCK_URL", "memory://");
     let locks = LockManager::builder().url(url).namespace("orders:").connect().await?;
@@ -45,7 +43,7 @@ pub async fn serve(routes: Router<Shop>) -> Result<(), Box<dyn Error>> {
     println!("listening on http://{}", listener.local_addr()?);
     let (stop_http, http_stops) = oneshot::channel::<()>();
     let http = axum::serve(listener, routes.with_state(shop.clone()))
-        // Also when the other side is dropped: then nobody is left to say it.
+        // Also shut down if the sender is dropped, because no signal can arrive after that.
         .with_graceful_shutdown(async { drop(http_stops.await) });
     let http = tokio::spawn(http.into_future());
 
@@ -57,28 +55,28 @@ pub async fn serve(routes: Router<Shop>) -> Result<(), Box<dyn Error>> {
 
     tokio::select! {
         () = told_to_stop => println!("stopping"),
-        // Only where it could not begin.
+        // The worker only ends here if it failed to start.
         ended = &mut worker => return Ok(ended??),
     }
-    // First what never ends by itself. The shutdown below would wait for it for the whole grace.
+    // First stop the task that never ends by itself. Otherwise the shutdown below would wait the whole grace period for it.
     counting.abort();
-    // Then HTTP, while there are still locks: who waits for one gets it, and an answer.
+    // Then stop HTTP while locks are still available, so that requests that are waiting for a lock can finish.
     sleep(DRAIN).await;
     drop(stop_http);
     match timeout(GRACE, http).await {
         Ok(served) => served??,
         Err(_) => println!("some requests take too long; they are stopped with their locks"),
     }
-    // Then the worker, for which requests have stored calls until now. What it does not finish, another one runs.
+    // Then stop the worker, now that requests no longer enqueue jobs. Another worker runs the jobs that this one does not finish.
     drop(stop_worker);
     worker.await??;
-    // The locks last. Only what has outlasted its grace holds one now; its lease is lost.
+    // Shut down the locks last. Only work that has exceeded its grace period still holds a lock, and it loses its lease.
     locks.shutdown(Duration::ZERO).await;
     println!("every lock is released");
     Ok(())
 }
 
-/// Tries again when the lock server is away, or the lease was lost.
+/// Retries when the lock server is unreachable or the lease was lost.
 async fn keep_counting(shop: Shop) {
     loop {
         let Err(error) = shop.keep_counting().await;
@@ -87,7 +85,7 @@ async fn keep_counting(shop: Shop) {
     }
 }
 
-/// An environment variable, or what to take where it is empty or not set.
+/// Returns an environment variable, or `otherwise` if it is empty or not set.
 fn variable(name: &str, otherwise: &str) -> String {
     env::var(name)
         .ok()
@@ -95,7 +93,7 @@ fn variable(name: &str, otherwise: &str) -> String {
         .unwrap_or_else(|| otherwise.to_owned())
 }
 
-/// Ctrl-C, or SIGTERM where there is such a thing. It is heard from this call on.
+/// Waits for Ctrl-C, or for SIGTERM on Unix. Listening starts when this function is called.
 #[cfg(unix)]
 fn told_to_stop() -> io::Result<impl Future<Output = ()>> {
     use tokio::signal::unix::{SignalKind, signal};

@@ -1,10 +1,9 @@
-//! An HTTP service over functions that are locked for each order.
+//! An HTTP service whose functions are locked per order.
 //!
 //! `cargo run -p orders`, then in two other terminals, at the same time:
 //! `curl -i -X POST http://127.0.0.1:3000/orders/7/ship`
 //!
-//! `LOCK_URL=redis://127.0.0.1:6379` lets several processes share the locks; `ORDERS_ADDRESS` is
-//! where to listen (`127.0.0.1:3000` unless set).
+//! Set `LOCK_URL=redis://127.0.0.1:6379` to share the locks between processes. `ORDERS_ADDRESS` sets the listen address (default `127.0.0.1:3000`).
 
 use std::error::Error;
 

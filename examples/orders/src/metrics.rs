@@ -7,13 +7,13 @@ use axum::routing::get;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use orders_service::Shop;
 
-/// In seconds, for waits and for holds. The alert rules need a bucket of 1 s.
+/// Histogram buckets for wait and hold times, in seconds. The alert rules need a 1 s bucket.
 const BUCKETS: [f64; 10] = [0.001, 0.005, 0.02, 0.1, 0.5, 1.0, 5.0, 30.0, 300.0, 3_600.0];
 
-/// Records all metrics of this process from now on. The route `/metrics` shows them.
+/// Installs the global metrics recorder and returns the `/metrics` route.
 ///
 /// # Errors
-/// When there is a recorder already.
+/// Returns an error if a recorder is already installed.
 pub(crate) fn route() -> Result<Router<Shop>, Box<dyn Error>> {
     let recorder = PrometheusBuilder::new()
         .with_recommended_naming(true)

@@ -1,4 +1,4 @@
-//! A scheduled job on three replicas runs to its end once, although their clocks differ and the first one dies in the middle.
+//! A scheduled task on three replicas completes exactly once, although their clocks differ and the first replica dies halfway through.
 //!
 //! `cargo run --bin nightly`, or with a server:
 //! `LOCK_URL=redis://127.0.0.1:6379 cargo run --bin nightly`
@@ -13,18 +13,17 @@ use lock_runtime::{LockError, distributed_lock};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-/// How much later than the first one each replica believes that it is midnight.
+/// How far each replica's clock is behind the first replica's clock.
 const CLOCKS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(50), Duration::from_millis(600)];
-/// The first replica dies so long after it has begun. Here its call is dropped, which releases the lock at once. The lock of a killed
-/// process stays taken until its ttl is over, 30 s by default.
+/// How long the first replica works before it dies. Here its call is dropped, which releases the lock immediately. The lock of a killed process stays held until its TTL expires, 30 s by default.
 const DEATH: Duration = Duration::from_millis(100);
 
 static BEGUN: Notify = Notify::const_new();
 static WRITTEN: AtomicU32 = AtomicU32::new(0);
 
-/// The date is in the key, so there is one result for each night. It is remembered for longer than any two clocks differ.
+/// The key contains the date, so there is one result per night. The result is cached for longer than any clock skew.
 ///
-/// `"retry"`, because a replica that waits runs the job if the one before it dies.
+/// With `"retry"`, a waiting replica runs the task if the current holder dies.
 #[distributed_lock(key = "report:<date>", on_conflict = "retry", wait = "forever", once = "3 days", manager = replica.locks)]
 async fn report(replica: &Replica, date: &str) -> Result<u32, LockError> {
     replica.says(format_args!("begins the report of {date}"));
@@ -39,7 +38,7 @@ async fn main() -> Result<ExitCode, Box<dyn Error>> {
     println!("Three replicas have the same job at midnight, and clocks that differ.");
     let [a, b, c] = lock_examples::replicas("nightly").await?;
     let mut first = Box::pin(midnight(&a, CLOCKS[0]));
-    // The other clocks count from the beginning of its report, so that a slow connection does not change the story.
+    // The other replicas' delays start when the first report begins, so that a slow connection does not change the order of events.
     tokio::select! {
         ended = &mut first => return Err(format!("the first replica has not begun the report: {ended:?}").into()),
         () = BEGUN.notified() => {}

@@ -1,4 +1,4 @@
-//! One of three replicas copies events into a report, for as long as it lives. When it stops, the next one goes on.
+//! Leader election: one of three replicas copies events into a report. When it stops, another replica takes over.
 //!
 //! `cargo run --bin projector`, or with a server:
 //! `LOCK_URL=redis://127.0.0.1:6379 cargo run --bin projector`
@@ -13,10 +13,10 @@ use lock_runtime::{Fence, Lease, LockError};
 use tokio::time::sleep;
 
 const EVENTS: usize = 9;
-/// After so many rows, a deploy stops the replica that leads.
+/// The number of rows after which a deploy stops the leader.
 const ROWS_PER_DEPLOY: usize = 3;
 
-/// The report: in real life a table. Each row has the number of an event, and the fence of its writer.
+/// The report, which would be a table in production. Each row has an event number and its writer's fencing token.
 static REPORT: Mutex<Vec<(usize, Fence)>> = Mutex::new(Vec::new());
 
 /// Writes the next row, unless a later leader has written one. Returns the number of rows.
@@ -29,9 +29,9 @@ fn write_next(lease: &Lease) -> usize {
     report.len()
 }
 
-/// Goes on where the report ends, whoever wrote it.
+/// Continues from the last row of the report, no matter which replica wrote it.
 async fn project(replica: &Replica, lease: Lease) {
-    replica.says(format_args!("leads, with fence {}", lease.fence()));
+    replica.says(format_args!("leads, with fencing token {}", lease.fence()));
     loop {
         let rows = write_next(&lease);
         replica.says(format_args!("the report has {rows} rows"));
@@ -41,14 +41,14 @@ async fn project(replica: &Replica, lease: Lease) {
         if rows.is_multiple_of(ROWS_PER_DEPLOY) {
             let locks = replica.locks.clone();
             tokio::spawn(async move { locks.shutdown(Duration::from_secs(10)).await });
-            // The shutdown ends this.
+            // The shutdown cancels this future.
             std::future::pending::<()>().await;
         }
         sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// What each replica does from its start.
+/// The main task of each replica.
 async fn run(replica: &Replica) -> Result<(), LockError> {
     let projector = replica.locks.lock("projector").name("projector");
     match projector.lead(|lease| project(replica, lease)).await {

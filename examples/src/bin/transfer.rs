@@ -14,14 +14,14 @@ use tokio::time::sleep;
 
 const TRANSFERS: usize = 10;
 
-/// In real life a table. A transfer reads it, computes, and writes it later.
+/// In production this would be a table. A transfer reads it, computes the new balances, and writes them later.
 static BALANCES: Mutex<[i64; 3]> = Mutex::new([100, 100, 100]);
 
 fn balances() -> MutexGuard<'static, [i64; 3]> {
     BALANCES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The order of the keys does not matter. Two locks that are taken one after the other could deadlock.
+/// The order of the keys does not matter. Acquiring the two locks one after the other could deadlock.
 #[distributed_lock(key = ["account:<from>", "account:<to>"], on_conflict = "retry", manager = replica.locks)]
 async fn transfer(replica: &Replica, from: usize, to: usize, amount: i64) -> Result<(), LockError> {
     if from == to {

@@ -17,19 +17,16 @@ use syn::ext::IdentExt;
 use syn::parse::Parser;
 use syn::{FnArg, GenericParam, Ident, LitStr, Safety, Type, TypeReference};
 
-/// The default of `delay`.
 pub(crate) const DELAY: Duration = Duration::from_secs(1);
 
-/// The default of `attempts`.
 const ATTEMPTS: u32 = 20;
 
-/// The policy in error messages.
 const QUEUE: &str = "`on_conflict = \"queue\"`";
 
-/// Returns the options for stored calls, or `None` with another policy or after an error.
+/// Returns the job options, or `None` with another policy or after an error.
 pub(crate) fn check(args: &Args, item: &Item, errors: &mut Errors) -> Option<QueuePlan> {
     let Some(policy) = args.on_conflict.as_ref().filter(|given| given.value == Policy::Queue) else {
-        // The wrong value of `on_conflict` is an error already. It may stand for "queue".
+        // An invalid `on_conflict` has already been reported, and may be a misspelling of "queue".
         if args.on_conflict.is_some() || !args.has("on_conflict") {
             check_no_queue_attributes(item, errors);
         }
@@ -90,7 +87,7 @@ fn check_no_queue_attributes(item: &Item, errors: &mut Errors) {
 /// Reports methods: a worker has no `self`.
 fn check_is_free(item: &Item, errors: &mut Errors) {
     let name = &item.sig.ident;
-    let advice = "a worker has no `self` for a method. Write a free function with all values as parameters (`#[state]` for values \
+    let advice = "a worker has no `self` to call a method on. Write a free function with all values as parameters (`#[state]` for values \
          that the worker has), and call it from the method";
     if async_trait::is_rewritten(&item.sig) {
         errors.at(
@@ -114,7 +111,6 @@ fn check_is_free(item: &Item, errors: &mut Errors) {
     }
 }
 
-/// Returns the first `Self` in the tokens.
 fn this_type(tokens: TokenStream) -> Option<TokenTree> {
     tokens.into_iter().find_map(|tree| match tree {
         TokenTree::Ident(ident) if ident == "Self" => Some(TokenTree::Ident(ident)),
@@ -123,7 +119,6 @@ fn this_type(tokens: TokenStream) -> Option<TokenTree> {
     })
 }
 
-/// Reports an `unsafe fn`: a worker cannot ensure its safety conditions.
 fn check_is_safe(item: &Item, errors: &mut Errors) {
     if let Safety::Unsafe(keyword) = &item.sig.safety {
         errors.at(
@@ -133,7 +128,7 @@ fn check_is_safe(item: &Item, errors: &mut Errors) {
     }
 }
 
-/// Reports generics: the types of the caller are not stored.
+/// Reports generics, because a job does not record the caller's generic arguments.
 fn check_is_not_generic(item: &Item, errors: &mut Errors) {
     for param in &item.sig.generics.params {
         let (what, instead) = match param {
@@ -143,19 +138,21 @@ fn check_is_not_generic(item: &Item, errors: &mut Errors) {
         };
         errors.over(
             param,
-            format!("a worker that runs a stored call does not know the {what} of its caller, so {QUEUE} allows none: {instead}"),
+            format!(
+                "a worker that runs a job does not know the {what} of its caller, so {QUEUE} allows none: {instead}"
+            ),
         );
     }
 }
 
-/// Reports `#[cfg]` on parameters: two programs that share a queue could have different parameters for the same function.
+/// Reports `#[cfg]` on parameters, because two builds that share a queue could have different parameters for the same function.
 fn check_no_cfg(item: &Item, errors: &mut Errors) {
     for attr in item.params.iter().flat_map(Param::cfgs) {
         errors.over(
             attr,
             format!(
-                "a stored call has the same arguments everywhere, so {QUEUE} allows no `#[cfg]` on a parameter: write it on two \
-                 functions, or let the parameter be an `Option`"
+                "a job must have the same arguments in every build, so {QUEUE} allows no `#[cfg]` on a parameter: put the \
+                 `#[cfg]` on two separate functions, or make the parameter an `Option`"
             ),
         );
     }
@@ -173,9 +170,9 @@ fn argument(param: &Param, pat: &TokenStream, ty: &Type, errors: &mut Errors) ->
             pat,
             match &param.kind {
                 ParamKind::Unnamed { .. } => {
-                    "a stored argument needs a name, and `_` is not a name: write one, for example `_unused`".to_owned()
+                    "a job argument needs a name, and `_` is not a name: write one, for example `_unused`".to_owned()
                 }
-                _ => "a stored argument needs a name, and a pattern is not a name: write a name, and destructure the value in \
+                _ => "a job argument needs a name, and a pattern is not a name: write a name, and destructure the value in \
                       the body"
                     .to_owned(),
             },
@@ -210,7 +207,7 @@ fn check_state_attribute(param: &Param, errors: &mut Errors) -> bool {
         for attr in &queue_attrs.serde {
             errors.over(
                 attr,
-                "a `#[state]` is not stored, so `#[serde]` has no effect on it: leave one of the two out",
+                "a `#[state]` parameter is not stored, so `#[serde]` has no effect on it: remove one of them",
             );
         }
     }
@@ -238,7 +235,7 @@ fn state(pat: &TokenStream, ty: &Type, errors: &mut Errors) -> Option<Type> {
         let elem = written(elem);
         errors.over(
             ty,
-            format!("{why}, so the reference is shared and has no lifetime `'static`: write `#[state] {pat}: &{elem}`"),
+            format!("{why}, so the reference cannot be `mut` or `'static`: write `#[state] {pat}: &{elem}`"),
         );
         return None;
     }
@@ -247,7 +244,7 @@ fn state(pat: &TokenStream, ty: &Type, errors: &mut Errors) -> Option<Type> {
             let object = written(object);
             errors.over(
                 ty,
-                format!("a worker finds its state by its type, and the size of the type must be known: write `&std::sync::Arc<{object}>`"),
+                format!("a worker looks up its state by type, and that type must be `Sized`: write `&std::sync::Arc<{object}>`"),
             );
             return None;
         }
@@ -256,7 +253,7 @@ fn state(pat: &TokenStream, ty: &Type, errors: &mut Errors) -> Option<Type> {
             errors.over(
                 ty,
                 format!(
-                    "a worker finds its state by its type, and the size of the type must be known: write `&{owned}`, or a type of your own"
+                    "a worker looks up its state by type, and that type must be `Sized`: write `&{owned}`, or a type of your own"
                 ),
             );
             return None;
@@ -268,7 +265,7 @@ fn state(pat: &TokenStream, ty: &Type, errors: &mut Errors) -> Option<Type> {
         Some(Found::Borrow(at)) => {
             errors.over(
                 at,
-                "a worker's state lives longer than every call, so it borrows nothing: write a type that owns its values",
+                "a worker's state outlives every job, so it cannot borrow: write a type that owns its values",
             );
             None
         }
@@ -286,7 +283,7 @@ fn check_is_owned(pat: &TokenStream, ty: &Type, errors: &mut Errors) -> bool {
         errors.over(
             ty,
             format!(
-                "{QUEUE} stores the arguments, and a reference is not valid any more when a worker runs the call: write \
+                "{QUEUE} stores the arguments, and a reference is not valid by the time a worker runs the job: write \
                  `{pat}: {owned}`, or, for a value that the worker has, `#[state] {pat}: &{borrowed}`"
             ),
         );
@@ -301,7 +298,7 @@ fn check_is_owned(pat: &TokenStream, ty: &Type, errors: &mut Errors) -> bool {
         Some(Found::Borrow(at)) => {
             errors.over(
                 at,
-                format!("{QUEUE} stores the arguments, and a borrowed value is not valid any more when a worker runs the call: write an owned type"),
+                format!("{QUEUE} stores the arguments, and a borrowed value is not valid by the time a worker runs the job: write an owned type"),
             );
             false
         }
@@ -310,12 +307,11 @@ fn check_is_owned(pat: &TokenStream, ty: &Type, errors: &mut Errors) -> bool {
 
 fn no_opaque() -> String {
     format!(
-        "a worker that runs a stored call does not know the type of an `impl Trait`, so {QUEUE} allows none: write the type itself"
+        "a worker that runs a job does not know the type of an `impl Trait`, so {QUEUE} allows none: write the type itself"
     )
 }
 
-/// Returns the paths in `formerly`, and reports wrong ones. A path has the crate, the modules and the name. The macro does not know
-/// the current path: a constant in the expansion reports it.
+/// Returns the paths in `formerly` and reports invalid ones. A path consists of the crate, the modules and the function name. The macro does not know the function's current path, so a constant in the expansion checks that it is not listed.
 pub(crate) fn former_paths(args: &Args, errors: &mut Errors) -> Vec<LitStr> {
     let paths = args
         .formerly
@@ -331,7 +327,10 @@ pub(crate) fn former_paths(args: &Args, errors: &mut Errors) -> Vec<LitStr> {
         if !segments.iter().all(|segment| is_name(segment)) {
             errors.over(path, format!("`{text}` is not the path of a function: {example}"));
         } else if segments.len() < 2 || ["crate", "self", "super", "Self"].contains(&segments[0]) {
-            errors.over(path, format!("`{text}` is only a part of the stored path: {example}"));
+            errors.over(
+                path,
+                format!("`{text}` is not the full path of the function: {example}"),
+            );
         } else if !seen.insert(text.clone()) {
             errors.over(path, format!("`{text}` is given twice: write it once"));
         }
@@ -375,7 +374,7 @@ fn check_states(arguments: &[Argument], errors: &mut Errors) {
             errors.over(
                 ty,
                 format!(
-                    "a second `#[state]` of the type `{name}`, and a worker has one value of each type: wrap one of the two in a \
+                    "a second `#[state]` of the type `{name}` is not allowed, because a worker has one value per type: wrap one of the two in a \
                      type of its own, `struct Other({name});`"
                 ),
             );

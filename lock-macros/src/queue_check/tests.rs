@@ -7,7 +7,6 @@ use proc_macro2::TokenStream;
 use quote::{ToTokens, quote};
 use std::time::Duration;
 
-/// Returns the error messages for these options and this function.
 fn on(options: TokenStream, function: TokenStream) -> Vec<String> {
     let mut errors = Errors::new();
     let args = args::parse(options, &mut errors);
@@ -16,7 +15,7 @@ fn on(options: TokenStream, function: TokenStream) -> Vec<String> {
     let messages = errors.messages();
     assert!(
         !messages.is_empty() || plan.is_some_and(|plan| plan.queue.is_some()),
-        "nothing is stored, and no message says why"
+        "there is no queue plan, and no error says why"
     );
     messages
 }
@@ -167,7 +166,7 @@ fn options_of_other_policies_are_errors() {
     }
     one(
         &on(quote!(key = "k", on_conflict = "retry", delay = "1s"), ship()),
-        "`delay` has no effect with `on_conflict = \"retry\"`, which never stores a call: write `on_conflict = \"queue\"`",
+        "`delay` has no effect with `on_conflict = \"retry\"`, which never enqueues a job: write `on_conflict = \"queue\"`",
     );
     one(
         &on(quote!(key = "k", attempts = 3), ship()),
@@ -276,7 +275,7 @@ fn a_state_is_a_shared_reference() {
         &parameters(quote!(#[state] db: &'static Db)),
         "write `#[state] db: &Db`",
     );
-    one(&parameters(quote!(#[state] db: &Db<'_>)), "it borrows nothing");
+    one(&parameters(quote!(#[state] db: &Db<'_>)), "it cannot borrow");
     one(
         &parameters(quote!(#[state] db: &(dyn X + Send))),
         "write `&std::sync::Arc<dyn X + Send>`",
@@ -324,7 +323,7 @@ fn unsupported_serde_options_of_a_parameter_are_errors() {
         &parameters(quote!(#[serde(alias = "x")] a: u8, #[serde(alias = "x")] b: u8)),
         "`x` is already the name",
     );
-    // A state has no name in a stored call.
+    // A `#[state]` parameter is not stored in the job, so its name cannot conflict with an alias.
     assert_eq!(
         parameters(quote!(#[serde(alias = "db")] a: u8, #[state] db: &Db)),
         [""; 0]
@@ -366,7 +365,7 @@ fn a_former_path_is_complete_and_is_written_once() {
         one(&of(quote!(#wrong)), "is not the path of a function");
     }
     for part in ["send", "crate::send", "self::send", "super::orders::send"] {
-        one(&of(quote!([#part])), "is only a part of the stored path");
+        one(&of(quote!([#part])), "is not the full path of the function");
     }
     one(&of(quote!(["a::b", "a::c", "a::b"])), "`a::b` is given twice");
     for nothing in [quote!([]), quote!(7), quote!(shop::send), quote!(["a::b", 7])] {

@@ -1,4 +1,4 @@
-//! The requests of one caller, or of the task that asks for several.
+//! Sends acquire requests, for one caller or for the task that serves several waiters.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -22,11 +22,10 @@ use crate::telemetry::Telemetry;
 
 /// Shorter failures are not reported as an outage: servers and proxies close idle connections.
 const SHORTEST_OUTAGE: Duration = Duration::from_millis(500);
-/// A single request that fails after so long is an outage. A dead connection is replaced sooner.
+/// A single request that fails after this long counts as an outage. A dead connection is replaced sooner than that.
 const LONG_SILENCE: Duration = Duration::from_secs(2);
 
-/// Makes a claim for a new lease. The token comes from the operating system's random numbers: a copy of this process, or of
-/// its virtual machine, must not get the same one.
+/// Creates a claim for a new lease. The owner token comes from the operating system's random number generator, so that a fork of this process or a clone of its virtual machine does not produce the same token.
 pub(crate) fn new_claim(context: &ManagerContext, keys: Keys, options: &ResolvedOptions, is_contended: bool) -> Claim {
     let value = OwnerToken {
         token: Uuid::new_v4(),
@@ -42,38 +41,36 @@ pub(crate) fn new_claim(context: &ManagerContext, keys: Keys, options: &Resolved
     }
 }
 
-/// The time for people, in milliseconds since 1970. Nothing is computed from it.
+/// The wall-clock time in milliseconds since 1970. It is for display only.
 pub(crate) fn wall_time() -> u64 {
     let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The reason why a request did not get the lock.
 #[derive(Debug)]
 pub(crate) enum NotGranted {
     /// Another claim has the lock. `None`: its holder is unknown.
     Busy(Option<StoredLock>),
-    /// The same, and the claim has a position in the backend's queue.
+    /// Like `Busy`, but the claim now has a position in the backend's wait queue.
     Queued(Option<StoredLock>),
     Failed(BackendError),
     ShutDown,
 }
 
-/// A lock that was granted to a claim.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Granted {
     pub(crate) fences: Fences,
     /// See [`Acquired::Granted`].
     pub(crate) free_permits: u32,
-    /// The time of the request. The lease counts from here.
+    /// When the request was sent. The lease's ttl counts from here.
     pub(crate) sent: BootInstant,
     pub(crate) ttl: Duration,
-    /// The time at which the reply or the message arrived.
+    /// When the reply or the notification arrived.
     pub(crate) granted_at: BootInstant,
 }
 
 impl Granted {
-    /// The lease of this grant, with options of which the ttl is the same.
+    /// Builds the lease for this grant. `options` must have the same ttl as the request.
     pub(crate) fn lease(&self, claim: Claim, options: &LeaseOptions) -> NewLease {
         NewLease {
             claim,
@@ -89,17 +86,17 @@ impl Granted {
 pub(crate) struct Attempt<'a> {
     acquirer: &'a Acquirer,
     caller: Caller,
-    /// The index of the key that was taken at the last refusal.
+    /// The index of the key that was held when the last request was refused.
     pub(crate) busy_key: Option<usize>,
-    /// The indices of all keys, in the order in which the claim keeps them while it waits. Empty: it keeps none.
+    /// The indices of all keys, in the order in which the claim reserves them while it waits. Empty if it reserves none.
     pub(crate) reserves: Vec<usize>,
     /// How long the last request with a reply took.
     pub(crate) latency: Duration,
-    /// The longest timeout of a request. It doubles whenever it was too short.
+    /// The maximum request timeout. It doubles each time it expires.
     timeout: Duration,
-    /// The time of the first failure in a row. `None`: the last request did not fail.
+    /// When the current series of failures began. `None` if the last request did not fail.
     failing: Option<(BootInstant, FailureGuard)>,
-    /// A shutdown waits for this attempt, also when its grace is over: a request may still lock something.
+    /// A shutdown waits for this attempt even after the grace period, because a request in flight may still acquire a lock.
     _tokens: [TaskTrackerToken; 2],
 }
 
@@ -117,7 +114,7 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Sends one request, or some for several locks. No reply counts after `until`.
+    /// Sends one request, or several for a multi-key claim. Times out at `until` at the latest.
     ///
     /// Cancel safe: after a drop the backend releases what the request has locked.
     ///
@@ -134,8 +131,7 @@ impl<'a> Attempt<'a> {
         if context.is_closed_to(self.caller) {
             return Err(NotGranted::ShutDown);
         }
-        // Read for each request, and before it is sent: a lease counts from here (Redis documentation; node-redlock#296
-        // shows what happens otherwise).
+        // Read the clock before every request is sent, because the lease counts from here (Redis documentation; node-redlock#296 shows what happens otherwise).
         let sent = clock.now();
         let reply = if claim.keys.are_several() {
             let timeout = || self.timeout.min(until.since(clock.now()));
@@ -194,7 +190,7 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Warns if the holder allows another number of holders than this claim: a mistake, unless it is during a deploy.
+    /// Warns if the holder uses a different number of semaphore permits than this claim. Outside a deploy, that is a mistake.
     fn compare_permits(&self, claim: &Claim, holder: Option<&StoredLock>) {
         if let LockMode::Permits(own) = claim.value.mode
             && let Some(theirs) = holder.and_then(|holder| permits_of(&holder.value))
@@ -208,7 +204,7 @@ impl<'a> Attempt<'a> {
 
     /// Counts this acquire as failing, until it gets a reply or is dropped.
     fn record_failure(&mut self, key: &Key, sent: BootInstant, failure: &BackendError) {
-        // A conflict is no outage, and a permanent failure is reported to the caller.
+        // A conflict is not an outage, and a permanent failure is reported to the caller.
         if matches!(
             failure.kind,
             BackendErrorKind::Transient | BackendErrorKind::Releasing | BackendErrorKind::Unconfirmed
@@ -225,7 +221,7 @@ impl<'a> Attempt<'a> {
 }
 
 impl Acquirer {
-    /// Releases a grant that came too late.
+    /// Rejects and releases a grant that arrived after its lease expired or after a shutdown began.
     fn check_grant(&self, claim: &Claim, caller: Caller, granted: Granted) -> Result<Granted, NotGranted> {
         let Granted {
             sent, ttl, granted_at, ..
@@ -250,6 +246,6 @@ impl Acquirer {
 fn late_reply_failure(delay: Duration, ttl: Duration) -> BackendError {
     let delay = whole_millis(delay);
     BackendError::unknown(format!(
-        "the answer to the acquire came after {delay:?}, when the lease of {ttl:?} was over; use a longer ttl, or a faster connection to the server"
+        "the reply to the acquire came after {delay:?}, when the lease of {ttl:?} had already expired; use a longer ttl, or a faster connection to the server"
     ))
 }

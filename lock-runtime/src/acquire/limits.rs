@@ -1,7 +1,6 @@
 //! Limits the first requests of calls that do not wait for each other: readers of one lock, and calls with `once`.
 //!
-//! In a crowd, the backend would have all of those requests in its backlog, and making and shedding them would take the time that the
-//! others need. A call that waits here has made nothing yet.
+//! In a burst, all of those requests would pile up in the backend's backlog, and building and shedding them would take time from the other requests. A call that waits here has not built a request yet.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,14 +15,13 @@ use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
 use crate::mutex::Mutex;
 
-/// For each lock. More than a connection has in flight, so that a single burst is no slower for it. The unit tests need no crowd of that
-/// size.
+/// The limit per lock. It exceeds what a connection has in flight, so it does not slow down a single burst. Unit tests use a smaller limit.
 pub(super) const MAX_READER_REQUESTS: usize = if cfg!(test) { 256 } else { 8_192 };
-/// For all locks. That allows 25,000 calls a second at a round-trip time of 80 ms, about what two cores can make.
+/// The limit across all locks. It allows 25,000 calls per second at a round-trip time of 80 ms, which is about what two cores can send.
 #[cfg(feature = "once")]
 pub(super) const MAX_RESULT_READS: usize = MAX_READER_REQUESTS / 4;
 
-/// If no call passes a limit for so long, the cause is not overload: the server is away, or the calls with the permits are not polled.
+/// If no call gets a permit for this long, the cause is not overload: the server is unreachable, or the calls that hold the permits are not being polled.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
 
 pub(crate) struct Limit {
@@ -36,7 +34,7 @@ pub(crate) struct Limit {
     is_watched: AtomicBool,
 }
 
-/// Keeps the limit of a lock alive, too.
+/// Also keeps its limit alive, because the map of reader limits has only weak references.
 pub(crate) struct Permit {
     _permit: OwnedSemaphorePermit,
     _limit: Arc<Limit>,
@@ -63,7 +61,7 @@ impl Limit {
         })
     }
 
-    /// Waits for a permit, and sheds the call at `until`. `None`: the limit was stuck, and the call goes on without one.
+    /// Waits for a permit, and sheds the call at `until`. Returns `None` if the limit was stuck; the call then continues without a permit.
     pub(super) async fn pass(
         self: Arc<Self>,
         background: &BackgroundRuntime,
@@ -83,7 +81,7 @@ impl Limit {
         }))
     }
 
-    /// Lets all calls through when none has passed for one `interval`. That also happens when none waits any more.
+    /// Lets all calls through once no call has got a permit for a whole `interval`. This also ends the task when no calls are waiting.
     async fn watch(self: Arc<Self>, interval: Duration) {
         loop {
             let before = self.passed.load(Ordering::Relaxed);
@@ -92,7 +90,7 @@ impl Limit {
                 break;
             }
         }
-        // First, so that a call which waits for the new semaphore starts another task.
+        // Reset the flag first, so that a call waiting on the new semaphore starts another task.
         self.is_watched.store(false, Ordering::Release);
         let stuck = std::mem::replace(&mut *self.permits.lock(), Arc::new(Semaphore::new(self.capacity)));
         stuck.close();
@@ -101,7 +99,7 @@ impl Limit {
 
 pub(crate) struct FirstRequestLimits {
     readers: Mutex<HashMap<String, Weak<Limit>>>,
-    /// A call with `once` has a permit during its first read of the result, and never while it waits for a lock.
+    /// A `once` call holds a permit during its first read of the cached result, but never while it waits for a lock.
     #[cfg(feature = "once")]
     pub(crate) result_reads: Arc<Limit>,
 }
@@ -117,7 +115,7 @@ impl Default for FirstRequestLimits {
 }
 
 impl FirstRequestLimits {
-    /// Returns the limit that a reader must pass. `None`: the whole manager has few acquires pending.
+    /// Returns the limit for readers of the lock `name`, or `None` if the manager has few pending acquires.
     pub(super) fn readers(&self, name: &str, pending_acquires: usize) -> Option<Arc<Limit>> {
         if pending_acquires < MAX_READER_REQUESTS {
             return None;
@@ -126,7 +124,7 @@ impl FirstRequestLimits {
         if let Some(limit) = by_name.get(name).and_then(Weak::upgrade) {
             return Some(limit);
         }
-        // Before the map grows, so the cost for each call is constant.
+        // Prune only when the map is about to grow, which keeps the amortized cost constant.
         if by_name.len() == by_name.capacity() {
             by_name.retain(|_, limit| limit.strong_count() > 0);
             let len = by_name.len();

@@ -1,4 +1,4 @@
-//! Acquires a lease: at once, or as a [waiter](waiters) until the lock is free or the wait is over.
+//! Acquires a lease, either immediately or as a [waiter](waiters) until the lock is free or the wait times out.
 
 pub(crate) mod attempt;
 pub(crate) mod limits;
@@ -33,12 +33,11 @@ use crate::lease::handle::LeaseHandle;
 use crate::options::{LockMode, ResolvedOptions, WaitLimits};
 use crate::telemetry::Telemetry;
 
-/// The time that a call without `wait` has for all its requests; the contract allows 5 s.
+/// The total time for all requests of a call without `wait`. Such a call must return within 5 s.
 const NO_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
-/// In a full crowd, a call with less time left gets no task. A thousand others would be before it, and under overload, tasks that end at once
-/// would keep the background thread from the one whose turn it is.
+/// Under high contention, a call with less time left than this gets no acquire task. A thousand calls are ahead of it, and tasks that end immediately would take background thread time from the task whose turn it is.
 const MIN_TASK_WAIT: Duration = Duration::from_millis(100);
-/// The bounds of the delay after a failure.
+/// The minimum and maximum backoff after a failure.
 pub(crate) const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
 /// Cancel safe: after a drop, whatever it has locked is released in the background.
@@ -74,7 +73,7 @@ impl Acquirer {
         &self.active_leases.background
     }
 
-    /// Acquires the locks of `keys`, which have their namespace already: all or none.
+    /// Acquires all locks of `keys`, or none. The keys must already include the namespace.
     ///
     /// Cancel safe: after a drop, whatever it has locked is released in the background.
     pub(crate) async fn acquire(&self, keys: &Keys, options: &ResolvedOptions) -> Result<LeaseHandle, LockError> {
@@ -86,7 +85,7 @@ impl Acquirer {
         }
         let telemetry = || Telemetry::capture(context.redact_keys);
         let started = self.clock().now().minus(options.delay);
-        // The first requests of a crowd would delay those of the call whose turn it is. Other modes may find room.
+        // The first requests of many concurrent callers would delay the call whose turn it is. Only exclusive calls skip theirs, because in other modes the lock may still have room.
         let may_skip =
             keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
         let (_permit, entered) = if may_skip {
@@ -106,7 +105,7 @@ impl Acquirer {
             Some(limit) => Box::pin(self.pass_limit(limit, keys.first(), options.wait, started)).await?,
             None => None,
         };
-        // A call that may wait gets its queue position before its first request, so that later callers queue behind it.
+        // A call that may wait joins the wait queue before its first request, so that later callers queue behind it.
         let join = |_| WaitEntry::join(self, Waiter::new(keys.clone(), *options, telemetry(), started));
         let position = options.wait.holder.map(join).transpose()?;
         let position = match position {
@@ -139,7 +138,7 @@ impl Acquirer {
         }
     }
 
-    /// Waits for a permit for the first requests of a call. They keep some of its time for their replies, but none of its `wait`.
+    /// Waits until `limit` admits the first requests of a call. Stops early enough to leave time for the replies, but may use up all of `wait`.
     pub(crate) async fn pass_limit(
         &self,
         limit: Arc<Limit>,
@@ -148,7 +147,7 @@ impl Acquirer {
         started: BootInstant,
     ) -> Result<Option<Permit>, LockError> {
         let time = wait.backend.map_or(NO_WAIT_TIMEOUT, |wait| wait + REPLY_GRACE);
-        // A shutdown ends the calls before this one, and so this wait.
+        // A shutdown needs no check here: it ends the calls ahead of this one, which frees their permits.
         let until = started.plus(time - REPLY_GRACE.min(time / 4));
         let passed = limit.pass(self.background(), until).await;
         passed.map_err(|failure| failure.into_lock_error(key))
@@ -164,7 +163,7 @@ impl Acquirer {
         let Some(entry) = self.waiters.turns.entry(keys, options.mode) else {
             return Ok(None);
         };
-        // A shutdown or an outage ends the calls before this one, and so this wait.
+        // A shutdown or an outage ends the calls ahead of this one, which frees their permits.
         let deadline = started.plus(options.wait.holder.unwrap_or_default());
         let last_entry = deadline.minus(MIN_TASK_WAIT);
         if let Ok(permit) = self.background().timeout_at(last_entry, entry.acquire_owned()).await {
@@ -179,12 +178,12 @@ impl Acquirer {
         let now = self.clock().now();
         match self.waiters.turns.known_holder(keys, options.mode, now) {
             Some(holder) => Err(LockError::held_by(keys, now.since(started), Some(holder))),
-            // Its own request tells a conflict from an outage.
+            // The call must send its own request to distinguish a conflict from an outage.
             None => Ok(None),
         }
     }
 
-    /// Sends requests until one is granted, a reply is final, or the time for the backend is over. That time counts from `entered`.
+    /// Retries until the lock is granted, a reply is final, or the wait for the backend times out. That wait starts at `entered`.
     async fn try_acquire(
         &self,
         keys: &Keys,
@@ -207,7 +206,7 @@ impl Acquirer {
         let mut delays = JitteredBackoff::new(FAILURE_BACKOFF.0, FAILURE_BACKOFF.1);
         let mut previous = None;
         loop {
-            // The backend releases the claim of a request that failed, which must not hit the next one.
+            // Each retry needs a new claim: the backend releases the claim of a failed request, and that release must not affect the retry.
             let claim = new_claim(self.context(), keys.clone(), options, false);
             let not_granted = match attempt.request(&claim, &request, replies_until).await {
                 Ok(granted) => {
@@ -218,7 +217,7 @@ impl Acquirer {
                     return LeaseHandle::start(&self.active_leases, lease, options.lease, options.caller, telemetry)
                         .ok_or(NotGranted::ShutDown);
                 }
-                // A call that waits can queue behind that claim as behind any other holder.
+                // A call that waits can queue behind the claim being released, like behind any other holder.
                 Err(NotGranted::Failed(failure))
                     if failure.kind == BackendErrorKind::Releasing && options.wait.holder > Some(Duration::ZERO) =>
                 {
@@ -231,7 +230,7 @@ impl Acquirer {
                 return Err(not_granted);
             }
             if now >= retries_until {
-                // The last request may have had too little time for a reply. Then the one before it has the cause.
+                // The last request may have had too little time for a reply. In that case the previous failure is the real cause.
                 let cause = previous.filter(|_| now >= replies_until);
                 return Err(cause.map_or(not_granted, |failure: Box<_>| NotGranted::Failed(*failure)));
             }
@@ -256,8 +255,7 @@ impl Acquirer {
     }
 }
 
-/// Returns true if a retry cannot change this reply. An unavailable backend is retried also by a call that does not wait for a
-/// holder: a server restarts, or fails over, within a moment.
+/// Returns true if a retry cannot change this reply. Even a call that does not wait for a holder retries an unavailable backend, because a restart or failover is brief.
 fn is_final(not_granted: &NotGranted, options: &ResolvedOptions) -> bool {
     match not_granted {
         NotGranted::Busy(_) | NotGranted::Queued(_) | NotGranted::ShutDown => true,

@@ -10,10 +10,10 @@ use crate::background::join::join_all;
 use crate::fence::Fence;
 use crate::lease::release::release_each;
 
-/// A release that takes longer was perhaps sent twice, unless the server is known to be slower.
+/// A release that takes longer than this may have been sent twice, unless the server is known to be slow.
 const SLOW_RELEASE: Duration = Duration::from_millis(200);
 
-/// The locks that a claim has while it asks for the rest. A drop releases them in the background.
+/// The locks that a claim holds while it requests the rest. Dropping this releases them in the background.
 struct Taken<'a> {
     acquirer: &'a Acquirer,
     steps: Vec<Claim>,
@@ -28,8 +28,7 @@ impl Drop for Taken<'_> {
     }
 }
 
-/// Acquires all locks of `claim`, or none. What a backend can give in one step is one request. `busy_key`: the index of the key that was
-/// taken last time. `reserves`: the order of a [reservation](super::reservation), or nothing.
+/// Acquires all locks of `claim`, or none. Locks that the backend can grant in one step share one request. `busy_key` is the index of the key that was held last time. `reserves` is the key order of a [reservation](super::reservation), or empty.
 ///
 /// Cancel safe: after a drop, all locks are released in the background.
 pub(super) async fn acquire(
@@ -45,7 +44,7 @@ pub(super) async fn acquire(
     if let Some(queue) = request.queue.filter(|_| !reserves.is_empty()) {
         let parts = claim.parts();
         let steps = reserves.iter().filter_map(|index| parts.get(*index)).cloned().collect();
-        // Short, because the process may die. Each request renews them.
+        // Reserved locks get a short ttl, because the process may die. Each request renews them.
         let ttl = request.ttl.min(queue.position_ttl);
         let reply = in_steps(
             acquirer,
@@ -59,7 +58,7 @@ pub(super) async fn acquire(
         if !matches!(reply, Acquired::Granted { .. }) {
             return Ok(reply);
         }
-        // The claim has all locks. The next request gives them one fence and the whole ttl, and releases them if it fails.
+        // The claim now holds all locks. The next request gives them a common fencing token and the full ttl, or releases them if it fails.
         whole.queue = Some(QueueRequest {
             request_number: queue.request_number.max(2),
             ..queue
@@ -72,15 +71,14 @@ pub(super) async fn acquire(
     in_steps(acquirer, claim, whole, (steps, Refusal::KeepsNone), busy_key, timeout).await
 }
 
-/// What becomes of the other steps if the claim must wait for one.
+/// What happens to the locks of the other steps if the claim must wait for one step.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Refusal {
     KeepsNone,
     KeepsEarlier,
 }
 
-/// The steps have one order, and go in two parallel rounds. The first round ends with the step of `busy_key`, or else has one step. So
-/// claims with keys in common come to wait for the first of those, and do not take the others from the claim that has it.
+/// Sends the steps in a fixed order, in two rounds of parallel requests. The first round ends with the step that contains `busy_key`, or else has only the first step. Claims with keys in common therefore wait for the first common key, and do not take the other keys from the claim that holds it.
 async fn in_steps(
     acquirer: &Acquirer,
     claim: &Claim,
@@ -100,7 +98,7 @@ async fn in_steps(
     let busy_step = steps
         .iter()
         .position(|step| busy_key.is_some_and(|key| step.keys.all().contains(key)));
-    // The fence takes one more round, and a call that does not wait has no time for three slow ones.
+    // Raising the fencing token takes a third round trip, and a call that does not wait has no time for three slow ones.
     let is_hurried = request.queue.is_none() && acquirer.background().latency.get() * 4 > timeout();
     let last_of_first = if is_hurried {
         steps.len() - 1
@@ -146,7 +144,7 @@ async fn in_steps(
         } else if is_queued {
             // A release may still arrive. It must not end a lease that the same claim gets later.
             return Err(BackendError::transient(
-                "one of several locks was given back, and the server has not confirmed that",
+                "the server has not confirmed the release of a partly acquired set of locks",
             ));
         }
         return refusal.map(|refusal| for_claim(refusal, &steps[index], claim));
@@ -179,9 +177,9 @@ async fn acquire_each(
     join_all(steps.iter().map(|step| backend.acquire(step, &request, timeout))).await
 }
 
-/// Returns the index of the reply that counts for the whole claim. `None`: all are grants.
+/// Returns the index of the reply that decides the outcome of the whole claim, or `None` if all steps were granted.
 ///
-/// The claim may be used again only after `Queued`, so that counts only if no step has another refusal.
+/// A claim may be reused only after `Queued`, so `Queued` is chosen only if no step was refused in another way.
 fn worst_refusal(replies: &[BackendResult<Acquired>]) -> Option<usize> {
     let ranked = replies.iter().enumerate().filter_map(|(index, reply)| match reply {
         Err(failure) if failure.kind.is_final() => Some((0, index)),
@@ -193,7 +191,7 @@ fn worst_refusal(replies: &[BackendResult<Acquired>]) -> Option<usize> {
     ranked.min().map(|(_, index)| index)
 }
 
-/// Turns the reply to one step into one to the whole claim, whose keys have other indices.
+/// Converts a step's reply into a reply for the whole claim, by translating the key index.
 fn for_claim(mut reply: Acquired, step: &Claim, claim: &Claim) -> Acquired {
     if let Acquired::Busy(Some(holder)) | Acquired::Queued(Some(holder)) = &mut reply {
         let busy = step.keys.all().get(holder.key_index);
@@ -202,8 +200,7 @@ fn for_claim(mut reply: Acquired, step: &Claim, claim: &Claim) -> Acquired {
     reply
 }
 
-/// Releases these steps, and waits for the replies, so that nobody finds their locks taken after this call. Returns false if a request
-/// may still arrive, or if there is no reply within `timeout`.
+/// Releases these steps and waits for the replies, so that nobody finds their locks held afterwards. Returns false if a release request may still reach the server, or after `timeout`.
 async fn release(acquirer: &Acquirer, steps: &[Claim], ttl: Duration, timeout: Duration) -> bool {
     let (clock, sent) = (acquirer.clock(), acquirer.clock().now());
     let longest = acquirer.background().latency.at_least(SLOW_RELEASE);

@@ -1,11 +1,8 @@
 //! Keeps a call for several locks from starving.
 //!
-//! Such a call waits for one lock at a time, and holds none meanwhile. If each lock is busy, another one is taken whenever its turn has
-//! come. So when it finds a lock taken that it has waited for before, it goes through the locks in one order, and keeps those that it has
-//! while it waits for the next.
+//! A multi-key call waits for one lock at a time and holds none in the meantime. If all its locks are contended, another one may be held each time the call's turn comes. So when the call is blocked by a lock that it has already waited for, it starts a reservation: it acquires the locks in a fixed order, and keeps the ones it has while it waits for the next.
 //!
-//! The holder of that one may need a kept lock in a nested call. So a reservation ends after some time. The next one begins with the lock
-//! that was in the way, and lasts longer.
+//! The holder of that next lock may need a reserved lock in a nested call, which would deadlock. So a reservation expires. The next reservation lasts longer and starts with the lock that blocked the previous one.
 
 use std::time::Duration;
 
@@ -18,19 +15,19 @@ const FIRST_LENGTH: Duration = Duration::from_millis(400);
 /// The keys are indices into the keys of the call.
 #[derive(Default)]
 pub(super) struct Reservation {
-    /// The keys that were taken since the last reservation. The call waits for the last one.
+    /// The keys found held since the last reservation. The call is waiting for the last one.
     waited_for: Vec<usize>,
     /// All keys. Empty before the first reservation.
     order: Vec<usize>,
     length: Duration,
     /// `Some` during a reservation.
     until: Option<BootInstant>,
-    /// How often `until` was moved.
+    /// How many times `until` was extended.
     extensions: usize,
 }
 
 impl Reservation {
-    /// Records that the call must wait for the key `busy`. `latency`: that of its request.
+    /// Records that the call must wait for the key `busy`. `latency` is the duration of the refused request.
     pub(super) fn record_refusal(&mut self, keys: &Keys, busy: usize, latency: Duration, now: BootInstant) {
         if self.waited_for.last() == Some(&busy) {
             return;
@@ -39,7 +36,7 @@ impl Reservation {
         self.waited_for.retain(|key| *key != busy);
         self.waited_for.push(busy);
         if let Some(until) = &mut self.until {
-            // Each lock takes a few requests. At most once for each, so that the reservation ends.
+            // Each lock takes a few requests, so extend the reservation. Allow only one extension per key, so that it eventually ends.
             if self.extensions < keys.all().len() {
                 (*until, self.extensions) = (until.plus(latency * 4), self.extensions + 1);
             }
@@ -49,7 +46,7 @@ impl Reservation {
             return;
         }
         if self.order.is_empty() {
-            // The same for all calls, so that their reservations do not wait for each other.
+            // All calls use the same order, so that their reservations do not wait for each other.
             self.order = (0..keys.all().len()).collect();
             self.order.sort_unstable_by_key(|index| keys.all()[*index].name());
         }
@@ -57,17 +54,16 @@ impl Reservation {
         (self.until, self.extensions) = (Some(now.plus(self.length)), 0);
     }
 
-    /// The end of the present reservation.
     pub(super) fn until(&self) -> Option<BootInstant> {
         self.until
     }
 
-    /// The order in which the call keeps its locks. Empty: it keeps none.
+    /// The order in which the call reserves its locks. Empty outside a reservation.
     pub(super) fn order(&self) -> &[usize] {
         if self.until.is_some() { &self.order } else { &[] }
     }
 
-    /// Returns true if the call keeps a lock that others want, too.
+    /// Returns true if the call reserves a lock that others also want.
     pub(super) fn keeps_busy_key(&self) -> bool {
         let mut kept = self
             .order()
@@ -76,7 +72,7 @@ impl Reservation {
         kept.any(|key| self.waited_for.contains(key))
     }
 
-    /// Ends the reservation if its time is over. Returns true if it did: then the call must release what it keeps.
+    /// Ends the reservation if it has expired. Returns true if so; the call must then release its reserved locks.
     pub(super) fn end_if_over(&mut self, now: BootInstant) -> bool {
         if self.until.take_if(|until| now >= *until).is_none() {
             return false;

@@ -1,7 +1,6 @@
 //! The task that acquires a contended lock for all waiters of this process.
 //!
-//! It runs on the background runtime and has a claim of its own. The first of the [waiters](crate::acquire::waiters)
-//! gets what is granted. If the backend has a queue, the tasks of all processes have positions there.
+//! The task runs on the background runtime and has its own claim. Each grant goes to the first of the [waiters](crate::acquire::waiters). If the backend has a wait queue, the tasks of all processes have positions in it.
 
 mod admission;
 
@@ -31,17 +30,16 @@ use crate::key::Key;
 use crate::lease::release;
 use crate::options::{Caller, LockMode};
 
-/// The ttl of a lock that a release grants to the first queue position, without the time for requests. It bounds how long the lock
-/// stays taken if that process has died.
+/// The ttl of a lock that a release grants to the head of the wait queue, excluding request latency. It limits how long the lock stays held if the receiving process has died.
 const GRANT_TTL: Duration = Duration::from_millis(1_500);
-/// The time that this task gives callers to act before it goes on for the others: to send their own requests, or to leave with a result.
+/// How long the task waits for a caller to send its own requests, or to leave with a cached result, before it continues for the other waiters.
 const CALLER_TIMEOUT: Duration = Duration::from_millis(100);
-/// After a grant in this process, a task waits so long for its release to be sent before it asks for the next waiter.
+/// After a grant to this process, the task waits this long before its next request, so that a short body's release is sent first.
 const SHORT_BODY: Duration = Duration::from_millis(2);
-/// The ttl of a queue position is the time until its next request, and this time.
+/// A wait queue position stays valid for this long after its next request is due.
 const QUEUE_POSITION_GRACE: Duration = Duration::from_secs(1);
 
-/// Acquires the lock `name` until no waiter needs the backend. `changed`: notified when waiters come or leave.
+/// Acquires the lock `name` repeatedly, until no waiter needs the backend. `changed` is notified when waiters join or leave.
 pub(crate) async fn run(acquirer: Acquirer, name: String, changed: Arc<Notify>) {
     let task = AcquireTask {
         acquirer,
@@ -91,7 +89,7 @@ impl AcquireTask {
         self.acquirer.clock().now()
     }
 
-    /// Waits until the waiters have changed, at most for `time`. Returns false if they have not.
+    /// Waits up to `time` for the waiters to change. Returns false on timeout.
     async fn wait_for_change(&self, time: Duration) -> bool {
         tokio::select! {
             biased;
@@ -100,8 +98,7 @@ impl AcquireTask {
         }
     }
 
-    /// Waits until the first caller has its first reply, which mostly comes at once. A caller that is not polled must
-    /// not block the others.
+    /// Waits for the first caller's first reply, which is usually immediate. The wait is limited, because a caller that is not being polled must not block the others.
     async fn wait_for_first_try(&self) {
         if !self
             .wait_for_change(self.acquirer.background().latency.at_least(CALLER_TIMEOUT))
@@ -111,7 +108,7 @@ impl AcquireTask {
         }
     }
 
-    /// Refuses overdue waiters, or all waiters if the error is final. Breaks if no waiter is left.
+    /// Fails the overdue waiters, or all waiters if the error is final. Returns `Break` if no waiter is left.
     fn refuse(&self, not_granted: &NotGranted) -> ControlFlow<()> {
         let is_final = match not_granted {
             NotGranted::Busy(_) | NotGranted::Queued(_) => false,
@@ -133,30 +130,28 @@ impl AcquireTask {
 
 impl Drop for AcquireTask {
     fn drop(&mut self) {
-        // The task has panicked, or its runtime has ended. Nothing else asks for these waiters.
+        // If the task panicked or its runtime shut down, nothing else would serve these waiters.
         let abandoned = self.with_queue(|queue| queue.task_ended(&self.changed).then(|| queue.remove_if(|_| true)));
         for waiter in abandoned.unwrap_or_default() {
-            let reason = "the wait was interrupted: its runtime has ended, or it has a bug";
+            let reason = "the wait was interrupted: the background runtime has shut down, or the acquire task panicked";
             waiter.finish(Err(backend_away_error(waiter.key(), reason.to_owned())));
         }
     }
 }
 
-/// The task's claim on the backend. Its drop releases what the claim has there.
+/// The task's claim on the backend. Dropping it releases its lock or wait queue position.
 struct TaskClaim<'a> {
     acquirer: &'a Acquirer,
     claim: Claim,
     ttl: Duration,
     subscription: Box<dyn Subscription>,
-    /// The number of requests so far.
     requests: u64,
-    /// The time of the last request that got a reply.
+    /// When the last request that got a reply was sent.
     replied_at: BootInstant,
-    /// The claim has a queue position, or the lock.
+    /// The backend stores a wait queue position or the lock for this claim.
     is_stored: bool,
-    /// How long the last queue position is valid.
     position_ttl: Duration,
-    /// A waiter has got its lease.
+    /// A waiter in this process has received the claim's lease.
     is_held_here: bool,
 }
 
@@ -177,9 +172,9 @@ impl<'a> TaskClaim<'a> {
         }
     }
 
-    /// `None`: the backend has nothing of the claim. The release goes on if the future is dropped.
+    /// Returns `None` if the backend stores nothing for the claim. The release continues if the future is dropped.
     fn release(&mut self) -> Option<RunToEnd<()>> {
-        // A release grants the lock to a queue position that is still valid.
+        // While the position is valid, another holder's release may still grant it the lock.
         let (acquirer, ttl) = (self.acquirer, self.ttl + self.position_ttl);
         let give_up = || release::give_up(acquirer.context(), acquirer.background(), self.claim.clone(), ttl);
         std::mem::take(&mut self.is_stored).then(give_up)
@@ -192,14 +187,14 @@ impl Drop for TaskClaim<'_> {
     }
 }
 
-/// The requests of the task until one grant.
+/// The series of requests that leads to one grant.
 struct Acquisition<'a> {
     task: &'a AcquireTask,
-    /// The first waiter when this began. The claim has its place in the backend's queue, also after it has left.
+    /// The waiter that was first when this acquisition began. The claim keeps that waiter's place in the backend's wait queue even if the waiter leaves.
     waiter: Arc<Waiter>,
     claim: TaskClaim<'a>,
     attempt: Attempt<'a>,
-    /// The delays between requests while the lock is taken, and after failures.
+    /// The backoff between polls while the lock is held.
     checks: JitteredBackoff,
     failures: JitteredBackoff,
     /// Only for a call with several keys.
@@ -209,7 +204,7 @@ struct Acquisition<'a> {
 
 impl<'a> Acquisition<'a> {
     fn new(task: &'a AcquireTask, waiter: Arc<Waiter>) -> Self {
-        // A shutdown removes the waiters that it refuses. This task serves the others.
+        // A shutdown removes the waiters that it refuses, so this task must keep serving the rest.
         let mut attempt = Attempt::new(&task.acquirer, Caller::InBody);
         attempt.busy_key = waiter.busy_key.get().copied();
         Self {
@@ -224,7 +219,7 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// Ends when a waiter has got the lock, or when none needs it any more. `is_held_here`: the waiter before has just got it.
+    /// Runs until a waiter gets the lock or no waiter needs it. `is_held_here` means that the previous waiter has just received the lock.
     async fn run(mut self, is_held_here: bool) -> TaskClaim<'a> {
         let needs_release = is_held_here && self.waiter.options.mode != LockMode::Shared;
         if needs_release && self.task.acquirer.context().capabilities.acquires_with_release {
@@ -259,20 +254,20 @@ impl<'a> Acquisition<'a> {
         let queue = match permission {
             Permission::Queue { calls_behind } => Some(self.queue_request(calls + calls_behind, check_delay)),
             Permission::TryOnce | Permission::Wait => {
-                // Its position would be in the way of the task whose turn it is.
+                // A wait queue position would block the task whose turn it is.
                 self.renew_claim();
                 None
             }
         };
-        // An overdue waiter needs a last reply, to tell a conflict from an outage.
+        // An overdue waiter needs one last reply to distinguish a conflict from an outage.
         if permission == Permission::Wait && !task.any(Waiter::is_overdue) {
-            // The timer only keeps the number of calls current.
+            // The timeout only keeps the reported number of waiting calls up to date.
             task.wait_for_change(self.waiter.options.backoff.1.max(CALLER_TIMEOUT))
                 .await;
             return Continue(());
         }
         let now = task.now();
-        // A crowd that gives up together must not send a request for each call.
+        // When many calls time out together, they must not each send a request.
         if permission == Permission::Wait
             && let Some(holder) =
                 task.acquirer
@@ -309,13 +304,13 @@ impl<'a> Acquisition<'a> {
         if !self.claim.is_stored {
             self.renew_claim();
         } else if self.reservation.until().is_none() {
-            // So that a later grant shows since when the lock is held, and not since when its holder waited.
+            // A later grant must show when the lock was acquired, not when its holder began to wait.
             self.claim.claim.value.since = wall_time();
         }
         Continue(())
     }
 
-    /// Releases the claim, and makes a new one.
+    /// Releases the claim and replaces it with a new one.
     fn renew_claim(&mut self) {
         if self.claim.requests > 0 {
             // Subscribed before the old subscription ends, so that no notification is missed.
@@ -325,7 +320,7 @@ impl<'a> Acquisition<'a> {
 
     fn queue_request(&self, calls: u64, check_delay: Duration) -> QueueRequest {
         let latency = self.task.acquirer.background().latency.get();
-        // A hand-off to another call that shares the lock would pass over those who want it alone.
+        // A hand-off between readers would overtake waiting writers.
         let hands_off = self.task.acquirer.context().hand_off && self.waiter.options.mode != LockMode::Shared;
         QueueRequest {
             request_number: self.claim.requests + 1,
@@ -369,7 +364,7 @@ impl<'a> Acquisition<'a> {
             }
             Err(NotGranted::Failed(failure)) => {
                 task.with_queue(|queue| queue.record_missing_reply(sent, &failure.reason));
-                // The other tasks may not need the server that fails. If they do, they must notice the outage, too.
+                // Pass the turn on. The other tasks may not need the failing server, and if they do, they must notice the outage themselves.
                 self.turn = None;
             }
             Ok(_) | Err(NotGranted::ShutDown) => {}
@@ -391,7 +386,7 @@ impl<'a> Acquisition<'a> {
         reply
     }
 
-    /// Lets a call for several locks wait for its [`Turn`] at the key that was taken, unless it does already.
+    /// Queues a multi-key call for its [`Turn`] at the key that was held, unless it is already queued there.
     fn queue_for_turn(&mut self) {
         let (task, keys) = (self.task, &self.waiter.keys);
         let Some(key) = self
@@ -404,7 +399,7 @@ impl<'a> Acquisition<'a> {
         };
         let name = turn_name(key, self.waiter.options.mode);
         if self.reservation.keeps_busy_key() {
-            // Others wait for that key meanwhile.
+            // The call reserves a key that others are waiting for, so it must not wait for a turn.
             self.turn = None;
         } else if self.turn.as_ref().is_none_or(|turn| turn.name() != name) {
             self.turn = Some(
@@ -416,7 +411,7 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// Waits for a notification, the end of the holder's ttl or of a reservation, the next check, or a change of the waiters.
+    /// Waits until a notification arrives, the holder's ttl or a reservation expires, the next poll is due, or the waiters change.
     async fn wait_before_retry(&mut self, not_granted: &NotGranted, check_delay: Duration) -> Option<Notification> {
         let failure_delay = self.failures.next();
         let (delay, listens) = match not_granted {
@@ -441,14 +436,13 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// Returns the grant of a message, if it can be used. `request`: the last one.
+    /// Returns the grant in a notification, if it is still usable. `request` is the most recent request.
     fn granted_by(&self, message: Notification, request: QueueRequest) -> Option<Granted> {
         let Notification::Granted { fence, request_number } = message else {
             return None;
         };
         let (sent, now) = (self.claim.replied_at, self.task.now());
-        // Another request may have been answered since this grant, which was over by then. The lease counts from the last request with a
-        // reply, because the time of the grant is unknown. It must be long enough for its first renewal.
+        // A grant for an earlier request may have expired before the latest reply. The time of the grant is unknown, so the lease counts from the last request that got a reply. Enough of the lease must remain for its first renewal.
         (request_number == request.request_number && now < sent.plus(request.grant_ttl / 2)).then_some(Granted {
             fences: Fences {
                 first: fence,
@@ -461,7 +455,7 @@ impl<'a> Acquisition<'a> {
         })
     }
 
-    /// Reads the result of `once` for the calls that wait for it. If there is one, they need no lock.
+    /// Reads the cached result for the waiting `once` calls. If it exists, they do not need the lock.
     #[cfg(feature = "once")]
     async fn look_for_result(&mut self) {
         let (task, context) = (self.task, self.task.acquirer.context());
@@ -470,7 +464,7 @@ impl<'a> Acquisition<'a> {
             return;
         }
         let read = context.result_waiters.begin_read();
-        // After a failure, the first waiter reads it under the lock.
+        // If this read fails, the first waiter reads the result under the lock.
         let Some(results) = &context.capabilities.results else {
             return;
         };
@@ -478,10 +472,10 @@ impl<'a> Acquisition<'a> {
             return;
         };
         if task.any(|waiter| !waiter.options.awaits_result) {
-            // That call still needs the queue position.
+            // A call without `once` still needs the wait queue position.
             return context.result_waiters.publish(&task.name, read, &record);
         }
-        // Before the calls return, because a release may have granted the lock to the claim.
+        // Release the claim before the calls return, because the previous holder's release may have granted it the lock.
         if let Some(release) = self.claim.release() {
             release.await;
         }
@@ -501,8 +495,7 @@ fn error_for(waiter: &Waiter, not_granted: &NotGranted, now: BootInstant) -> Loc
 pub(crate) fn no_reply_error(key: &Key) -> LockError {
     backend_away_error(
         key,
-        "the backend gave no answer until the wait was over; it hangs, is overloaded, or the network is down"
-            .to_owned(),
+        "the backend did not reply before the wait ended; it hangs, is overloaded, or the network is down".to_owned(),
     )
 }
 

@@ -19,7 +19,7 @@ fn granted() -> Acquired {
     Acquired::granted(Fences::one(Fence::from(7)))
 }
 
-/// Waits this long for a holder. Its checks are so rare that only a notification or a ttl can wake it.
+/// Options that wait this long for a holder. Polls are so rare that only a notification or an expiring ttl can wake the call.
 fn waiting(wait: Duration) -> CallOptions {
     CallOptions::retry().wait(wait).backoff(LONG, LONG)
 }
@@ -204,7 +204,7 @@ async fn a_wait_ends_on_time() {
 
 #[tokio::test(start_paused = true)]
 async fn a_grant_that_arrives_at_its_deadline_is_not_used() {
-    // 100 ms less the clock drift are 97 ms.
+    // 100 ms minus the clock drift is 97 ms.
     let options = CallOptions::fail().ttl(ms(100)).never_renew();
     let replies = |after| MockBackend::default().acquires([(ms(after), Ok(granted())), (AT_ONCE, Ok(granted()))]);
     let (outcome, took, _) = call(replies(96), &options).await;
@@ -279,7 +279,7 @@ async fn a_dropped_manager_leaves_no_task_on_the_callers_runtime() {
     assert_eq!(tasks.num_alive_tasks(), 0);
 }
 
-/// Starts so many readers at once, and returns their results.
+/// Starts the given number of concurrent readers, and returns their results.
 async fn readers(manager: &Arc<ManagerInner>, count: usize) -> Vec<Result<(), LockError>> {
     let read = async |_| acquire(manager, &CallOptions::fail().shared()).await.map(drop);
     futures_util::future::join_all((0..count).map(read)).await
@@ -320,7 +320,7 @@ async fn readers_behind_a_full_limit_notice_a_hanging_backend_in_time() {
     assert_eq!(backend.acquired(began).len(), 2 * limits::MAX_READER_REQUESTS + 10);
 }
 
-/// Starts so many calls with `once` at once. Returns the result of each, and when it came.
+/// Starts the given number of concurrent `once` calls. Returns each result and when it arrived.
 #[cfg(feature = "once")]
 async fn once_calls(manager: Arc<ManagerInner>, count: usize) -> Vec<(Result<u8, LockError>, Duration)> {
     let (locks, began) = (crate::LockManager(manager), Instant::now());

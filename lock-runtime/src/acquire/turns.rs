@@ -1,7 +1,6 @@
-//! Lets one task at a time ask for a busy lock.
+//! Lets only one task at a time poll a contended lock.
 //!
-//! Calls for several locks have a task for each set of keys. If 1,000 sets have one busy key in common, 1,000 tasks would poll it, and
-//! each request would read 1,000 queue positions on the server. So they take turns, the oldest call first.
+//! Multi-key calls have one task per set of keys. If 1,000 sets shared one contended key, 1,000 tasks would poll it, and each request would read 1,000 wait queue positions on the server. So the tasks take turns, oldest call first.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -15,16 +14,16 @@ use crate::key::{Key, Keys};
 use crate::mutex::Mutex;
 use crate::options::LockMode;
 
-/// For so long after a reply about a lock, the server counts as up. The task whose turn it is asks every 500 ms, by default.
+/// The server counts as available for this long after a reply about a lock. By default, the task whose turn it is polls every 500 ms.
 const REPLY_LIFETIME: Duration = Duration::from_millis(700);
 
-/// With a faster server, the message about a release comes as soon as a task could follow that release by a timer.
+/// The latency from which a task sends its request right behind a local release. With a faster server, the release notification arrives just as soon.
 const FAR_AWAY: Duration = Duration::from_millis(8);
 
-/// Further calls wait in their own futures. Tasks for all of them would overload the thread that renews leases, too.
+/// Calls beyond this limit wait in their own futures. A task for each would overload the background thread, which also renews leases.
 const MAX_CALLS_WITH_TASKS: usize = 1_024;
 
-/// When a call began, and a number that tells calls of one instant apart.
+/// A call's start time, and a sequence number that breaks ties.
 type Priority = (BootInstant, u64);
 
 #[derive(Default)]
@@ -32,30 +31,29 @@ pub(super) struct Turns {
     by_name: Mutex<HashMap<String, TurnQueue>>,
 }
 
-/// The tasks behind the one whose turn it is. That one keeps its turn if an older call comes, because it has a position on the server.
+/// The tasks waiting for their turn. The current task keeps its turn even if an older call arrives, because it has a position in the server's wait queue.
 #[derive(Default)]
 struct TurnQueue {
     /// Wakes the task whose turn it is.
     current: Arc<Notify>,
     waiting: BTreeMap<Priority, WaitingTask>,
-    /// The sum of their calls.
+    /// The total number of calls of the waiting tasks.
     calls: u64,
     last_number: u64,
-    /// The holder that the server has last named to one of the tasks, and when.
+    /// The holder that the server last reported to one of the tasks, and when.
     holder: Option<(StoredLock, BootInstant)>,
-    /// That reply took at least [`FAR_AWAY`].
+    /// The last reply took at least [`FAR_AWAY`].
     is_far_away: bool,
-    /// A lease of this process is about to be released, or may be. A request right behind that release saves a round trip.
+    /// This process may be about to release the lock. A request sent right behind that release saves a round trip.
     expects_release: bool,
     entry: Entry,
 }
 
-/// Has a permit for each new call that may start a task. It is closed with its queue, because the calls that have the permits may wait
-/// for other keys by then.
+/// Limits how many new calls may start a task. The semaphore is closed when its queue is dropped, because the calls that hold its permits may be waiting for other keys by then.
 struct Entry(Arc<Semaphore>);
 
 impl Entry {
-    /// The calls without a permit. Each call has one reference.
+    /// Counts the calls waiting for a permit. Each call holds one reference to the semaphore.
     fn waiting_calls(&self) -> u64 {
         let with_permit = MAX_CALLS_WITH_TASKS - self.0.available_permits();
         (Arc::strong_count(&self.0) - 1).saturating_sub(with_permit) as u64
@@ -77,36 +75,36 @@ impl Drop for Entry {
 struct WaitingTask {
     wake: Arc<Notify>,
     calls: u64,
-    /// It may send one request out of turn.
+    /// The task may send one request out of turn.
     may_try: bool,
 }
 
 /// What a task may do now.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Permission {
-    /// Join the backend's queue. It reports the calls that wait behind it, too, for operators.
+    /// Join the backend's wait queue. The request also reports the calls waiting behind this task, for operators.
     Queue {
         calls_behind: u64,
     },
-    /// Send one request without that: the lock has room.
+    /// Send one request without joining the wait queue, because the lock has room.
     TryOnce,
     Wait,
 }
 
-/// A task's turn to ask for one lock, present or future. A drop passes it on.
+/// A task's current or future turn to poll one lock. Dropping it passes the turn on.
 pub(super) struct Turn<'a> {
     turns: &'a Turns,
     name: String,
     priority: Priority,
 }
 
-/// The name of the turns at a key. A writer must have a position of its own, or readers behind those of this process would pass it.
+/// Names the turn queue of a key. It includes the mode, because a writer needs its own position on the server. Otherwise later readers could overtake it behind this process's readers.
 pub(super) fn turn_name(key: &Key, mode: LockMode) -> String {
     format!("{}\n{mode:?}", key.name())
 }
 
 impl Turns {
-    /// Returns the holder of one of `keys` if tasks of this process take turns at it, and the server has just replied to one of them.
+    /// Returns the holder of one of `keys`, if tasks of this process take turns on that key and one of them got a reply recently.
     pub(super) fn known_holder(&self, keys: &Keys, mode: LockMode, now: BootInstant) -> Option<StoredLock> {
         let by_name = self.by_name.lock();
         if by_name.is_empty() {
@@ -124,7 +122,7 @@ impl Turns {
         })
     }
 
-    /// Returns the semaphore that a new call must pass, if tasks of this process take turns at one of `keys`.
+    /// Returns the semaphore from which a new call needs a permit, if tasks of this process take turns on one of `keys`.
     pub(super) fn entry(&self, keys: &Keys, mode: LockMode) -> Option<Arc<Semaphore>> {
         let by_name = self.by_name.lock();
         if by_name.is_empty() {
@@ -154,7 +152,7 @@ impl Turns {
         woken.iter().for_each(|task| task.notify_one());
     }
 
-    /// Queues for the lock `name`. `wake` is notified when the turn has come, unless that is at once.
+    /// Queues for a turn on the lock `name`. `wake` is notified when the turn comes, unless it comes immediately.
     pub(super) fn join(&self, name: &str, started: BootInstant, wake: &Arc<Notify>) -> Turn<'_> {
         let mut by_name = self.by_name.lock();
         let priority = if let Some(queue) = by_name.get_mut(name) {
@@ -193,7 +191,7 @@ impl Turn<'_> {
             .is_some_and(|queue| !queue.waiting.contains_key(&self.priority))
     }
 
-    /// `calls`: how many this task has.
+    /// `calls` is the number of calls that this task serves.
     pub(super) fn check(&self, calls: u64) -> Permission {
         let mut by_name = self.turns.by_name.lock();
         let Some(queue) = by_name.get_mut(&self.name) else {
@@ -217,14 +215,13 @@ impl Turn<'_> {
         if may_try { Permission::TryOnce } else { Permission::Wait }
     }
 
-    /// Records who holds the lock now, and how long the server took to say so.
     pub(super) fn record_reply(&self, holder: StoredLock, latency: Duration, now: BootInstant) {
         if let Some(queue) = self.turns.by_name.lock().get_mut(&self.name) {
             (queue.holder, queue.is_far_away) = (Some((holder, now)), latency >= FAR_AWAY);
         }
     }
 
-    /// Returns true once if the turn has come, and a release of this process should be sent before the task's next request.
+    /// Returns true, once, if it is this task's turn and its next request should follow a pending release by this process.
     pub(super) fn take_expected_release(&self) -> bool {
         let mut by_name = self.turns.by_name.lock();
         by_name
@@ -233,7 +230,7 @@ impl Turn<'_> {
             .is_some_and(|queue| std::mem::take(&mut queue.expects_release))
     }
 
-    /// Lets the next `count` tasks ask together, because the lock has room for them.
+    /// Lets the next `count` tasks send requests concurrently, because the lock has room for them.
     pub(super) fn let_others_try(&self, count: usize) {
         let mut by_name = self.turns.by_name.lock();
         let tasks = by_name

@@ -1,4 +1,4 @@
-//! A caller's position in the queue of its key: joining, waiting, giving up.
+//! A caller's entry in the wait queue of its key: joining, waiting and leaving.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,18 +13,18 @@ use crate::error::LockError;
 use crate::holder::StoredLock;
 use crate::options::LockMode;
 
-/// The time that a caller waits for a last reply of the backend after its wait; the contract allows 1 s.
+/// How long a caller waits for one last backend reply after its wait times out. The call must return within 1 s of that timeout.
 pub(crate) const REPLY_GRACE: Duration = Duration::from_millis(700);
 
-/// A caller's queue position. A drop removes it. If the caller has got a lease meanwhile, the next waiter gets that.
+/// Dropping the entry removes the caller from the wait queue. If the caller was granted a lease in the meantime, the next waiter gets it.
 pub(crate) struct WaitEntry<'a> {
     acquirer: &'a Acquirer,
     waiter: Arc<Waiter>,
     /// `None` after it has returned the result.
     outcome: Option<oneshot::Receiver<Outcome>>,
-    /// This caller came first, and sends its own requests. Nobody asks for the waiters behind it meanwhile.
+    /// This caller came first and sends its own requests. No requests are sent for the waiters behind it in the meantime.
     tries_itself: bool,
-    /// The queue counts those requests, because they are for a permit.
+    /// The caller's own requests are for a semaphore permit, so the wait queue counts them.
     is_counted: bool,
 }
 
@@ -56,7 +56,7 @@ impl<'a> WaitEntry<'a> {
         self.tries_itself
     }
 
-    /// Lets the task ask for the caller from now on. `holder`: who was in the way of its own request.
+    /// Lets the task acquire the lock for the caller from now on. `holder` is the holder that blocked the caller's own request.
     ///
     /// # Errors
     ///
@@ -83,7 +83,7 @@ impl<'a> WaitEntry<'a> {
 
     /// Waits for the lock until the caller's wait is over.
     ///
-    /// Cancel safe: a drop removes the queue position.
+    /// Cancel safe: dropping the future removes the caller from the wait queue.
     pub(crate) async fn wait(mut self) -> Outcome {
         let (waiter, acquirer) = (Arc::clone(&self.waiter), self.acquirer);
         let (deadline, clock) = (waiter.deadline(), acquirer.clock());
@@ -109,13 +109,13 @@ impl<'a> WaitEntry<'a> {
             }
             next = deadline.min(backend_deadline);
         }
-        // Otherwise another caller of this process has the lock, or will get it by a hand-off.
+        // If no reply is needed, another caller in this process holds the lock or will get it by hand-off.
         if let Some(wake) = self.with_queue(|queue| queue.request_last_reply(&waiter, clock.now())) {
             self.wake(wake);
             if let Some(outcome) = self.outcome_until(deadline.plus(REPLY_GRACE)).await {
                 return outcome;
             }
-            // A slow server has not had the time for another reply.
+            // A slow server may not have had time for another reply, so a recent "busy" reply still counts.
             let (patience, now) = (acquirer.background().latency.at_least(Duration::ZERO), clock.now());
             if self.with_queue(|queue| queue.awaits_reply(&waiter) && !queue.was_busy_within(patience, now)) {
                 return Err(task::no_reply_error(waiter.key()));
@@ -133,7 +133,7 @@ impl<'a> WaitEntry<'a> {
             .await
             .ok()?;
         self.outcome = None;
-        // The waiter has the sender, so there is no error.
+        // The waiter owns the sender, so receiving cannot fail.
         outcome.ok()
     }
 
@@ -156,7 +156,7 @@ impl<'a> WaitEntry<'a> {
 impl Drop for WaitEntry<'_> {
     fn drop(&mut self) {
         self.end_first_request();
-        // Whoever has sent a result has removed the waiter.
+        // If a result was received, its sender has already removed the waiter.
         if let Some(outcome) = self.outcome.take() {
             self.wake(self.with_queue(|queue| queue.leave(&self.waiter)));
             drop(outcome);

@@ -1,6 +1,6 @@
-//! The callers of this process that want the same locks in the same mode, first in, first out.
+//! A FIFO wait queue of the callers in this process that want the same locks in the same mode.
 //!
-//! The methods run under a mutex. So they wake nobody, and return what to wake or start.
+//! The methods run under a mutex, so they never wake a task themselves. They return what the caller must wake or start.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::options::LockMode;
 
 /// The time for which a "busy" reply of the backend counts as current.
 const BUSY_REPLY_LIFETIME: Duration = Duration::from_millis(100);
-/// The least limit of a batch after one with refusals.
+/// The minimum size limit for a batch that follows a batch with refusals.
 const MIN_BATCH_LIMIT: usize = 128;
 
 #[derive(Default)]
@@ -24,30 +24,27 @@ pub(super) struct WaitQueue {
     waiters: VecDeque<Arc<Waiter>>,
     /// The first waiter still sends its own first requests.
     first_tries: bool,
-    /// The callers with permits whose first requests are on their way. They are not among the waiters.
+    /// The number of semaphore callers whose first requests are in flight. They are not in `waiters`.
     first_requests: u32,
-    /// The lock has room for all waiters and more, and their requests are on their way. A new caller need not queue behind them.
+    /// Requests for all waiters are in flight and the lock has room for more, so a new caller need not queue behind them.
     has_room: bool,
-    /// During a batch, the start of its last waiter. Requests for that one and those before it are on their way.
+    /// During a batch, the start time of its last waiter. Requests are in flight for all waiters up to that one.
     batch_end: Option<BootInstant>,
-    /// The most waiters of the next batch. Readers behind the next writer are refused, so if each batch had all of them, a queue with
-    /// many writers would take quadratic time.
+    /// The size limit of the next batch. Readers behind the next writer are refused, so unlimited batches would take quadratic time in a queue with many writers.
     batch_limit: Option<usize>,
-    /// See [`position_delay`](Self::position_delay).
     position_delay: Duration,
-    /// The time of the last "busy" reply of the backend.
     busy_at: Option<BootInstant>,
-    /// The last known holder, and when it was known.
+    /// The last known holder, and when it was reported.
     holder: Option<(StoredLock, BootInstant)>,
-    /// The time of the first request without a reply, and the reason of the last failure. `None`: the last request got a reply.
+    /// When the current series of failed requests began, and the reason for the latest failure. `None` if the last request got a reply.
     missing_reply: Option<(BootInstant, String)>,
-    /// Notifies the task that asks the backend. `None`: there is no task.
+    /// Notifies the acquire task. `None` if no task is running.
     task: Option<Arc<Notify>>,
-    /// The last waiter got a lease by a hand-off. Its release waits until this is dropped.
+    /// Set when the last waiter got a lease by hand-off. The release of that lease waits until this guard is dropped.
     awaited_release: Option<DropGuard>,
 }
 
-/// What to do about the task that asks the backend.
+/// Whether the acquire task must be woken or started.
 #[must_use]
 #[derive(Default)]
 pub(super) enum Wake {
@@ -57,12 +54,11 @@ pub(super) enum Wake {
     NewTask(Arc<Notify>),
 }
 
-/// The next step of that task.
 #[derive(Default)]
 pub(super) enum NextStep {
     /// Acquire the lock for this waiter.
     Waiter(Arc<Waiter>),
-    /// Wait: the first waiter sends its own requests.
+    /// Wait, because the first waiter is sending its own requests.
     FirstTries,
     /// No waiter is left.
     #[default]
@@ -87,8 +83,7 @@ impl WaitQueue {
         self.waiters.is_empty() && self.task.is_none()
     }
 
-    /// Returns true if a new caller may send its own request. The backend would refuse more of those than there are permits, and in a crowd
-    /// the refusals would delay the requests that count.
+    /// Returns true if a new caller may send its own request. The backend would refuse requests beyond the number of semaphore permits, and in a burst those refusals would delay the useful requests.
     pub(super) fn may_try(&self, mode: LockMode) -> bool {
         let is_at_limit = matches!(mode, LockMode::Permits(permits) if self.first_requests >= permits);
         (self.has_room || self.is_idle()) && !is_at_limit
@@ -117,16 +112,16 @@ impl WaitQueue {
         self.wake_if(self.waiters.len() == 1)
     }
 
-    /// Ends the own requests of a caller. From here on the task asks the backend for it.
+    /// Records that a caller has stopped sending its own requests. The task acquires the lock for it from now on.
     pub(super) fn end_first_try(&mut self, waiter: &Arc<Waiter>) -> Wake {
         if self.index_of(waiter) == Some(0) {
             self.first_tries = false;
         } else {
             let index = if waiter.is_plain() {
-                // The task has skipped the caller meanwhile. It joins behind another one that sends its own requests.
+                // The task skipped this caller in the meantime. It rejoins at the front, but behind a caller that is sending its own requests.
                 usize::from(self.first_tries)
             } else {
-                // It was never in the queue. The replies to first requests can come in any order.
+                // The caller was never in the queue. Insert it by start time, because replies to first requests arrive in any order.
                 let earlier = self
                     .waiters
                     .iter()
@@ -138,21 +133,21 @@ impl WaitQueue {
         self.wake_if(true)
     }
 
-    /// Removes a caller that gives up, or that has got the lock by its own request.
+    /// Removes a caller that timed out, was cancelled, or got the lock with its own request.
     pub(super) fn leave(&mut self, waiter: &Arc<Waiter>) -> Wake {
         let Some(index) = self.index_of(waiter) else {
             return Wake::Nobody;
         };
         let was_trying = index == 0 && std::mem::take(&mut self.first_tries);
         self.waiters.remove(index);
-        // The task must end if no waiter needs it, or learn of a waiter that nobody asks for yet.
+        // The task must end if no waiter needs it, or start serving the waiter that is now first.
         self.wake_if(was_trying || !self.needs_task())
     }
 
-    /// Marks a caller whose wait is over as overdue, so that it gets a last reply. `None`: it needs none.
+    /// Marks a timed-out caller as overdue, so that it gets one last reply. Returns `None` if it needs no reply.
     pub(super) fn request_last_reply(&mut self, waiter: &Arc<Waiter>, now: BootInstant) -> Option<Wake> {
         let goes_on = self.waiters.len() > 1;
-        // In a crowd, each batch is for the waiters whose time is nearly over. If they left, all grants would be wasted.
+        // Under high contention, each batch serves the waiters that are about to time out. If they left, all grants would be wasted.
         let is_in_batch = self.batch_end.is_some_and(|end| waiter.started() <= end);
         if !self.awaits_reply(waiter) || (goes_on && !is_in_batch && self.is_busy_at(now)) {
             return None;
@@ -166,7 +161,7 @@ impl WaitQueue {
         self.index_of(waiter).is_some() && (self.first_tries || self.task.is_some())
     }
 
-    /// Returns the next step of the task. At the end, the next waiter starts another one.
+    /// After [`NextStep::End`], the next waiter starts a new task.
     pub(super) fn next_step(&mut self) -> NextStep {
         match self.first() {
             Some(first) => NextStep::Waiter(first),
@@ -178,7 +173,7 @@ impl WaitQueue {
         }
     }
 
-    /// The task drops this when it has released its position in the backend, or needs it again.
+    /// The task drops the guard once it has released its position in the backend's wait queue, or needs that position again.
     pub(super) fn take_awaited_release(&mut self) -> Option<DropGuard> {
         self.awaited_release.take()
     }
@@ -188,7 +183,7 @@ impl WaitQueue {
         self.task.take_if(|current| Arc::ptr_eq(current, task)).is_some()
     }
 
-    /// Removes the first waiter if it still sends its own requests: it is slow, or not polled. It joins the queue again later.
+    /// Removes the first waiter if it is still sending its own requests, because it is slow or not being polled. It rejoins the queue later.
     pub(super) fn skip_first(&mut self) -> Option<Arc<Waiter>> {
         std::mem::take(&mut self.first_tries).then(|| self.waiters.pop_front())?
     }
@@ -205,10 +200,9 @@ impl WaitQueue {
         batch
     }
 
-    /// The time by which the task's next queue position must be younger than its first waiter.
+    /// How much to subtract from the first waiter's age when the task next joins the backend's wait queue.
     ///
-    /// The server computes the age of a call from `waited`, so a request that is delayed in a batch seems younger, and is refused for a
-    /// writer that came just after it. A position with the true age would be before that writer again: each grant would admit one call.
+    /// The server computes a call's age from `waited`, so a request delayed in a batch looks younger and is refused in favor of a writer that arrived just after it. With its true age, the position would be ahead of that writer again, and each grant would admit only one call.
     pub(super) fn position_delay(&self) -> Duration {
         self.position_delay
     }
@@ -221,8 +215,7 @@ impl WaitQueue {
         (self.has_room, self.batch_end) = (false, None);
     }
 
-    /// Removes `waiter`, because it gets a lease. `holder`: what the backend has stored for the lease. Returns how many others wait
-    /// and are not overdue, at most `max`. `None`: it does not wait any more.
+    /// Removes `waiter` because it gets a lease, which the backend stores as `holder`. Returns the number of other waiters that are not overdue, up to `max`, or `None` if `waiter` has already left.
     pub(super) fn take(
         &mut self,
         waiter: &Arc<Waiter>,
@@ -241,8 +234,7 @@ impl WaitQueue {
         )
     }
 
-    /// Removes and returns the first waiter, if it can use the rest of a lease. If it is the last one, the task must release its
-    /// position in the backend; the token is cancelled then.
+    /// Removes and returns the first waiter if it can use the rest of a lease. If it was the only waiter, the task must release its position in the backend's wait queue, and cancels the returned token when that is done.
     pub(super) fn take_for_hand_off(
         &mut self,
         can_use: impl Fn(&Waiter) -> bool,
@@ -260,7 +252,6 @@ impl WaitQueue {
         Some((waiter, Some(released), self.wake_if(true)))
     }
 
-    /// Removes and returns the waiters for which `which` returns true.
     pub(super) fn remove_if(&mut self, which: impl Fn(&Waiter) -> bool) -> Vec<Arc<Waiter>> {
         self.first_tries &= !self.waiters.front().is_some_and(|first| which(first));
         let mut removed = Vec::new();
@@ -276,14 +267,12 @@ impl WaitQueue {
         self.task.clone()
     }
 
-    /// Records the reply that `holder` has the lock.
     pub(super) fn record_busy(&mut self, holder: Option<&StoredLock>, now: BootInstant) {
         self.busy_at = Some(now);
         self.holder = holder.map(|holder| (holder.clone(), now));
         self.missing_reply = None;
     }
 
-    /// Records that a request that was sent at `sent` got no reply.
     pub(super) fn record_missing_reply(&mut self, sent: BootInstant, reason: &str) {
         reason.clone_into(&mut self.missing_reply.get_or_insert_with(|| (sent, String::new())).1);
     }
@@ -293,7 +282,6 @@ impl WaitQueue {
         self.missing_reply = None;
     }
 
-    /// Returns when the first request without a reply was sent, and why the last one failed. `None`: the last request got a reply.
     pub(super) fn missing_reply(&self) -> Option<(BootInstant, String)> {
         self.missing_reply.clone()
     }
@@ -309,7 +297,7 @@ impl WaitQueue {
         })
     }
 
-    /// Returns true if the backend has just replied that the lock is taken.
+    /// Returns true if the backend recently replied that the lock is held.
     pub(super) fn is_busy_at(&self, now: BootInstant) -> bool {
         self.was_busy_within(BUSY_REPLY_LIFETIME, now)
     }
@@ -319,7 +307,7 @@ impl WaitQueue {
     }
 
     fn index_of(&self, waiter: &Arc<Waiter>) -> Option<usize> {
-        // They are in the order of their starts, but for a few. In a crowd, a search from the front would take quadratic time.
+        // Waiters are almost sorted by start time. With many waiters, searching from the front would take quadratic time overall.
         let guess = self.waiters.partition_point(|other| other.started() < waiter.started());
         let is_at = |index: &usize| self.waiters.get(*index).is_some_and(|other| Arc::ptr_eq(other, waiter));
         (0..self.waiters.len())
@@ -332,7 +320,7 @@ impl WaitQueue {
         self.waiters.len() > usize::from(self.first_tries)
     }
 
-    /// Starts a task if a waiter needs one. `must_notify`: for a task that runs already.
+    /// Starts a task if a waiter needs one. A running task is woken only if `must_notify` is set.
     fn wake_if(&mut self, must_notify: bool) -> Wake {
         match &self.task {
             None if self.needs_task() => Wake::NewTask(Arc::clone(self.task.insert(Arc::default()))),
@@ -361,7 +349,7 @@ mod tests {
         (queue, waiters)
     }
 
-    /// Otherwise a crowd wastes all grants: each batch is for the calls whose wait is nearly over.
+    /// Otherwise all grants are wasted under high contention, because each batch serves the calls that are about to time out.
     #[test]
     fn a_waiter_whose_request_is_on_its_way_waits_for_the_reply_and_a_later_one_does_not() {
         let ((mut queue, waiters), now) = (queue_of(3), BootInstant::from_nanos(3));

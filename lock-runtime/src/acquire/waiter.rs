@@ -20,14 +20,14 @@ use crate::telemetry::Telemetry;
 
 pub(crate) struct Waiter {
     pub(crate) keys: Keys,
-    /// See [`queue_name`]. `None`: the name of the lock.
+    /// See [`queue_name`]. `None` if it equals the lock name.
     queue_name: Option<String>,
     pub(crate) options: ResolvedOptions,
-    /// The index of the key that was taken at the caller's own request.
+    /// The index of the key that was held when the caller sent its own request.
     pub(crate) busy_key: OnceLock<usize>,
     telemetry: Telemetry,
     started: BootInstant,
-    /// The wait is over, and the caller waits only for a last reply.
+    /// The wait has timed out, and the caller only waits for one last reply.
     overdue: AtomicBool,
     /// `None` after the result was sent.
     result: Mutex<Option<oneshot::Sender<Outcome>>>,
@@ -36,7 +36,7 @@ pub(crate) struct Waiter {
 pub(crate) type Outcome = Result<LeaseHandle, LockError>;
 
 impl Waiter {
-    /// A lease is released if the receiver is dropped before it has taken it.
+    /// If the receiver is dropped before it takes the lease, the lease is released.
     pub(crate) fn new(
         keys: Keys,
         options: ResolvedOptions,
@@ -70,7 +70,7 @@ impl Waiter {
         self.queue_name.as_deref().unwrap_or(self.key().name())
     }
 
-    /// Returns true if nobody else may hold the lock at the same time, and it is one lock.
+    /// Returns true for an exclusive lock on a single key.
     pub(crate) fn is_plain(&self) -> bool {
         self.queue_name.is_none()
     }
@@ -83,7 +83,7 @@ impl Waiter {
         self.started
     }
 
-    /// Makes the error of a wait that ended while `holder` had the lock. `None`: the holder is unknown.
+    /// Builds the error for a wait that timed out while `holder` held the lock. `None` means that the holder is unknown.
     pub(crate) fn conflict_error(&self, now: BootInstant, holder: Option<StoredLock>) -> LockError {
         LockError::held_by(&self.keys, now.since(self.started), holder)
     }
@@ -94,7 +94,7 @@ impl Waiter {
         }
     }
 
-    /// Makes the lease of a grant, and wakes the caller. If the caller has given up, the lease is released at once.
+    /// Starts the lease and wakes the caller. If the caller was cancelled, the lease is released immediately.
     pub(crate) fn grant(&self, grant: NewLease, active_leases: &Arc<ActiveLeases>) {
         let waited = || grant.granted_at.since(self.started);
         let telemetry = self
@@ -105,26 +105,24 @@ impl Waiter {
         self.finish(handle.ok_or_else(|| self.shut_down_error()));
     }
 
-    /// Sends the result to the caller.
     pub(crate) fn finish(&self, outcome: Outcome) {
         let sender = self.result.lock().take();
-        // If the caller has given up, the drop releases the lease, or hands it to the next waiter.
+        // If the caller was cancelled, the drop releases the lease or hands it off to the next waiter.
         drop(sender.map(|sender| sender.send(outcome)));
     }
 
-    /// Records that the wait is over, and that the caller waits only for a last reply.
     pub(crate) fn mark_overdue(&self) {
         self.overdue.store(true, Ordering::Release);
     }
 
-    /// Returns when the caller has waited long enough for a backend that has not replied since `silent`.
+    /// Returns the time at which the caller stops waiting for a backend that has not replied since `silent`.
     pub(crate) fn backend_deadline(&self, silent: BootInstant) -> BootInstant {
         silent
             .max(self.started)
             .plus(self.options.wait.backend.unwrap_or_default())
     }
 
-    /// Returns when the wait for another holder is over.
+    /// Returns the time at which the caller stops waiting for another holder.
     pub(crate) fn deadline(&self) -> BootInstant {
         self.started.plus(self.options.wait.holder.unwrap_or_default())
     }

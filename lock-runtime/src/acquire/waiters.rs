@@ -1,11 +1,8 @@
-//! The callers of this process that wait for locks: one queue for each [`queue_name`], first in, first out.
+//! The callers in this process that wait for locks, with one FIFO wait queue per [`queue_name`].
 //!
-//! One [task](super::task) for each key asks the backend, and the first waiter gets what is granted. When that lease ends, it
-//! is handed to the next waiter without a request to the backend. The backend still sees one claim; the next lease has the next
-//! fence of the grant, the confirmed deadline, and the options of its own call. This goes on for the waiters that were there
-//! at the grant, and for [`HAND_OFF_PERIOD`] at most, because other processes wait, too.
+//! One [task](super::task) per key sends requests to the backend, and the first waiter gets each grant. When that lease ends, it is handed off to the next waiter without a request. The backend still sees a single claim. The next lease gets the grant's next fencing token, the confirmed deadline, and the options of its own call. Hand-offs are limited to the waiters that were present at the grant, and to [`HAND_OFF_PERIOD`], because other processes are waiting too.
 //!
-//! If the lock has room for more holders after a grant, the task asks for all waiters that fit, in one write.
+//! If the lock has room for more holders after a grant, the task sends the requests for all waiters that fit in one write.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -26,24 +23,21 @@ use crate::lease::state::{HandOffBudget, LeaseInner, NewLease, next_renewal};
 use crate::mutex::Mutex;
 use crate::options::{Caller, LockMode};
 
-/// The fences that each grant of a waiting claim has: the longest row of leases from one grant.
+/// The number of fencing tokens in each grant to a waiting claim, and so the maximum number of consecutive leases from one grant.
 pub(crate) const FENCES_PER_GRANT: u64 = 64;
 /// A lease is handed off only within this time after its grant.
 const HAND_OFF_PERIOD: Duration = Duration::from_millis(100);
-/// The least time that a lease must still be valid for a hand-off.
 const MIN_REMAINING_TTL: Duration = Duration::from_millis(500);
 
-/// The waiters of all keys.
 #[derive(Default)]
 pub(crate) struct Waiters {
-    /// Sorted, because that costs less than a hash while there are few, and so that a simulated run can be repeated.
+    /// A `BTreeMap` is cheaper than hashing for few entries, and keeps simulated runs deterministic.
     by_name: Mutex<BTreeMap<String, WaitQueue>>,
     pub(super) turns: Turns,
     pub(crate) limits: FirstRequestLimits,
 }
 
-/// Names the queue of a call. Calls wait in one queue if they want the same locks in the same mode. For most, this is the name of
-/// the lock.
+/// Returns the name of a call's wait queue. Calls share a queue if they want the same locks in the same mode. Usually this is the lock name.
 pub(crate) fn queue_name(keys: &Keys, mode: LockMode) -> Cow<'_, str> {
     let name = keys.first().name();
     if mode == LockMode::Exclusive && !keys.are_several() {
@@ -67,7 +61,7 @@ impl Waiters {
         output
     }
 
-    /// Adds a new caller. `None`: it must send its own requests first.
+    /// Adds a new caller. Returns `None` if the caller must send its own requests first.
     ///
     /// # Errors
     ///
@@ -111,7 +105,7 @@ impl Waiters {
             .end_first_try(waiter))
     }
 
-    /// Refuses the waiters that a shutdown does not let wait. Later callers check for the shutdown themselves.
+    /// Fails the waiters that a shutdown refuses. Later callers check for the shutdown themselves.
     pub(crate) fn shut_down(&self, context: &ManagerContext) {
         let names: Vec<String> = self.by_name.lock().keys().cloned().collect();
         for name in names {
@@ -127,7 +121,7 @@ impl Waiters {
     }
 }
 
-/// Call it under the mutex: a shutdown takes the mutex later, and finds every waiter that is not refused here.
+/// Call this under the mutex. A later shutdown takes the same mutex, so it finds every waiter that is not refused here.
 fn check_open(waiter: &Waiter, context: &ManagerContext) -> Result<(), LockError> {
     if context.is_closed_to(waiter.options.caller) {
         return Err(waiter.shut_down_error());
@@ -138,13 +132,13 @@ fn check_open(waiter: &Waiter, context: &ManagerContext) -> Result<(), LockError
 impl HandOff for Waiters {
     fn hand_off(&self, lease: &LeaseInner, active_leases: &Arc<ActiveLeases>, loss: Option<LostReason>) -> bool {
         let HandOffBudget { left, until, .. } = lease.hand_offs;
-        // Most leases have no waiters, and need no look at the clock.
+        // Most leases have no waiters, so avoid reading the clock for them.
         let now = if left > 0 { lease.clock.now() } else { until };
         let may_hand_off = loss.is_none()
             && now < until
             && lease.options.hold_at_least.is_none()
             && !lease.context.is_closed_to(Caller::Outside);
-        // A later caller may know of a larger fence, if the server has lost this lock and granted it again.
+        // A later caller may have seen a larger fencing token, if the server lost this lock and granted it again.
         let was_there = |waiter: &Waiter| waiter.started().plus(HAND_OFF_PERIOD) <= until;
         let can_use = |waiter: &Waiter| was_there(waiter) && is_enough_for(lease, waiter, now);
         let take = |queue: &mut WaitQueue| queue.take_for_hand_off(can_use);
@@ -179,7 +173,7 @@ impl HandOff for Waiters {
     }
 }
 
-/// Returns the limits for a lease that was granted at `granted_at`, with so many fences, while so many others wait.
+/// Returns the hand-off limits for a grant with `fences` fencing tokens, while `others` callers are waiting.
 pub(crate) fn hand_off_budget(granted_at: BootInstant, fences: u64, others: usize) -> HandOffBudget {
     HandOffBudget {
         left: (others as u64).min(fences - 1),
@@ -188,8 +182,7 @@ pub(crate) fn hand_off_budget(granted_at: BootInstant, fences: u64, others: usiz
     }
 }
 
-/// Returns true if the waiter can use the rest of the lease. A lease that is never renewed must have its whole ttl. The
-/// ttl must be the same, or a renewal could shorten the lease.
+/// Returns true if the waiter can use the rest of the lease. A waiter that never renews cannot, because it needs its full ttl. The ttls must be equal, or a renewal could shorten the lease.
 fn is_enough_for(lease: &LeaseInner, waiter: &Waiter, now: BootInstant) -> bool {
     let min_remaining = (waiter.options.lease.ttl / 4).min(MIN_REMAINING_TTL);
     waiter.options.lease.ttl == lease.options.ttl

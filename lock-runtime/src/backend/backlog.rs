@@ -1,7 +1,6 @@
-//! Load shedding: the acquires that wait because their connection has enough requests in flight.
+//! Load shedding: a backlog for acquires whose connection has too many requests in flight.
 //!
-//! Without it, every request of an overloaded client would reach the server just before its timeout, and would need a release, too. The
-//! keys take turns, so that a crowd delays no other key.
+//! Without it, every request of an overloaded client would reach the server just before its timeout, and would then need a release too. Keys are served round-robin, so a burst on one key does not delay the others.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{DefaultHasher, Hasher};
@@ -10,16 +9,15 @@ use super::{Applied, BackendError, BackendErrorKind};
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::runtime::Deadline;
 
-/// A shorter backlog is sent in a moment, so a late request in it may still get its reply.
+/// A shorter backlog drains quickly, so even a stale request may still get its reply in time.
 const MIN_SHED_LEN: usize = 256;
 
-/// What the backlog must know of a request.
 #[derive(Clone, Copy)]
 pub(super) struct Sheddable {
-    /// Keys with the same hash share their turns, which does no harm.
+    /// A hash collision only makes two keys share a turn, which is harmless.
     key_hash: u64,
     clock: Clock,
-    /// From then on, too little of its timeout is left for a reply.
+    /// After this time, too little of the timeout is left for a reply.
     stale_at: BootInstant,
 }
 
@@ -91,7 +89,6 @@ impl<T> Backlog<T> {
     }
 }
 
-/// The failure of a request that was shed.
 pub(crate) fn overloaded() -> BackendError {
     let reason = "the request was not sent in time, because this process makes more calls than the server can answer";
     BackendError::new(BackendErrorKind::Transient, Applied::NotSent, reason)

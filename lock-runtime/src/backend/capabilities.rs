@@ -1,4 +1,4 @@
-//! What a backend can do besides exclusive locks. Callers ask here before they send a request.
+//! The optional features of a backend. Callers check them before sending a request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,6 @@ use super::release_retries::ReleaseRetries;
 use crate::error::LockError;
 use crate::key::Key;
 
-/// The default of [`Capabilities::renewal_window`].
 pub(crate) const RENEWAL_WINDOW: Duration = Duration::from_millis(40);
 const ALL_BUT_REDLOCK: &str = "`redis://`, `redis+sentinel://`, `redis+cluster://`, `postgres://` or `memory://`";
 
@@ -25,13 +24,13 @@ pub(crate) struct Capabilities {
     pub(crate) jobs: Option<Arc<dyn JobStore>>,
     /// A lock can have several holders.
     pub(crate) has_shared_holders: bool,
-    /// A transaction of the user can reach the locks and the jobs.
+    /// The application's own transactions can access the locks and jobs.
     pub(crate) has_transactions: bool,
-    /// A release notifies the waiter of its own process in time for both requests to be sent together.
+    /// A release wakes a waiter in the same process early enough to send the release and the acquire together.
     pub(crate) acquires_with_release: bool,
     /// Replaces the default of [`renewal_window`](Self::renewal_window).
     pub(crate) long_renewal_window: Option<Duration>,
-    /// The manager gives these its runtime, which the backend then uses too, and waits for them in a shutdown.
+    /// The manager sets the runtime of these retries, which the backend also uses, and waits for them on shutdown.
     pub(crate) releases: ReleaseRetries,
 }
 

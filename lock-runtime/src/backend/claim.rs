@@ -1,4 +1,4 @@
-//! A claim: the locks that one caller wants or holds, and the token that identifies it on the server.
+//! A claim: the locks that one caller wants or holds, and the owner token that identifies it on the server.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -8,18 +8,17 @@ use uuid::Uuid;
 use crate::key::{Key, Keys};
 use crate::options::LockMode;
 
-/// A lock, and the token with which one caller holds it or wants to hold it. Or several locks, which it gets together.
+/// One caller's request for, or hold on, one or more locks. Several locks are acquired together.
 #[derive(Debug, Clone)]
 pub(crate) struct Claim {
-    /// Include the namespace.
+    /// The keys, including the namespace.
     pub(crate) keys: Keys,
     pub(crate) value: OwnerToken,
-    /// Others probably wait for the lock: the claim has waited itself, or has held it for long.
+    /// Other callers are probably waiting, because this claim had to wait or has held the lock for a long time.
     pub(crate) is_contended: bool,
 }
 
 impl Claim {
-    /// The first key.
     pub(crate) fn key(&self) -> &Key {
         self.keys.first()
     }
@@ -42,14 +41,13 @@ impl Claim {
         self.keys.all().iter().map(part).collect()
     }
 
-    /// Returns true for one lock that nobody else may hold at the same time. Most claims are so.
+    /// Returns true for the common case: a single exclusive lock.
     pub(crate) fn is_plain(&self) -> bool {
         self.value.mode == LockMode::Exclusive && !self.keys.are_several()
     }
 }
 
-/// The value that the backend stores for a lease. It becomes a text only when it is sent, to save memory while the
-/// lease lives.
+/// The value that the backend stores for a lease. To save memory, it is only formatted as a string when it is sent.
 ///
 /// The token alone identifies the claim. The rest is for operators.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -60,7 +58,7 @@ pub(crate) struct OwnerToken {
     pub(crate) owner: Arc<str>,
     /// The function that wants the lock.
     pub(crate) function: &'static str,
-    /// The time of the request, in milliseconds since 1970.
+    /// The time of the request, in Unix milliseconds.
     pub(crate) since: u64,
     /// The scripts read it from the stored text.
     pub(crate) mode: LockMode,
@@ -78,8 +76,7 @@ impl OwnerToken {
         }
     }
 
-    /// The stored text: token, space, owner label, tab, function, tab, time. If others may hold the lock, too: tab, and `shared`
-    /// or the number of permits.
+    /// The stored string: token, space, owner label, tab, function, tab, time. A non-exclusive lock adds a tab and either `shared` or the number of semaphore permits.
     pub(crate) fn text(&self) -> String {
         self.with_parts(|parts| parts.concat())
     }

@@ -1,4 +1,4 @@
-//! Releases what a failed or cancelled request may have left on a server. Each backend with one server for a lock uses this.
+//! Releases whatever a failed or cancelled request may have left on a server. Used by every backend that keeps a lock on a single server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use super::{
 };
 
 pub(super) trait Server: Clone + Send + Sync + 'static {
-    /// An acquire that has no reply yet.
+    /// An acquire that is in flight.
     type Request;
 
     fn releases(&self) -> &ReleaseRetries;
@@ -22,7 +22,7 @@ pub(super) trait Server: Clone + Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = BackendResult<Released>> + Send;
 
-    /// Returns a function that releases one lock so that the release arrives after `request`. `None`: the request was never sent.
+    /// Returns a function that releases one lock and is ordered after `request`, or `None` if the request was never sent.
     fn cancel(&self, request: Self::Request) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>>;
 }
 
@@ -36,7 +36,7 @@ pub(super) enum InFlight<R> {
     Lost,
 }
 
-/// Releases the claim in the background when it is dropped, unless the acquire has had a clear reply.
+/// Releases the claim in the background on drop, unless the acquire got a definite reply.
 pub(super) struct AcquireGuard<'a, S: Server> {
     server: &'a S,
     claim: &'a Claim,
@@ -58,7 +58,7 @@ impl<'a, S: Server> AcquireGuard<'a, S> {
     pub(super) fn finish(mut self, reply: BackendResult<Acquired>) -> BackendResult<Acquired> {
         match &reply {
             Err(error) if error.applied == Applied::Unknown && !matches!(self.in_flight, InFlight::Nothing) => {}
-            // The claim may still have the position of an earlier request.
+            // The claim may still be in the wait queue from an earlier request.
             Err(_) | Ok(Acquired::Busy(_)) if self.request.is_repeated() => self.in_flight = InFlight::Position,
             Ok(_) | Err(_) => self.in_flight = InFlight::Nothing,
         }
@@ -82,7 +82,7 @@ impl<S: Server> Drop for AcquireGuard<'_, S> {
                 release_behind => (false, release_behind),
             },
         };
-        // A release grants the lock to a position that is still valid.
+        // Until the wait queue position expires, another holder's release can still grant the lock to this claim.
         let ttl = self.request.ttl + self.request.queue.map_or(Duration::ZERO, |queue| queue.position_ttl);
         self.server.releases().record_released(self.claim.value.token);
         for part in self.claim.parts().iter() {
@@ -104,7 +104,7 @@ pub(super) async fn release<S: Server>(
     ttl: Duration,
 ) -> BackendResult<Released> {
     let releases = server.releases();
-    // In two halves, because the claim is rarely needed in the background.
+    // Two steps, so that the claim is only cloned in the rare case of a background retry.
     let released = releases.release_now(after, |after, timeout| server.send_release(claim, after, timeout));
     let released = released
         .await

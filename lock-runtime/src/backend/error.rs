@@ -12,7 +12,7 @@ pub(crate) type BackendResult<T> = Result<T, BackendError>;
 pub(crate) struct BackendError {
     pub(crate) kind: BackendErrorKind,
     pub(crate) applied: Applied,
-    /// The end of the error's text: what happened, and what to do.
+    /// The last part of the error message: what happened, and what to do.
     pub(crate) reason: String,
     pub(crate) source: Option<Box<dyn Error + Send + Sync>>,
 }
@@ -23,7 +23,7 @@ impl BackendError {
         Self::new(BackendErrorKind::Transient, Applied::No, reason)
     }
 
-    /// The lock is taken by a claim under which no body runs, so a call with `"skip"` must not take that for a conflict.
+    /// The lock is held by an abandoned claim that runs no body, so a call with `"skip"` must not treat this as a conflict.
     pub(super) fn releasing() -> Self {
         let reason = "an earlier request of this process has locked the key, and its release has no reply yet";
         Self::new(BackendErrorKind::Releasing, Applied::No, reason)
@@ -34,7 +34,7 @@ impl BackendError {
         Self::new(BackendErrorKind::Transient, Applied::Unknown, reason)
     }
 
-    /// Nothing was applied, and nothing will be until somebody changes the settings.
+    /// Nothing was applied, and retries will fail until the configuration changes.
     pub(crate) fn permanent(reason: impl Into<String>) -> Self {
         Self::new(BackendErrorKind::Permanent, Applied::No, reason)
     }
@@ -48,18 +48,17 @@ impl BackendError {
         }
     }
 
-    /// The same failure for another caller. A source cannot be cloned.
+    /// Copies the error for another caller, without the source, which cannot be cloned.
     pub(crate) fn without_source(&self) -> Self {
         Self::new(self.kind, self.applied, self.reason.clone())
     }
 
-    /// The failure of a later step: an earlier one has changed something.
+    /// Marks the outcome as unknown, because an earlier step has already changed something.
     pub(crate) fn in_later_step(mut self) -> Self {
         self.applied = Applied::Unknown;
         self
     }
 
-    /// The same as the error of a call for the lock `key`.
     pub(crate) fn into_lock_error(self, key: &Key) -> LockError {
         match self.kind {
             BackendErrorKind::WrongType => LockError::WrongType { key: key.clone() },
@@ -70,23 +69,22 @@ impl BackendError {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BackendErrorKind {
-    /// The backend cannot be reached, or refuses at present. Another attempt may succeed.
+    /// The backend is unreachable or temporarily rejects requests. A retry may succeed.
     Transient,
-    /// A claim that this manager has given up still has the lock. Its release is on its way, so another attempt may succeed.
+    /// A claim that this manager abandoned still holds the lock. Its release is in flight, so a retry may succeed.
     Releasing,
-    /// The servers' votes were split between several claims. Another attempt may succeed.
+    /// The Redlock servers' votes were split between several claims. A retry may succeed.
     Split,
-    /// Too few replicas confirmed the lease in time, and it was released. Another attempt may succeed; it takes as
-    /// long.
+    /// Too few replicas confirmed the lease in time, so it was released. A retry may succeed, but can take just as long.
     Unconfirmed,
-    /// The backend refuses until somebody changes its settings or ours: a wrong password, a missing permission.
+    /// A configuration problem on either side, such as a wrong password or a missing permission.
     Permanent,
     /// The key holds a value of another Redis type.
     WrongType,
 }
 
 impl BackendErrorKind {
-    /// Returns true if another attempt would fail, too.
+    /// Returns true if a retry would also fail.
     pub(crate) const fn is_final(self) -> bool {
         matches!(self, Self::Permanent | Self::WrongType)
     }
@@ -95,7 +93,7 @@ impl BackendErrorKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Applied {
     No,
-    /// The request was not sent, because there was no connection in time, or no room on it. There may be soon.
+    /// The request was not sent, because no connection with spare capacity became available in time.
     NotSent,
     Unknown,
 }

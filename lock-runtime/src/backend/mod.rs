@@ -1,10 +1,8 @@
 //! The interface between the library and the servers that store its locks.
 //!
-//! Each operation is one atomic step on the backend. A client may send it twice. It compares the claim's token before
-//! it changes anything. Its result is one of three: done, not done, or unknown ([`BackendError::applied`]).
+//! Each operation is one atomic step on the backend and is safe to send twice. It checks the claim's owner token before changing anything. The outcome is applied, not applied, or unknown ([`BackendError::applied`]).
 //!
-//! A backend knows no policy, no waiting call and no body. A new one is a folder here that implements [`Backend`], and a scheme in
-//! `url.rs`.
+//! A backend knows nothing about conflict policies, waiting calls or bodies. To add one, implement [`Backend`] in a new folder here and add its scheme to `url.rs`.
 
 mod admin;
 pub(crate) mod backlog;
@@ -50,26 +48,24 @@ use crate::error::LockError;
 use crate::fence::Fence;
 pub(crate) use crate::holder::{HeldLock, StoredLock};
 
-/// The timeout of a request whose caller sets none. A dead connection does not take so long: the backend notices it, and fails its
-/// requests.
+/// The default request timeout. Requests on a dead connection fail sooner, because the backend detects it.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_millis(4_500);
 
 pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 pub(crate) type BackendFuture<'a, T> = BoxFuture<'a, BackendResult<T>>;
 
-/// The reply to an acquire.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Acquired {
-    /// The claim holds the lock. `free_permits`: how many more claims like it fit now; 0 for a claim without permits.
+    /// The claim holds the lock. `free_permits` is the number of semaphore permits still available, or 0 for other locks.
     Granted { fences: Fences, free_permits: u32 },
-    /// Another claim holds the lock. `None`: the backend did not say which. The next request needs a new claim.
+    /// Another claim holds the lock (`None` if the backend did not say which). The next request needs a new claim.
     Busy(Option<StoredLock>),
-    /// Another claim holds the lock, and this one has a position in the backend's queue. Use it for the next request, too.
+    /// Another claim holds the lock, and this claim is in the backend's wait queue. Reuse it for the next request.
     Queued(Option<StoredLock>),
 }
 
 impl Acquired {
-    /// The grant of a claim without permits.
+    /// A grant for a lock that is not a semaphore.
     pub(crate) const fn granted(fences: Fences) -> Self {
         Self::Granted {
             fences,
@@ -78,8 +74,7 @@ impl Acquired {
     }
 }
 
-/// Consecutive fences that belong to one grant. The claim uses the first one; the others are for the waiters of its own
-/// process to which it hands off the lock.
+/// The consecutive fencing tokens of one grant. The claim uses the first. The rest are for hand-offs to waiters in the same process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fences {
     pub(crate) first: Fence,
@@ -97,14 +92,13 @@ impl Fences {
 pub(crate) struct AcquireRequest {
     /// The ttl of the lease if this request gets the lock.
     pub(crate) ttl: Duration,
-    /// For how long its caller has waited. Positions in the backend's queue that came later are not in the claim's way.
+    /// How long the caller has waited. Waiters that arrived later do not block this claim.
     pub(crate) waited: Duration,
-    /// `None`: the claim does not join the backend's queue.
+    /// `None` if the claim does not join the wait queue.
     pub(crate) queue: Option<QueueRequest>,
 }
 
 impl AcquireRequest {
-    /// The request of a caller that has not waited.
     pub(crate) const fn new(ttl: Duration) -> Self {
         Self {
             ttl,
@@ -113,37 +107,34 @@ impl AcquireRequest {
         }
     }
 
-    /// How many fences the claim wants. A backend may give fewer.
+    /// The number of fencing tokens to request. A backend may return fewer.
     pub(crate) fn fences(&self) -> u64 {
         self.queue.map_or(1, |queue| queue.fences)
     }
 
-    /// Returns true if the claim may have a queue position already.
+    /// Returns true if the claim may already be in the wait queue.
     pub(crate) fn is_repeated(&self) -> bool {
         self.queue.is_some_and(|queue| queue.request_number > 1)
     }
 }
 
-/// The part of an acquire that is for a claim which waits. If the backend has a queue, the claim joins it, or keeps its
-/// position.
+/// The extra parameters of an acquire that waits. If the backend has a wait queue, the claim joins it or keeps its position.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QueueRequest {
     /// Counts the requests of this claim.
     pub(crate) request_number: u64,
-    /// How many fences the claim wants, at least 1.
+    /// The number of fencing tokens to request, at least 1.
     pub(crate) fences: u64,
     /// How many calls of this process wait for the lock, for operators.
     pub(crate) calls: u64,
-    /// The ttl of the lease if a release grants the lock to this claim later. It is short, because the claim's process
-    /// may be dead; a living one renews the lease. Zero: a release cannot grant it the lock, and notifies it instead.
+    /// The lease ttl if a later release grants the lock to this claim. It is short because the process may have died; a live process renews the lease. If zero, a release only notifies the claim.
     pub(crate) grant_ttl: Duration,
-    /// How long the claim keeps its queue position without another request.
+    /// How long the claim stays in the wait queue without another request.
     pub(crate) position_ttl: Duration,
     /// How long the last request took.
     pub(crate) latency: Duration,
 }
 
-/// The reply to a renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Renewed {
     Extended,
@@ -157,11 +148,10 @@ pub(crate) enum Renewed {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AfterRelease {
     Nothing,
-    /// The lock stays taken for this long (`hold_at_least`).
+    /// The lock stays held for this long (`hold_at_least`).
     TakenFor(Duration),
 }
 
-/// The reply to a release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Released {
     Done,
@@ -176,7 +166,7 @@ fn deadline(runtime: &RuntimeRef, timeout: Duration) -> BackendResult<Deadline> 
     Ok(Deadline::after(&runtime.get().ok_or_else(runtime_ended)?, timeout))
 }
 
-/// Sorts claims by the names of their locks, so that all callers get them in one order.
+/// Sorts claims by lock name, so that all callers acquire them in the same order.
 pub(crate) fn in_order(mut claims: Vec<Claim>) -> Vec<Claim> {
     claims.sort_unstable_by(|one, other| one.name().cmp(other.name()));
     claims
@@ -184,7 +174,7 @@ pub(crate) fn in_order(mut claims: Vec<Claim>) -> Vec<Claim> {
 
 /// Stores locks.
 ///
-/// Every operation can be polled on every executor.
+/// Every operation can be polled on any executor.
 pub(crate) trait Backend: Send + Sync + 'static {
     /// Returns the optional parts of this backend for one namespace. The manager calls it once.
     fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities;
@@ -194,10 +184,9 @@ pub(crate) trait Backend: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Gives the lock to `claim`, if no other claim holds it. If `claim` holds it already, its ttl starts anew.
+    /// Grants the lock to `claim` unless another claim holds it. If `claim` already holds it, the ttl is reset.
     ///
-    /// After a failure or a drop the claim must not be used again: the backend releases what it has locked, or may still
-    /// lock, in the background.
+    /// Do not reuse the claim after an error or a dropped future: the backend releases in the background whatever the request has locked or may still lock.
     fn acquire<'a>(
         &'a self,
         claim: &'a Claim,
@@ -205,38 +194,33 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, Acquired>;
 
-    /// Splits a claim for several locks into claims that this backend can serve in one step each. All claims get their steps in one
-    /// order.
+    /// Splits a multi-lock claim into claims that this backend can acquire in one step each. The order of the steps is the same for all claims.
     fn steps(&self, claim: &Claim) -> Vec<Claim> {
         in_order(claim.parts().into_owned())
     }
 
-    /// Makes the later fences of the lock `name` larger than `fence`. For a claim that got locks with different fences in several
-    /// steps. Not needed if all locks have the same source of fences.
+    /// Ensures that future fencing tokens of the lock `name` are larger than `fence`. Used when a claim got different fencing tokens in several steps. Not needed if all locks share one counter.
     fn raise_fence<'a>(&'a self, _name: &'a str, _fence: Fence, _timeout: Duration) -> BackendFuture<'a, ()> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Sets the ttl of each claim that holds its lock, counted from now. Returns one reply for each claim, in order. Each claim is for
-    /// one lock, also for the operations below.
+    /// Resets the ttl of each claim that still holds its lock, and returns one reply per claim, in order. Here and in the methods below, each claim is for a single lock.
     fn renew<'a>(
         &'a self,
         claims: &'a [(&'a Claim, Duration)],
         timeout: Duration,
     ) -> BoxFuture<'a, Vec<BackendResult<Renewed>>>;
 
-    /// Releases the lock if `claim` holds it, ends the claim's queue position, and notifies the waiters. Returns within a
-    /// second, unless the server is known to be slower. After a failure the backend repeats the release in the background, until `ttl` is over. Not cancel safe.
+    /// Releases the lock if `claim` holds it, removes the claim from the wait queue, and notifies the waiters. Returns within a second, unless the server is known to be slower. After a failure, the backend retries in the background until `ttl` has elapsed. Not cancel safe.
     fn release<'a>(&'a self, claim: &'a Claim, after: AfterRelease, ttl: Duration) -> BackendFuture<'a, Released>;
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription>;
 
-    /// Counts the events after which locks may be lost: a reconnection, a failover. The manager then renews all leases
-    /// at once.
+    /// Counts events that may have lost locks, such as a reconnect or a failover. On a change, the manager renews all leases immediately.
     fn data_loss_epoch(&self) -> Option<watch::Receiver<u64>> {
         None
     }
 
-    /// Closes the connections on the callers' runtimes. No request follows.
+    /// Closes the connections on the callers' runtimes. No requests are sent afterwards.
     fn close(&self) {}
 }

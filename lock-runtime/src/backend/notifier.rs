@@ -1,6 +1,6 @@
 //! Notifies all subscribers of one topic, in the order in which they wait.
 //!
-//! Not tokio's `watch`, which wakes its receivers in a random order: a simulation of this library could not be repeated.
+//! tokio's `watch` wakes its receivers in random order, which would make simulations non-deterministic.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -12,13 +12,12 @@ use super::{BoxFuture, Notification, Subscription};
 
 #[derive(Default)]
 pub(super) struct Notifier {
-    /// Counts the notifications.
     count: AtomicU64,
     changed: Notify,
 }
 
 impl Notifier {
-    /// Notifies all subscribers, also those that are busy at the moment.
+    /// Notifies all subscribers, including those that are not currently waiting.
     pub(super) fn notify(&self) {
         self.count.fetch_add(1, Ordering::AcqRel);
         self.changed.notify_waiters();
@@ -32,19 +31,18 @@ impl Notifier {
     }
 }
 
-/// ResultCodec a notification while nobody waits for it.
+/// A subscription that also catches notifications sent while it is not being awaited.
 pub(super) struct NotifierSubscription {
     topic: Arc<Notifier>,
-    /// The number of notifications that were seen.
     seen: u64,
 }
 
 impl NotifierSubscription {
-    /// Resolves if there was a notification since the last time. Cancel safe.
+    /// Resolves once there is a notification that this subscription has not seen yet. Cancel safe.
     pub(super) async fn changed(&mut self) {
         loop {
             let mut changed = pin!(self.topic.changed.notified());
-            // Before the count is read, so that a notification after it is not missed.
+            // Register before reading the count, so that no notification is missed in between.
             changed.as_mut().enable();
             let count = self.topic.count.load(Ordering::Acquire);
             if count != self.seen {

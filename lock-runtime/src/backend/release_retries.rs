@@ -1,6 +1,6 @@
-//! Repeats releases in the background until a server confirms them.
+//! Retries releases in the background until a server confirms them.
 //!
-//! A backend has one of these. Each release is for one server; independent servers have one each.
+//! Each backend has one instance, and each release targets one server. With Redlock, each server has its own instance.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, MutexGuard};
@@ -22,14 +22,13 @@ use crate::mutex::Mutex;
 
 /// How long a caller waits for the result of its release, unless the server is known to be slower.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The delay before the second try of a caller.
+/// The delay between retries while the caller is still waiting.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
-/// How long a request without a reply may still arrive, counted from a later reply. TCP gives up on data that is not
-/// acknowledged after 5 s (`TCP_USER_TIMEOUT`).
+/// How long an unanswered request may still reach the server, measured from a later reply. TCP drops a connection whose data is unacknowledged for 5 s (`TCP_USER_TIMEOUT`).
 pub(super) const LATE_REQUEST_PERIOD: Duration = Duration::from_secs(10);
-/// The retries of a crowd would keep a slow server overloaded, and so cause more of them.
+/// A burst of retries would keep a slow server overloaded and cause even more retries.
 const MAX_RETRIES_IN_FLIGHT: usize = 256;
-/// How many released claims are remembered: more than are on their way to a server at a time.
+/// How many released owner tokens are kept. This exceeds the number of releases in flight at any time.
 const MAX_RELEASED_TOKENS: usize = 1_024;
 
 #[derive(Clone, Default)]
@@ -41,7 +40,7 @@ struct RetriesShared {
     tasks: TaskTracker,
     /// Cancelled shortly before the end of a shutdown: each task sends one more release, and ends.
     last_call: CancellationToken,
-    /// The tokens of the last released claims. A std mutex, held for one search.
+    /// The owner tokens of recently released claims.
     released_tokens: Mutex<VecDeque<Uuid>>,
     retry_permits: RetryPermits,
 }
@@ -54,18 +53,18 @@ impl Default for RetryPermits {
     }
 }
 
-/// Says if the next request is the first release of its claim. That one never waits for the retries of others.
+/// The first release of a claim never waits behind the retries of other claims.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Try {
     First,
     Retry,
 }
 
-/// Says if an acquire without a reply may arrive after the release.
+/// Whether an unanswered acquire may reach the server after the release.
 pub(super) enum LateRequest {
     None,
     Possible,
-    /// It arrives before this release, which uses the same connection. If that fails, it may arrive late.
+    /// The acquire arrives before this release, which uses the same connection. If the release fails, the acquire may still arrive late.
     Before(BackendFuture<'static, Released>),
 }
 
@@ -91,8 +90,7 @@ impl ReleaseRetries {
         self.0.runtime.set(runtime);
     }
 
-    /// Releases, and returns the first clear result. After a failure the release is repeated in the background until `ttl`
-    /// is over.
+    /// Releases and returns the first definite result. After a failure, retries in the background until `ttl` has elapsed.
     pub(super) async fn release(
         &self,
         after: AfterRelease,
@@ -117,7 +115,7 @@ impl ReleaseRetries {
         failure
     }
 
-    /// The first half, whose `send` may borrow. A failure comes with what is left of `after`.
+    /// The first half of [`release`](Self::release), in which `send` may borrow. An error includes the remaining time of `after`.
     pub(super) async fn release_now<F: Future<Output = BackendResult<Released>>>(
         &self,
         after: AfterRelease,
@@ -131,7 +129,7 @@ impl ReleaseRetries {
         let (mut elapsed, mut maybe_released) = (Duration::ZERO, false);
         loop {
             let failure = match send(after.later(elapsed), longest.saturating_sub(elapsed)).await {
-                // An earlier request without a reply has released the lock.
+                // An earlier request whose reply was lost may have released the lock.
                 Ok(_) if maybe_released => return Ok(Released::Done),
                 Ok(reply) => return Ok(reply),
                 Err(failure) => failure,
@@ -146,7 +144,7 @@ impl ReleaseRetries {
         }
     }
 
-    /// Releases a claim that was given up, in the background.
+    /// Releases an abandoned claim in the background.
     pub(super) fn give_up(&self, ttl: Duration, late: LateRequest, send: impl SendRelease) {
         let Some(runtime) = self.0.runtime.get() else {
             return;
@@ -184,7 +182,7 @@ impl ReleaseRetries {
         runtime.spawn(self.0.tasks.track_future(task));
     }
 
-    /// Repeats a release until there is a reply, and for `longer` after that; at most until `ttl` is over.
+    /// Retries a release until it gets a reply, then keeps resending it for `longer`. Stops once `ttl` has elapsed.
     fn repeat(
         &self,
         runtime: &Arc<BackgroundRuntime>,
@@ -195,7 +193,7 @@ impl ReleaseRetries {
         send: impl SendRelease,
     ) {
         let (retries, background) = (self.clone(), Arc::clone(runtime));
-        // The end of the calling thread waits for the first reply.
+        // Makes the calling thread wait for the first reply before it exits.
         let mut in_progress = Some(exit::begin_release());
         let task = async move {
             let (clock, started) = (background.clock, background.clock.now());
@@ -208,7 +206,7 @@ impl ReleaseRetries {
                     permit = retries.0.retry_permits.0.acquire() => permit.ok(),
                 };
                 next = Try::Retry;
-                // Read before the request: a release that starts before the last call is repeated after it.
+                // Read before sending, so that a release in flight when `last_call` fires is sent once more.
                 let is_last = retries.0.last_call.is_cancelled();
                 let reply = send(after.later(clock.now().since(started)), REPLY_TIMEOUT).await;
                 drop((permit, in_progress.take()));
@@ -231,20 +229,18 @@ impl ReleaseRetries {
         runtime.spawn(self.0.tasks.track_future(task));
     }
 
-    /// Tracks the work in the background, for [`finish`](Self::finish).
     pub(super) fn tasks(&self) -> &TaskTracker {
         &self.0.tasks
     }
 
-    /// Records that the lock of this claim is released from now on, though a server may still store it.
+    /// Records that this claim is released, although a server may still store it.
     pub(super) fn record_released(&self, token: Uuid) {
         let mut released = self.released_tokens();
         released.truncate(MAX_RELEASED_TOKENS - 1);
         released.push_front(token);
     }
 
-    /// Returns true if `holder` is a claim that was released here: the release is on its way to the server. `holder`: a token
-    /// and, after a space, the owner label.
+    /// Returns true if this process has released the claim `holder`, so its release is in flight. `holder` is the stored value: the owner token, a space, and the owner label.
     pub(super) fn is_released(&self, holder: &[u8]) -> bool {
         let token = holder.split(|byte| *byte == b' ').next().unwrap_or_default();
         Uuid::try_parse_ascii(token).is_ok_and(|token| self.released_tokens().contains(&token))
@@ -254,7 +250,7 @@ impl ReleaseRetries {
         self.0.released_tokens.lock()
     }
 
-    /// Waits until nothing is left to do. When `last_call` is cancelled, each release is sent once more. Cancel safe.
+    /// Waits for all background releases. When `last_call` is cancelled, each is sent one last time. Cancel safe.
     pub(crate) async fn finish(&self, last_call: &CancellationToken) {
         let tasks = &self.0.tasks;
         tasks.close();
@@ -270,7 +266,7 @@ impl ReleaseRetries {
 }
 
 impl AfterRelease {
-    /// The same, so much later.
+    /// Subtracts the elapsed `time` from the remaining hold time.
     fn later(self, time: Duration) -> Self {
         match self {
             Self::TakenFor(remaining) if remaining > time => Self::TakenFor(remaining - time),
@@ -281,7 +277,7 @@ impl AfterRelease {
 
 #[cfg(test)]
 mod tests {
-    //! When and how long a release is repeated, on the test's own clock.
+    //! The timing of release retries, on a paused clock.
 
     use tokio::runtime::Handle;
     use tokio::time::{Instant, sleep};
@@ -290,7 +286,7 @@ mod tests {
     use crate::background::runtime::Deadline;
 
     const TTL: Duration = Duration::from_secs(60);
-    /// Longer than everything in the background.
+    /// Longer than any background task runs.
     const LONG: Duration = Duration::from_secs(100);
 
     const fn ms(count: u64) -> Duration {
@@ -299,7 +295,7 @@ mod tests {
 
     /// The delay of a reply, and the reply. Without one the request times out.
     type Reply = (u64, Result<Released, Applied>);
-    /// The times of the requests in milliseconds, rounded down to tens, and what they left.
+    /// The time of each request in milliseconds, rounded down to tens, and its `AfterRelease`.
     type Sent = Arc<Mutex<Vec<(u64, AfterRelease)>>>;
 
     fn failure(applied: Applied) -> BackendError {
@@ -356,7 +352,7 @@ mod tests {
         for (replies, is_ok, expected) in [
             (vec![done], true, vec![0]),
             (vec![unsent(), done], true, vec![0, 10]),
-            // The caller's time is nearly over.
+            // The caller's timeout has almost elapsed.
             (
                 vec![(400, Err(Applied::No)), (400, Err(Applied::No)), done],
                 false,

@@ -1,4 +1,4 @@
-//! Repeats a request until the server replies.
+//! Retries a request until the server replies.
 
 use std::future::Future;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::background::runtime::Deadline;
 /// The shortest and the longest delay before a retry.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
-/// Repeats `operation` after each transient failure, at most until `deadline`. Only for operations that may run twice.
+/// Retries `operation` after each transient error, until `deadline`. The operation must be idempotent.
 ///
 /// Works on every executor, and is as cancel safe as `operation`.
 pub(crate) async fn retry<T, F>(deadline: &Deadline, operation: impl Fn() -> F) -> BackendResult<T>

@@ -13,22 +13,22 @@ use crate::options::DEFAULT_TTL;
 pub(crate) struct BackendSettings {
     /// The prefix of every key and channel.
     pub(crate) namespace: String,
-    /// The ttl of a lock that sets none.
+    /// The ttl for locks that do not set their own.
     pub(crate) default_ttl: Duration,
     pub(crate) tls: Option<Tls>,
-    /// Created from `tls` when the first address needs it, because it takes a while to read the system's certificates.
+    /// Created lazily from `tls`, because loading the system's certificates is slow.
     pub(super) tls_client: Arc<OnceLock<TlsClient>>,
     pub(crate) credentials: Option<Credentials>,
-    /// The address of PostgreSQL without a pooler.
+    /// A direct PostgreSQL URL that bypasses the pooler.
     pub(crate) notifications_url: Option<String>,
     pub(crate) min_replicas: usize,
-    /// `None`: only in the empty namespace.
+    /// If `None`, enabled only in the empty namespace.
     pub(crate) turns_for_pollers: Option<bool>,
     /// True if the backend opens a connection on each runtime that acquires locks.
     pub(crate) runtime_connections: bool,
-    /// True if the manager acquires no locks. Its user may have fewer permissions than a program that locks.
+    /// True if the manager never acquires locks. Its server account may then have fewer permissions than an application needs.
     pub(crate) is_operator: bool,
-    /// `None`: the network of the operating system.
+    /// If `None`, the operating system's network is used.
     pub(crate) network: Option<Arc<dyn Network>>,
 }
 
@@ -53,7 +53,7 @@ impl Default for BackendSettings {
 }
 
 impl BackendSettings {
-    /// The TLS client, created at the first call.
+    /// Returns the TLS client, creating it on first use.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! Subscriptions, by which a backend notifies waiters and workers.
+//! Subscriptions, through which a backend notifies waiters and workers.
 
 use futures_util::future::select_all;
 
@@ -6,7 +6,6 @@ use super::{BoxFuture, Claim};
 use crate::background::join::join_all;
 use crate::fence::Fence;
 
-/// What a subscription is about.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum SubscribeTo<'a> {
     /// The release of the lock with this name.
@@ -29,16 +28,15 @@ impl<'a> SubscribeTo<'a> {
     }
 }
 
-/// Notifies a waiter. A notification can come without a reason, and it can get lost, so waiters use a timer, too.
+/// Notifies a waiter. Notifications can be spurious or lost, so waiters also poll on a timer.
 pub(crate) trait Subscription: Send {
-    /// Resolves when the subscription is active. From then on, the release of the present holder is not missed. Call
-    /// it again after each notification. Cancel safe.
+    /// Resolves when the subscription is active, after which the current holder's release cannot be missed. Call it again after each notification. Cancel safe.
     fn ready(&mut self) -> BoxFuture<'_, ()>;
     /// Resolves at the next notification. Cancel safe.
     fn notified(&mut self) -> BoxFuture<'_, Notification>;
 }
 
-/// Several subscriptions in one, for a claim for several locks.
+/// Combines the subscriptions of a multi-lock claim.
 pub(crate) struct AnyOf(pub(super) Vec<Box<dyn Subscription>>);
 
 impl AnyOf {
@@ -70,8 +68,7 @@ impl Subscription for AnyOf {
 pub(crate) enum Notification {
     /// Something may have changed: the waiter should send another request.
     Changed,
-    /// The claim got the lock for [`QueueRequest::grant_ttl`]. That time has begun already, and the lock may have been
-    /// released since.
+    /// The claim was granted the lock for [`QueueRequest::grant_ttl`]. That ttl is already running, and the lock may have been released since.
     Granted {
         fence: Fence,
         /// The [`QueueRequest::request_number`] of the claim's last request before the grant.

@@ -20,11 +20,10 @@ use crate::error::LockError;
 
 const SCHEMES: &str = "`memory://`, `redis://`, `rediss://`, `unix://`, `redis+sentinel://`, `redis+cluster://`, `redlock://` or `postgres://` (and `valkey` for `redis` in each)";
 
-/// The servers, as the user named them.
 #[derive(Clone)]
 pub(crate) enum BackendAddress {
     Url(String),
-    /// The URLs of independent servers.
+    /// The URLs of the Redlock servers.
     Redlock(Vec<String>),
 }
 
@@ -38,7 +37,7 @@ pub(crate) fn open(
     address: &BackendAddress,
     settings: &BackendSettings,
 ) -> Result<(Arc<dyn Backend>, ClockSource), LockError> {
-    // Not the cached client: the same builder may have other certificates now.
+    // Discard the cached client, because the builder's certificates may have changed.
     let settings = &BackendSettings {
         tls_client: Arc::default(),
         ..settings.clone()
@@ -70,7 +69,7 @@ pub(crate) fn open(
     Ok((backend, clock_source))
 }
 
-/// Replaces `valkey` at the beginning of the scheme by `redis`, which means the same.
+/// Replaces a leading `valkey` in the scheme with its synonym `redis`.
 fn replace_valkey(url: &str) -> Cow<'_, str> {
     match url.split_at_checked("valkey".len()) {
         Some((start, rest)) if start.eq_ignore_ascii_case("valkey") => Cow::Owned(format!("redis{rest}")),
@@ -81,7 +80,12 @@ fn replace_valkey(url: &str) -> Cow<'_, str> {
 fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, LockError> {
     let scheme = match url.split_once("://") {
         Some((scheme, _)) => scheme.to_ascii_lowercase(),
-        None => return Err(invalid("scheme", format!("there is none; begin with {SCHEMES}"))),
+        None => {
+            return Err(invalid(
+                "scheme",
+                format!("it is missing; start the URL with {SCHEMES}"),
+            ));
+        }
     };
     check_login(url)?;
     match scheme.as_str() {
@@ -97,7 +101,7 @@ fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, L
         "redis+cluster" | "rediss+cluster" => {
             let hosts = HostList::split(url)?;
             if !matches!(hosts.path.trim_matches('/'), "" | "0") {
-                return Err(invalid("database", "a Redis Cluster has number 0 only; leave it out"));
+                return Err(invalid("database", "Redis Cluster only has database 0; leave it out"));
             }
             Ok(Arc::new(RedisBackend::cluster(&hosts.urls()?, settings)?))
         }
@@ -115,7 +119,7 @@ fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, L
     }
 }
 
-/// Parses the URL of one of several independent servers.
+/// Parses the URL of one Redlock server.
 #[cfg(feature = "redis")]
 fn single_server_url(url: &str) -> Result<Url, LockError> {
     check_login(url)?;
@@ -124,7 +128,9 @@ fn single_server_url(url: &str) -> Result<Url, LockError> {
         "redis" | "rediss" | "unix" => Ok(url),
         scheme => Err(invalid(
             "scheme",
-            format!("`{scheme}://` is no single server; each is a `redis://`, `rediss://` or `unix://` URL"),
+            format!(
+                "`{scheme}://` is not a single server; each Redlock server needs a `redis://`, `rediss://` or `unix://` URL"
+            ),
         )),
     }
 }
@@ -148,7 +154,7 @@ fn open_memory(url: &Url, settings: &BackendSettings) -> Result<Arc<dyn Backend>
     if !url.path().trim_matches('/').is_empty() || url.query().is_some() || url.port().is_some() {
         return Err(invalid(
             "path",
-            "`memory://` takes nothing but a name; write `memory://` or `memory://name`",
+            "`memory://` accepts only a name; write `memory://` or `memory://name`",
         ));
     }
     Ok(Arc::new(match url.host_str() {

@@ -3,7 +3,7 @@
 use std::iter::successors;
 use std::time::Duration;
 
-/// Returns 50 ms, 100 ms and so on, up to 1 s, without end.
+/// Returns an endless series of delays that double from 50 ms up to 1 s.
 pub(crate) fn doubling_delays() -> impl Iterator<Item = Duration> + Send {
     let longest = Duration::from_secs(1);
     successors(Some(Duration::from_millis(50)), move |delay| {
@@ -15,8 +15,7 @@ fn doubled(delay: Duration, longest: Duration) -> Duration {
     delay.saturating_mul(2).min(longest)
 }
 
-/// Each delay is random, between the shortest one and a bound. The bound doubles after each delay, up to the longest one ("full
-/// jitter", AWS Architecture Blog 2015).
+/// Each delay is random, between `shortest` and a bound that doubles after each delay, up to `longest` ("full jitter", AWS Architecture Blog 2015).
 pub(crate) struct JitteredBackoff {
     shortest: Duration,
     bound: Duration,

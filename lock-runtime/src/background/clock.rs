@@ -1,4 +1,4 @@
-//! The clock of leases. It goes on while the machine sleeps.
+//! The lease clock, which keeps running while the machine is suspended.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -62,8 +62,7 @@ pub(crate) enum ClockSource {
 impl Clock {
     /// Returns the clock that the caller follows: tokio's if it is paused on the current runtime.
     ///
-    /// Tokio does not tell if its clock is paused. The time of a running clock lies between two readings of the real
-    /// one. A paused clock lies before them, or after them if a test has advanced it.
+    /// Tokio does not expose whether its clock is paused. A running clock reads between two readings of the real clock. A paused clock reads earlier than both, or later if a test has advanced it.
     pub(crate) fn for_caller() -> Self {
         let before = Instant::now();
         let tokio = tokio::time::Instant::now().into_std();
@@ -130,11 +129,10 @@ pub(crate) fn nanos(duration: Duration) -> u64 {
     seconds.saturating_add(u64::from(duration.subsec_nanos()))
 }
 
-/// The clock that goes on while the machine sleeps. `Instant` reads another one, which stops.
+/// This clock keeps running during a suspend, unlike the one that `Instant` reads.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const CLOCK_ID: rustix::time::ClockId = rustix::time::ClockId::Boottime;
-/// `CLOCK_MONOTONIC` goes on while the machine sleeps, unlike on Linux. `Instant` and tokio read `CLOCK_UPTIME_RAW`,
-/// which stops.
+/// Unlike on Linux, `CLOCK_MONOTONIC` keeps running during a suspend. `Instant` and tokio read `CLOCK_UPTIME_RAW`, which stops.
 #[cfg(target_vendor = "apple")]
 const CLOCK_ID: rustix::time::ClockId = rustix::time::ClockId::Monotonic;
 
@@ -146,7 +144,7 @@ fn real_now() -> BootInstant {
     BootInstant(seconds.saturating_mul(1_000_000_000).saturating_add(nanos))
 }
 
-/// On Windows `Instant` goes on while the machine sleeps (QueryPerformanceCounter). FreeBSD has no clock that does.
+/// On Windows, `Instant` keeps running during a suspend (QueryPerformanceCounter). FreeBSD has no clock that does.
 #[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
 fn real_now() -> BootInstant {
     // One day after zero, so that no subtraction underflows.

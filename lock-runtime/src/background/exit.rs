@@ -1,16 +1,12 @@
-//! Makes the end of a thread wait for the releases that the thread has left to the background thread.
+//! Makes an exiting thread wait for the releases that it left to the background thread.
 //!
-//! Without this a program whose `main` ends right after the drop of a guard would leave its lock behind, because the
-//! background thread dies with the process. The main thread waits for the releases of all threads. The destructor of a
-//! thread-local variable waits: the standard library runs nothing else after the return of `main` or
-//! `std::process::exit`. With musl and on Android the main thread has no such destructors.
+//! Without this, an application whose `main` returns right after dropping a guard would leave its lock held, because the background thread dies with the process. The main thread waits for the releases of all threads. The wait happens in a thread-local destructor, because the standard library runs nothing else after `main` returns or `std::process::exit` is called. With musl and on Android, the main thread does not run these destructors.
 
 use std::sync::{Arc, LazyLock, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The longest wait. A release has its reply, or has failed, after a second. Only a background thread that hangs takes
-/// longer.
+/// A release completes or fails within a second, unless the background thread hangs.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
@@ -20,7 +16,7 @@ thread_local! {
     static THIS_THREAD: UnfinishedReleases = UnfinishedReleases::of_this_thread();
 }
 
-/// Unfinished releases. Each has a weak reference to this.
+/// Counts unfinished releases: each holds a weak reference to this `Arc`.
 struct UnfinishedReleases(Arc<()>);
 
 /// Marks a release as unfinished until it is dropped.

@@ -1,13 +1,13 @@
-//! Tells a slow server from a dead connection.
+//! Distinguishes a slow server from a dead connection.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// The bounds of [`Latency::stall_timeout`] for a server that replies quickly.
 pub(crate) const STALL_TIMEOUT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
-/// The time that a stalled connection has after another one got a reply. A server that was stopped replies to both at once.
+/// How long a stalled connection may still take after another connection got a reply. A server that was paused replies to both at the same time.
 pub(crate) const STALL_GRACE: Duration = Duration::from_millis(50);
-/// A smaller latency changes no timeout. It is not stored, so that threads do not compete for the value.
+/// A latency below this affects no timeout. It is stored as zero, so that threads do not contend on the value.
 const NEGLIGIBLE: Duration = Duration::from_millis(50);
 
 /// How long the last reply took.
@@ -35,11 +35,10 @@ impl Latency {
         timeout.max(self.get() * 2)
     }
 
-    /// Returns after which time without a reply a connection may be dead. `left`: the time that the request has. The rest of it is for a
-    /// new connection and a retry.
+    /// Returns how long to wait for a reply before suspecting a dead connection. `left` is the request's remaining time, part of which is kept for a reconnect and a retry.
     pub(crate) fn stall_timeout(&self, left: Duration) -> Duration {
         let least = (left / 3).clamp(STALL_TIMEOUT.0, STALL_TIMEOUT.1);
-        // One slow reply, perhaps long ago, must not take that rest away.
+        // One slow reply, perhaps long ago, must not use up the time kept for the retry.
         self.at_least(least).min(least.max(left / 2))
     }
 }

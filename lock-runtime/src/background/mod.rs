@@ -1,4 +1,4 @@
-//! Runs work that no caller waits for: a thread, its runtime, timers, clocks. Knows nothing of leases.
+//! Infrastructure for background work: a thread, its runtime, timers and clocks. It does not depend on leases.
 
 pub(crate) mod backoff;
 pub(crate) mod clock;

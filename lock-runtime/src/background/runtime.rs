@@ -1,7 +1,6 @@
 //! A tokio runtime for background work, and timers that work on every executor.
 //!
-//! A manager has one on a thread of its own. In tests with a paused clock, the in-process backend has one for each of the
-//! test's runtimes.
+//! Each manager has one on a dedicated thread. In tests with a paused clock, the in-process backend has one per test runtime.
 
 use std::future::{Future, pending, poll_fn};
 use std::io;
@@ -24,10 +23,10 @@ use crate::background::timer::{DriverGuard, Timer, TimerKey};
 #[repr(align(64))]
 pub(crate) struct BackgroundRuntime {
     pub(crate) clock: Clock,
-    /// That of the manager's backend.
+    /// The latency of the manager's backend.
     pub(crate) latency: Latency,
     handle: Handle,
-    /// The tasks that wait for a time.
+    /// The wakers of tasks that wait for a timeout.
     wakers: Arc<Timer<Waker>>,
     /// `None`: the runtime belongs to the caller.
     thread: Option<BackgroundThread>,
@@ -102,11 +101,11 @@ impl BackgroundRuntime {
 
     /// Sleeps for `time`, or until the runtime is stopped. Works on every executor.
     pub(crate) async fn sleep(&self, time: Duration) {
-        // The error says that the time is over.
+        // The timeout error is the expected outcome.
         let _ = self.timeout_at(self.clock.now().plus(time), pending::<()>()).await;
     }
 
-    /// Returns true after [`stop`](Self::stop). Then no timeout lasts, so nothing must be repeated after one.
+    /// Returns true after [`stop`](Self::stop). From then on every timeout expires immediately, so callers must not retry after one.
     pub(crate) fn is_stopped(&self) -> bool {
         self.wakers.is_stopped()
     }
@@ -122,13 +121,13 @@ impl BackgroundRuntime {
 }
 
 impl Drop for BackgroundRuntime {
-    /// Ends [`wake_tasks`], which would go on for ever on the caller's runtime.
+    /// Stops [`wake_tasks`], which would otherwise run forever on the caller's runtime.
     fn drop(&mut self) {
         self.wakers.stop();
     }
 }
 
-/// For a future that is spawned: tokio's code for a task is then compiled for each type of output, and not for each future.
+/// Boxes a future before it is spawned, so that tokio's task code is compiled once per output type instead of once per future.
 pub(crate) fn boxed<F: Future + Send + 'static>(future: F) -> Pin<Box<dyn Future<Output = F::Output> + Send>> {
     Box::pin(future)
 }
@@ -153,7 +152,7 @@ async fn wake_tasks(wakers: Arc<Timer<Waker>>, clock: Clock) {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Elapsed;
 
-/// Wakes a task at a time, unless it is dropped before.
+/// Wakes a task at a given time, unless the alarm is dropped first.
 struct Alarm<'a> {
     runtime: &'a BackgroundRuntime,
     key: Option<TimerKey>,
@@ -198,7 +197,7 @@ impl Deadline {
         }
     }
 
-    /// Returns the earlier one of this and `time` from now on.
+    /// Returns this deadline or `time` from now, whichever is earlier.
     pub(crate) fn within(&self, time: Duration) -> Self {
         Self {
             runtime: Arc::clone(&self.runtime),
@@ -210,7 +209,7 @@ impl Deadline {
         self.at
     }
 
-    /// Zero also if the runtime was stopped.
+    /// Returns the remaining time, or zero if the runtime was stopped.
     pub(crate) fn left(&self) -> Duration {
         let now = self.runtime.clock.now();
         if self.runtime.is_stopped() {
@@ -227,7 +226,7 @@ impl Deadline {
 
     /// Sleeps for `time`, but not beyond the deadline. Cancel safe.
     pub(crate) async fn sleep(&self, time: Duration) {
-        // The error says that the time is over.
+        // The timeout error is the expected outcome.
         let _ = self.within(time).limit(pending::<()>()).await;
     }
 
@@ -236,13 +235,12 @@ impl Deadline {
     }
 }
 
-/// The background runtime as a backend knows it. Weak, because the runtime's own tasks have the backend: with a strong
-/// reference the thread would never end.
+/// A backend's reference to the background runtime. It is weak because the runtime's tasks hold the backend, so a strong reference would keep the thread alive forever.
 #[derive(Clone, Default)]
 pub(crate) struct RuntimeRef(Arc<OnceLock<Weak<BackgroundRuntime>>>);
 
 impl RuntimeRef {
-    /// The first one stays: only simulated managers have several.
+    /// Only the first call has an effect. Only simulated managers have several runtimes.
     pub(crate) fn set(&self, runtime: &Arc<BackgroundRuntime>) {
         self.0.get_or_init(|| Arc::downgrade(runtime));
     }
@@ -253,7 +251,7 @@ impl RuntimeRef {
     }
 }
 
-/// A future that must run to its end. Its caller polls it. If the caller drops it, the background runtime does.
+/// A future that must run to completion. The caller polls it; if the caller drops it, the background runtime takes over.
 pub(crate) struct RunToEnd<T: Send + 'static> {
     future: Option<Pin<Box<dyn Future<Output = T> + Send>>>,
     background: Arc<BackgroundRuntime>,
@@ -292,7 +290,7 @@ impl<T: Send + 'static> Future for RunToEnd<T> {
 impl<T: Send + 'static> Drop for RunToEnd<T> {
     fn drop(&mut self) {
         if let Some(future) = self.future.take() {
-            // The thread that ends now waits for it.
+            // If the current thread is about to exit, it waits for this future first.
             let (in_progress, background) = (exit::begin_release(), Arc::clone(&self.background));
             let task = async move {
                 drop(future.await);

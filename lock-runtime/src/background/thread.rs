@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::background::exit;
 
-/// Stops the thread when it is dropped, with the last manager, guard, lease and running release.
+/// Stops the thread when dropped, which happens once the last manager, guard, lease and running release are gone.
 pub(crate) struct BackgroundThread {
     stop: CancellationToken,
 }
@@ -27,7 +27,7 @@ impl BackgroundThread {
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         let (report, started) = mpsc::sync_channel(1);
-        // Made and dropped on its own thread, because tokio panics if a runtime is dropped inside a task.
+        // The runtime is created and dropped on its own thread, because tokio panics if a runtime is dropped inside a task.
         let run = move || {
             let runtime = match Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => runtime,
@@ -46,8 +46,7 @@ impl BackgroundThread {
 }
 
 impl BackgroundThread {
-    /// Stops the thread soon, even if its tasks still run. Does not wait for it, because the last release runs on this
-    /// thread.
+    /// Tells the thread to stop, even if tasks are still running. Does not join it, because the last release may call this from that same thread.
     pub(crate) fn stop(&self) {
         self.stop.cancel();
     }

@@ -10,14 +10,13 @@ use tokio::sync::Notify;
 use crate::background::clock::BootInstant;
 use crate::mutex::Mutex;
 
-/// An empty timer with room for more entries frees its memory.
+/// An empty timer frees its memory if its capacity exceeds this.
 const KEPT_CAPACITY: usize = 1_024;
-/// New entries are sorted after so many, unless the driver wakes before.
+/// New entries are sorted once there are this many, or when the driver wakes.
 const MAX_UNSORTED: usize = 1_024;
 
 /// `T` is what the driver needs for an entry that is due: a lease, or the waker of a task.
 pub(crate) struct Timer<T> {
-    /// A std mutex, held for a few map operations, never across an await.
     state: Mutex<TimerState<T>>,
     /// Notified when an entry is due before the driver wakes by itself, and when the timer is stopped.
     changed: Notify,
@@ -26,9 +25,9 @@ pub(crate) struct Timer<T> {
 
 struct TimerState<T> {
     entries: Slab<Entry<T>>,
-    /// The times of the entries that have one, in their order.
+    /// The scheduled entries, ordered by due time.
     times: BTreeSet<(BootInstant, TimerKey)>,
-    /// The last entries, which are not in `times` yet. Under load most are removed before they are sorted.
+    /// Recent entries that are not in `times` yet. Under load, most are removed before they are sorted.
     unsorted: Vec<TimerKey>,
     last_id: u64,
     /// The time at which the driver wakes by itself. Removing the first entry does not change it, so that short-lived
@@ -40,7 +39,7 @@ struct TimerState<T> {
 
 struct Entry<T> {
     id: u64,
-    /// `NEVER`: the entry was due, and waits for its next time.
+    /// `NEVER` if the entry has fired and is not rescheduled yet.
     at: BootInstant,
     is_sorted: bool,
     value: T,
@@ -101,8 +100,7 @@ impl<T: Clone> Timer<T> {
         (key, !std::mem::replace(&mut state.has_driver, true))
     }
 
-    /// Moves entries to other times. Ignores the keys of removed entries. Reads the iterator under the mutex, so that
-    /// the last of several concurrent updates has the newest time.
+    /// Reschedules entries, and ignores removed ones. Consumes the iterator under the mutex, so that the last of several concurrent updates has the newest time.
     pub(crate) fn update(&self, entries: impl IntoIterator<Item = (TimerKey, BootInstant)>) {
         let mut state = self.state();
         for (key, at) in entries {
@@ -112,7 +110,7 @@ impl<T: Clone> Timer<T> {
         }
     }
 
-    /// Replaces the value of an entry, and moves it. Returns the former value, which must be dropped without the mutex.
+    /// Replaces an entry's value and reschedules it. Returns the old value, which must be dropped outside the mutex.
     #[must_use]
     pub(crate) fn replace(&self, key: TimerKey, at: BootInstant, value: T) -> Option<T> {
         let mut state = self.state();
@@ -121,8 +119,7 @@ impl<T: Clone> Timer<T> {
         Some(former)
     }
 
-    /// Removes an entry. Returns its value, which must be dropped without the mutex, because its drop may use this
-    /// timer.
+    /// Removes an entry and returns its value. The value must be dropped outside the mutex, because dropping it may use this timer.
     #[must_use]
     pub(crate) fn remove(&self, key: TimerKey) -> Option<T> {
         let mut state = self.state();
@@ -187,7 +184,6 @@ impl<T: Clone> Timer<T> {
         self.changed.notified().await;
     }
 
-    /// Ends the driver.
     pub(crate) fn stop(&self) {
         self.stopped.store(true, Ordering::Release);
         self.changed.notify_one();

@@ -19,20 +19,18 @@ use crate::options::{CallOptions, OnConflict};
 
 /// One call of an annotated function.
 ///
-/// The expansion declares it before the body. So the body and the parameters are dropped first, and the lock is released
-/// after them, also if the caller drops the future.
+/// The generated code declares it before the body, so the body and the parameters are dropped before the lock is released, even if the caller drops the future.
 pub struct Call<R> {
     options: &'static CallOptions,
     returns: Returns<R>,
-    /// Set from the grant on. Its drop releases the lock, and ends the call for a shield.
+    /// Set once the lock is granted. Dropping it releases the lock, and tells a surrounding shield that the call has ended.
     pub(super) handle: Option<LeaseHandle>,
     phase: CallPhase<R>,
 }
 
 /// The progress of a call.
 ///
-/// Large parts are boxed, because they are part of the future of each annotated function and of all its callers. The manager
-/// is a trait object for the same reason as in a [`Lease`](crate::Lease).
+/// Large variants are boxed, because this type is part of the future of every annotated function and of all its callers. The manager is a trait object for the same reason as in a [`Lease`](crate::Lease).
 enum CallPhase<R> {
     /// The key and the manager are being set.
     NotStarted {
@@ -42,21 +40,19 @@ enum CallPhase<R> {
         /// Boxed, because few calls have it.
         rare: Option<Box<RareParts>>,
     },
-    /// Waits for the lock.
     Acquiring(PendingAcquire),
     /// Polls the body, and watches for a loss of the lease.
     Running(LossWatch),
     /// Waits for the release; then returns the output.
     Releasing(BoxFuture<'static, ()>, Box<R>),
-    /// Returned its output.
     Done,
 }
 
 /// The parts of a call that most calls do not have.
 struct RareParts {
-    /// With the values that are not constant.
+    /// The options, including the values computed at run time.
     options: CallOptions,
-    /// The keys before the last one, if there are several.
+    /// All keys except the last, for a multi-key call.
     keys: Vec<Key>,
 }
 
@@ -102,15 +98,14 @@ impl<R> Call<R> {
         }
     }
 
-    /// Appends literal text and the encoded value of the placeholder after it. One function, because most keys are one such
-    /// pair.
+    /// Appends literal text and the encoded value of the placeholder that follows it. The two are combined because most keys consist of exactly one such pair.
     pub fn part<V: KeyValue + ?Sized>(&mut self, text: &str, value: &V) {
         if let Some(key) = self.template() {
             key.part(text, value);
         }
     }
 
-    /// Ends a key. The call wants another one, too.
+    /// Finishes the current key and starts the next one, for a multi-key call.
     pub fn next_key(&mut self) {
         if let Some(key) = self.template() {
             let key = std::mem::take(key).key();
@@ -147,7 +142,7 @@ impl<R> Call<R> {
         }
     }
 
-    /// Sets an option that is not constant; `option` is a method of [`CallOptions`].
+    /// Sets an option whose value is computed at run time. `option` is a method of [`CallOptions`].
     pub fn set(&mut self, option: fn(CallOptions, Duration) -> CallOptions, value: Duration) {
         if let Some(rare) = self.rare() {
             rare.options = option(rare.options, value);
@@ -168,7 +163,6 @@ impl<R> Call<R> {
         })
     }
 
-    /// Polls a [`Complete`] once.
     pub(crate) fn poll_complete(&mut self, body: &mut dyn BodySlot<R>, context: &mut Context<'_>) -> Poll<R> {
         if let Some(running) = body.running() {
             // A mutable reference, because the output may be large and a move would copy it.
@@ -227,13 +221,13 @@ impl<R> Call<R> {
         self.poll_held(body, context, output)
     }
 
-    /// Acquires the lock. The drop of this call releases it.
+    /// Acquires the lock, which is released when this call is dropped.
     #[cfg(feature = "queue")]
     pub(crate) async fn acquire(&mut self) -> Result<(), LockError> {
         poll_fn(|context| self.poll_acquire(context)).await
     }
 
-    /// The options of a call that has not started, with the values that are not constant.
+    /// Returns the options of a call that has not started, including the values computed at run time.
     #[cfg(feature = "once")]
     pub(crate) fn options(&self) -> CallOptions {
         match &self.phase {
@@ -242,7 +236,7 @@ impl<R> Call<R> {
         }
     }
 
-    /// Ends a call that has not started, and returns its key and its manager.
+    /// Takes the key and the manager out of a call that has not started, which ends the call.
     #[cfg(feature = "once")]
     pub(crate) fn take_key(&mut self) -> Result<(Key, LockManager), LockError> {
         match std::mem::replace(&mut self.phase, CallPhase::Done) {
@@ -287,13 +281,11 @@ impl<R> Call<R> {
         self.poll_acquire(context)
     }
 
-    /// Returns an error if the lease was lost.
     pub(crate) fn ensure_held(&self) -> Result<(), LockError> {
         let lost = self.handle.as_ref().and_then(|handle| handle.inner().loss());
         lost.and_then(|reason| self.lost(reason)).map_or(Ok(()), Err)
     }
 
-    /// The error for the lost lease of this call.
     fn lost(&self, reason: LostReason) -> Option<LockError> {
         let key = self.handle.as_ref()?.inner().key().clone();
         Some(LockError::Lost { key, reason })
@@ -323,7 +315,6 @@ impl<R> Call<R> {
         Poll::Ready(lost.map_or(BodyEnd::Finished, BodyEnd::Lost))
     }
 
-    /// Joins the end of the body with its output.
     fn body_outcome(&self, end: BodyEnd, output: Poll<R>) -> Poll<BodyOutcome<R>> {
         match end {
             BodyEnd::Finished => output.map(BodyOutcome::Finished),
@@ -333,7 +324,7 @@ impl<R> Call<R> {
                     key: handle.inner().key().clone(),
                     reason,
                 },
-                // Cannot happen: there is an owner while a body is polled.
+                // Unreachable: the handle is always set while a body is polled.
                 None => BodyOutcome::Refused(self.refuse(no_key())),
             }),
         }
@@ -348,7 +339,7 @@ impl<R> Call<R> {
         })
     }
 
-    /// Releases the lock and returns the output of the function, or the reason for which the compensation must run.
+    /// Releases the lock. Returns the function's output, or the reason the lease was lost, in which case the compensation must run.
     pub fn end_or_lost(&mut self, outcome: BodyOutcome<R>) -> impl Future<Output = Result<R, LostReason>> {
         self.release(outcome, |outcome| match outcome {
             BodyOutcome::Finished(output) | BodyOutcome::Refused(output) => Ok(output),
@@ -386,7 +377,7 @@ impl<R> Call<R> {
     }
 }
 
-/// Returns the key, and the manager of the call, or the installed one.
+/// Returns the key and the call's manager, falling back to the installed manager.
 fn find_manager(key: Template, manager: Option<Arc<dyn AnyManager>>) -> Result<(Key, LockManager), LockError> {
     let key = key.key();
     match manager.map(AnyManager::manager).or_else(LockManager::installed) {
@@ -395,7 +386,7 @@ fn find_manager(key: Template, manager: Option<Arc<dyn AnyManager>>) -> Result<(
     }
 }
 
-/// Cannot happen: the expansion sets the key first.
+/// The error for a case that cannot happen, because the generated code always sets the key first.
 fn no_key() -> LockError {
     LockError::InvalidKey {
         key: Key::from(""),
@@ -406,7 +397,7 @@ fn no_key() -> LockError {
 /// Acquires the lock, polls the body, drops it together with the parameters, and releases the lock. If the lease was lost,
 /// the output is an error.
 ///
-/// Its fields are public, because the compiler would generate a constructor again for each body.
+/// The fields are public because a constructor would be monomorphized for each body.
 pub struct Complete<'a, R, F> {
     /// Declared before the body.
     pub call: &'a mut Call<R>,
@@ -423,12 +414,9 @@ impl<R, F: Future<Output = R>> Future for Complete<'_, R, F> {
     }
 }
 
-/// A body that can be dropped in place. A trait object of this hides the type of the body, so that the code that polls it is
-/// compiled once for each output type.
+/// A body that can be dropped in place. As a trait object it erases the body's type, so the polling code is compiled only once per output type.
 pub(crate) trait BodySlot<R> {
-    /// The body, unless it was dropped.
     fn running(&mut self) -> Option<Pin<&mut dyn Future<Output = R>>>;
-    /// Drops the body.
     fn clear(&mut self);
 }
 
@@ -445,7 +433,7 @@ impl<R, F: Future<Output = R>> BodySlot<R> for Pin<&mut Option<F>> {
     }
 }
 
-/// The end of a body.
+/// How a body ended.
 pub enum BodyOutcome<R> {
     /// The body returned its output.
     Finished(R),

@@ -1,4 +1,4 @@
-//! The types that the attribute's `key` and `manager` accept. Traits check them, so that a wrong type is one clear error.
+//! The types that the attribute's `key` and `manager` accept. Dedicated traits check them, so that a wrong type causes one clear error.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -16,12 +16,10 @@ impl Template {
         Self(Key::empty())
     }
 
-    /// Uses a complete key.
     pub(crate) fn from_key(key: Key) -> Self {
         Self(key)
     }
 
-    /// The key as far as it is built.
     #[cfg(feature = "queue")]
     pub(crate) fn partial_key(&self) -> &Key {
         &self.0
@@ -71,7 +69,7 @@ impl<T: Display + ?Sized> KeyValue for T {
 
 /// An expression for `key`. Every type with `Into<Key>` implements this; the trait exists for its error message.
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` is no lock key",
+    message = "`{Self}` is not a lock key",
     label = "`key` takes a template such as \"order:<id>\", or an expression that is a `Key`, `String` or `&str`",
     note = "write the template form `key = \"name:<parameter>\"`, or convert: `key = Key::from_segments([…])`, `key = format!(…)`"
 )]
@@ -95,9 +93,9 @@ pub fn key<K: IntoKey>(key: K) -> Key {
 /// An expression for `manager`. Every type with `AsRef<LockManager>` implements this; the trait exists for its error
 /// message.
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` is no lock manager",
+    message = "`{Self}` is not a lock manager",
     label = "`manager` takes an expression that is a `LockManager`, `&LockManager` or `AsRef<LockManager>`",
-    note = "name the manager itself, as in `manager = self.locks`; what leads to one, as a framework's `State` and `Data` do, needs a star, as in `manager = *locks`; a type of your own may implement `AsRef<lock_runtime::LockManager>`"
+    note = "name the manager itself, as in `manager = self.locks`; dereference a wrapper such as a framework's `State` or `Data`, as in `manager = *locks`; a type of your own may implement `AsRef<lock_runtime::LockManager>`"
 )]
 pub trait ManagerRef {
     /// Returns the manager.
@@ -111,8 +109,7 @@ impl<M: AsRef<LockManager> + ?Sized> ManagerRef for M {
     }
 }
 
-/// A manager as a trait object. It hides the fields from the compiler, which would check them again for each annotated
-/// function.
+/// A manager as a trait object. It hides the manager's fields from the compiler, which would otherwise check them again for each annotated function.
 pub(crate) trait AnyManager: Send + Sync {
     fn manager(self: Arc<Self>) -> LockManager;
 }

@@ -1,4 +1,4 @@
-//! The functions and types that the attribute's expansion uses. Hidden from users, because every version may change them.
+//! The functions and types used by the attribute's generated code. They are hidden from users and may change in any version.
 
 pub(crate) mod annotated;
 pub(crate) mod key_template;

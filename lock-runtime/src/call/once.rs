@@ -1,4 +1,4 @@
-//! What the option `once` needs: a return type that can be stored, and a call that runs at most once.
+//! Support for the option `once`: cacheable return types, and a call that returns a cached result instead of running again.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -14,12 +14,11 @@ use crate::call::return_type::Fallible;
 use crate::encoding::{self, EncodingError, Value};
 use crate::manager::results::ResultCodec;
 
-/// A value that can be remembered. Every type with `Serialize` and `DeserializeOwned` implements this; the trait exists for its error
-/// message.
+/// A value that can be cached. Every type with `Serialize` and `DeserializeOwned` implements this; the trait exists for its error message.
 #[diagnostic::on_unimplemented(
-    message = "a result of type `{Self}` cannot be remembered",
+    message = "a result of type `{Self}` cannot be cached",
     label = "`once` stores the result, so `{Self}` must be `serde::Serialize` and `serde::Deserialize`",
-    note = "write `#[derive(serde::Serialize, serde::Deserialize)]` on `{Self}`, if it is your own type, and on those in it; or return `Result<(), E>`"
+    note = "write `#[derive(serde::Serialize, serde::Deserialize)]` on `{Self}`, if it is your own type, and on the types it contains; or return `Result<(), E>`"
 )]
 pub trait Cacheable: Sized {
     #[doc(hidden)]
@@ -45,8 +44,7 @@ impl<T: Serialize + DeserializeOwned> Cacheable for T {
     }
 }
 
-/// Makes the [`ResultCodec`] of a return type. `T` is a parameter of its own, so that a return type that does not fit is one compile
-/// error.
+/// Creates the [`ResultCodec`] of a return type. `T` is a separate parameter, so that an unsuitable return type causes a single compile error.
 #[must_use]
 pub const fn result_codec<R: Fallible<Value = T>, T: Cacheable>() -> ResultCodec<R> {
     ResultCodec {
@@ -59,18 +57,18 @@ pub const fn result_codec<R: Fallible<Value = T>, T: Cacheable>() -> ResultCodec
 
 /// The options `once`, `formerly` and `fingerprint` of a call.
 pub struct Once {
-    /// For how long a result is remembered.
+    /// How long a result is cached.
     pub ttl: Duration,
     /// The type name of an item inside the function.
     pub inner_item: &'static str,
     /// Earlier paths of the function.
     pub formerly: &'static [&'static str],
-    /// `None` without that option.
+    /// `None` if the option `fingerprint` is not set.
     pub fingerprint: Option<Fingerprint>,
 }
 
 impl<R> Call<R> {
-    /// As [`run`](Self::run), but returns the result of an earlier success, if there is one. The release stores a new success.
+    /// Like [`run`](Self::run), but returns the cached result if there is one. A new successful result is cached when the lock is released.
     pub async fn run_once<F: Future<Output = R>>(
         &mut self,
         result_codec: ResultCodec<R>,

@@ -1,8 +1,8 @@
-//! The return types of annotated functions: how they carry an error, or "skipped".
+//! The return types of annotated functions, and how they represent a lock error or a skipped call.
 
 use crate::error::LockError;
 
-/// The value that an annotated function returns under `on_conflict = "skip"` when somebody else holds the lock.
+/// The value that an annotated function with `on_conflict = "skip"` returns when the lock is already held.
 ///
 /// `()` and `Option<_>` implement it. Implement it for your own type to use that as the `T` of `Result<T, E>`.
 ///
@@ -37,7 +37,7 @@ impl<T> Skipped for Option<T> {
 
 /// A return type that can carry a [`LockError`]: `Result<T, E>` where `E: From<LockError>`.
 #[diagnostic::on_unimplemented(
-    message = "a function with #[distributed_lock] must return a `Result`, and `{Self}` is none",
+    message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
     label = "this type cannot carry a `LockError`",
     note = "write `Result<T, E>` where `E: From<lock_runtime::LockError>`, for example `Result<{Self}, lock_runtime::LockError>`"
 )]
@@ -52,16 +52,16 @@ impl<T, E: CarriesLockError> Lockable for Result<T, E> {
     }
 }
 
-/// A return type that can also say "skipped": `Result<T, E>` where `T: Skipped`.
+/// A return type that can also represent a skipped call: `Result<T, E>` where `T: Skipped`.
 #[diagnostic::on_unimplemented(
-    message = "a function with #[distributed_lock] must return a `Result`, and `{Self}` is none",
+    message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
     label = "this type cannot carry a `LockError`",
     note = "write `Result<(), E>` or `Result<Option<T>, E>` where `E: From<lock_runtime::LockError>`"
 )]
 pub trait Skippable: Fallible {
     /// Converts the error into this type.
     fn from_lock_error(error: LockError) -> Self;
-    /// The value for "somebody else holds the lock".
+    /// The value of a call that was skipped because the lock is held.
     fn skipped() -> Self;
 }
 
@@ -80,8 +80,8 @@ impl<T: Skipped, E: CarriesLockError> Skippable for Result<T, E> {
 #[diagnostic::on_unimplemented(
     message = "the error type `{Self}` cannot be made from a `LockError`",
     label = "needs `{Self}: From<lock_runtime::LockError>`, or the option `error`",
-    note = "a type of another crate: write in the attribute how to make it, `error = |error| …`, with a function or closure from `LockError` to `{Self}`",
-    note = "a type of your own: write `impl From<lock_runtime::LockError>` for it, or with thiserror a variant `Lock(#[from] lock_runtime::LockError)`"
+    note = "for a type from another crate: add `error = |error| …` to the attribute, with a function or closure from `LockError` to `{Self}`",
+    note = "for your own type: write `impl From<lock_runtime::LockError>` for it, or with thiserror a variant `Lock(#[from] lock_runtime::LockError)`"
 )]
 pub trait CarriesLockError {
     /// Converts the error.
@@ -97,20 +97,20 @@ impl<E: From<LockError>> CarriesLockError for E {
 
 /// `Result<T, E>` with any `E`.
 #[diagnostic::on_unimplemented(
-    message = "a function with #[distributed_lock] must return a `Result`, and `{Self}` is none",
+    message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
     label = "this type cannot carry an error",
-    note = "write `Result<T, E>`, where `E` is what `error` gives"
+    note = "write `Result<T, E>`, where `E` is the type that `error` returns"
 )]
 pub trait Fallible: Sized {
     /// `T`
     type Value;
     /// `E`
     type Error;
-    /// Returns `by` itself. The types before and after are the same, but the compiler learns this only here.
+    /// Returns `by` unchanged. The two function types are identical, but the compiler only knows that inside the impl.
     fn refused(by: fn(LockError) -> Result<Self::Value, Self::Error>) -> fn(LockError) -> Self;
     /// `Ok(value)`
     fn success(value: Self::Value) -> Self;
-    /// `None`: it is an error.
+    /// Returns the `Ok` value, or `None` for an error.
     fn value(&self) -> Option<&Self::Value>;
 }
 
@@ -133,12 +133,12 @@ impl<T, E> Fallible for Result<T, E> {
 
 /// `Result<T, E>` with any `E` and `T: Skipped`, for the option `error`.
 #[diagnostic::on_unimplemented(
-    message = "a function with #[distributed_lock] must return a `Result`, and `{Self}` is none",
+    message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
     label = "this type cannot carry an error",
-    note = "write `Result<(), E>` or `Result<Option<T>, E>`, where `E` is what `error` gives"
+    note = "write `Result<(), E>` or `Result<Option<T>, E>`, where `E` is the type that `error` returns"
 )]
 pub trait FallibleOrSkipped: Fallible {
-    /// The value for "somebody else holds the lock".
+    /// The value of a call that was skipped because the lock is held.
     fn skipped() -> Self;
 }
 
@@ -153,17 +153,15 @@ pub fn convert<E>(error: LockError, by: impl FnOnce(LockError) -> E) -> E {
     by(error)
 }
 
-/// Makes the output of a refused call. The expansion does not write `Err(…)`: for a wrong error type, the compiler would then report
-/// sources of `core`, on machines that have them.
+/// Creates the output of a refused call. The generated code avoids a plain `Err(…)`, because the compile error for a wrong error type would then quote the source of `core` on machines where it is installed.
 pub fn failed<T, E>(error: E) -> Result<T, E> {
     Err(error)
 }
 
 /// Makes the output of a function whose body did not run.
 ///
-/// The expansion creates it once, at the return type. So a return type that does not fit is one compile error, not several.
+/// The generated code creates it once, at the span of the return type, so that an unsuitable return type causes a single compile error.
 pub struct Returns<R> {
-    /// Makes the output from an error.
     pub(crate) refused: fn(LockError) -> R,
     /// Makes the output for "skipped"; `None` under the other policies.
     pub(crate) skipped: Option<fn() -> R>,
@@ -187,8 +185,7 @@ pub const fn returns_or_skips<R: Skippable>() -> Returns<R> {
     }
 }
 
-/// Like [`returns`], with the option `error`. `T` and `E` are separate parameters, so that a return type that is no `Result`
-/// is one compile error.
+/// Like [`returns`], with the option `error`. `T` and `E` are separate parameters, so that a return type other than `Result` causes a single compile error.
 pub fn returns_by<R: Fallible<Value = T, Error = E>, T, E>(refused: fn(LockError) -> Result<T, E>) -> Returns<R> {
     Returns {
         refused: R::refused(refused),

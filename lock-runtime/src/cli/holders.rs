@@ -1,4 +1,4 @@
-//! `list` and `show`.
+//! The `list`, `show` and `forget` commands.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::{CliError, Outcome};
 use crate::holder::{HeldLock, Holder};
 use crate::key::{Key, RESERVED_PREFIX};
 
-/// So many locks are sorted and printed together. The first ones appear while the others are read.
+/// Locks are sorted and printed in batches of this size, so that output starts before all of them are read.
 const LOCKS_PER_PART: usize = 1_000;
 const TITLES: [&str; 7] = [
     "NAMESPACE",
@@ -22,7 +22,6 @@ const TITLES: [&str; 7] = [
     "WAITERS",
 ];
 
-/// A held lock, and its namespace.
 #[derive(Debug, Clone)]
 pub(super) struct Held {
     pub(super) namespace: String,
@@ -43,15 +42,14 @@ impl Held {
         Self::new(namespace, Holder::new(key, held, |_| None))
     }
 
-    /// Returns false for a text that is probably no lock: in the empty namespace all texts of the application look like one, and in a
-    /// namespace that another one begins with, the helper keys of that one. `is_named`: the operator has named the namespace.
+    /// Returns false for a string key that is probably not a lock. In the empty namespace, all of the application's string keys look like locks. So do the helper keys of a longer namespace that starts with this one. `is_named` is true if the operator specified the namespace.
     pub(super) fn is_lock(&self, is_named: bool) -> bool {
         let is_any_text = self.namespace.is_empty() && !is_named;
         let may_be_text = is_any_text || self.holder.key().as_str().contains(RESERVED_PREFIX);
         !may_be_text || self.holder.since().is_some()
     }
 
-    /// `None`: another client library holds the lock, and does not store the time.
+    /// Returns `None` if the holder is another client library, which does not store the acquisition time.
     pub(super) fn duration(&self) -> Option<Duration> {
         self.holder.since().map(age)
     }
@@ -84,7 +82,7 @@ impl Held {
             self.duration().map_or_else(|| "?".to_owned(), duration),
             owner_and_others(holder),
             printable(holder.function()),
-            remaining(holder).map_or_else(|| "for ever".to_owned(), duration),
+            remaining(holder).map_or_else(|| "forever".to_owned(), duration),
             holder.waiters().to_string(),
         ]
     }
@@ -112,7 +110,7 @@ pub(super) fn owner_and_others(holder: &Holder) -> String {
 
 /// Sorts the locks that are held for the longest time first.
 pub(super) fn sort(held: &mut [Held]) {
-    // Without a time last: it may be no lock at all.
+    // Entries without an acquisition time go last, because they may not be locks at all.
     held.sort_by_key(|held| {
         let since = held.holder.since();
         (since.is_none(), since, held.holder.key().clone())
@@ -154,7 +152,7 @@ pub(super) async fn list(
         sort(&mut part);
         print(&part, output)?;
     } else if is_empty && listed.is_ok() && !output.json {
-        eprintln!("no such lock is held {target}");
+        eprintln!("no matching lock is held {target}");
     }
     listed.map(|()| Outcome::Done)
 }
@@ -203,7 +201,6 @@ pub(super) async fn show(target: &Target, key: &str, output: &mut Output) -> Res
     Ok(Outcome::Done)
 }
 
-/// `forget`: removes the remembered results of calls with `once`.
 pub(super) async fn forget(target: &Target, key: &str, output: &mut Output) -> Result<Outcome, CliError> {
     let mut outcome = Outcome::Nothing;
     for namespace in target.namespaces().await? {
@@ -212,12 +209,12 @@ pub(super) async fn forget(target: &Target, key: &str, output: &mut Output) -> R
             if output.json {
                 output.object(&json!({"namespace": namespace, "key": key}))?;
             } else {
-                output.line(&format!("the result of {key:?} is forgotten; the next call runs"))?;
+                output.line(&format!("the cached result of {key:?} was deleted; the next call runs"))?;
             }
         }
     }
     if outcome == Outcome::Nothing {
-        eprintln!("no result of {key:?} is remembered {target}");
+        eprintln!("no result is cached for {key:?} {target}");
     }
     Ok(outcome)
 }

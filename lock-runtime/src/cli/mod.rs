@@ -1,4 +1,4 @@
-//! The program `distributed-lock`, for operators: which locks are held, by whom, since when, and who waits.
+//! The `distributed-lock` CLI for operators. It shows which locks are held, by whom, since when, and who waits.
 
 mod holders;
 mod output;
@@ -24,20 +24,20 @@ use crate::queue::Ticket;
 const AFTER_HELP: &str = "\
 Exit codes:
   0  done
-  1  the lock is free, there is no such call or result, or you said no
-  2  wrong arguments
-  3  the server cannot be reached, or refuses
+  1  the lock is free, there is no such job or cached result, or you declined
+  2  invalid arguments
+  3  the server is unreachable or rejected the request
 
-The variables LOCK_URL and LOCK_NAMESPACE stand for --url and --namespace. Other users of this machine do not see a password in \
+The environment variables LOCK_URL and LOCK_NAMESPACE are the defaults for --url and --namespace. To hide a password from other users of this machine, use \
 LOCK_URL.";
 
-/// Shows who holds which lock, since when, and who waits for it. Releases locks, and looks after stored calls.
+/// Shows who holds which lock, since when, and who waits for it. Releases locks, and manages jobs.
 #[derive(Debug, Parser)]
 #[command(name = "distributed-lock", version, after_help = AFTER_HELP)]
 struct Args {
     #[command(flatten)]
     target: TargetArgs,
-    /// Print one JSON object in each line, for scripts
+    /// Print one JSON object per line, for scripts
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
@@ -48,10 +48,10 @@ struct Args {
 enum Command {
     /// List the held locks
     List {
-        /// Only keys that begin with this, such as order:
+        /// Only keys with this prefix, such as order:
         #[arg(default_value = "")]
         prefix: String,
-        /// Only locks that are held for longer than this, such as 5m
+        /// Only locks held for longer than this, such as 5m
         #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
         older_than: Option<Duration>,
     },
@@ -60,38 +60,38 @@ enum Command {
         /// The key, without the namespace
         key: String,
     },
-    /// Show the locks that are held for the longest time, again every second
+    /// Show the longest-held locks, refreshed every second
     Watch {
-        /// Only keys that begin with this, such as order:
+        /// Only keys with this prefix, such as order:
         #[arg(default_value = "")]
         prefix: String,
     },
-    /// Take a lock away from its holder. The holder may write until it notices that, at its next renewal
+    /// Force-release a lock. The holder may keep writing until its next renewal detects the loss
     Release {
         /// The key, without the namespace
         key: String,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
     },
-    /// Forget the result of a call with `once`, so that the next one runs
+    /// Delete a result cached by `once`, so that the next call runs again
     Forget {
         /// The key, without the namespace
         key: String,
     },
-    /// Count the stored calls, and list the dead letters with their reasons
+    /// Count the jobs, and list the dead letters with their reasons
     Queue {
         #[command(subcommand)]
         change: Option<QueueChange>,
     },
     /// Print the SQL that creates or upgrades the schema in PostgreSQL, for a migration
     Schema,
-    /// Show all this in a browser, on 127.0.0.1
+    /// Serve a web page with the locks and jobs on 127.0.0.1
     Serve {
-        /// The port; 0 takes a free one
+        /// The port to listen on; 0 picks a free port
         #[arg(long, default_value_t = 8470)]
         port: u16,
-        /// Show buttons that release locks and send dead letters back
+        /// Show buttons that release locks and retry dead letters
         #[arg(long)]
         allow_changes: bool,
     },
@@ -99,18 +99,18 @@ enum Command {
 
 #[derive(Debug, Subcommand)]
 enum QueueChange {
-    /// Run a dead letter again, or all
+    /// Retry one dead letter, or all of them
     Retry {
         /// The ticket of the dead letter, as `queue` shows it
         #[arg(required_unless_present = "all")]
         ticket: Option<Ticket>,
-        /// Run all dead letters again
+        /// Retry all dead letters
         #[arg(long, conflicts_with = "ticket")]
         all: bool,
     },
-    /// Delete a stored call or a dead letter. A call that is running is left alone
+    /// Delete a job or a dead letter. A running job is left alone
     Cancel {
-        /// Its ticket
+        /// The ticket of the job
         ticket: Ticket,
     },
     /// Delete the dead letters
@@ -121,7 +121,6 @@ enum QueueChange {
     },
 }
 
-/// The result of a command that worked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     Done,
@@ -131,7 +130,6 @@ enum Outcome {
 
 #[derive(Debug, thiserror::Error)]
 enum CliError {
-    /// The caller has to write something else.
     #[error("{0}")]
     Usage(String),
     #[error(transparent)]
@@ -154,7 +152,7 @@ impl CliError {
     }
 }
 
-/// Runs the program with these arguments. The first one is its name.
+/// Runs the CLI. The first argument is the executable's name.
 #[must_use]
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let args = Args::parse_from(arguments);
@@ -190,7 +188,7 @@ async fn run(args: Args) -> Result<Outcome, CliError> {
 
 fn failed(error: &CliError) -> ExitCode {
     match error {
-        // The reader has seen enough, as `head` has.
+        // The reader closed the pipe early, as `head` does.
         CliError::Io(error) if error.kind() == io::ErrorKind::BrokenPipe => return ExitCode::SUCCESS,
         CliError::Usage(_) | CliError::Lock(_) | CliError::Io(_) => eprintln!("distributed-lock: {error}"),
     }

@@ -1,4 +1,4 @@
-//! What the program prints: tables for people, JSON for scripts.
+//! The CLI's output: human-readable tables, or JSON for scripts.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, SystemTime};
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 pub(super) struct Output {
     pub(super) json: bool,
-    /// The widths of the columns so far: a table is printed in parts, while it is read.
+    /// The widths of the columns so far: a table is printed in batches, while its rows are still being read.
     widths: Vec<usize>,
 }
 
@@ -50,18 +50,17 @@ impl Output {
         }
     }
 
-    /// The next rows are another table.
     pub(super) fn end_table(&mut self) {
         self.widths.clear();
     }
 
-    /// The lines of the terminal. `None`: the output goes elsewhere.
+    /// Returns the height of the terminal, or `None` if stdout is not a terminal.
     pub(super) fn terminal_lines(&self) -> Option<usize> {
         let stdout = io::stdout();
         if !stdout.is_terminal() {
             return None;
         }
-        /// As terminals were, if this one does not tell.
+        /// The traditional height, for terminals that do not report their size.
         const USUAL: usize = 24;
         #[cfg(unix)]
         let lines = rustix::termios::tcgetwinsize(&stdout).map_or(USUAL, |size| usize::from(size.ws_row));
@@ -82,11 +81,11 @@ fn push_row(text: &mut String, cells: &[impl AsRef<str>], widths: &[usize]) {
     text.push('\n');
 }
 
-/// The text without characters that would change the terminal: keys and labels may contain anything.
+/// Escapes terminal control characters, because keys and labels may contain anything.
 pub(super) fn printable(text: &str) -> String {
     let mut printable = String::with_capacity(text.len());
     for char in text.chars() {
-        // Also characters that are not visible but change the direction of a text.
+        // Also escape invisible characters that change the text direction.
         if char.is_control() || (!char.is_ascii() && char.escape_debug().len() > 1) {
             printable.extend(char.escape_default());
         } else {
@@ -101,7 +100,7 @@ pub(super) fn duration(duration: Duration) -> String {
     humantime::format_duration(Duration::from_secs(duration.as_secs())).to_string()
 }
 
-/// The time since then, by the clock of this machine. Zero if it is behind.
+/// Returns the elapsed time by the local clock, or zero if that clock is behind.
 pub(super) fn age(since: SystemTime) -> Duration {
     since.elapsed().unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! `queue`: stored calls and dead letters.
+//! The `queue` command: jobs and dead letters.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::{CliError, Outcome, QueueChange};
 use crate::backend::job_store::{Cancellation, QueueCounts};
 use crate::queue::Job;
 
-/// The latest dead letters are listed, at most so many.
+/// The maximum number of dead letters listed per namespace.
 const DEAD_LETTERS: u32 = 100;
 
 pub(super) async fn show(target: &Target, output: &mut Output) -> Result<Outcome, CliError> {
@@ -49,7 +49,7 @@ pub(super) async fn show(target: &Target, output: &mut Output) -> Result<Outcome
             output.object(&dead_letter_json(namespace, call))?;
         }
     } else if !has_calls {
-        eprintln!("no call is stored {target}");
+        eprintln!("there are no jobs {target}");
     } else if !dead.is_empty() {
         output.end_table();
         output.line("\nDead letters, the latest first:")?;
@@ -62,7 +62,7 @@ pub(super) async fn show(target: &Target, output: &mut Output) -> Result<Outcome
 pub(super) async fn change(target: &Target, change: QueueChange, output: &mut Output) -> Result<Outcome, CliError> {
     let mut count = 0;
     let done = match change {
-        QueueChange::Retry { .. } => "sent back",
+        QueueChange::Retry { .. } => "retried",
         QueueChange::Cancel { .. } | QueueChange::Purge { .. } => "deleted",
     };
     for name in target.namespaces().await? {
@@ -73,12 +73,12 @@ pub(super) async fn change(target: &Target, change: QueueChange, output: &mut Ou
                 ticket: Some(ticket), ..
             } => u64::from(queue.retry(*ticket).await?),
             QueueChange::Retry { ticket: None, .. } => queue.retry_all().await?,
-            // For some minutes, a call that was cancelled can be cancelled again.
+            // Cancelling an already cancelled job succeeds for a few minutes, and must not be counted.
             QueueChange::Cancel { ticket } if queue.get(*ticket).await?.is_none() => 0,
             QueueChange::Cancel { ticket } => match queue.cancel(*ticket).await? {
                 Cancellation::Cancelled => 1,
                 Cancellation::Running => {
-                    eprintln!("the call is running; nothing was done");
+                    eprintln!("the job is running, so it was not cancelled");
                     return Ok(Outcome::Nothing);
                 }
                 Cancellation::NotFound => 0,
@@ -98,7 +98,6 @@ pub(super) async fn change(target: &Target, change: QueueChange, output: &mut Ou
     Ok(if count == 0 { Outcome::Nothing } else { Outcome::Done })
 }
 
-/// Returns true if no call is stored. Most namespaces have none.
 pub(super) fn is_empty(counts: &QueueCounts) -> bool {
     [
         counts.due,

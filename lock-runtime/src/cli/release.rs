@@ -1,4 +1,4 @@
-//! `release`: takes a lock away from its holder.
+//! The `release` command: force-releases a lock.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -17,15 +17,15 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Outp
         several => {
             let names: Vec<_> = several.iter().map(|held| format!("{:?}", held.namespace)).collect();
             return Err(CliError::Usage(format!(
-                "{key:?} is held in several namespaces; write `--namespace` with one of {}",
+                "{key:?} is held in several namespaces; pass `--namespace` with one of {}",
                 names.join(", ")
             )));
         }
     };
     if yes && held.holder.key().as_str() != key {
-        // The lock `shop:1` may be free, and another one is `1` in the namespace `shop:`.
+        // Ambiguous: the lock `shop:1` may be free, while the match is the lock `1` in the namespace `shop:`.
         return Err(CliError::Usage(format!(
-            "{key:?} is the name in Redis; write `--namespace {:?} release {:?}`",
+            "{key:?} includes the namespace; use `--namespace {:?} release {:?}`",
             held.namespace,
             held.holder.key().as_str()
         )));
@@ -35,13 +35,10 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Outp
     }
     let key = held.holder.key();
     let locks = target.in_namespace(&held.namespace)?;
-    // Only this holder: the answer may have taken a while.
+    // Release only the holder that was shown: the lock may have changed hands during the prompt.
     let only = Some(held.holder.token().to_owned());
     if !locks.force_release_from(key.clone(), only).await? {
-        eprintln!(
-            "this holder has released {:?} meanwhile; nothing was done",
-            key.as_str()
-        );
+        eprintln!("the holder has already released {:?}; nothing was done", key.as_str());
         return Ok(Outcome::Nothing);
     }
     if output.json {
@@ -56,11 +53,10 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Outp
     Ok(Outcome::Done)
 }
 
-/// Asks whether the holder may lose its lock.
 fn is_wanted(held: &Held) -> Result<bool, CliError> {
     if !io::stdin().is_terminal() {
         return Err(CliError::Usage(
-            "nobody can answer here; write `--yes` to release the lock".to_owned(),
+            "cannot ask for confirmation, because stdin is not a terminal; pass `--yes` to release the lock".to_owned(),
         ));
     }
     let holder = &held.holder;
@@ -69,7 +65,7 @@ fn is_wanted(held: &Held) -> Result<bool, CliError> {
         .duration()
         .map_or_else(String::new, |held| format!(" for {}", duration(held)));
     eprint!(
-        "{owner} holds {:?}{since}, and may be writing now. Take the lock away? [y/N] ",
+        "{owner} holds {:?}{since}, and may be writing now. Force-release the lock? [y/N] ",
         holder.key().as_str()
     );
     io::stderr().flush()?;

@@ -1,11 +1,11 @@
-//! `serve`: a page that shows locks and stored calls in a browser.
+//! The `serve` command: a web page that shows locks and jobs.
 //!
 //! It listens on 127.0.0.1 only. Pages of other sites, which run in the same browser, can neither read nor change anything:
 //!
-//! - A name that leads to 127.0.0.1 (DNS rebinding) is refused by the `Host` header.
-//! - Browsers say if the page of another site asks (`Sec-Fetch-Site`).
+//! - The `Host` header is checked, which rejects other names that resolve to 127.0.0.1 (DNS rebinding).
+//! - Cross-site requests are rejected (`Sec-Fetch-Site`).
 //! - A change needs the content type `application/json`. Browsers send it to another site only with that site's permission (CORS),
-//!   which this server gives to nobody.
+//!   which this server never grants.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::Ipv4Addr;
@@ -37,28 +37,25 @@ use crate::manager::LockManager;
 use crate::queue::Ticket;
 
 const PAGE: &str = include_str!("page.html");
-/// The page shows at most so many locks: those that are held for the longest time.
 const MOST_LOCKS: usize = 200;
 const MOST_DEAD_LETTERS: u32 = 100;
-/// The locks are read again after this time, and after ten times as long as it took the last time: so with millions of locks the
-/// server spends a tenth of its time on the page.
+/// The minimum interval between reads. The interval is also at least ten times the duration of the last read, so that even with millions of locks the server spends only a tenth of its time on the page.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
-/// A browser gets the last state if a new one takes longer.
+/// A browser gets the previous state if a refresh takes longer than this.
 const STATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Site {
     target: Target,
     allow_changes: bool,
-    /// Makes the names of holders for the page. Their tokens stay here.
+    /// Derives holder ids for the page, so that owner tokens never reach the browser.
     hasher: RandomState,
-    /// How often something was changed.
+    /// The number of changes made through the page.
     changes: AtomicU64,
-    /// A tokio mutex, because it is held while the state is read. So one task reads for all browsers.
+    /// Held while the state is read, so that one task reads for all browsers.
     reading: Mutex<()>,
     state: watch::Sender<Option<PageState>>,
 }
 
-/// What the page shows.
 #[derive(Clone)]
 struct PageState {
     shown: Result<Value, String>,
@@ -67,7 +64,7 @@ struct PageState {
     fresh_until: Instant,
 }
 
-/// Ends with the process.
+/// Runs until the process exits.
 pub(super) async fn run(
     target: Target,
     port: u16,
@@ -77,7 +74,7 @@ pub(super) async fn run(
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.map_err(|error| {
         CliError::Usage(format!(
-            "the port {port} cannot be used ({error}); write another one, or `--port 0`"
+            "the port {port} cannot be used ({error}); choose another port, or pass `--port 0`"
         ))
     })?;
     output.line(&format!("http://{}", listener.local_addr()?))?;
@@ -100,10 +97,10 @@ pub(super) async fn run(
     Ok(Outcome::Done)
 }
 
-/// Refuses requests for other names, and sends the headers that protect the page.
+/// Rejects foreign host names and cross-site requests, and adds the security headers.
 async fn protect(request: Request, next: Next) -> Response {
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
-    // With any port: ssh and kubectl forward another one to this.
+    // Accept any port, because ssh and kubectl may forward from a different one.
     let name = host.map(|host| host.rsplit_once(':').map_or(host, |(name, _)| name));
     if !matches!(name, Some("127.0.0.1" | "localhost")) {
         let refused = "open this page as http://localhost or http://127.0.0.1, for example through `ssh -L`\n";
@@ -112,10 +109,10 @@ async fn protect(request: Request, next: Next) -> Response {
     let asked_by = request.headers().get("sec-fetch-site").map(HeaderValue::as_bytes);
     // A link on another site may lead to the page itself.
     if request.uri().path() != "/" && !matches!(asked_by, None | Some(b"same-origin" | b"none")) {
-        return (StatusCode::FORBIDDEN, "another site asks\n").into_response();
+        return (StatusCode::FORBIDDEN, "cross-site requests are not allowed\n").into_response();
     }
     let mut response = next.run(request).await;
-    // The page has its style and its script inside, and needs nothing else.
+    // The page has inline CSS and JavaScript, and loads nothing else.
     let policy = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; img-src data:; frame-ancestors 'none'";
     let headers = response.headers_mut();
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(policy));
@@ -125,7 +122,7 @@ async fn protect(request: Request, next: Next) -> Response {
 }
 
 async fn state(State(site): State<Arc<Site>>) -> Response {
-    // In a task, so that the work is not lost if the browser gives up.
+    // Spawned, so that the work is not lost if the browser cancels the request.
     let refreshed = tokio::spawn(Arc::clone(&site).refresh());
     let _late = timeout(STATE_TIMEOUT, refreshed).await;
     let state = site.state.borrow().clone();
@@ -148,7 +145,6 @@ async fn state(State(site): State<Arc<Site>>) -> Response {
 }
 
 impl Site {
-    /// Reads the state, unless it is fresh.
     async fn refresh(self: Arc<Self>) {
         let _reading = self.reading.lock().await;
         let fresh_until = self.state.borrow().as_ref().map(|state| state.fresh_until);
@@ -159,10 +155,10 @@ impl Site {
         let shown = self.read().await.map_err(|error| format!("{error}\n"));
         let read_at = Instant::now();
         let pause = match &shown {
-            // What was read may be older than the change.
+            // A change was made during the read, so the result may be stale.
             Ok(_) if changes != self.changes.load(Ordering::Relaxed) => Duration::ZERO,
             Ok(_) => MIN_INTERVAL.max((read_at - began) * 10),
-            // The server did not work meanwhile, and may be back soon.
+            // A failed read put no load on the server, which may be back soon.
             Err(_) => MIN_INTERVAL,
         };
         self.state.send_replace(Some(PageState {
@@ -194,14 +190,14 @@ impl Site {
         }))
     }
 
-    /// The lock for the page, with a name for this holder.
+    /// Returns the lock's JSON, with an id for its current holder.
     fn shown(&self, held: &Held) -> Value {
         let mut shown = held.json();
         shown["id"] = format!("{:x}", self.hasher.hash_one(held.holder.token())).into();
         shown
     }
 
-    /// Returns the locks of a namespace that may be changed.
+    /// Returns the manager for `namespace`, or an error response if the page is read-only.
     fn change(&self, namespace: &Value) -> Result<LockManager, Box<Response>> {
         if !self.allow_changes {
             let refused = "this page is read-only; start it with `--allow-changes`\n";
@@ -213,7 +209,7 @@ impl Site {
 
     fn changed(&self, is_changed: bool) -> Response {
         self.changes.fetch_add(1, Ordering::Relaxed);
-        // The page asks again at once.
+        // The page refreshes immediately after a change.
         self.state.send_modify(|state| {
             if let Some(state) = state {
                 state.fresh_until = Instant::now();
@@ -222,7 +218,7 @@ impl Site {
         if is_changed {
             StatusCode::NO_CONTENT.into_response()
         } else {
-            (StatusCode::NOT_FOUND, "it is gone already\n").into_response()
+            (StatusCode::NOT_FOUND, "the lock or dead letter no longer exists\n").into_response()
         }
     }
 }
@@ -248,20 +244,19 @@ async fn release(State(site): State<Arc<Site>>, Json(shown): Json<Value>) -> Res
     }
 }
 
-/// Sends a dead letter back into its queue.
 async fn retry(State(site): State<Arc<Site>>, Json(shown): Json<Value>) -> Response {
     let locks = match site.change(&shown["namespace"]) {
         Ok(locks) => locks,
         Err(refused) => return *refused,
     };
     let Ok(ticket) = shown["ticket"].as_str().unwrap_or_default().parse::<Ticket>() else {
-        return (StatusCode::BAD_REQUEST, "this is no ticket\n").into_response();
+        return (StatusCode::BAD_REQUEST, "invalid ticket\n").into_response();
     };
     let queue = locks.queue();
     let retried = async {
         let retried = queue.retry(ticket).await?;
         if retried {
-            queue.announce("1 sent back").await?;
+            queue.announce("1 retried").await?;
         }
         Ok::<_, LockError>(retried)
     };

@@ -1,4 +1,4 @@
-//! The server that an operator asks, and its namespaces.
+//! The server that the CLI connects to, and its namespaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -15,19 +15,17 @@ use crate::error::LockError;
 use crate::key::RESERVED_PREFIX;
 use crate::manager::LockManager;
 
-/// The namespace of a manager for which none was set.
 const DEFAULT_NAMESPACE: &str = "lock:";
-/// So many keys are searched before the first locks are shown. Most servers have fewer, and then all namespaces are known.
+/// The number of keys scanned before the first locks are shown. Most servers have fewer, so all namespaces are known by then.
 const FIRST_KEYS: usize = 10_000;
-/// So many locks are read in one step.
 const LOCKS_PER_READ: usize = 500;
 
 #[derive(Debug, Clone, Args)]
 pub(super) struct TargetArgs {
-    /// The URL of the server, as in the programs that lock, such as redis://127.0.0.1:6379
+    /// The server URL that your services use, such as redis://127.0.0.1:6379
     #[arg(long, global = true)]
     url: Option<String>,
-    /// The namespace of the locks, such as shop: (default: all that are on the server)
+    /// The namespace of the locks, such as shop: (default: all namespaces on the server)
     #[arg(long, global = true)]
     namespace: Option<String>,
 }
@@ -36,24 +34,24 @@ pub(super) struct TargetArgs {
 #[derive(Debug)]
 pub(super) struct Target {
     url: String,
-    /// `None`: all.
+    /// The namespace that the operator specified. `None` means all namespaces.
     named: Option<String>,
-    /// For the named namespace, or for the default one.
+    /// The manager for the specified namespace, or for the default one.
     first: LockManager,
 }
 
 impl TargetArgs {
-    /// An empty variable is none, because many tools set one for a value that they do not have.
+    /// An empty environment variable counts as unset, because many tools set missing values to the empty string.
     pub(super) async fn connect(self) -> Result<Target, CliError> {
         let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
         let Some(url) = self.url.or_else(|| variable("LOCK_URL")) else {
             return Err(CliError::Usage(
-                "which server? Write `--url redis://127.0.0.1:6379`, or set LOCK_URL".to_owned(),
+                "no server specified; pass `--url redis://127.0.0.1:6379`, or set LOCK_URL".to_owned(),
             ));
         };
         if url.starts_with("memory:") {
             return Err(CliError::Usage(
-                "the locks of memory:// are inside one process, so no other program can see them; name a server"
+                "the locks of memory:// are inside one process, so the CLI cannot see them; pass the URL of a server"
                     .to_owned(),
             ));
         }
@@ -61,7 +59,7 @@ impl TargetArgs {
         let manager = LockManager::builder()
             .url(&url)
             .namespace(named.as_deref().unwrap_or(DEFAULT_NAMESPACE))
-            // The log of a holder whose lock is released by force has this label.
+            // A holder whose lock is force-released logs this label.
             .owner(format!("{}@{}", user(), host()));
         let first = manager.operator().connect().await?;
         let target = Target { url, named, first };
@@ -71,8 +69,7 @@ impl TargetArgs {
 }
 
 impl Target {
-    /// Refuses a namespace that is not on the server, if there is one that begins so: `shop` in place of `shop:`. Only if it ends
-    /// with a letter or a digit, which few do, because the search takes a moment if there are millions of keys.
+    /// Rejects an unknown namespace that is a prefix of an existing one, such as `shop` instead of `shop:`. The scan is slow with millions of keys, so it only runs for names that end with a letter or digit, which is rare.
     async fn check_namespace(&self) -> Result<(), CliError> {
         let named = self.named.as_deref();
         let Some(named) = named.filter(|name| name.ends_with(char::is_alphanumeric)) else {
@@ -87,7 +84,6 @@ impl Target {
         }
     }
 
-    /// The namespaces on the server.
     async fn find_namespaces(&self) -> Result<BTreeSet<String>, CliError> {
         let mut names = self.all()?.search(Search::Namespaces);
         let mut found = BTreeSet::new();
@@ -99,7 +95,7 @@ impl Target {
 
     fn all(&self) -> Result<Box<dyn AllNamespaces>, CliError> {
         let all = self.first.0.context.capabilities.admin(None)?.all_namespaces();
-        all.ok_or_else(|| CliError::Usage("no program can see the locks of this URL from outside".to_owned()))
+        all.ok_or_else(|| CliError::Usage("the locks at this URL cannot be inspected from another process".to_owned()))
     }
 
     /// The namespace that the operator has named, or all that are on the server.
@@ -115,10 +111,9 @@ impl Target {
         Ok(locks.unwrap_or_else(|| self.first.clone()))
     }
 
-    /// Calls `visit` for each held lock whose key begins with `prefix`. The first ones come at once, also if there are millions.
+    /// Calls `visit` for each held lock whose key starts with `prefix`. The first locks are visited immediately, even if there are millions.
     ///
-    /// The locks of a namespace that was found late come last. If its name begins with that of another one, its locks are shown as
-    /// those of the other one.
+    /// Locks in a namespace that the scan discovers late come last. If an earlier namespace is a prefix of the late one, they are attributed to the earlier namespace.
     pub(super) async fn visit_held(
         &self,
         prefix: &str,
@@ -143,7 +138,7 @@ impl Target {
         };
         let mut names = all.search(Search::Everything);
         let (mut found, mut waiting) = (BTreeSet::new(), Vec::new());
-        // The namespaces whose locks are visited while the others are searched.
+        // The namespaces whose locks are visited while the scan continues.
         let mut early: Option<BTreeSet<String>> = None;
         while let Some(page) = names.try_next().await.map_err(failed)? {
             found.extend(page.namespaces);
@@ -162,7 +157,7 @@ impl Target {
                 locks.visit(page.names, &found).await?;
             }
         }
-        // The user may have no permission for the default namespace, if nobody uses that.
+        // Ignore errors for an unused default namespace: the user may lack permission for it.
         let failure = locks
             .failures
             .into_iter()
@@ -170,7 +165,7 @@ impl Target {
         failure.map_or(Ok(()), |(_, error)| Err(error.into()))
     }
 
-    /// The holders of this key: one for each namespace that has one. The key may have the namespace in front, as in Redis.
+    /// Returns the holders of `key`, at most one per namespace. The key may include the namespace prefix, as it does in Redis.
     pub(super) async fn find(&self, key: &str) -> Result<Vec<Held>, CliError> {
         let used = self.namespaces().await?;
         let namespaces = match self.named {
@@ -199,12 +194,11 @@ impl Target {
     }
 }
 
-/// Visits the locks of several namespaces.
 struct AllLocks<'a, V> {
     all: &'a dyn AllNamespaces,
     prefix: &'a str,
     visit: V,
-    /// The first error of each namespace. The locks of the others are visited all the same.
+    /// The first error of each namespace. The other namespaces are still visited.
     failures: BTreeMap<String, LockError>,
 }
 
@@ -239,13 +233,13 @@ impl<V: FnMut(Held) -> Result<(), CliError>> AllLocks<'_, V> {
     }
 }
 
-/// Other client libraries store locks without fences in the default namespace.
+/// Adds the default namespace, where other client libraries store locks without fencing tokens.
 fn with_default(found: &BTreeSet<String>) -> BTreeSet<String> {
     let default = [DEFAULT_NAMESPACE.to_owned()];
     found.iter().cloned().chain(default).collect()
 }
 
-/// The namespace of a key in Redis. The longest one, because a namespace may begin with another one.
+/// Returns the longest matching namespace, because one namespace can be a prefix of another.
 fn namespace_of<'a>(name: &str, namespaces: &'a BTreeSet<String>) -> Option<&'a str> {
     let namespaces = namespaces.iter().map(String::as_str);
     namespaces
@@ -253,7 +247,7 @@ fn namespace_of<'a>(name: &str, namespaces: &'a BTreeSet<String>) -> Option<&'a 
         .max_by_key(|namespace| namespace.len())
 }
 
-/// Where the program looks, for a sentence. Without the user and the password.
+/// Describes the server and namespace for use in a message, without credentials.
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (scheme, rest) = self.url.split_once("://").unwrap_or(("", &self.url));
@@ -272,7 +266,7 @@ fn failed(BackendError { reason, source, .. }: BackendError) -> LockError {
     LockError::backend(None, reason, source)
 }
 
-/// The name of the operator. Containers often have no variable for it.
+/// Returns the operator's user name. Containers often do not set the environment variables.
 fn user() -> String {
     let variables = ["USER", "LOGNAME"].into_iter().filter_map(|name| env::var(name).ok());
     let by_id = || {

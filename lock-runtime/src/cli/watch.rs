@@ -1,4 +1,4 @@
-//! `watch`: the locks that are held for the longest time, for a terminal.
+//! The `watch` command: a live view of the longest-held locks.
 
 use std::time::Duration;
 
@@ -11,17 +11,17 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Moves the cursor to the beginning, and clears what is below (ECMA-48).
 const CLEAR: &str = "\x1b[H\x1b[J";
 
-/// Ends with Ctrl-C.
+/// Runs until Ctrl-C.
 pub(super) async fn run(target: &Target, prefix: &str, output: &mut Output) -> Result<Outcome, CliError> {
     if output.json || output.terminal_lines().is_none() {
-        let instead = "`watch` is for a terminal; write `list` for a file or a script";
+        let instead = "`watch` needs a terminal; use `list` for a file or a script";
         return Err(CliError::Usage(instead.to_owned()));
     }
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
-        // Without the titles, the empty line, the number and the cursor's line.
+        // Reserve lines for the header, the blank line, the count and the cursor.
         let most = output.terminal_lines().unwrap_or_default().saturating_sub(4);
         let (oldest, count) = oldest(target, prefix, most).await?;
         output.end_table();
@@ -31,7 +31,7 @@ pub(super) async fn run(target: &Target, prefix: &str, output: &mut Output) -> R
     }
 }
 
-/// Returns the locks that are held for the longest time, at most so many, and the number of all.
+/// Returns the `most` longest-held locks, and the total number of held locks.
 pub(super) async fn oldest(target: &Target, prefix: &str, most: usize) -> Result<(Vec<Held>, usize), CliError> {
     let (mut oldest, mut count) = (Vec::new(), 0);
     let visited = target.visit_held(prefix, |held| {

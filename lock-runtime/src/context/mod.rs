@@ -1,4 +1,4 @@
-//! The values that all layers of one manager share: the backend, the defaults, the state of a shutdown.
+//! The state that all layers of a manager share: the backend, the defaults and the shutdown state.
 
 pub(crate) mod outage_log;
 #[cfg(feature = "once")]
@@ -20,7 +20,7 @@ use crate::mutex::Mutex;
 use crate::options::{CallOptions, Caller, LockMode, ResolvedOptions};
 use crate::telemetry;
 
-/// The least time between two warnings that a body of one function was cancelled.
+/// The minimum interval between warnings about cancelled bodies of the same function.
 const CANCELLED_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Shared by all clones of a manager, and by its leases.
@@ -31,29 +31,27 @@ pub(crate) struct ManagerContext {
     pub(crate) capabilities: Capabilities,
     /// The prefix of every key.
     pub(crate) namespace: String,
-    /// The owner label. It is stored with every token, for operators.
+    /// The owner label. It is stored with every owner token, for operators.
     pub(crate) owner: Arc<str>,
     pub(crate) default_ttl: Duration,
-    /// `None`: not set.
     pub(crate) default_wait: Option<Duration>,
-    /// Spans and events have a hash in place of the key.
+    /// Whether spans and events show a hash instead of the key.
     pub(crate) redact_keys: bool,
-    /// Leases are handed to the next waiter of this process, without a request to the backend.
+    /// Whether leases are handed off to the next waiter in this process, without a request to the backend.
     pub(crate) hand_off: bool,
     #[cfg(feature = "queue")]
     pub(crate) queue: crate::queue_settings::QueueSettings,
     #[cfg(feature = "once")]
     pub(crate) result_waiters: result_waiters::ResultWaiters,
     pub(crate) outage: Outage,
-    /// Limits the events about late renewals. A std mutex, held for a few instructions.
     pub(crate) late_renewals: Mutex<LogThrottle>,
-    /// Limits the events about different numbers of permits. A std mutex, held for a few instructions.
+    /// Rate-limits the warning about mismatched semaphore permits.
     differing_permits: Mutex<LogThrottle>,
-    /// For each function: when a cancelled body may be reported again. A std mutex, held for a map operation.
+    /// The earliest time at which a cancelled body may be reported again, per function.
     cancelled_bodies: Mutex<HashMap<&'static str, BootInstant>>,
     /// Cancelled when a shutdown begins.
     pub(crate) shutdown_started: CancellationToken,
-    /// Cancelled when the grace of a shutdown is over.
+    /// Cancelled when a shutdown's grace period ends.
     pub(crate) grace_over: CancellationToken,
     /// Cancelled shortly before the end of a shutdown: background releases send one last deletion, and end.
     pub(crate) last_deletion: CancellationToken,
@@ -61,7 +59,7 @@ pub(crate) struct ManagerContext {
     pub(crate) pending_acquires: TaskTracker,
     /// Has a token for each lease until it is lost or released. Closed when a shutdown begins.
     pub(crate) held_leases: TaskTracker,
-    /// Has a token for each lease until its release starts. Closed when the grace of a shutdown is over.
+    /// Has a token for each lease until its release starts. Closed when a shutdown's grace period ends.
     pub(crate) unreleased_leases: TaskTracker,
     /// Has a token for each release that is not finished.
     pub(crate) releases: TaskTracker,
@@ -119,7 +117,7 @@ impl ManagerContext {
         }
     }
 
-    /// Logs that two callers of one lock allow different numbers of holders. Not for each call.
+    /// Logs, with rate limiting, that two callers of one lock use different numbers of semaphore permits.
     pub(crate) fn permits_differ(&self, now: BootInstant, key: &Key, permits: u32, others: u32) {
         let mut throttle = self.differing_permits.lock();
         let is_due = throttle.is_due(now);
@@ -129,7 +127,7 @@ impl ManagerContext {
         }
     }
 
-    /// Returns true at most once a minute for each function: clients hang up all the time.
+    /// Returns true at most once a minute per function, because clients disconnect all the time.
     pub(crate) fn must_report_cancelled(&self, now: BootInstant, function: &'static str) -> bool {
         let mut next_reports = self.cancelled_bodies.lock();
         let next = next_reports.entry(function).or_insert(now);

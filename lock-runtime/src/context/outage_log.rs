@@ -13,19 +13,18 @@ use crate::key::Key;
 use crate::mutex::Mutex;
 use crate::telemetry::{Telemetry, millis, shown};
 
-/// The time between two events about the same problem: at first, and at most.
+/// The initial and the maximum interval between two events about the same problem.
 const LOG_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
-/// The longest time without an event if a new outage follows the last one.
+/// The maximum delay before a new outage is logged, if it closely follows the previous one.
 const MAX_DELAY_AFTER_OUTAGE: Duration = Duration::from_secs(30);
 
-/// The state of an outage of the backend.
 #[derive(Default)]
 pub(crate) struct Outage {
     /// The number of failing operations of each [`FailingOperation`]. They are retried.
     failing: [AtomicUsize; 3],
     /// An operation has failed since the end of the last outage.
     has_failures: AtomicBool,
-    /// A std mutex, held for a few instructions. Nothing is logged under it.
+    /// Nothing is logged while this mutex is held.
     state: Mutex<OutageState>,
 }
 
@@ -43,7 +42,7 @@ pub(crate) enum FailingOperation {
     /// The renewal of a lease.
     Lease,
     Acquire,
-    /// A worker's request for stored calls.
+    /// A worker's poll for jobs.
     #[cfg(feature = "queue")]
     Poll,
 }
@@ -63,7 +62,7 @@ impl Outage {
 }
 
 impl ManagerContext {
-    /// Records a failed operation, which is counted already if it is retried. Logs the outage if an event is due.
+    /// Records a failed operation, and logs the outage if an event is due. An operation that will be retried must already have its [`FailureGuard`].
     pub(crate) fn backend_failed(&self, now: BootInstant, telemetry: &Telemetry, key: Option<&Key>, reason: &str) {
         let outage = &self.outage;
         outage.has_failures.store(true, Ordering::Relaxed);
@@ -89,7 +88,7 @@ impl ManagerContext {
                     acquires,
                     key,
                     reason,
-                    "the lock backend still does not answer, or refuses; leases are renewed again until their deadlines"
+                    "the lock backend is still unavailable; lease renewals are retried until the leases expire"
                 );
             } else {
                 warn!(
@@ -98,7 +97,7 @@ impl ManagerContext {
                     acquires,
                     key,
                     reason,
-                    "the lock backend does not answer, or refuses; leases are renewed again until their deadlines"
+                    "the lock backend is unavailable; lease renewals are retried until the leases expire"
                 );
             }
         });
@@ -119,8 +118,8 @@ impl ManagerContext {
         };
         if let Some(since) = since {
             let (lasted_ms, held_leases) = (millis(now.since(since)), self.held_leases.len());
-            // A warning, as the event about the outage, so that the same subscribers get both.
-            telemetry.in_subscriber(|| warn!(lasted_ms, held_leases, "the lock backend answers again"));
+            // Logged as a warning, like the outage itself, so that the same subscribers get both events.
+            telemetry.in_subscriber(|| warn!(lasted_ms, held_leases, "the lock backend is available again"));
         }
     }
 }
@@ -150,7 +149,7 @@ impl Drop for FailureGuard {
     }
 }
 
-/// Decides when the next event about a lasting problem is due. The intervals grow. `None`: there was no event yet.
+/// Rate-limits the events about a persistent problem, with growing intervals. `None` before the first event.
 #[derive(Debug, Default)]
 pub(crate) struct LogThrottle(Option<(BootInstant, Duration)>);
 

@@ -1,4 +1,4 @@
-//! The calls with `once` that wait for a result. When one read finds it, they all return it.
+//! The `once` calls that wait for a cached result. When one read finds the result, they all return it.
 
 use std::collections::HashMap;
 
@@ -8,7 +8,7 @@ use crate::mutex::Mutex;
 
 #[derive(Default)]
 pub(crate) struct ResultWaiters {
-    /// A std mutex, held for a map operation. Nobody is woken under it.
+    /// No task is woken while this mutex is held.
     state: Mutex<State>,
 }
 
@@ -31,7 +31,7 @@ struct Found {
     read: Read,
 }
 
-/// How many calls had subscribed when a read was sent. It does not count for a later one, which may have begun after a `forget`.
+/// The number of calls that had subscribed when a read was sent. Later subscribers must ignore that read, because they may have started after a `forget`.
 #[derive(Default, Clone, Copy, PartialEq, PartialOrd)]
 pub(crate) struct Read(u64);
 
@@ -62,7 +62,7 @@ impl ResultWaiters {
         self.state.lock().by_name.contains_key(name)
     }
 
-    /// Call it before a result is read.
+    /// Call this before reading a cached result.
     pub(crate) fn begin_read(&self) -> Read {
         Read(self.state.lock().subscriptions)
     }
@@ -89,7 +89,7 @@ impl ResultWaiters {
 }
 
 impl ResultWaiter<'_> {
-    /// Returns a future of the record that a read finds which was sent after the subscription. Cancel safe.
+    /// Resolves to the record found by a read that was sent after this subscription began. Cancel safe.
     pub(crate) fn record(&self) -> impl Future<Output = String> + use<> {
         let (mut found, number) = (self.found.clone(), self.number);
         async move {

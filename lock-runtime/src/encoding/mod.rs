@@ -5,8 +5,7 @@
 //! Patch { note: Some(None) }    {"$ron":"{\"note\":Some(None)}"}
 //! ```
 //!
-//! RON gets a [`Value`], not the type itself: its syntax for structs refuses field names such as `@type`, and tagged enums cannot
-//! read its newtypes (README of ron 0.12).
+//! RON serializes a [`Value`] rather than the user's type, because RON's struct syntax rejects field names such as `@type`, and tagged enums cannot read RON's newtypes (see the README of ron 0.12).
 
 mod to_value;
 mod value;
@@ -23,16 +22,16 @@ pub(crate) use self::value::Value;
 
 pub(crate) type EncodingError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The fields of a JSON object. Their texts stay as they are: a `serde_json::Value` would sort maps, and round large integers.
+/// The fields of a JSON object, kept as raw text because a `serde_json::Value` would sort maps and round large integers.
 pub(crate) type Fields = BTreeMap<String, Box<RawValue>>;
 
 /// [`read_back`] for the type that will read a value.
 pub(crate) type ReadBack = fn(&str) -> Result<Value, EncodingError>;
 
-/// The only field of an object that stands for a text in RON.
+/// The only field of a JSON object that wraps RON text.
 const RON_FIELD: &str = "$ron";
 
-/// Encodes `value` in the first format from which it comes back unchanged.
+/// Encodes `value` in the first format in which it round-trips unchanged.
 pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> Result<Box<RawValue>, EncodingError> {
     let checked = |text: Box<RawValue>| Ok::<_, EncodingError>((read_back(text.get())?, text));
     let as_json = || match to_raw_value(&value)? {
@@ -45,20 +44,20 @@ pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> R
         Ok((found, text)) if found == expected => return Ok(text),
         json => json,
     };
-    // The format has lost nothing. The type itself does not read all that it writes, as with `skip_deserializing`.
+    // True if the format lost nothing, and the value differs only because the type does not read everything it writes, as with `skip_deserializing`.
     let is_intact = |found: &Value| found.ambiguous_nulls() == expected.ambiguous_nulls() && !found.is_null();
     match (json, as_ron()) {
         (Ok((found, text)), Ok((same, _))) if found == same && is_intact(&found) => Ok(text),
         (_, Ok((found, text))) if found == expected || is_intact(&found) => Ok(text),
         (Ok((found, text)), Err(_)) if is_intact(&found) => Ok(text),
         (json, ron) => {
-            let [json, ron] = [json, ron].map(|read| read.err().unwrap_or_else(|| "it comes back changed".into()));
+            let [json, ron] =
+                [json, ron].map(|read| read.err().unwrap_or_else(|| "it changes when it is read back".into()));
             Err(format!("as JSON: {json}; as RON: {ron}").into())
         }
     }
 }
 
-/// Decodes a text of [`encode`].
 pub(crate) fn decode<T: DeserializeOwned>(text: &str) -> Result<T, EncodingError> {
     if is_ron(text)
         && let Some(ron) = field::<String>(&serde_json::from_str(text)?, RON_FIELD)
@@ -68,17 +67,17 @@ pub(crate) fn decode<T: DeserializeOwned>(text: &str) -> Result<T, EncodingError
     Ok(serde_json::from_str(text)?)
 }
 
-/// Decodes `text`, and returns what comes back, sorted. Stored types need not be `PartialEq`.
+/// Decodes `text` as `T`, and converts it to a sorted [`Value`] for comparison, so that stored types need not be `PartialEq`.
 pub(crate) fn read_back<T: Serialize + DeserializeOwned>(text: &str) -> Result<Value, EncodingError> {
     Ok(to_value(&decode::<T>(text)?)?.sorted())
 }
 
-/// `None`: the field is missing, or has another type.
+/// Returns `None` if the field is missing or has a different type.
 pub(crate) fn field<T: DeserializeOwned>(fields: &Fields, name: &str) -> Option<T> {
     serde_json::from_str(fields.get(name)?.get()).ok()
 }
 
-/// Writes a JSON object. Each value is a JSON text.
+/// Writes a JSON object. Each value must already be JSON.
 pub(crate) fn object<'a, V: std::fmt::Display>(fields: impl IntoIterator<Item = (&'a str, V)>) -> String {
     let field = |(name, value): (&str, V)| format!("{}:{value}", json!(name));
     format!("{{{}}}", fields.into_iter().map(field).collect::<Vec<_>>().join(","))

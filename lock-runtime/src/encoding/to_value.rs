@@ -93,7 +93,7 @@ impl Serializer for ValueSerializer {
 
 struct Compound {
     variant: Option<&'static str>,
-    /// The elements so far, or keys and values in turns.
+    /// The elements so far. For a map, keys and values alternate.
     parts: Vec<Value>,
 }
 

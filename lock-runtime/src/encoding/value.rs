@@ -7,23 +7,22 @@ use serde::de::{self, Deserialize, Deserializer, IntoDeserializer, Visitor};
 use serde::{Serialize, Serializer};
 use serde_json::Error;
 
-/// JSON's data model, and what that lacks. As in JSON, a struct is a map, a variant is its name or a map with one entry, and a
-/// newtype is its content: serde's tagged, untagged and flattened types can read no other shapes.
+/// JSON's data model, extended with the values that JSON cannot represent. As in JSON, a struct is a map, a variant is its name or a map with one entry, and a newtype is its content, because serde's tagged, untagged and flattened types cannot read other shapes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Value {
     /// `()`, and a struct without fields.
     Unit,
     /// `None`.
     None,
-    /// `Some` of `Unit`, `None` or `Some`. Any other `Some` is its content.
+    /// `Some` wrapping `Unit`, `None` or `Some`. Any other `Some` is represented by its content.
     Some(Box<Value>),
     /// A `bool`.
     Bool(bool),
-    /// An integer from zero on.
+    /// A non-negative integer.
     Unsigned(u128),
-    /// An integer below zero.
+    /// A negative integer.
     Negative(i128),
-    /// The bits of an `f64`, which unlike the number are equal to themselves.
+    /// The bits of an `f64`, so that NaN equals itself.
     Float(u64),
     /// A string, or a `char`.
     String(String),
@@ -56,7 +55,7 @@ impl Value {
         matches!(self, Self::Unit | Self::None | Self::Some(_))
     }
 
-    /// Counts the parts that JSON writes as `null`, and reads as something else.
+    /// Counts the parts that JSON writes as `null` but reads back as something else.
     pub(super) fn ambiguous_nulls(&self) -> usize {
         match self {
             Self::Some(inner) => 1 + inner.ambiguous_nulls(),
@@ -70,7 +69,7 @@ impl Value {
         }
     }
 
-    /// For a comparison: the order of elements differs between equal hash maps and sets.
+    /// Sorts the elements for comparison, because equal hash maps and sets can iterate in different orders.
     pub(super) fn sorted(self) -> Self {
         fn sort<T: Ord>(parts: impl Iterator<Item = T>) -> Vec<T> {
             let mut parts: Vec<T> = parts.collect();
@@ -169,7 +168,7 @@ impl<'de> Deserializer<'de> for Value {
             Self::None => visitor.visit_none(),
             Self::Some(inner) => visitor.visit_some(*inner),
             Self::Bool(flag) => visitor.visit_bool(flag),
-            // Most visitors take no 128 bits.
+            // Most visitors do not accept 128-bit integers.
             Self::Unsigned(number) => match u64::try_from(number) {
                 Ok(small) => visitor.visit_u64(small),
                 Err(_) => visitor.visit_u128(number),

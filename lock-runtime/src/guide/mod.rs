@@ -1,29 +1,29 @@
-//! The guide: one topic on each page, and the code to copy first.
+//! The user guide: one topic per page, with code you can copy.
 //!
-//! | page | what you find there |
+//! | page | contents |
 //! | --- | --- |
-//! | [`attribute`] | all options of `#[distributed_lock]`, its errors, and where to write it beside other attributes |
+//! | [`attribute`] | all options of `#[distributed_lock]`, its errors, and how to combine it with other attributes |
 //! | [`keys`] | which calls exclude each other |
-//! | [`policies`] | what a call does when somebody else holds the lock |
-//! | [`lock_modes`] | several keys, permits, shared locks, jobs that run once |
-//! | [`lost_leases`] | what happens when a lock is lost, and how fences protect your data |
-//! | [`cancellation`] | clients that hang up, and timeouts: `shield` and `ShieldLayer` |
+//! | [`policies`] | what a call does when the lock is already held |
+//! | [`lock_modes`] | multiple keys, semaphores, read-write locks, idempotency keys |
+//! | [`lost_leases`] | what happens when a lock is lost, and how fencing tokens protect your data |
+//! | [`cancellation`] | client disconnects and timeouts: `shield` and `ShieldLayer` |
 //! | [`transactions`] | database transactions inside a locked function |
 //! | [`reentrancy`] | a locked function that calls another one with the same lock |
-//! | [`jobs`] | calls that a worker runs later |
-//! | [`guards`] | guards and requests |
-//! | [`servers`] | URLs, TLS, passwords, the rights of the Redis user |
+//! | [`jobs`] | the job queue and its workers |
+//! | [`guards`] | lock guards and leader election, without the attribute |
+//! | [`servers`] | URLs, TLS, passwords, Redis ACL permissions |
 //! | [`postgres`] | locks in PostgreSQL: poolers, permissions, the schema |
-//! | [`deploying`] | how a service stops |
+//! | [`deploying`] | graceful shutdown and rolling deploys |
 //! | [`testing`] | tests without a server |
-//! | [`choosing`] | which lock for which task, and when none is better |
+//! | [`choosing`] | which options suit which task, and when not to use a lock |
 //! | [`production`] | a checklist |
-//! | [`operating`] | who holds a lock, metrics, alerts, and a program for people on call |
-//! | [`troubleshooting`] | error texts, log lines and behaviour: what they mean, what to do |
+//! | [`operating`] | who holds a lock, metrics, alerts, and the CLI |
+//! | [`troubleshooting`] | error messages, log lines and behaviour: what they mean, what to do |
 //! | [`events`] | all spans and events |
 //! | [`migration`] | for users of Redisson, ShedLock and rslock |
 //!
-//! All examples run as tests; those for sqlx and diesel-async in `examples/accounts`.
+//! All examples run as tests; the sqlx and diesel-async ones run in `examples/accounts`.
 
 // The pages link to the public items by their names.
 use crate::*;
@@ -85,7 +85,7 @@ pub mod choosing {}
 #[doc = include_str!("production.md")]
 pub mod production {}
 
-// The first definition of a link counts. Here the picture is inside the page; in the repository, the page names its file.
+// The first definition of a link wins, so rustdoc embeds the image, while the Markdown file links to `page.png`.
 #[doc = concat!("[page]: data:image/png;base64,", include_str!("page.png.base64"))]
 #[doc = ""]
 #[doc = include_str!("operating.md")]

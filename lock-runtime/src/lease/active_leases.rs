@@ -25,13 +25,12 @@ pub(crate) struct ActiveLeases {
 
 /// Finds the next holder of a lease among the waiters of this process.
 pub(crate) trait HandOff: Send + Sync {
-    /// Hands the lease to the next waiter. False: the caller must release it. `loss`: why the lease must not be handed
-    /// off.
+    /// Hands the lease off to the next waiter. Returns false if the caller must release it instead. A lease with a `loss` is never handed off.
     fn hand_off(&self, lease: &LeaseInner, active_leases: &Arc<ActiveLeases>, loss: Option<LostReason>) -> bool;
 }
 
 impl Drop for ActiveLeases {
-    /// Ends the renewal task, which would go on for ever on the caller's runtime.
+    /// Stops the renewal task, which would otherwise run forever on the caller's runtime.
     fn drop(&mut self) {
         self.timer.inner.stop();
     }
@@ -64,7 +63,7 @@ impl ActiveLeases {
         }
     }
 
-    /// Renews the lease of the lock `name` at once, because somebody has deleted it.
+    /// Renews the leases on the lock `name` immediately, so that they notice that it was deleted.
     pub(crate) fn check(&self, name: &str) {
         let now = self.background.clock.now();
         for lease in self.all().iter().filter(|lease| lease.claim.keys.contain(name)) {
@@ -73,7 +72,7 @@ impl ActiveLeases {
         }
     }
 
-    /// Returns the fence of the lease with this token.
+    /// Returns the fencing token of the lease with this owner token.
     pub(crate) fn fence_of(&self, token: Uuid) -> Option<Fence> {
         let fence = |lease: &Arc<LeaseInner>| (lease.claim.value.token == token).then(|| lease.fence());
         self.timer.inner.find_map(fence)
@@ -89,7 +88,7 @@ impl ActiveLeases {
         self.background.stop();
     }
 
-    /// Releases the lease, or hands it to the next waiter. `None`: it was released already.
+    /// Releases the lease or hands it off to the next waiter. Returns `None` if it was already released.
     pub(crate) fn release(self: &Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd) -> Option<PendingRelease> {
         if !lease.start_release() {
             return None;

@@ -1,4 +1,4 @@
-//! The owners of a lease: the call that acquired it, and each re-entered call. The last one releases the lease.
+//! The handles of a lease: one for the call that acquired it, and one for each re-entered call. The last handle releases the lease.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,12 +13,12 @@ use crate::shield::scope::ShieldToken;
 use crate::telemetry::Telemetry;
 use crate::telemetry::metrics::HoldEnd;
 
-/// Each clone is another owner.
+/// Each clone counts as another handle.
 pub(crate) struct LeaseHandle {
     lease: Lease,
     active_leases: Arc<dyn AnyActiveLeases>,
     kind: HandleKind,
-    /// From the beginning of the body to the end of its call, which outlasts the lease if there is a compensation.
+    /// Held from the start of the body until its call ends. With a compensation, that is after the lease ends.
     shield: Option<ShieldToken>,
 }
 
@@ -26,11 +26,10 @@ pub(crate) struct LeaseHandle {
 enum HandleKind {
     /// The call that acquired the lease.
     First,
-    /// The same, while its body runs.
+    /// The call that acquired the lease, once its body has started.
     Running,
-    /// A re-entered call.
     Reentered,
-    /// A former owner, not counted any more.
+    /// A released handle, which is no longer counted.
     Released,
 }
 
@@ -52,7 +51,6 @@ impl AnyActiveLeases for ActiveLeases {
 }
 
 impl LeaseHandle {
-    /// Makes the first owner of a new lease.
     pub(crate) fn new(lease: Arc<LeaseInner>, active_leases: Arc<ActiveLeases>) -> Self {
         Self {
             lease: Lease::new(lease),
@@ -62,8 +60,7 @@ impl LeaseHandle {
         }
     }
 
-    /// Makes the lease of a grant, and renews it from now on. `None`: a shutdown refuses the caller, and the lease was
-    /// released.
+    /// Creates the lease for a grant and starts renewing it. If a shutdown refuses the caller, releases the lease and returns `None`.
     pub(crate) fn start(
         active_leases: &Arc<ActiveLeases>,
         grant: NewLease,
@@ -105,8 +102,7 @@ impl LeaseHandle {
         &self.lease
     }
 
-    /// Releases the lease if this is its last owner. Otherwise only stores the result of its body, if it has one. `None`:
-    /// there is nothing to wait for.
+    /// Releases the lease if this is its last handle. Otherwise only caches the body's result, if any. Returns `None` if there is nothing to wait for.
     pub(crate) fn release(&mut self) -> Option<PendingRelease> {
         self.release_after(HoldEnd::Completed)
     }
@@ -117,7 +113,7 @@ impl LeaseHandle {
             return None;
         }
         let handles = &self.inner().handles;
-        // A count of 1 cannot grow: only an owner makes another owner.
+        // A count of 1 cannot grow, because only a handle can create another handle.
         let is_last = handles.load(Ordering::Acquire) == 1 || handles.fetch_sub(1, Ordering::AcqRel) == 1;
         let lease = self.lease.clone_inner();
         if is_last {
@@ -151,7 +147,7 @@ impl Clone for LeaseHandle {
 impl Drop for LeaseHandle {
     fn drop(&mut self) {
         let is_cancelled = self.kind == HandleKind::Running && !std::thread::panicking();
-        // The caller gave up, or the body panicked. Nobody waits for the reply; the release goes on.
+        // The caller was cancelled or the body panicked. The release continues in the background.
         drop(self.release_after(HoldEnd::of_drop()));
         let lease = self.inner();
         let LeaseOptions {

@@ -1,5 +1,4 @@
-//! One held lock, or several that are held together, as their user sees them. [`state`] has the states of a lease, [`renewal`] renews it, [`release`] releases
-//! it.
+//! The public view of a held lock, or of several locks held together. [`state`] defines the states of a lease, [`renewal`] renews it, and [`release`] releases it.
 
 pub(crate) mod active_leases;
 pub(crate) mod handle;
@@ -19,9 +18,9 @@ use crate::fence::Fence;
 use crate::key::Key;
 use crate::lease::state::{LeaseInner, LeaseState};
 
-/// One held lock: its key, its fence, and how long it is still valid. Cheap to clone. A clone does not keep the lock.
+/// A held lock: its key, its fencing token, and how long it remains valid. Cheap to clone. A clone does not keep the lock held.
 ///
-/// Every method answers from local state, without a request to the backend.
+/// All methods read local state and send no request to the backend.
 #[derive(Clone)]
 pub struct Lease(Arc<dyn AnyLease>);
 
@@ -55,19 +54,19 @@ impl Lease {
         Arc::clone(&self.0).into_inner()
     }
 
-    /// Returns the lock's key, without the namespace. For a lease on several locks: the first key, as the call names them.
+    /// Returns the lock's key, without the namespace. For a lease on several locks, returns the first key that the call lists.
     #[must_use]
     pub fn key(&self) -> &Key {
         self.inner().key()
     }
 
-    /// Returns the keys of all locks that this lease holds, each once, in the order in which the call names them.
+    /// Returns the keys of all locks that this lease holds, without duplicates, in the order in which the call lists them.
     #[must_use]
     pub fn keys(&self) -> &[Key] {
         self.inner().claim.keys.all()
     }
 
-    /// Returns the fence of this lease. Send it with every write that the lock protects.
+    /// Returns the fencing token of this lease. Send it with every write that the lock protects.
     #[must_use]
     pub fn fence(&self) -> Fence {
         self.inner().fence()
@@ -79,8 +78,7 @@ impl Lease {
         self.inner().remaining()
     }
 
-    /// Returns true if the lease is valid now, by the local clock. It may be lost a moment later: a resource that must
-    /// be sure compares [fences](Self::fence).
+    /// Returns true if the lease is valid now, according to the local clock. It may be lost a moment later, so a resource that needs certainty must compare [fencing tokens](Self::fence).
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.inner().state() == LeaseState::Held

@@ -12,7 +12,7 @@ use crate::lease::handle::LeaseHandle;
 use crate::options::{Caller, LockMode};
 
 thread_local! {
-    /// Has owners only while a body is polled, from the outermost to the innermost body.
+    /// Holds the handles of the bodies that are being polled, from outermost to innermost.
     static HELD_LEASES: RefCell<HeldLeases> = const { RefCell::new(HeldLeases { handles: Vec::new(), tasks: Vec::new() }) };
 }
 
@@ -35,7 +35,7 @@ impl HeldLeases {
         self.handles.pop()
     }
 
-    /// Returns the owners of the bodies that `task` polls, from the innermost to the outermost.
+    /// Returns the handles of the bodies that `task` is polling, from innermost to outermost.
     fn held_in(&self, task: Option<task::Id>) -> impl Iterator<Item = &LeaseHandle> {
         let both = self.handles.iter().zip(&self.tasks).rev();
         both.take_while(move |(_, polled_in)| **polled_in == task)
@@ -45,17 +45,16 @@ impl HeldLeases {
 
 /// Returns the lease of the innermost annotated body, or [`run`](crate::LockRequest::run), around the caller.
 ///
-/// `None` outside of one, in a task that a body has spawned, and in a `compensate` call: only the nesting of futures
-/// counts.
+/// Returns `None` outside such a body, in a task spawned by a body, and in a `compensate` call, because only the nesting of futures counts.
 #[must_use]
 pub fn current() -> Option<Lease> {
     let task = task::try_id();
     HELD_LEASES.with_borrow(|held| held.held_in(task).next().map(|handle| handle.lease().clone()))
 }
 
-/// Calls `poll` while `owner` is in the list of held leases, and moves it back afterwards.
+/// Moves `handle` into the list of held leases, calls `poll`, and moves the handle back.
 pub(crate) fn enter<T>(handle: &mut Option<LeaseHandle>, poll: impl FnOnce() -> T) -> T {
-    /// Moves the owner back also if `poll` panics: the call must release the lock, after the body is dropped.
+    /// Moves the handle back even if `poll` panics, because the call must release the lock after the body is dropped.
     struct LeaveBody<'a>(&'a mut Option<LeaseHandle>);
 
     impl Drop for LeaveBody<'_> {
@@ -77,11 +76,11 @@ pub(crate) fn enter<T>(handle: &mut Option<LeaseHandle>, poll: impl FnOnce() -> 
     poll()
 }
 
-/// A lease around a call that wants one of its locks.
+/// A lease of an enclosing body that holds a lock which the nested call wants.
 pub(crate) enum SurroundingLease {
-    /// It holds all that the call wants. The call can share it.
+    /// The lease holds everything that the call wants, so the call can re-enter it.
     Covers(LeaseHandle),
-    /// It holds this lock, but the call wants more: further locks, or the lock for itself alone. So the call would wait for itself.
+    /// The lease holds this lock, but the call needs more locks or exclusive access, so it would deadlock with itself.
     Overlaps(Key),
 }
 

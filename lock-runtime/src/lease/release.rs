@@ -1,4 +1,4 @@
-//! Releases a lease. The backend repeats a release that fails.
+//! Releases a lease. The backend retries a failed release.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -14,27 +14,27 @@ use crate::context::ManagerContext;
 use crate::error::LostReason;
 use crate::lease::state::LeaseInner;
 
-/// Waiters gather during a hold of this length.
+/// A lock held for this long is likely to have waiters.
 const LONG_HOLD: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(crate) enum ReleaseOutcome {
-    /// The lock is free, or stays taken for the rest of `hold_at_least`.
+    /// The lock is free, or stays held for the rest of `hold_at_least`.
     Released,
-    /// The lease was lost before.
+    /// The lease was already lost.
     Lost(LostReason),
-    /// No confirmation yet. The backend repeats the release in the background.
+    /// The release is not confirmed yet. The backend retries it in the background.
     Failed(BackendError),
 }
 
-/// The release of a lease, running or done. Its caller polls it; after a drop it goes on in the background.
+/// A running or finished release. The caller polls it; if dropped, it continues in the background.
 pub(crate) enum PendingRelease {
     Done(ReleaseOutcome),
     Running(RunToEnd<ReleaseOutcome>),
 }
 
 impl PendingRelease {
-    /// Waits for the outcome, for a second at most; for one ttl more if a result is stored. Cancel safe.
+    /// Waits for the outcome for at most one second, plus one ttl if a result is being cached. Cancel safe.
     pub(crate) async fn wait(self) -> ReleaseOutcome {
         match self {
             Self::Done(outcome) => outcome,
@@ -44,7 +44,7 @@ impl PendingRelease {
     }
 }
 
-/// Starts the release of a lease whose last owner has ended. `lost`: why the lease was lost before.
+/// Starts the release of a lease after its last handle has ended. `lost` is the reason if the lease was already lost.
 pub(crate) fn start(
     lease: &Arc<LeaseInner>,
     background: &Arc<BackgroundRuntime>,
@@ -61,7 +61,7 @@ pub(crate) fn start(
     PendingRelease::Running(RunToEnd::new(background, releases, release))
 }
 
-/// As [`start`], for a lease whose body has a result to store. `None`: it has none.
+/// Like [`start`], but also caches the body's result. Returns `None` if there is no result to cache.
 #[cfg(feature = "once")]
 pub(crate) fn start_with_result(
     lease: &Arc<LeaseInner>,
@@ -70,7 +70,7 @@ pub(crate) fn start_with_result(
 ) -> Option<PendingRelease> {
     let pending = lease.result.get()?;
     let (result, released) = (pending.get()?, pending.released.clone().drop_guard());
-    // A shutdown gives it the grace of a body.
+    // A shutdown gives this release the same grace period as a body.
     let tokens = [&lease.context.held_leases, &lease.context.releases].map(|tracker| tracker.token());
     let (releases, lease, owned) = (&lease.context.releases, Arc::clone(lease), Arc::clone(background));
     let release = async move {
@@ -81,7 +81,7 @@ pub(crate) fn start_with_result(
         let outcome = if let Ok(true) = stored {
             ReleaseOutcome::Released
         } else {
-            let reason = stored.map_or_else(|failure| failure.reason, |_| "the lease was lost before".to_owned());
+            let reason = stored.map_or_else(|failure| failure.reason, |_| "the lease was already lost".to_owned());
             lease.telemetry.not_cached(lease.key(), &reason);
             release(&lease, &owned, lost).await
         };
@@ -91,7 +91,7 @@ pub(crate) fn start_with_result(
     Some(PendingRelease::Running(RunToEnd::new(background, releases, release)))
 }
 
-/// Stores the result of a body now, although a re-entered guard keeps its lease. `None`: it has none.
+/// Caches the body's result now, while a re-entered guard still keeps the lease. Returns `None` if there is no result.
 #[cfg(feature = "once")]
 pub(crate) fn start_storing(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) -> Option<PendingRelease> {
     let result = lease.result.get()?.get()?;
@@ -118,7 +118,7 @@ pub(crate) fn start_with_result(
     None
 }
 
-/// Tries again for one ttl, and keeps the lock meanwhile.
+/// Retries for up to one ttl, and keeps the lock in the meantime.
 #[cfg(feature = "once")]
 async fn store_result(
     lease: &LeaseInner,
@@ -136,7 +136,7 @@ async fn store_result(
         let release = must_release.then(|| after_release(lease));
         let stored = results.store(claim, result, release, ttl, timeout()).await;
         if stored.is_err() && lease.options.renew_every.is_some() {
-            // A server that is out of memory refuses the result, and still renews. The next attempt shows whether it did.
+            // A server that is out of memory rejects the result but still accepts renewals. The next attempt shows whether the renewal worked.
             drop(backend.renew(&[(claim, ttl)], timeout()).await);
         }
         stored
@@ -144,7 +144,7 @@ async fn store_result(
     .await
 }
 
-/// After a long hold, the release is one that finds waiters in its first request. That costs the server a few microseconds more.
+/// Marks the claim as contended after a long hold, so that the first release request already checks for waiters. That costs the server a few extra microseconds.
 fn claim_to_release(lease: &LeaseInner) -> Cow<'_, Claim> {
     let mut claim = Cow::Borrowed(&lease.claim);
     if !claim.is_contended && lease.held_until_release() >= LONG_HOLD {
@@ -163,7 +163,7 @@ async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: 
     let claim = claim_to_release(lease);
     let reply = release_each(&lease.context, &claim, after_release(lease), lease.options.ttl).await;
     if let (Ok(_), Some(released)) = (&reply, &lease.hand_offs.position_released) {
-        // This release may have granted the lock to that position, and the caller's next call must find it free.
+        // This release may have granted the lock to our own leftover wait queue position. Wait until that is released, so that the caller's next call finds the lock free.
         let limit = lease.clock.now().plus(background.latency.at_least(STALL_TIMEOUT.1));
         let _released_or_slow = Box::pin(background.timeout_at(limit, released.cancelled())).await;
     }
@@ -190,7 +190,7 @@ async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: 
     }
 }
 
-/// Releases all locks of the claim at the same time. Returns the first failure, or the first lock that the claim did not hold.
+/// Releases all locks of the claim concurrently. Returns the first failure, or else the reply for the first lock that the claim did not hold.
 pub(crate) fn release_each<'a>(
     context: &'a ManagerContext,
     claim: &'a Claim,
@@ -214,7 +214,7 @@ pub(crate) fn release_each<'a>(
     })
 }
 
-/// Logs who released the lock by force, if somebody did. Call it when the backend has no lease of this claim any more.
+/// Logs who force-released the lock, if anyone did. Call this when the backend no longer has the claim's lease.
 pub(crate) fn explain_loss(lease: &Arc<LeaseInner>, background: &BackgroundRuntime) {
     let lease = Arc::clone(lease);
     background.spawn(async move {
@@ -226,13 +226,13 @@ pub(crate) fn explain_loss(lease: &Arc<LeaseInner>, background: &BackgroundRunti
     });
 }
 
-/// Releases again after a renewal that was answered after the release, and may have extended the key.
+/// Releases again, because a renewal that completed after the release may have extended the key.
 pub(crate) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) {
     // Without `hold_at_least` the release has deleted the key, and a renewal never creates one.
     if lease.options.hold_at_least.is_none() {
         return;
     }
-    // A plain release must not pass the one that stores the result.
+    // A plain release must not overtake the release that caches the result.
     #[cfg(feature = "once")]
     if let Some(pending) = lease.result.get().filter(|pending| pending.get().is_some()) {
         let (released, token) = (pending.released.clone(), lease.context.releases.token());
@@ -247,8 +247,7 @@ pub(crate) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<Backgr
     drop(start(lease, background, Some(LostReason::Missing)));
 }
 
-/// Releases a claim that has the lock, or a position in the backend's queue, and that nobody needs any more. After a drop of
-/// the future, that goes on in the background.
+/// Releases the lock or wait queue position of a claim that is no longer needed. If the future is dropped, the release continues in the background.
 pub(crate) fn give_up(
     context: &Arc<ManagerContext>,
     background: &Arc<BackgroundRuntime>,
@@ -257,7 +256,7 @@ pub(crate) fn give_up(
 ) -> RunToEnd<()> {
     let (owned, token) = (Arc::clone(context), context.releases.token());
     let release = async move {
-        // The backend repeats it after a failure.
+        // The backend retries a failed release.
         drop(release_each(&owned, &claim, AfterRelease::Nothing, ttl).await);
         drop(token);
     };

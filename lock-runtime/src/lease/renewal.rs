@@ -37,12 +37,12 @@ pub(crate) fn run(
     async move {
         let _driver = DriverGuard(Arc::clone(&renewals.timer.inner));
         loop {
-            // A task of its own, so that renewals go on after a panic (Redisson#6483).
+            // Run in a separate task, so that renewals continue after a panic (Redisson#6483).
             match tokio::spawn(boxed(run_loop(renewals.clone()))).await {
                 Err(error) if error.is_panic() => {
-                    // In a task, because the subscriber may have caused the panic.
+                    // Log from another task, because the tracing subscriber may have caused the panic.
                     tokio::spawn(boxed(async move {
-                        tracing::error!(%error, "the renewal of leases panicked and goes on; please report this");
+                        tracing::error!(%error, "the lease renewal task panicked and was restarted; please report this");
                     }));
                 }
                 Ok(()) | Err(_) => return,
@@ -55,14 +55,14 @@ pub(crate) fn run(
 struct Renewals {
     timer: Arc<LeaseTimer>,
     clock: Clock,
-    /// Weak, because its tasks have this.
+    /// Weak, because the runtime's own tasks hold this struct.
     background: Weak<BackgroundRuntime>,
     backend: Arc<dyn Backend>,
     window: Duration,
 }
 
 impl Renewals {
-    /// Returns after which time without a reply a renewal is repeated.
+    /// Returns how long to wait for a reply before a renewal is retried.
     fn retry_after(&self, lease: &LeaseInner, now: BootInstant) -> Duration {
         let timeout = lease.request_timeout(now);
         self.background
@@ -93,7 +93,7 @@ async fn run_loop(renewals: Renewals) {
                 continue;
             }
             let timeout = renewals.retry_after(&lease, now);
-            // During the renewal only an earlier deadline is an event.
+            // While the renewal is in flight, the timer is needed only if the lease may end before the renewal does.
             if lease.next_event() < now.plus(timeout * 2) {
                 timer.update([&lease]);
             }
@@ -155,7 +155,7 @@ async fn renew_batch(batch: RenewalBatch) {
         .zip(parts.iter().map(|parts| &**parts))
         .flat_map(with_ttl)
         .collect();
-    // Read before the request is sent, so that the lease never ends later here than on the server.
+    // Read the clock before sending, so that the lease never ends later locally than on the server.
     let sent = clock.now();
     let retry_after = leases.iter().map(|lease| renewals.retry_after(lease, sent)).min();
     let (Some(retry_after), Some(last_deadline)) = (retry_after, leases.iter().map(|lease| lease.deadline()).max())
@@ -174,7 +174,7 @@ async fn renew_batch(batch: RenewalBatch) {
         claims.iter().map(|_| Err(no_reply_yet())).collect(),
     );
     drop(batch);
-    // The reply counts until the deadline: a slow server is not a dead one.
+    // A late reply is still accepted until the deadline, because the server may only be slow.
     let replies = request.await;
     if replies.iter().any(Result::is_ok) {
         apply_replies(&renewals, &leases, sent, replies);
@@ -201,13 +201,13 @@ fn apply_replies(
         let Some(reply) = first_loss(replies.by_ref().take(lease.claim.keys.all().len())) else {
             break;
         };
-        // A key of another type is the problem of its own lease, not of the backend.
+        // A key of the wrong type affects only its own lease and is not a backend outage.
         if let (None, Err(failure)) = (&failed, &reply)
             && failure.kind != BackendErrorKind::WrongType
         {
             failed = Some((lease, failure.reason.clone()));
         }
-        // Checked first: a loss wakes the body, which may release the lease at once.
+        // Check this first: a loss wakes the body, which may release the lease immediately.
         let is_gone = matches!(reply, Ok(Renewed::Missing | Renewed::Taken)) && !lease.is_released();
         lease.apply_reply(sent, now, reply);
         if is_gone && let Some(background) = renewals.background.upgrade() {
@@ -234,7 +234,7 @@ fn undo_if_released(renewals: &Renewals, leases: &[Arc<LeaseInner>]) {
     }
 }
 
-/// The reply for a lease on several locks: it is lost when one of them is lost.
+/// Combines the replies for a multi-key lease, which is lost as soon as one of its locks is lost.
 fn first_loss(replies: impl Iterator<Item = BackendResult<Renewed>>) -> Option<BackendResult<Renewed>> {
     // A failure of one lock does not hide the loss of another.
     let severity = |reply: &BackendResult<Renewed>| match reply {
@@ -251,7 +251,7 @@ fn first_loss(replies: impl Iterator<Item = BackendResult<Renewed>>) -> Option<B
     })
 }
 
-/// Leases that are being renewed. The drop schedules them again, also after a panic or the end of the runtime.
+/// Leases that are being renewed. Dropping the batch reschedules them, even after a panic or a runtime shutdown.
 struct RenewalBatch {
     leases: Vec<Arc<LeaseInner>>,
     renewals: Renewals,

@@ -16,16 +16,16 @@ use crate::options::OnLost;
 pub(crate) enum LossWatch {
     /// The body was not polled yet.
     New,
-    /// The lease has the task's waker.
+    /// The task's waker is registered with the lease.
     Registered,
     /// As `Registered`, for a re-entered call. Boxed, because it would make the future of every annotated function
     /// larger.
     Waiting(BoxFuture<'static, ()>),
 }
 
-/// Polls `body` to its end. `Err`: the lease was lost before that, and the caller must drop the body.
+/// Polls `body` to completion. Returns `Err` if the lease was lost first; the caller must then drop the body.
 ///
-/// With [`OnLost::Continue`] the body is always polled to its end.
+/// With [`OnLost::Continue`], the body is always polled to completion.
 ///
 /// As cancel safe as `body`. A drop does not release the lease.
 pub(crate) async fn run_while_held<F: Future>(
@@ -44,9 +44,7 @@ pub(crate) async fn run_while_held<F: Future>(
     .await
 }
 
-/// Polls `body` once, as [`run_while_held`] does. Ready with `None`: `output` has the body's output. Ready with a
-/// reason: the lease was lost. Takes a `dyn Future`, so that it is compiled once for each type of output; writes to
-/// `output`, because that may be too large to move.
+/// Polls `body` once, like [`run_while_held`]. `Ready(None)` means that `output` holds the body's output, and `Ready(Some(_))` that the lease was lost. Takes a `dyn Future` so that it is compiled once per output type. Writes to `output` because the value may be too large to move.
 pub(crate) fn poll<T>(
     handle: &mut Option<LeaseHandle>,
     on_lost: OnLost,
@@ -69,7 +67,7 @@ pub(crate) fn poll<T>(
         Some(span) => span.in_scope(poll),
     }
     let Some(handle) = handle.as_ref() else {
-        // Never the case: a body has an owner whenever it is polled.
+        // Unreachable: a body always has a handle while it is polled.
         return if output.is_ready() {
             Poll::Ready(None)
         } else {
@@ -81,7 +79,7 @@ pub(crate) fn poll<T>(
         // The lease is checked again: a body that blocked its thread past the deadline did not finish under the lock.
         Poll::Ready(_) => {
             if let LossWatch::Registered = watch {
-                // A clone of the lease may live for long, and must not keep the task alive.
+                // A clone of the lease may be long-lived and must not keep the task alive.
                 drop(lease.body_waker.take());
             }
             let lost = lease.finish().filter(|_| aborts);
@@ -92,7 +90,7 @@ pub(crate) fn poll<T>(
         }
         Poll::Pending if aborts => {
             watch.register(handle, context);
-            // A loss before `register` has woken nobody.
+            // A loss before `register` did not wake this task, so check again.
             lease
                 .recorded_loss()
                 .map_or(Poll::Pending, |reason| Poll::Ready(Some(reason)))
@@ -164,7 +162,7 @@ pub(crate) fn release_to_await(pending: Option<PendingRelease>, end: BodyEnd) ->
         (_, BodyEnd::Lost(LostReason::Expired))
         // The body did not run, so the caller has no reason to wait.
         | (_, BodyEnd::Refused)
-        // The release is over already.
+        // The release has already finished.
         | (Some(PendingRelease::Done(_)) | None, _) => None,
         (pending, _) => pending,
     }

@@ -26,7 +26,7 @@ impl LeaseTimer {
         self.inner.insert(lease.next_event(), make).1
     }
 
-    /// Moves each lease to its next event. Ignores leases that are released.
+    /// Reschedules each lease for its next event. Ignores released leases.
     pub(crate) fn update<'a>(&self, leases: impl IntoIterator<Item = &'a Arc<LeaseInner>>) {
         let leases = leases.into_iter();
         self.inner

@@ -18,7 +18,7 @@ use crate::key::Key;
 use crate::manager::LockManager;
 use crate::options::Caller;
 
-/// Held locks, from [`LockManager::holders`]. Also a [`Stream`] for the combinators of the crate `futures`.
+/// The held locks, from [`LockManager::holders`]. Implements [`Stream`], so it works with the combinators of the `futures` crate.
 #[must_use = "nothing is read before the first `next`"]
 pub struct Holders {
     holders: BoxStream<'static, Result<Holder, LockError>>,
@@ -35,7 +35,7 @@ impl Holders {
             manager.0.background(&Key::from(&prefix))?;
             let namespace = context.namespace.clone();
             let pages = context.capabilities.admin(None)?.list(&format!("{namespace}{prefix}"));
-            // Once for all pages: the manager may hold many leases.
+            // Collected once for all pages, because the manager may hold many leases.
             let fences = Arc::new(manager.own_fences());
             let holders = pages.map_ok(move |page| {
                 let (namespace, fences) = (namespace.clone(), Arc::clone(&fences));
@@ -49,7 +49,7 @@ impl Holders {
         }
     }
 
-    /// Returns the next holder. `None`: there are no more.
+    /// Returns the next holder, or `None` at the end of the list.
     ///
     /// # Errors
     ///
@@ -59,7 +59,7 @@ impl Holders {
     ///
     /// Cancel safe: no holder is missed.
     pub async fn next(&mut self) -> Option<Result<Holder, LockError>> {
-        // Unconstrained for the reason in `LockManager::acquire`.
+        // See `LockManager::acquire_unless` for why this is unconstrained.
         unconstrained(StreamExt::next(self)).await
     }
 }
@@ -76,7 +76,7 @@ impl Stream for Holders {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let next = self.holders.as_mut().poll_next(context);
         if let Poll::Ready(Some(Err(_))) = next {
-            // Each further page would most probably fail, too.
+            // The remaining pages would most likely fail too.
             self.holders = Box::pin(stream::empty());
         }
         next

@@ -33,26 +33,23 @@ pub(crate) const AT_ONCE: Duration = Duration::ZERO;
 pub(crate) struct MockBackend {
     acquires: Mutex<VecDeque<Reply<Acquired>>>,
     releases: Mutex<VecDeque<Reply<Released>>>,
-    /// The replies to reads of a result.
     #[cfg(feature = "once")]
     pub(crate) results: Mutex<VecDeque<Reply<Option<String>>>>,
-    /// With their times.
     requests: Mutex<Vec<(Instant, Request)>>,
     /// The number of leases and the timeout of each renewal. Every lease is extended.
     pub(crate) renewed: Mutex<Vec<(usize, Duration)>>,
-    /// The times of the renewals.
     pub(crate) renewed_at: Mutex<Vec<Instant>>,
     /// The delay of a reply to a renewal.
     pub(crate) renewal_takes: Mutex<Duration>,
     /// Incremented when the backend may have lost data.
     pub(crate) data_loss: watch::Sender<u64>,
-    /// The number of panics to come in the renewal task.
+    /// How many more times the renewal task will panic.
     pub(crate) panics: AtomicUsize,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Request {
-    /// Has the token.
+    /// Contains the owner token.
     Acquire(String),
     Release(AfterRelease),
 }
@@ -88,7 +85,7 @@ impl MockBackend {
 
     /// Makes a manager with this backend, on the runtime and the clock of the test.
     pub(crate) fn manager(self) -> (Arc<Self>, Arc<ManagerInner>) {
-        // Fixed random delays: a test that adds them up would fail now and then.
+        // Seed the jitter, or tests that add up delays would be flaky.
         fastrand::seed(7);
         let backend = Arc::new(self);
         let owner = "owner".to_owned();
@@ -150,7 +147,6 @@ pub(crate) fn lease(manager: &ManagerInner, options: &CallOptions) -> Arc<LeaseI
     lease
 }
 
-/// Returns the runtime that renews and releases the leases of the test.
 pub(crate) fn active_leases(manager: &ManagerInner) -> Arc<ActiveLeases> {
     manager.acquirer(&Key::from("k")).unwrap().into_owned().active_leases
 }

@@ -1,4 +1,4 @@
-//! The manager of the locks in one backend: connecting, inspecting, shutting down.
+//! `LockManager`: acquires and inspects the locks in one backend, and shuts down.
 
 pub(crate) mod holders;
 #[cfg(test)]
@@ -42,18 +42,17 @@ use crate::telemetry::metrics::{AcquireMetrics, HoldEnd};
 /// The timeout of [`LockManager::inspect`] and [`LockManager::force_release`].
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Acquires and renews locks in one backend. The entry to this crate.
+/// Acquires and renews locks in one backend. This is the entry point of the crate.
 ///
-/// Cheap to clone, `Send + Sync`, and usable from several runtimes at once.
+/// Cheap to clone, `Send + Sync`, and usable from several runtimes concurrently.
 ///
-/// All clones share one thread, which renews leases and retries releases, and the connections to the backend. These end
-/// with the last clone, guard, lease and running call.
+/// All clones share the backend connections and one background thread, which renews leases and retries releases. The thread stops and the connections close once the last clone, guard, lease and running call are gone.
 ///
 /// | backend | connections of one manager |
 /// | --- | --- |
 /// | a server | one for commands, one for each tokio runtime that calls more than once, one for notifications if calls wait |
 /// | a cluster | one for commands on each node, one for notifications if calls wait |
-/// | with `min_replicas` | further ones for the command `WAIT`, none for runtimes |
+/// | with `min_replicas` | additional ones for the `WAIT` command, and none per runtime |
 #[derive(Clone)]
 pub struct LockManager(pub(crate) Arc<ManagerInner>);
 
@@ -63,10 +62,9 @@ pub struct LockManager(pub(crate) Arc<ManagerInner>);
 pub(crate) struct ManagerInner {
     pub(crate) context: Arc<ManagerContext>,
     clock_source: ClockSource,
-    /// On a thread of its own, which the first call that needs it starts.
+    /// Runs on the background thread, which is started by the first call that needs it.
     background: OnceLock<Acquirer>,
-    /// For tests: one for each runtime with a paused clock (in-process backend), or for each runtime (simulated
-    /// network). A std mutex, held for a few instructions.
+    /// For tests: one acquirer per runtime with a paused clock (in-process backend), or per runtime (simulated network).
     on_caller_runtimes: Mutex<HashMap<runtime::Id, Acquirer>>,
 }
 
@@ -74,8 +72,7 @@ pub(crate) struct ManagerInner {
 static INSTALLED: OnceLock<LockManager> = OnceLock::new();
 
 impl LockManager {
-    /// Makes a manager whose locks exist only in this process, for development and tests. Each call makes separate
-    /// locks. The URL `memory://name` makes locks that are shared by name.
+    /// Creates a manager whose locks exist only in this process, for development and tests. Each manager created this way has its own locks. To share locks between managers, connect them to the same `memory://name` URL.
     ///
     /// If a test has paused tokio's clock, leases follow that clock.
     #[must_use]
@@ -94,13 +91,13 @@ impl LockManager {
         INSTALLED.set(self.clone()).map_err(|_| LockError::AlreadyInstalled)
     }
 
-    /// Returns the process-wide manager. `None`: [`install`](Self::install) was not called.
+    /// Returns the process-wide manager, or `None` if [`install`](Self::install) has not been called.
     #[must_use]
     pub fn installed() -> Option<Self> {
         INSTALLED.get().cloned()
     }
 
-    /// Returns the holder of the lock `key`. `None`: the lock is free. For operators and diagnosis.
+    /// Returns the holder of the lock `key`, or `None` if the lock is free. Intended for operators and diagnostics.
     ///
     /// # Errors
     ///
@@ -115,7 +112,7 @@ impl LockManager {
         Ok(held.map(|held| Holder::new(key, held, |token| self.own_fence(token))))
     }
 
-    /// Lists the holders of all locks whose keys begin with `prefix`, in any order. For operators and diagnosis.
+    /// Lists the holders of all locks whose keys begin with `prefix`, in no particular order. Intended for operators and diagnostics.
     ///
     /// The list is read page by page, while you read the stream, so it can be used with millions of locks. A lock that is
     /// acquired or released meanwhile may be missing.
@@ -131,8 +128,7 @@ impl LockManager {
     /// # }
     /// ```
     ///
-    /// With the empty namespace, other keys of the Redis database that hold a text are listed, too: a call for such a key would
-    /// find it taken.
+    /// With the empty namespace, unrelated string keys in the Redis database are listed too, because a call for such a key would find it held.
     ///
     /// # Errors
     ///
@@ -142,7 +138,6 @@ impl LockManager {
         Holders::new(self.clone(), prefix.into())
     }
 
-    /// The fence of the lease with this token, if this manager holds it.
     fn own_fence(&self, token: Uuid) -> Option<Fence> {
         let acquirers = self.0.acquirers().into_iter();
         acquirers
@@ -150,7 +145,7 @@ impl LockManager {
             .next()
     }
 
-    /// The fences of the leases that this manager holds, by their tokens.
+    /// Maps the owner tokens of this manager's leases to their fencing tokens.
     fn own_fences(&self) -> HashMap<Uuid, Fence> {
         let leases = self
             .0
@@ -160,9 +155,7 @@ impl LockManager {
         leases.map(|lease| (lease.claim.value.token, lease.fence())).collect()
     }
 
-    /// Deletes the lock `key`, whoever holds it, and wakes its waiters. Returns true if there was a lock. For
-    /// operators: the holder notices the loss at its next renewal, and may write until then. Its log then has the owner label of
-    /// this manager. With PostgreSQL, a transaction that is tied already keeps the lock taken until it ends.
+    /// Deletes the lock `key`, whoever holds it, and wakes its waiters. Returns true if the lock was held. Intended for operators: the holder only notices the loss at its next renewal, and may keep writing until then. The holder logs this manager's owner label. With PostgreSQL, a transaction that is already tied to the lease keeps the lock held until the transaction ends.
     ///
     /// # Errors
     ///
@@ -172,7 +165,7 @@ impl LockManager {
         self.force_release_from(key, None).await
     }
 
-    /// As [`force_release`](Self::force_release). `only`: the token of the holder that may lose the lock.
+    /// Like [`force_release`](Self::force_release). If `only` is set, only the holder with that owner token loses the lock.
     pub(crate) async fn force_release_from(&self, key: Key, only: Option<String>) -> Result<bool, LockError> {
         let (active_leases, context) = (self.0.acquirer(&key)?.into_owned().active_leases, &self.0.context);
         let admin = context.capabilities.admin(Some(&key))?;
@@ -186,7 +179,7 @@ impl LockManager {
         self.request(key, release).await
     }
 
-    /// A manager for another namespace, over the same connections. Only for requests of operators. `None`: the backend has none.
+    /// Returns a manager for another namespace that uses the same connections, for admin requests only. Returns `None` if the backend does not support this.
     #[cfg(feature = "cli-core")]
     pub(crate) fn in_namespace(&self, namespace: &str) -> Result<Option<Self>, LockError> {
         let own = &self.0.context;
@@ -210,20 +203,13 @@ impl LockManager {
         Ok(Some(Self(Arc::new(inner))))
     }
 
-    /// Closes this manager, and releases all its locks. Call it last when a service stops: requests that still come in
-    /// are refused, and a body that never ends takes the whole `grace`.
+    /// Closes this manager, and releases all its locks. Call it as the last step when a service stops, because requests that arrive later are refused. A body that never finishes delays the shutdown by the whole `grace` period.
     ///
-    /// First, new calls and waiting calls get [`LockError::ShutDown`]. Calls inside a body that runs under one of this
-    /// manager's locks still work, because the body may need them to finish. Then `shutdown` waits for the running
-    /// bodies and the guards, for `grace` at most. Leases that are still held after that are lost with
-    /// [`Shutdown`](crate::LostReason::Shutdown).
+    /// First, new and waiting calls get [`LockError::ShutDown`]. Calls made inside a body that holds one of this manager's locks still work, because the body may need them to finish. Then `shutdown` waits up to `grace` for running bodies and guards. Leases that are still held after that are lost with the reason [`Shutdown`](crate::LostReason::Shutdown).
     ///
-    /// At the end all locks are released, which takes 2.5 s at most. If the backend does not reply in this time, a lock
-    /// stays taken until its ttl is over.
+    /// Finally, all locks are released, which takes at most 2.5 s. If the backend does not reply in that time, a lock stays held until its ttl expires.
     ///
-    /// A request that got no reply may still reach the server, and lock a key. If there was one in the last seconds,
-    /// `shutdown` deletes what it locks, and waits 1.5 s for that. If the request arrives even later, its lock stays
-    /// taken until its ttl is over.
+    /// An acquire that timed out may still reach the server and lock a key. If an acquire timed out in the last few seconds, `shutdown` waits 1.5 s for it and deletes any lock it creates. If the request arrives even later, its lock stays held until its ttl expires.
     ///
     /// # Panics
     ///
@@ -241,8 +227,7 @@ impl LockManager {
         self.acquire_unless(keys.into(), options, Duration::ZERO, None::<Pending<LockError>>)
     }
 
-    /// As [`acquire`](Self::acquire), but gives up when `result` ends, and returns its output as the error. `delay`: how much of
-    /// its time the call has spent already.
+    /// Like [`acquire`](Self::acquire), but if `result` completes first, stops and returns its output as the error. `delay` is how much of its wait the call has already used.
     fn acquire_unless<E: From<LockError> + Send + 'static>(
         &self,
         mut keys: Keys,
@@ -278,7 +263,7 @@ impl LockManager {
         // poll of a tokio task: the task's cooperative budget is not renewed there.
         Box::pin(unconstrained(async move {
             if scope::is_finished() {
-                // The shield drops this call now, unless somebody else polls it, too.
+                // Lets the shield drop this call, which it does unless something else also polls the call.
                 tokio::task::yield_now().await;
             }
             let acquirer = manager.acquirer(keys.first())?;
@@ -304,7 +289,7 @@ impl LockManager {
         }))
     }
 
-    /// Sends the request that `request` makes from the lock's name in the backend.
+    /// Validates `key`, and calls `request` with the lock's full name in the backend.
     async fn request<T>(
         &self,
         mut key: Key,
@@ -315,7 +300,7 @@ impl LockManager {
         if context.is_closed_to(Caller::InBody) {
             return Err(LockError::ShutDown { key: Some(key) });
         }
-        // The backend works on every executor, but it needs the background runtime.
+        // Starts the background runtime, which the backend needs whichever executor polls the request.
         self.0.acquirer(&key)?;
         let reply = unconstrained(request(key.name())).await;
         reply.map_err(|failure| failure.into_lock_error(&key))
@@ -349,13 +334,12 @@ impl ManagerInner {
         }
     }
 
-    /// Returns the runtime for requests that go on without their caller.
+    /// Returns the runtime for requests that outlive their caller.
     pub(crate) fn background(&self, key: &Key) -> Result<Arc<BackgroundRuntime>, LockError> {
         Ok(self.acquirer(key)?.active_leases.background.clone())
     }
 
-    /// Returns the acquirer for the caller's clock, and starts the background thread if there is none. `key` is only for the
-    /// text of an error.
+    /// Returns the acquirer for the caller's clock, and starts the background thread if necessary. `key` is only used in error messages.
     pub(crate) fn acquirer(&self, key: &Key) -> Result<Cow<'_, Acquirer>, LockError> {
         let is_on_caller_runtime = match self.clock_source {
             ClockSource::Real => false,
@@ -382,12 +366,11 @@ impl ManagerInner {
                 Some(error.into()),
             )
         })?;
-        // Two callers may come here at once. The thread of the second one ends with its runtime.
+        // Two callers may race here. The loser's runtime is dropped, which stops its thread.
         let new = || Acquirer::new(Arc::clone(&self.context), Arc::new(background));
         Ok(Cow::Borrowed(self.background.get_or_init(new)))
     }
 
-    /// Returns every acquirer that was started.
     fn acquirers(&self) -> Vec<Acquirer> {
         let paused = self.on_caller_runtimes.lock();
         self.background
@@ -399,13 +382,11 @@ impl ManagerInner {
     }
 }
 
-/// The time for lost bodies to be dropped, before their locks are released all the same. A body that may be aborted is
-/// dropped at its next poll.
+/// How long a shutdown waits for bodies with lost leases to be dropped before it releases their locks anyway. An abortable body is dropped at its next poll.
 const BODY_DROP_TIMEOUT: Duration = Duration::from_millis(500);
-/// The time for the last releases. Locks that are left are free when their ttl is over.
+/// How long a shutdown waits for the final releases. Any remaining locks expire with their ttl.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time after which background releases send their last deletion. Until then an acquire without a reply may still
-/// arrive, even if all releases have their replies.
+/// How long background releases wait before they send their final deletion. Until then, an acquire that timed out may still reach the server, even if all releases were confirmed.
 const LAST_DELETION_AFTER: Duration = Duration::from_millis(1_500);
 
 pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
@@ -420,11 +401,11 @@ pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
         // On the background runtime: the caller's clock may be paused, and would skip all waiting.
         Some(acquirer) => {
             if let Err(error) = acquirer.active_leases.background.spawn(work).await {
-                // Another shutdown has stopped the thread, and so has done everything.
-                tracing::debug!(%error, "the shutdown was finished by another one");
+                // A concurrent shutdown has stopped the thread, so it has already done all the work.
+                tracing::debug!(%error, "the shutdown was finished by a concurrent shutdown");
             }
         }
-        // There was no call yet, and there may be no runtime here.
+        // The manager was never used, and the caller may not be on a runtime.
         None if manager.acquirers().is_empty() => {}
         None => work.await,
     }
@@ -434,10 +415,10 @@ pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
     }
 }
 
-/// Refuses these callers from now on, also those that wait already.
+/// Refuses this kind of caller from now on, including calls that are already waiting.
 pub(crate) fn close_to(manager: &ManagerInner, caller: Caller) {
     let context = &manager.context;
-    // The state comes before the notifications, so that a woken task sees it.
+    // Update the state before notifying, so that a woken task sees it.
     let (leases, notified) = match caller {
         Caller::Outside => (&context.held_leases, &context.shutdown_started),
         Caller::InBody => (&context.unreleased_leases, &context.grace_over),
@@ -452,7 +433,7 @@ pub(crate) fn close_to(manager: &ManagerInner, caller: Caller) {
 async fn wait_and_release(manager: Arc<ManagerInner>, grace: Duration) {
     let context = &manager.context;
     let waited = timeout(grace, async {
-        // A granted acquire is a lease when it has finished.
+        // Wait for acquires first, because a successful one adds a lease.
         context.pending_acquires.wait().await;
         context.held_leases.wait().await;
     });
@@ -461,7 +442,7 @@ async fn wait_and_release(manager: Arc<ManagerInner>, grace: Duration) {
     close_to(&manager, Caller::InBody);
     mark_all_lost(&manager);
     let _ = timeout(BODY_DROP_TIMEOUT, context.unreleased_leases.wait()).await;
-    // Also leases that were granted meanwhile.
+    // Catches leases that were granted in the meantime.
     mark_all_lost(&manager);
     for acquirer in manager.acquirers() {
         for lease in acquirer.active_leases.all() {
@@ -478,7 +459,6 @@ async fn wait_and_release(manager: Arc<ManagerInner>, grace: Duration) {
         .is_err()
     {
         context.last_deletion.cancel();
-        // A lock that is not released now is free when its ttl is over.
         let _ = timeout_at(began + RELEASE_TIMEOUT, releases).await;
     }
 }

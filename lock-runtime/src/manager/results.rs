@@ -1,4 +1,4 @@
-//! Remembered results (`once`): a call that succeeded is not repeated for some time.
+//! Cached results (`once`): a call that succeeded does not run again until its result expires.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -23,11 +23,10 @@ use crate::manager::{INSPECT_TIMEOUT, LockManager};
 use crate::options::{CallOptions, Caller, MAX_DURATION, WaitLimits};
 use crate::telemetry::metrics::LockMetrics;
 
-/// The time that a call waits for its first read of the result before it asks for the lock, too.
+/// How long a call waits for its first cache read before it also starts to acquire the lock.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// How to store and read the output `R` of a body. The expansion makes it at the return type, so that a type that does not fit is
-/// one compile error there.
+/// Stores and reads the output `R` of a body. The generated code creates it at the span of the return type, so that an unsuitable type causes a single compile error there.
 pub struct ResultCodec<R> {
     pub(crate) is_success: fn(&R) -> bool,
     /// Encodes the value of a success.
@@ -38,13 +37,12 @@ pub struct ResultCodec<R> {
 
 /// What a call with `once` does next.
 enum Found {
-    /// It holds the lock, and no result is remembered: it runs.
+    /// The call holds the lock and no result is cached, so the body runs.
     Lock(LeaseHandle),
-    /// It returns the value of this record.
+    /// The call returns this cached result.
     Record(String),
 }
 
-/// Why a call with `once` has not got the lock.
 enum NotAcquired {
     /// Another call has read the result meanwhile.
     Record(String),
@@ -58,11 +56,11 @@ impl From<LockError> for NotAcquired {
 }
 
 impl LockManager {
-    /// Removes the remembered result of the calls for `key`, so that the next call with `once` runs. Returns true if there was one.
+    /// Removes the cached result for `key`, so that the next call with `once` runs its body. Returns true if a result was cached.
     ///
     /// # Errors
     ///
-    /// As for [`inspect`](Self::inspect), and [`LockError::Unsupported`] on independent servers (redlock).
+    /// The same as for [`inspect`](Self::inspect), and [`LockError::Unsupported`] with Redlock.
     pub async fn forget(&self, key: impl Into<Key>) -> Result<bool, LockError> {
         let key = key.into();
         let results = self.0.context.capabilities.results(&key)?;
@@ -70,9 +68,9 @@ impl LockManager {
             .await
     }
 
-    /// Returns the result of an earlier success, or runs `body` under the lock. The inner error says that the lease was lost.
+    /// Returns the cached result, or runs `body` under the lock. The inner error means that the lease was lost.
     ///
-    /// `owner` gets the lease. Its release, or its drop, stores a new success.
+    /// The lease is placed in `handle`. Releasing or dropping the handle caches a new successful result.
     pub(crate) async fn run_once<R, F: Future<Output = R>>(
         &self,
         key: Key,
@@ -93,11 +91,11 @@ impl LockManager {
         };
         let pending = lease.inner().result.get_or_init(|| Box::new(PendingResult::new(spec)));
         let outcome = run_while_held(handle, options.on_lost, body).await;
-        // No await from here on, so no drop comes between the body's `Ok` and its record.
+        // There is no await from here on, so the call cannot be cancelled between the body's `Ok` and setting the record.
         if let Ok(output) = &outcome
             && (result_codec.is_success)(output)
         {
-            // The success counts also if the user's `Serialize` panics.
+            // Record the success first, in case the user's `Serialize` panics.
             pending.set(Err("its `Serialize` or `Deserialize` panicked"));
             let value = (result_codec.write)(output).map_err(|error| error.to_string());
             pending.set(value.as_deref().map_err(String::as_str));
@@ -110,7 +108,7 @@ impl LockManager {
 
     /// Returns a permit for the first read of a result, and how long the call has waited for it.
     async fn permit_to_read(&self, key: &Key, wait: WaitLimits) -> Result<(Option<Permit>, Duration), LockError> {
-        // The limit counts locks, not calls, so that a crowd delays no other key.
+        // The limit counts keys, not calls, so that a burst of calls for one key does not delay other keys.
         if self.0.context.result_waiters.has_subscribers(key.name()) {
             return Ok((None, Duration::ZERO));
         }
@@ -193,8 +191,7 @@ impl LockManager {
                 }
                 Err(NotAcquired::Error(error)) => return Err(error),
             };
-            // The holder before may have succeeded since the first look. The lock is kept after a failure: other replicas have
-            // skipped their calls because this one holds it.
+            // The previous holder may have succeeded since the first read. Keep the lock while a failed read is retried, because other replicas have skipped their calls on finding it held.
             let (look, read) = (
                 Deadline::after(background, timeout()),
                 context.result_waiters.begin_read(),
@@ -218,7 +215,7 @@ impl LockManager {
                     let (key, reason) = (key.clone(), lost.unwrap_or(LostReason::Expired));
                     return Err(LockError::Lost { key, reason });
                 }
-                // The server was away for a moment, perhaps for longer than the lease.
+                // The server was briefly unavailable, possibly for longer than the lease.
                 Ok(None) | Err(_) => {}
             }
             if wait.holder.is_some() {

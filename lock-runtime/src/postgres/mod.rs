@@ -1,7 +1,6 @@
-//! What a transaction of your own can do if the locks are in the same PostgreSQL database. See [`guide::transactions`](crate::guide::transactions)
-//! and [`guide::postgres`](crate::guide::postgres).
+//! Features for your own transactions, when the locks are in the same PostgreSQL database. See [`guide::transactions`](crate::guide::transactions) and [`guide::postgres`](crate::guide::postgres).
 //!
-//! Each is plain SQL with its values, so it works with every client, of every version.
+//! Each feature is a plain SQL statement with parameters, so it works with any version of any client library.
 
 mod tie;
 

@@ -1,4 +1,4 @@
-//! `Tie`: lets a PostgreSQL transaction commit only if nobody has taken its lease over.
+//! `Tie`: lets a PostgreSQL transaction commit only if no other holder has taken over the lock.
 
 use std::fmt;
 
@@ -12,11 +12,9 @@ use crate::key::Key;
 use crate::lease::Lease;
 use crate::lease::reentrancy::current;
 
-/// The two values of the statement that ties your transaction to a lease.
+/// The two parameters of the statement that ties your transaction to a lease.
 ///
-/// Run [`Tie::SQL`] as the first statement of the transaction. If another holder has come since the lease began, the
-/// statement fails, and the transaction cannot commit. Otherwise no other holder can come until the transaction has ended.
-/// [`guide::transactions`](crate::guide::transactions) has the code for sqlx, tokio-postgres and diesel-async.
+/// Run [`Tie::SQL`] as the first statement of the transaction. If another holder has taken over the lock, the statement fails and the transaction cannot commit. Otherwise nobody can take over the lock until the transaction ends. [`guide::transactions`](crate::guide::transactions) has the code for sqlx, tokio-postgres and diesel-async.
 #[derive(Clone)]
 #[must_use = "a tie does nothing before `Tie::SQL` runs in the transaction"]
 pub struct Tie {
@@ -32,7 +30,7 @@ impl Tie {
     /// fail with `40001`.
     pub const LOST: &str = "DL001";
 
-    /// Returns the tie for the lease of the surrounding body: [`current`], and then [`Lease::tie`].
+    /// Returns the tie for the lease of the enclosing locked body. Shorthand for [`current`] followed by [`Lease::tie`].
     ///
     /// # Errors
     ///
@@ -48,27 +46,25 @@ impl Tie {
         current().ok_or_else(outside)?.tie()
     }
 
-    /// The value for `$1`. It names all locks of the lease, and has the value of [`with_result`](Self::with_result).
+    /// The value for `$1`. It contains the names of the lease's locks, and any value passed to [`with_result`](Self::with_result).
     #[must_use]
     pub fn locks(&self) -> &str {
         &self.locks
     }
 
-    /// The value for `$2`: the [fence](Lease::fence) of the lease.
+    /// The value for `$2`: the [fencing token](Lease::fence) of the lease.
     #[must_use]
     pub fn fence(&self) -> i64 {
         self.lease.fence().into()
     }
 
-    /// Returns a tie whose statement also stores `value` as the result of this call with `once`. Run it right before the commit:
-    /// then the effect and the result are committed together, or neither is, even if the process is killed.
+    /// Returns a tie whose statement also caches `value` as the result of this `once` call. Run it right before the commit. Your changes and the result are then committed atomically, even if the process is killed.
     ///
-    /// `value` is the `T` that the function returns in `Ok`. Once it is committed, later calls get it, whatever the body returns
-    /// afterwards. The statement fails if this call has stored another value before.
+    /// `value` is the `T` that the function returns in `Ok`. Once it is committed, later calls get it, whatever the body returns afterwards. The statement fails if this call has already cached a different value.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] if the lease is not that of a call with `once`, or if `value` cannot be read as its `T`.
+    /// [`LockError::InvalidOption`] if the call does not use `once`, or if `value` cannot be deserialized as the function's `T`.
     pub fn with_result<T: Serialize + ?Sized>(&self, value: &T) -> Result<Self, LockError> {
         let invalid = |reason| LockError::invalid_option(Some(self.lease.key()), "with_result", reason);
         let Some(pending) = self.lease.inner().result.get() else {
@@ -111,8 +107,7 @@ impl fmt::Debug for Tie {
 }
 
 impl Lease {
-    /// Returns the values that tie a PostgreSQL transaction to this lease. It sends nothing: the server decides whether the lease
-    /// is lost when you run [`Tie::SQL`].
+    /// Returns the parameters that tie a PostgreSQL transaction to this lease. No request is sent: the server checks the lease when you run [`Tie::SQL`].
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! `Queue`: lists, counts, cancels and retries stored calls.
+//! `Queue`: lists, counts, cancels and retries jobs.
 
 use std::time::Duration;
 
@@ -17,19 +17,19 @@ use crate::manager::LockManager;
 /// Limits the dead letters that one request moves or deletes: a long script would block the server.
 const DEAD_JOBS_PER_REQUEST: u32 = 200;
 const MAX_LISTED: u32 = 1_000;
-/// The interval at which `Queue::wait` reads the state of the call when no message arrives: messages can be lost.
+/// How often `Queue::wait` polls the job's state, because notifications can be lost.
 const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The stored calls of one manager's namespace, from [`LockManager::queue`].
+/// The jobs of one manager's namespace, from [`LockManager::queue`].
 ///
-/// On Redis, the time of each method does not depend on the number of stored calls. On PostgreSQL, `counts` reads all of them.
+/// On Redis, no method gets slower as the queue grows. On PostgreSQL, `counts` scans all jobs.
 ///
 /// # Errors
 ///
 /// Every method can return:
 ///
 /// - [`LockError::Unavailable`], after at most 5 s, if the backend does not reply;
-/// - [`LockError::Unsupported`], if the backend stores no calls;
+/// - [`LockError::Unsupported`], if the backend has no job queue;
 /// - [`LockError::ShutDown`], if the manager is shut down.
 ///
 /// ```
@@ -51,7 +51,7 @@ pub struct Queue {
 }
 
 impl LockManager {
-    /// The calls that are stored because they met a taken lock (`on_conflict = "queue"`).
+    /// Returns the job queue, to which calls are added when their lock is held (`on_conflict = "queue"`).
     #[must_use]
     pub fn queue(&self) -> Queue {
         Queue::new(self.clone())
@@ -63,7 +63,7 @@ impl Queue {
         Self { manager }
     }
 
-    /// Returns the number of stored calls in each state.
+    /// Returns the number of jobs in each state.
     ///
     /// # Errors
     ///
@@ -75,14 +75,14 @@ impl Queue {
         Ok(counts.counts)
     }
 
-    /// Returns one page of the calls in `state`. It leaves out the first `offset` calls.
+    /// Returns one page of the jobs in `state`. The first `offset` jobs are skipped.
     ///
-    /// The page has at most `limit` calls, and never more than 1,000. On a server it also ends after about 8 MiB of
-    /// arguments. So a short page is not always the last one; only an empty page means that there are no more calls.
+    /// The page has at most `limit` jobs, and never more than 1,000. On a server it also ends after about 8 MiB of
+    /// arguments. So a short page is not always the last one; only an empty page means that there are no more jobs.
     ///
-    /// The calls are sorted by time, the earliest first. Dead letters are sorted the other way: the latest first.
+    /// Jobs are sorted by time, earliest first, except for dead letters, which are sorted latest first.
     ///
-    /// Each page shows the calls of that moment. If calls end between two requests, the next page can miss some.
+    /// Pages are not a consistent snapshot: if jobs finish between two requests, the next page can skip some jobs.
     ///
     /// # Errors
     ///
@@ -104,7 +104,7 @@ impl Queue {
         self.list(JobState::Dead, offset, limit).await
     }
 
-    /// Returns the call with this ticket, or `None` if it has ended or was never stored.
+    /// Returns the job with this ticket, or `None` if it has finished or was never enqueued.
     ///
     /// # Errors
     ///
@@ -116,7 +116,7 @@ impl Queue {
         })
     }
 
-    /// Waits until the call with this ticket has ended or is a dead letter.
+    /// Waits until the job with this ticket has finished or is a dead letter.
     ///
     /// There is no time limit. Use `tokio::time::timeout` to set one.
     ///
@@ -130,13 +130,12 @@ impl Queue {
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe. The stored call is not affected.
+    /// Cancel safe. The job is not affected.
     pub async fn wait(&self, ticket: Ticket) -> Result<JobOutcome, LockError> {
         let client = JobStoreClient::new(&self.manager, None)?;
         let channel = client.store().end_channel(ticket.0);
         let mut subscription = client.backend().subscribe(SubscribeTo::Jobs(&channel));
-        // Subscribe first, then read the state: otherwise an end between the two is missed. Without a subscription, the
-        // interval below is enough.
+        // Subscribe before reading the state, or a job that finishes in between is missed. If the subscription fails, the loop falls back to polling.
         let _subscribed = unconstrained(timeout(WAIT_POLL_INTERVAL / 4, subscription.ready())).await;
         loop {
             match self.find(ticket).await? {
@@ -155,7 +154,7 @@ impl Queue {
         }
     }
 
-    /// Deletes a call, so that no worker runs it. Deletes dead letters, too. A call that is running is left alone.
+    /// Deletes a job, so that no worker runs it. Deletes dead letters, too. A job that is running is left alone.
     ///
     /// # Errors
     ///
@@ -170,7 +169,7 @@ impl Queue {
     /// Moves a dead letter back into the queue, so that a worker runs it again. Returns true if there was a dead letter
     /// with this ticket.
     ///
-    /// It runs after all calls that are stored for its lock now. Its attempts are counted from zero again.
+    /// The job runs after all jobs that are already enqueued for its lock. Its attempt count is reset to zero.
     ///
     /// # Errors
     ///
@@ -181,7 +180,7 @@ impl Queue {
             .await
     }
 
-    /// Moves all present dead letters back into the queue, in the order in which they died. Returns their number.
+    /// Moves all current dead letters back into the queue, in the order in which they died. Returns their number.
     ///
     /// # Errors
     ///
@@ -199,7 +198,7 @@ impl Queue {
         self.sweep_dead(DeadJobAction::Forget, older_than).await
     }
 
-    /// Tells the workers what an operator has changed, for their logs. Without a reply nothing is lost but that.
+    /// Tells the workers what an operator changed, so that they log it. A failure loses only that log line.
     #[cfg(feature = "cli-core")]
     pub(crate) async fn announce(&self, change: &str) -> Result<(), LockError> {
         let change = format!("{}: {change}", self.manager.0.context.owner);
@@ -215,7 +214,7 @@ impl Queue {
             .request(|store, timeout| Box::pin(async move { store.count(timeout).await }))
             .await?;
         let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-        // A call that is sent back and dies again dies after `until`: it is not moved twice.
+        // A retried job that fails again dies after `until`, so it is not moved twice.
         let Some(until) = counts.now.checked_sub(age) else {
             return Ok(0);
         };

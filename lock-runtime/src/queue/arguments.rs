@@ -1,4 +1,4 @@
-//! The arguments of stored calls, by name.
+//! The arguments of jobs, by name.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -8,12 +8,11 @@ use super::function::{Input, StateType, missing_state_text};
 use super::status::FailureReason;
 use crate::encoding::{self, EncodingError, Fields};
 
-/// A type of a parameter that can be stored. The same as `Serialize + DeserializeOwned`; the trait exists for the compiler's
-/// message.
+/// A parameter type that can be stored in a job. Equivalent to `Serialize + DeserializeOwned`; the trait exists for its compile error.
 #[diagnostic::on_unimplemented(
-    message = "a parameter of type `{Self}` cannot be stored for a later call",
+    message = "a parameter of type `{Self}` cannot be stored in a job",
     label = "`on_conflict = \"queue\"` stores the arguments, so this type must be `serde::Serialize` and `serde::Deserialize`",
-    note = "write `#[derive(serde::Serialize, serde::Deserialize)]` on `{Self}`, if it is your own type, and on those in it; for a type of another crate, turn that crate's feature `serde` on; or, for what the worker has itself (a connection, a client), `#[state] name: &{Self}`"
+    note = "write `#[derive(serde::Serialize, serde::Deserialize)]` on `{Self}`, if it is your own type, and on the types of its fields; for a type from another crate, enable that crate's `serde` feature; for a value that the worker provides (a connection, a client), write `#[state] name: &{Self}`"
 )]
 pub trait Argument: Sized {
     #[doc(hidden)]
@@ -37,11 +36,11 @@ impl<T: Serialize + DeserializeOwned> Argument for T {
 /// compile error and not two.
 pub struct Parameter<T> {
     name: &'static str,
-    /// The names in earlier versions of the program.
+    /// The parameter's names in earlier versions of the application.
     aliases: &'static [&'static str],
     store: fn(&T) -> Result<Box<RawValue>, EncodingError>,
     restore: fn(&str) -> Result<T, EncodingError>,
-    /// The value for calls that were stored before the parameter was added.
+    /// The value for jobs that were enqueued before the parameter was added.
     default: Option<fn() -> T>,
 }
 
@@ -65,18 +64,18 @@ impl<T> Parameter<T> {
         self
     }
 
-    /// Sets the function that makes the value if a stored call lacks this argument: `#[serde(default)]`.
+    /// Sets the function that provides the value if a job lacks this argument: `#[serde(default)]`.
     #[must_use]
     pub const fn default(mut self, default: fn() -> T) -> Self {
         self.default = Some(default);
         self
     }
 
-    /// Returns the value from the arguments of a stored call.
+    /// Returns the value from the arguments of a job.
     ///
     /// # Errors
     ///
-    /// If the argument is missing or has another type. The error says what to write.
+    /// If the argument is missing or has another type. The error says how to fix it.
     pub fn read(&self, arguments: &Stored) -> Result<T, Unreadable> {
         match (self.find(arguments), self.default) {
             (None, Some(default)) => Ok(default()),
@@ -97,7 +96,7 @@ impl<T> Parameter<T> {
             // serde does the same for a missing field: `null` becomes `None` for an `Option`, and an error for most others.
             None => (self.restore)("null").map_err(|_| {
                 Unreadable::argument(format!(
-                    "the argument `{name}` is missing: the call was stored by another version of the program, where this parameter did not exist or had another name; write `#[serde(default)]` or `#[serde(alias = \"former name\")]` on the parameter"
+                    "the argument `{name}` is missing: the job was enqueued by another version of the application, where this parameter did not exist or had another name; write `#[serde(default)]` or `#[serde(alias = \"former name\")]` on the parameter"
                 ))
             }),
         }
@@ -109,7 +108,7 @@ impl<T> Input for Parameter<T> {
         None
     }
 
-    /// Does not call the function of the default: it may be the user's.
+    /// Does not call the default function, which may be user code.
     fn check(&self, arguments: &Stored) -> Result<(), Unreadable> {
         match (self.find(arguments), self.default) {
             (None, Some(_)) => Ok(()),
@@ -118,18 +117,17 @@ impl<T> Input for Parameter<T> {
     }
 }
 
-/// The arguments of a stored call by name.
+/// The arguments of a job by name.
 #[derive(Debug, Clone, Default)]
 pub struct Stored(pub(super) Fields);
 
 impl Stored {
-    /// The arguments as a JSON object.
     pub(super) fn to_json(&self) -> String {
         encoding::object(self.0.iter().map(|(name, text)| (name.as_str(), text)))
     }
 }
 
-/// The reason why this worker cannot run a stored call.
+/// The reason why this worker cannot run a job.
 #[derive(Debug)]
 pub struct Unreadable {
     pub(super) cause: FailureReason,
@@ -137,7 +135,6 @@ pub struct Unreadable {
 }
 
 impl Unreadable {
-    /// For an argument that this version of the function cannot read.
     fn argument(reason: String) -> Self {
         Self {
             cause: FailureReason::Unreadable,
@@ -145,7 +142,6 @@ impl Unreadable {
         }
     }
 
-    /// For a `#[state]` parameter of the function at `path` without a value.
     pub(super) fn state(path: &str, state: &str) -> Self {
         Self {
             cause: FailureReason::MissingState,
@@ -154,11 +150,11 @@ impl Unreadable {
     }
 }
 
-/// The arguments of a call that will be stored, or the first error.
+/// The arguments of a job that will be enqueued, or the first error.
 #[must_use]
 pub struct Arguments(pub(super) Result<Fields, Unstorable>);
 
-/// An argument that would not come back equal.
+/// An argument that does not survive a serialization round trip.
 pub(super) struct Unstorable {
     pub(super) name: &'static str,
     pub(super) error: EncodingError,

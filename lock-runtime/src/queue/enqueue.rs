@@ -1,4 +1,4 @@
-//! Stores a call whose lock somebody else holds, or for whose key earlier calls are stored.
+//! Enqueues a job when a call finds its lock held, or when earlier jobs are waiting for its key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use crate::manager::LockManager;
 use crate::options::CallOptions;
 use crate::queue_settings::QueueSettings;
 
-/// The time limits for deleting a call whose caller got no ticket.
+/// How long to retry withdrawing a job whose caller never received a ticket.
 const WITHDRAWAL_RETRY: RetryLimits = RetryLimits::new(Duration::from_secs(600));
 
-/// Returns `key` with its namespace if a direct call must go behind its jobs.
+/// Returns the namespaced `key` if it has unfinished jobs that a direct call must not overtake.
 pub(super) async fn key_with_unfinished_jobs(
     manager: &LockManager,
     mut key: Key,
@@ -34,7 +34,7 @@ pub(super) async fn key_with_unfinished_jobs(
     let resolved = context.resolve_options(options, &key)?;
     let client = JobStoreClient::new(manager, Some(&key))?;
     let (surrounding, caller) = find_held(context, &key.clone().into(), resolved.mode);
-    // The acquire joins the surrounding lease, which may be that of one of these jobs, or it refuses the call.
+    // Leave it to the acquire, which either re-enters the enclosing lease (possibly held by one of these jobs) or rejects the call.
     if surrounding.is_some() || context.is_closed_to(caller) {
         return Ok(None);
     }
@@ -67,10 +67,9 @@ pub(super) async fn key_with_unfinished_jobs(
     }
 }
 
-/// Stores a call, and returns its ticket when the backend has confirmed it.
+/// Enqueues a job, and returns its ticket once the backend has confirmed it.
 ///
-/// The ticket is made before the first request, so that a repeated request does not store the call twice. If this future is
-/// dropped, or there is no reply, a request in the background withdraws the call.
+/// The ticket is generated before the first request, so that a retry does not enqueue the job twice. If this future is dropped or the request times out, a background request withdraws the job.
 pub(super) async fn enqueue(
     manager: &LockManager,
     key: Key,
@@ -110,7 +109,6 @@ pub(super) async fn enqueue(
     }
 }
 
-/// Converts a call into a job with a new id.
 pub(super) fn new_job(
     manager: &LockManager,
     key: &Key,
@@ -161,7 +159,7 @@ pub(super) fn new_job(
     })
 }
 
-/// Withdraws the call when it is dropped without a reply.
+/// Withdraws the job if this guard is dropped before the backend has replied.
 struct PendingEnqueue<'a> {
     client: &'a JobStoreClient,
     ticket: Ticket,

@@ -1,4 +1,4 @@
-//! The list of all functions with `on_conflict = "queue"`, in which a worker finds the function of a stored call.
+//! The registry of functions with `on_conflict = "queue"`, in which a worker looks up the function of a job.
 
 use std::any::{Any, TypeId, type_name};
 use std::collections::BTreeMap;
@@ -15,10 +15,10 @@ use crate::error::LockError;
 /// The future of one run. It reports its result to its [`JobRun`].
 pub type Running = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// An annotated function with what a worker needs to run it.
+/// An annotated function and everything a worker needs to run it.
 pub struct Function {
     pub(super) path: &'static str,
-    /// The paths in earlier versions of the program.
+    /// The function's paths in earlier versions of the application.
     formerly: &'static [&'static str],
     pub(super) delay: Duration,
     pub(super) attempts: u32,
@@ -46,11 +46,11 @@ impl Function {
         }
     }
 
-    /// Sets the option `formerly`. Calls that were stored with these paths run this function.
+    /// Sets the option `formerly`. Jobs that were enqueued under these paths run this function.
     ///
     /// # Panics
     ///
-    /// If the present path is among them. The expansion calls this in a constant, so it is a compile error there.
+    /// Panics if `paths` contains the current path. The expansion calls this in a constant, where the panic is a compile error.
     #[must_use]
     pub const fn formerly(mut self, paths: &'static [&'static str]) -> Self {
         let mut index = 0;
@@ -81,7 +81,7 @@ impl Function {
     }
 }
 
-/// Compares two texts. Constants cannot use `==` for that.
+/// String `==` is not available in a `const fn`.
 const fn is_same(one: &str, other: &str) -> bool {
     let (one, other) = (one.as_bytes(), other.as_bytes());
     let mut index = 0;
@@ -96,7 +96,7 @@ pub trait Input: Sync {
     /// Returns the type of a `#[state]` parameter, and `None` for others.
     fn state_type(&self) -> Option<StateType>;
 
-    /// Checks that the value can be read from the arguments of a stored call.
+    /// Checks that the value can be read from the arguments of a job.
     ///
     /// # Errors
     ///
@@ -104,7 +104,7 @@ pub trait Input: Sync {
     fn check(&self, arguments: &Stored) -> Result<(), Unreadable>;
 }
 
-/// Boxes the future of a run. A function, so that a future that is not `Send` is one compile error at the function's name.
+/// Boxes the future of a run. Using a function for this makes a non-`Send` future produce a single compile error, at the annotated function's name.
 pub fn run_by_worker<F: Future<Output = ()> + Send + 'static>(run: F) -> Running {
     Box::pin(run)
 }
@@ -112,7 +112,7 @@ pub fn run_by_worker<F: Future<Output = ()> + Send + 'static>(run: F) -> Running
 /// A `#[state]` parameter. The expansion names its type only once, as with [`Parameter`](super::arguments::Parameter).
 pub struct State<T>(PhantomData<fn() -> T>);
 
-/// Returns the `#[state]` parameter of the type `&T`. It does not require `T: Sync`: `Worker::state` does, so that there is one
+/// Returns the `#[state]` parameter of the type `&T`. Only `Worker::state` requires `T: Sync`, so that a type without it produces a single
 /// compile error.
 #[must_use]
 pub const fn state<T: Any>() -> State<T> {
@@ -160,7 +160,7 @@ impl Registered {
     }
 }
 
-/// All annotated functions of the program. The linker makes this list, from the entries in all crates.
+/// All annotated functions in the binary. The linker collects the entries from all crates.
 #[linkme::distributed_slice]
 pub static DISTRIBUTED_LOCK_FUNCTIONS: [Registered];
 
@@ -180,7 +180,7 @@ macro_rules! __submit {
     };
 }
 
-/// All functions of the program by path. A function with `formerly` has several entries.
+/// The registered functions by path. A function with `formerly` has several entries.
 pub(super) struct Functions(BTreeMap<&'static str, &'static Function>);
 
 impl Functions {
@@ -190,7 +190,7 @@ impl Functions {
     /// parameters of the same type.
     pub(super) fn of_this_program() -> Result<Self, LockError> {
         let functions = DISTRIBUTED_LOCK_FUNCTIONS.iter().map(|registered| registered.0);
-        // In this crate, the lint `unsafe_code` refuses an entry in the linker's list. In others it ignores the macro's code.
+        // The `unsafe_code` lint rejects a linker entry in this crate. In other crates, it ignores code that the macro generates.
         #[cfg(test)]
         let functions = functions.chain([&super::tests::FUNCTION]);
         Self::of(functions)
@@ -216,7 +216,7 @@ impl Functions {
         Ok(Self(by_path))
     }
 
-    /// Returns a text for each `#[state]` parameter without a value. That is no error: other workers may have the value.
+    /// Returns a warning for each `#[state]` parameter without a value. This is not an error, because other workers may have the value.
     pub(super) fn missing_states<'a>(&'a self, state: &'a WorkerState) -> impl Iterator<Item = String> + 'a {
         // Leave out the entries for former paths.
         let functions = self.0.iter().filter(|(path, function)| **path == function.path);
@@ -237,20 +237,18 @@ pub(super) fn missing_state_text(path: &str, state: &str) -> String {
     )
 }
 
-/// Returns the error text for two functions that both have `path`, now or formerly.
 fn same_path_text(path: &str, one: &Function, other: &Function) -> String {
     if one.path == other.path {
         return format!(
-            "two functions with `on_conflict = \"queue\"` have the path `{path}`, so a stored call does not say which one it is for; give one of them another name"
+            "two functions with `on_conflict = \"queue\"` have the path `{path}`, so their jobs cannot be told apart; rename one of them"
         );
     }
     let (one, other) = (one.path, other.path);
     format!(
-        "calls that are stored under `{path}` could be for `{one}` or for `{other}`: one of them has this path, or both have `formerly = \"{path}\"`; remove `formerly` from one of them"
+        "jobs enqueued under `{path}` could be for `{one}` or for `{other}`: one of them has this path, or both have `formerly = \"{path}\"`; remove `formerly` from one of them"
     )
 }
 
-/// Returns the index of the first type that is already in the list before it.
 fn repeated_type(states: &[StateType]) -> Option<usize> {
     (1..states.len()).find(|&index| {
         states[..index]

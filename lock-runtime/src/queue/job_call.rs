@@ -1,4 +1,4 @@
-//! A call of a function with `on_conflict = "queue"`: it runs the body, or is stored.
+//! A call of a function with `on_conflict = "queue"`: it either runs the body or enqueues a job.
 
 use std::future::Future;
 use std::ops::{Deref, DerefMut};
@@ -20,12 +20,12 @@ use crate::key::Key;
 use crate::manager::LockManager;
 use crate::options::{CallOptions, MAX_DURATION};
 
-/// How long a worker waits for the lock at the planned time of a call. The call keeps one of the worker's places meanwhile.
+/// How long a worker waits for the lock at a job's scheduled time. The job occupies one of the worker's slots meanwhile.
 const MAX_WAIT_IN_QUEUE: Duration = Duration::from_secs(1);
 
 /// One call of an annotated function, made by the user's code or by a worker.
 ///
-/// The expansion declares it before the body, as every [`Call`], so that the body is dropped before the lock is released.
+/// The expansion declares it before the body, like every [`Call`], so that the body is dropped before the lock is released.
 pub struct JobCall<R> {
     inner: Call<R>,
     returns: QueueReturns<R>,
@@ -34,9 +34,8 @@ pub struct JobCall<R> {
     delay: Option<Duration>,
     /// `Some` if a worker makes this call.
     job: Option<JobRun>,
-    /// The option `manager`.
     manager: Option<LockManager>,
-    /// The key, if somebody else holds its lock, or earlier calls wait for it.
+    /// The key, if its lock is held or earlier jobs are waiting for it.
     taken: Option<Key>,
 }
 
@@ -44,7 +43,7 @@ pub struct JobCall<R> {
 pub enum Entered<R> {
     /// The call holds the lock: run the body.
     Held,
-    /// Somebody else holds the lock, or earlier calls wait for it: store the arguments.
+    /// The lock is held by someone else, or earlier jobs are waiting for it: enqueue a job.
     Taken,
     /// The call has ended with this outcome. Boxed, so that the future of the function stays small.
     Over(Box<BodyOutcome<R>>),
@@ -66,7 +65,7 @@ impl<R> JobCall<R> {
         }
     }
 
-    /// Sets the manager, instead of the installed one. The calls of a worker always use the worker's manager.
+    /// Sets the manager, instead of the installed one. Jobs always use the worker's manager.
     pub fn manager<M: ManagerRef + ?Sized>(&mut self, manager: &M) {
         if self.job.is_none() {
             self.inner.manager(manager);
@@ -79,7 +78,7 @@ impl<R> JobCall<R> {
         self.delay = Some(delay);
     }
 
-    /// Tries once to acquire the lock. A worker waits for it at the planned time of the call.
+    /// Tries once to acquire the lock. A worker waits briefly for the lock if the job's scheduled time has come.
     pub async fn enter(&mut self) -> Entered<R> {
         match Box::pin(self.try_enter()).await {
             Ok(entered) => entered,
@@ -96,7 +95,7 @@ impl<R> JobCall<R> {
         match &self.job {
             Some(job) => {
                 self.inner.manager(job.manager());
-                // Without a wait, a lock for which others always wait would never be free for this call.
+                // Without waiting, the job would never get a lock that always has other waiters.
                 let wait = if job.lease().is_early {
                     Duration::ZERO
                 } else {
@@ -114,9 +113,9 @@ impl<R> JobCall<R> {
         match (self.inner.acquire().await, &self.job) {
             (Ok(()), None) => Ok(Entered::Held),
             (Ok(()), Some(job)) => {
-                // The job lease may have expired while this waited, and another worker may have run the call.
+                // The job lease may have expired during the wait, and another worker may have run the job.
                 if job.lease().start().await? {
-                    // The lease of the lock may have been lost during that request.
+                    // The lock's lease may have been lost during that request.
                     self.inner.ensure_held()?;
                     return Ok(Entered::Held);
                 }
@@ -145,7 +144,7 @@ impl<R> JobCall<R> {
         Ok(())
     }
 
-    /// Converts the call into one that a transaction of the user stores.
+    /// Converts the call into a job that the user's transaction enqueues.
     #[cfg(feature = "postgres")]
     fn prepare(&mut self, arguments: Arguments) -> Result<PreparedJob, LockError> {
         self.check_delay()?;
@@ -156,14 +155,14 @@ impl<R> JobCall<R> {
         Ok(PreparedJob::of_job(key.namespace(), &job))
     }
 
-    /// Returns the key of a direct call that must be stored although its lock may be free: it would pass earlier calls.
+    /// Returns the key if this direct call would overtake earlier jobs, and so must be enqueued even if its lock is free.
     fn key_with_unfinished_jobs(&self) -> impl Future<Output = Result<Option<Key>, LockError>> + use<R> {
         let manager = self.manager.clone().or_else(LockManager::installed);
         let (key, options) = (self.inner.requested_key().cloned(), self.inner.options());
         async move {
             match manager.zip(key) {
                 Some((manager, key)) => enqueue::key_with_unfinished_jobs(&manager, key, &options).await,
-                // The acquire reports it.
+                // The acquire reports the missing manager or key.
                 None => Ok(None),
             }
         }
@@ -180,7 +179,7 @@ impl<R> JobCall<R> {
         outcome
     }
 
-    /// Stores the call. Returns the outcome with the ticket.
+    /// Enqueues the call as a job. Returns the outcome with the ticket.
     pub async fn store(&mut self, arguments: Arguments) -> BodyOutcome<R> {
         #[cfg(feature = "postgres")]
         if prepared_job::is_wanted() {

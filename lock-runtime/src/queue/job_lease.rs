@@ -1,4 +1,4 @@
-//! The job lease: the right of a worker to run one stored call. It is extended while the call runs, and ends with a result.
+//! The job lease: a worker's right to run one job. It is extended while the job runs, and ends when the result is stored.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -25,15 +25,15 @@ const LEASES_PER_REQUEST: usize = 100;
 pub(super) struct JobLeases {
     client: JobStoreClient,
     lease: Duration,
-    /// The token of each job. Held only for map operations, never across an await.
+    /// The lease token by job id.
     held: Mutex<BTreeMap<Uuid, Uuid>>,
     /// The requests that store results.
     settling: TaskTracker,
     /// True after `stop`: the worker leases no more jobs.
     stopping: AtomicBool,
-    /// The last poll has left due jobs behind.
+    /// True if more jobs were due than the last poll could lease.
     has_backlog: AtomicBool,
-    /// The runs that have left their slot: the body has succeeded, and only the release and the result are left.
+    /// The number of runs that freed their slot early: the body succeeded, and only releasing the lock and storing the result remain.
     finishing: AtomicUsize,
     slot_freed: Notify,
 }
@@ -67,7 +67,7 @@ impl JobLeases {
         self.lease
     }
 
-    /// Tells the other workers, from now on, when there are jobs to lease.
+    /// From now on, storing a result notifies the other workers, because this one leases no more jobs.
     pub(super) fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
     }
@@ -90,13 +90,12 @@ impl JobLeases {
         self.slot_freed.notified().await;
     }
 
-    /// Waits until all results are stored.
     pub(super) async fn wait_settled(&self) {
         self.settling.close();
         self.settling.wait().await;
     }
 
-    /// Extends the leases every third of their time, so that there is time for two more tries.
+    /// Extends the leases every third of their TTL, which leaves time for two retries.
     async fn heartbeat(self: Arc<Self>) {
         let clock = self.client.background().clock;
         loop {
@@ -116,12 +115,12 @@ impl JobLeases {
         .await;
     }
 
-    /// Extends these leases.
+    /// Extends the leases, and stops tracking those that this worker has lost.
     ///
-    /// A lease that is not ours any more is forgotten. Its body continues under the lock, and its result still counts.
+    /// The body of such a job continues under its lock, and its result still counts.
     async fn extend(&self, leases: Vec<(Uuid, Uuid)>) -> BackendResult<()> {
         let (sent, lease) = (leases.clone(), self.lease);
-        // The leases were extended a third of their time ago.
+        // The leases were extended a third of their TTL ago.
         let limits = RetryLimits::new(lease * 2 / 3);
         let extended = self
             .client
@@ -154,8 +153,7 @@ impl JobLeases {
         self.held.lock()
     }
 
-    /// Stores the result of a job, and tries as long as it takes: without a result, the call would run again. The lease is
-    /// extended until then, so that no other worker starts the job.
+    /// Stores the result of a job, and retries indefinitely, because the job would run again without a result. The lease is extended meanwhile, so that no other worker starts the job.
     fn settle(
         self: &Arc<Self>,
         id: Uuid,
@@ -163,7 +161,7 @@ impl JobLeases {
         result: JobResult,
         has_left_slot: bool,
     ) -> oneshot::Receiver<BackendResult<SettleReply>> {
-        // After `Done` and `Dead`, this worker polls by itself if it gets room for one more job.
+        // After `Done` and `Dead`, this worker polls anyway if a slot becomes free, so no notification is needed.
         let gets_room = !has_left_slot && !self.stopping.load(Ordering::Acquire);
         let notify = !gets_room || !matches!(result, JobResult::Done | JobResult::Dead { .. });
         let (sender, receiver) = oneshot::channel();
@@ -190,10 +188,10 @@ pub(super) struct JobLease {
     leases: Arc<JobLeases>,
     id: Uuid,
     token: Uuid,
-    /// For `drop`, if the library's code or a tracing subscriber panics.
+    /// Lets `drop` schedule a retry if the library or a tracing subscriber panics.
     delay: Duration,
     attempts_made: u32,
-    /// The job was leased before its planned time, because its lock may be free.
+    /// The job was leased before its scheduled time, because its lock may be free.
     pub(super) is_early: bool,
     has_succeeded: AtomicBool,
     has_left_slot: AtomicBool,
@@ -225,8 +223,7 @@ impl JobLease {
         Ticket(self.id)
     }
 
-    /// Records that the body begins, so that the expiry of the lease uses an attempt. Returns false if the lease is not ours any
-    /// more.
+    /// Records that the body is starting, so that an expired lease counts as an attempt. Returns false if this worker has lost the lease.
     pub(super) async fn start(&self) -> Result<bool, LockError> {
         let (id, token, lease, client) = (self.id, self.token, self.leases.lease, &self.leases.client);
         let started = client.request(
@@ -237,8 +234,7 @@ impl JobLease {
         started.await.map_err(|failure| client.error(None, failure))
     }
 
-    /// Makes the job done even if its run is dropped while it releases the lock. A job that is due need not wait for that release, nor
-    /// for the result.
+    /// Marks the job as done, even if its run is dropped while releasing the lock. With a backlog, this also frees the slot, so that the next job does not wait for the release or for the result to be stored.
     pub(super) fn record_success(&self) {
         if !self.has_succeeded.swap(true, Ordering::AcqRel) && self.leases.has_backlog() {
             self.has_left_slot.store(true, Ordering::Release);
@@ -263,7 +259,7 @@ impl JobLease {
 }
 
 impl Drop for JobLease {
-    /// Hands the job back if the run was dropped before its success. A panic counts as an attempt, because it would probably come again.
+    /// Hands the job back if the run was dropped before it succeeded. A panic counts as an attempt, because it would probably recur.
     fn drop(&mut self) {
         let has_left_slot = *self.has_left_slot.get_mut();
         self.leases.finishing.fetch_sub(has_left_slot.into(), Ordering::AcqRel);

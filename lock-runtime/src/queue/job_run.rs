@@ -1,8 +1,8 @@
-//! One run of a stored call: its input, and its result.
+//! One run of a job: its input, and its result.
 //!
 //! A worker calls the annotated function itself, so that other attributes around it apply. The function's
-//! [`Call`](super::call::Call) learns from a thread-local that a worker called it. This is safe because an annotated function
-//! makes its `Call` in its first poll, before any code of the user.
+//! [`JobCall`](super::job_call::JobCall) learns from a thread-local that a worker called it. This is safe because an annotated function
+//! creates its `JobCall` in its first poll, before any user code runs.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -22,11 +22,11 @@ use crate::manager::LockManager;
 use crate::mutex::Mutex;
 
 thread_local! {
-    /// The run whose function is polled for the first time now.
+    /// The run whose function is currently being polled for the first time.
     static STARTING: RefCell<Option<JobRun>> = const { RefCell::new(None) };
 }
 
-/// One run of a stored call by a worker. Clones share it.
+/// One run of a job by a worker. Clones share it.
 #[derive(Clone)]
 pub struct JobRun(Arc<JobRunShared>);
 
@@ -36,20 +36,18 @@ struct JobRunShared {
     arguments: Stored,
     state: WorkerState,
     lease: JobLease,
-    /// True as soon as the function has made its `Call`.
+    /// True once the function has created its `JobCall`.
     started: AtomicBool,
-    /// The result of the run, as soon as it is known. Held only to read or write it.
     report: Mutex<Option<RunReport>>,
 }
 
-/// The result of a run.
 #[derive(Debug)]
 pub(super) enum RunReport {
     /// The call could not acquire the lock. The body did not run.
     Refused(LockError),
     /// The job lease expired before the call got the lock. The body did not run.
     Superseded,
-    /// The lease of the lock was lost, and there was no compensation.
+    /// The lock's lease was lost, and there was no compensation.
     Lost(LostReason),
     /// This worker cannot read the arguments, or has no value for a `#[state]` parameter.
     Unreadable(Unreadable),
@@ -102,7 +100,7 @@ impl JobRun {
             };
             let starting = CurrentRunGuard::new(run);
             let polled = call.as_mut().poll(context);
-            // If a wrapper around the function has not called it yet, the next poll tries again.
+            // If a wrapper around the function has not called it yet, the next poll sets the thread-local again.
             pending_run = starting.end();
             polled
         })
@@ -116,7 +114,7 @@ impl JobRun {
 
     /// Reports the output of the function.
     ///
-    /// If the function did not make its `Call`, it did not run: a wrapper around it returned without it, or moved it to
+    /// If the function did not create its `JobCall`, it did not run: a wrapper returned without calling it, or moved it to
     /// another task.
     pub fn ended(&self, output: Result<(), String>) {
         let started = self.0.started.load(Ordering::Acquire);
@@ -125,12 +123,12 @@ impl JobRun {
         } else {
             let instead = output.err().map(|error| format!(" ({error})")).unwrap_or_default();
             Err(format!(
-                "the function did not run in the worker's task: an attribute or a wrapper around it returned without it, or moved it to another task{instead}"
+                "the function did not run in the worker's task: an attribute or a wrapper around it returned without calling it, or moved it to another task{instead}"
             ))
         }));
     }
 
-    /// Returns the run if a worker makes this call of `function`.
+    /// Returns the run if the caller of `function` is a worker.
     pub(super) fn starting(function: &'static Function) -> Option<Self> {
         let run =
             STARTING.with_borrow_mut(|starting| starting.take_if(|run| std::ptr::eq(run.0.function, function)))?;
@@ -193,8 +191,7 @@ impl Drop for CurrentRunGuard {
     }
 }
 
-/// Converts the output of a function to `Result<(), String>`. An error becomes text by `Display`, else by `Debug`, else it
-/// is the name of its type.
+/// Converts a function's output to `Result<(), String>`. An error is formatted with `Display` if possible, otherwise with `Debug`, otherwise as its type name.
 ///
 /// The expansion calls `(&&&&Shown(&output)).result()`. The compiler then chooses the first of the four traits below that
 /// fits the type.
@@ -249,7 +246,7 @@ impl<T, E> ShownByType for &Shown<'_, Result<T, E>> {
     }
 }
 
-/// For all other types. They are a compile error at the return type already, and must not cause a second one here.
+/// For all other types. They already cause a compile error at the return type, and must not cause a second one here.
 pub trait ShownOtherwise {
     /// Returns `Ok`.
     ///

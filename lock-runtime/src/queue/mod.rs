@@ -1,8 +1,6 @@
-//! Stored calls: the policy `on_conflict = "queue"`.
+//! The job queue behind `on_conflict = "queue"`.
 //!
-//! `call` runs the body, or stores the call with `enqueue` if somebody else holds the lock. Inside the library, a stored call
-//! is a *job*. A `worker` leases a job (`job_lease`), calls the function again (`job_run`), and stores the result. All
-//! requests to the backend go through `store_client`. `admin` is the public view of the stored calls.
+//! `job_call` runs the body, or uses `enqueue` to turn the call into a job if the lock is held. A `worker` leases the job (`job_lease`), calls the function again (`job_run`), and stores the result. All backend requests go through `store_client`. `admin` is the public API for inspecting and managing jobs.
 
 mod admin;
 mod arguments;

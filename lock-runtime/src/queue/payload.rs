@@ -1,4 +1,4 @@
-//! The stored form of a call: JSON, so that people and other versions of the program can read it.
+//! The stored form of a job. It is JSON, so that operators and other versions of the application can read it.
 //!
 //! ```json
 //! {"version": 1, "function": "shop::ship", "arguments": {"id": 42}, "trace": {"traceparent": "00-…"}}
@@ -13,18 +13,15 @@ use crate::encoding::{Fields, field, object};
 
 const VERSION: u64 = 1;
 
-/// The reason why a stored text cannot be decoded.
 #[derive(Debug)]
 pub(super) enum Undecodable {
-    /// A newer version of this library stored the call: another worker may decode it.
+    /// A newer version of this library enqueued the job, so another worker may be able to decode it.
     Newer(String),
     /// No version can read it.
     Broken(String),
 }
 
-/// The stored function, arguments and trace of a call.
 pub(super) struct Payload {
-    /// The path of the function.
     pub(super) function: String,
     pub(super) arguments: Stored,
     /// The values that `TracePropagation::inject` wrote.
@@ -42,27 +39,26 @@ impl Payload {
         object(fields.into_iter().chain(trace))
     }
 
-    /// The error has a reason that says what to do, where that is known.
     pub(super) fn decode(text: &str) -> Result<Self, Undecodable> {
         let broken = |reason: &str| Err(Undecodable::Broken(reason.to_owned()));
         let payload: Fields = serde_json::from_str(text)
-            .map_err(|error| Undecodable::Broken(format!("the stored call is no JSON object: {error}")))?;
+            .map_err(|error| Undecodable::Broken(format!("the job's payload is not a JSON object: {error}")))?;
         match field(&payload, "version") {
             Some(VERSION) => {}
             Some(other) => {
                 return Err(Undecodable::Newer(format!(
-                    "the call was stored in version {other} of the format, but this worker reads version {VERSION}; run a newer worker"
+                    "the job uses version {other} of the payload format, but this worker reads version {VERSION}; run a newer worker"
                 )));
             }
-            None => return broken("the stored call has no `version`"),
+            None => return broken("the job's payload has no `version`"),
         }
         let Some(function) = field(&payload, "function") else {
-            return broken("the stored call names no `function`");
+            return broken("the job's payload has no `function`");
         };
         let arguments = match field(&payload, "arguments") {
             Some(arguments) => arguments,
             None if payload.contains_key("arguments") => {
-                return broken("the `arguments` of the stored call have no names");
+                return broken("the `arguments` in the job's payload have no names");
             }
             None => Fields::new(),
         };
@@ -107,7 +103,7 @@ mod tests {
         let reason = |text: &str| match Payload::decode(text).err().unwrap() {
             Undecodable::Newer(reason) | Undecodable::Broken(reason) => reason,
         };
-        assert!(reason("{").contains("no JSON"));
+        assert!(reason("{").contains("not a JSON"));
         assert!(reason(r#"{"function": "f"}"#).contains("no `version`"));
         assert!(reason(r#"{"version": 2, "function": "f"}"#).contains("version 2"));
         assert!(reason(r#"{"version": 1}"#).contains("no `function`"));

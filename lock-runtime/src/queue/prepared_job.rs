@@ -1,4 +1,4 @@
-//! `PreparedJob`: a call that a PostgreSQL transaction of the user stores.
+//! `PreparedJob`: a job that is enqueued inside the user's PostgreSQL transaction.
 
 use std::cell::Cell;
 use std::fmt;
@@ -15,12 +15,12 @@ tokio::task_local! {
     static PREPARED: Cell<Option<Result<PreparedJob, LockError>>>;
 }
 
-/// A call of a function with `on_conflict = "queue"`, ready to be stored by your own transaction.
+/// A call of a function with `on_conflict = "queue"`, ready to be enqueued by your own transaction.
 ///
-/// Run [`PreparedJob::SQL`] inside the transaction. If it commits, a worker runs the call; otherwise the call never existed.
+/// Run [`PreparedJob::SQL`] inside the transaction. If it commits, a worker runs the job; otherwise the job is never enqueued.
 /// [`guide::transactions`](crate::guide::transactions) has an example.
 #[derive(Clone)]
-#[must_use = "the call is not stored before `PreparedJob::SQL` runs in a transaction"]
+#[must_use = "the job is not enqueued until `PreparedJob::SQL` runs in a transaction"]
 pub struct PreparedJob {
     value: String,
     ticket: Ticket,
@@ -33,14 +33,14 @@ impl PreparedJob {
     /// Takes the key and the arguments of a call that was not awaited: `PreparedJob::new(send_mail(id))`. The body does not run,
     /// and nothing is sent.
     ///
-    /// Pass the annotated function itself. Any other code in `call` runs at once, up to its first wait.
+    /// Pass the annotated function itself. Any other code in `call` runs immediately, until it first has to wait.
     ///
     /// # Errors
     ///
     /// - [`LockError::InvalidOption`] unless `call` makes exactly one call with `on_conflict = "queue"`, and waits for nothing.
     /// - [`LockError::Unsupported`] if the URL of its manager is not `postgres://`.
     /// - [`LockError::NoManager`], [`LockError::InvalidKey`], [`LockError::Unstorable`] and [`LockError::CallTooLarge`], as for
-    ///   every stored call.
+    ///   every job.
     pub fn new<T: Queued, E>(call: impl Future<Output = Result<T, E>>) -> Result<Self, LockError> {
         let prepared = PREPARED.sync_scope(Cell::new(None), || {
             let has_ended = pin!(call).poll(&mut Context::from_waker(Waker::noop())).is_ready();
@@ -55,7 +55,7 @@ impl PreparedJob {
         &self.value
     }
 
-    /// The ticket under which [`Queue`](crate::Queue) finds the call after the commit.
+    /// The ticket under which [`Queue`](crate::Queue) finds the job after the commit.
     #[must_use]
     pub fn ticket(&self) -> Ticket {
         self.ticket
@@ -78,7 +78,7 @@ impl fmt::Debug for PreparedJob {
     }
 }
 
-/// Returns true if [`PreparedJob::new`] polls the caller.
+/// Returns true if the caller is being polled by [`PreparedJob::new`].
 pub(super) fn is_wanted() -> bool {
     PREPARED.try_with(|_| ()).is_ok()
 }

@@ -1,10 +1,10 @@
-//! The return types of functions whose calls may be stored.
+//! The return types of functions whose calls may be enqueued as jobs.
 
 use super::Ticket;
 use crate::call::return_type::{CarriesLockError, Fallible, Lockable};
 use crate::error::LockError;
 
-/// A return value that can say: "the call was stored, and a worker will run it later".
+/// A return value that can represent a call that was enqueued as a job, for a worker to run later.
 ///
 /// A function with `on_conflict = "queue"` returns `Result<T, E>`, where `T` implements this trait. If somebody else holds the
 /// lock, the function returns `Ok(T::queued(ticket))`.
@@ -23,12 +23,12 @@ use crate::error::LockError;
 /// }
 /// ```
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` has no value for a call that was stored to run later",
+    message = "`{Self}` has no value for a call that was enqueued to run later",
     label = "`on_conflict = \"queue\"` needs `Result<(), E>`, `Result<Outcome<T>, E>` or a `T` that is `Queued`",
     note = "write `Result<lock_runtime::Outcome<{Self}>, E>`, or return a type of your own that has `impl lock_runtime::Queued`, with `fn queued(ticket: lock_runtime::Ticket) -> Self`"
 )]
 pub trait Queued {
-    /// Returns the value for a call that was stored under `ticket`. Its body has not run.
+    /// Returns the value for a call that was enqueued under `ticket`. Its body has not run.
     fn queued(ticket: Ticket) -> Self;
 }
 
@@ -47,12 +47,12 @@ impl<T> Queued for Outcome<T> {
 pub enum Outcome<T> {
     /// The lock was free, and the body returned this value.
     Done(T),
-    /// Somebody else held the lock. The call is stored, and a worker will run it. [`Queue`](crate::Queue) takes the ticket.
+    /// Somebody else held the lock. The call was enqueued as a job, and a worker will run it. Pass the ticket to [`Queue`](crate::Queue) to track the job.
     Queued(Ticket),
 }
 
 impl<T> Outcome<T> {
-    /// Returns the value of the body, or `None` if the call was stored.
+    /// Returns the value of the body, or `None` if the call was enqueued.
     pub fn done(self) -> Option<T> {
         match self {
             Self::Done(value) => Some(value),
@@ -71,14 +71,14 @@ impl<T> Outcome<T> {
 
 /// The return types for `on_conflict = "queue"`: `Result<T, E>` where `T: Queued` and `E: From<LockError>`.
 #[diagnostic::on_unimplemented(
-    message = "a function with #[distributed_lock] must return a `Result`, and `{Self}` is none",
+    message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
     label = "this type cannot carry a `LockError`",
     note = "write `Result<(), E>` or `Result<Outcome<T>, E>` where `E: From<lock_runtime::LockError>`"
 )]
 pub trait Queueable: Sized {
     /// Returns the error as a value of this type.
     fn from_lock_error(error: LockError) -> Self;
-    /// Returns the value for a stored call.
+    /// Returns the value for an enqueued call.
     fn queued(ticket: Ticket) -> Self;
     /// Returns true for `Ok`.
     fn is_success(&self) -> bool;
@@ -98,14 +98,14 @@ impl<T: Queued, E: CarriesLockError> Queueable for Result<T, E> {
     }
 }
 
-/// Makes an `R` if the body does not run: from an error, or from the ticket of the stored call.
+/// Builds an `R` if the body does not run: from an error, or from the ticket of the job.
 pub struct QueueReturns<R> {
     pub(super) refused: fn(LockError) -> R,
     pub(super) queued: fn(Ticket) -> R,
     pub(super) is_success: fn(&R) -> bool,
 }
 
-/// The functions for a return type with `E: From<LockError>`.
+/// Returns the conversions for a return type with `E: From<LockError>`.
 #[must_use]
 pub const fn returns_or_queues<R: Queueable>() -> QueueReturns<R> {
     QueueReturns {
@@ -117,12 +117,12 @@ pub const fn returns_or_queues<R: Queueable>() -> QueueReturns<R> {
 
 /// The return types for `on_conflict = "queue"` with the option `error`: `Result<T, E>` where `T: Queued`, with any `E`.
 #[diagnostic::on_unimplemented(
-    message = "a function with #[distributed_lock] must return a `Result`, and `{Self}` is none",
+    message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
     label = "this type cannot carry an error",
-    note = "write `Result<(), E>` or `Result<Outcome<T>, E>`, where `E` is what `error` gives"
+    note = "write `Result<(), E>` or `Result<Outcome<T>, E>`, where `E` is the type that `error` returns"
 )]
 pub trait FallibleOrQueued: Fallible {
-    /// Returns the value for a stored call.
+    /// Returns the value for an enqueued call.
     fn queued(ticket: Ticket) -> Self;
 }
 
@@ -132,7 +132,7 @@ impl<T: Queued, E> FallibleOrQueued for Result<T, E> {
     }
 }
 
-/// The functions for a return type whose errors `refused` makes: the option `error`.
+/// Returns the conversions for the `error` option, where `refused` builds the error value.
 pub fn returns_or_queues_by<R: FallibleOrQueued<Value = T, Error = E>, T, E>(
     refused: fn(LockError) -> Result<T, E>,
 ) -> QueueReturns<R> {

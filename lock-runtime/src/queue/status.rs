@@ -1,4 +1,4 @@
-//! The state of a stored call, as `Queue` returns it.
+//! The state of a job, as `Queue` returns it.
 
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -8,26 +8,26 @@ use super::payload::Payload;
 use crate::backend::job_store::{JobRecord, JobState};
 use crate::key::Key;
 
-/// How a stored call ended.
+/// How a job ended.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum JobOutcome {
     /// The body returned `Ok`, or the compensation did.
     Done,
-    /// [`Queue::cancel`](crate::Queue::cancel) or [`Queue::purge`](crate::Queue::purge) deleted the call.
+    /// [`Queue::cancel`](crate::Queue::cancel) or [`Queue::purge`](crate::Queue::purge) deleted the job.
     Cancelled,
-    /// The call is a dead letter.
+    /// The job is a dead letter.
     Dead {
-        /// The reason, for programs.
+        /// The machine-readable reason.
         cause: FailureReason,
-        /// The error of the last attempt, for people.
+        /// The human-readable error of the last attempt.
         error: String,
     },
-    /// No call with this ticket is known: it was never stored, or it ended more than ten minutes ago.
+    /// No job with this ticket is known: it was never enqueued, or it finished more than ten minutes ago.
     Unknown,
 }
 
-/// The reason why a call became a dead letter.
+/// The reason why a job became a dead letter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum FailureReason {
@@ -35,16 +35,16 @@ pub enum FailureReason {
     Failed,
     /// In the last attempt, the body panicked.
     Panicked,
-    /// In the last attempt, the body did not run to its end: the lease was lost, or the worker stopped.
+    /// In the last attempt, the body did not run to completion: the lease was lost, or the worker stopped.
     Exhausted,
-    /// For an hour, no worker had a function with the path of the call.
+    /// For an hour, no worker had the job's function.
     UnknownFunction,
-    /// For an hour, no worker could read the arguments of the call. Or the stored text is not a call.
+    /// For an hour, no worker could read the job's arguments, or the payload is not a valid job.
     Unreadable,
     /// For an hour, no worker had a value for each `#[state]` parameter of the function.
     MissingState,
     /// The lock cannot be acquired, and waiting does not help: for example, its key is invalid, or the key holds a value
-    /// that is no lock.
+    /// that is not a lock.
     Refused,
     /// Another version of this library stored a cause that this version does not know.
     Unknown,
@@ -61,7 +61,6 @@ impl FailureReason {
         Self::Refused,
     ];
 
-    /// The stored and printed name.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Failed => "failed",
@@ -87,7 +86,7 @@ impl fmt::Display for FailureReason {
     }
 }
 
-/// A stored call at the time of the request. All times are by the clock of the backend.
+/// A snapshot of a job. All times come from the backend's clock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Job {
     record: JobRecord,
@@ -115,44 +114,44 @@ impl Job {
         }
     }
 
-    /// Returns the ticket, which identifies the call.
+    /// Returns the ticket, which identifies the job.
     #[must_use]
     pub fn ticket(&self) -> Ticket {
         Ticket(self.record.id)
     }
 
-    /// Returns the state of the call.
+    /// Returns the state of the job.
     #[must_use]
     pub fn state(&self) -> JobState {
         self.record.state
     }
 
-    /// Returns the key of the lock that the call needs.
+    /// Returns the key of the lock that the job needs.
     #[must_use]
     pub fn key(&self) -> &Key {
         &self.key
     }
 
-    /// Returns the path of the function, such as `shop::orders::ship`, or `None` if the stored text cannot be read.
+    /// Returns the path of the function, such as `shop::orders::ship`, or `None` if the payload cannot be read.
     #[must_use]
     pub fn function(&self) -> Option<&str> {
         self.function.as_deref()
     }
 
-    /// Returns the arguments as a JSON object with their names, or the whole stored text if it cannot be read. A value that
-    /// JSON would change is written in RON: `{"note":{"$ron":"Some(None)"}}`.
+    /// Returns the arguments as a JSON object keyed by name, or the whole payload if it cannot be read. A value that
+    /// JSON cannot represent exactly is written in RON: `{"note":{"$ron":"Some(None)"}}`.
     #[must_use]
     pub fn arguments(&self) -> &str {
         &self.arguments
     }
 
-    /// Returns the time at which the call was stored.
+    /// Returns the time at which the job was enqueued.
     #[must_use]
     pub fn stored_at(&self) -> SystemTime {
         system_time(self.record.stored)
     }
 
-    /// Returns the planned time of the next attempt. A release of the lock can start it earlier.
+    /// Returns the scheduled time of the next attempt. A release of the lock can start it earlier.
     ///
     /// `None` unless the state is [`JobState::Due`] or [`JobState::Delayed`].
     #[must_use]
@@ -160,7 +159,7 @@ impl Job {
         self.time_in_state(&[JobState::Due, JobState::Delayed])
     }
 
-    /// Returns the time at which other workers may take over the call. Its worker moves this time on while it runs the call.
+    /// Returns the time at which other workers may take over the job. Its worker keeps extending this deadline while it runs the job.
     ///
     /// `None` unless the state is [`JobState::Running`].
     #[must_use]
@@ -168,7 +167,7 @@ impl Job {
         self.time_in_state(&[JobState::Running])
     }
 
-    /// Returns the time at which the first worker found that it cannot run the call. An hour later, the call becomes a dead
+    /// Returns the time at which the first worker found that it cannot run the job. An hour later, the job becomes a dead
     /// letter.
     ///
     /// `None` unless the state is [`JobState::Unsupported`].
@@ -177,7 +176,7 @@ impl Job {
         self.time_in_state(&[JobState::Unsupported])
     }
 
-    /// Returns the time at which the call became a dead letter.
+    /// Returns the time at which the job became a dead letter.
     ///
     /// `None` unless the state is [`JobState::Dead`].
     #[must_use]
@@ -195,9 +194,9 @@ impl Job {
         self.record.attempts_made
     }
 
-    /// Returns the option `attempts` of the attribute. After so many attempts, the call becomes a dead letter.
+    /// Returns the option `attempts` of the attribute. After this many attempts, the job becomes a dead letter.
     ///
-    /// If the last attempt ended because its worker was killed, there are at least three.
+    /// If the last attempt ended because its worker was killed, the limit is at least three.
     #[must_use]
     pub fn max_attempts(&self) -> u32 {
         self.record.max_attempts
@@ -209,13 +208,13 @@ impl Job {
         self.record.worker.as_deref()
     }
 
-    /// Returns the reason why the call is a dead letter. For an unsupported call: the reason why it will become one.
+    /// Returns the reason why the job is a dead letter. For an unsupported job: the reason why it will become one.
     #[must_use]
     pub fn cause(&self) -> Option<FailureReason> {
         self.record.cause.as_deref().map(FailureReason::of)
     }
 
-    /// Returns the error of the last attempt. For an unsupported call: the reason why the worker could not run it.
+    /// Returns the error of the last attempt. For an unsupported job: the reason why the worker could not run it.
     #[must_use]
     pub fn last_error(&self) -> Option<&str> {
         self.record.error.as_deref()

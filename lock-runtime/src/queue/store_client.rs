@@ -1,4 +1,4 @@
-//! Sends requests to the job store of the backend, on the background thread, and repeats them until there is a reply.
+//! Sends requests to the job store of the backend, on the background thread, and retries them until the backend replies.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -18,12 +18,12 @@ use crate::key::Key;
 use crate::manager::LockManager;
 use crate::telemetry::Telemetry;
 
-/// For how long a request is repeated. `None`: without a limit.
+/// How long a request is retried. `None` means forever.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RetryLimits(Option<Duration>);
 
 impl RetryLimits {
-    /// For a request whose caller waits: an unavailable backend must be an error within 5 s.
+    /// For a request that a caller awaits: an unavailable backend must produce an error within 5 s.
     pub(super) const FOR_CALLER: Self = Self::new(Duration::from_secs(4));
     /// For a request that must arrive, however late.
     pub(super) const FOREVER: Self = Self(None);
@@ -33,7 +33,6 @@ impl RetryLimits {
     }
 }
 
-/// The client of a manager's job store.
 #[derive(Clone)]
 pub(super) struct JobStoreClient {
     context: Arc<ManagerContext>,
@@ -44,7 +43,7 @@ pub(super) struct JobStoreClient {
 impl JobStoreClient {
     /// # Errors
     ///
-    /// [`LockError::Unsupported`] when the manager's backend stores no calls.
+    /// [`LockError::Unsupported`] when the manager's backend has no job queue.
     pub(super) fn new(manager: &LockManager, key: Option<&Key>) -> Result<Self, LockError> {
         let context = Arc::clone(&manager.0.context);
         let store = Arc::clone(context.capabilities.jobs(key)?);
@@ -71,7 +70,7 @@ impl JobStoreClient {
         &self.context.backend
     }
 
-    /// Logs the beginning of an outage. For requests of a worker, which are repeated.
+    /// Logs the beginning of an outage. Used for a worker's requests, which are retried.
     pub(super) fn record_failure(&self, failure: &BackendError) {
         let now = self.background.clock.now();
         self.context
@@ -99,7 +98,7 @@ impl JobStoreClient {
         Q: StoreRequest<T>,
     {
         let retrying = self.retry_request(limits, request, read);
-        // Unconstrained: with another executor inside a tokio task, the task's budget could stay used up for ever.
+        // If another executor runs inside a tokio task, the task's cooperative budget could stay exhausted forever.
         unconstrained(self.background.spawn(retrying))
             .await
             .unwrap_or_else(|error| {
@@ -113,7 +112,7 @@ impl JobStoreClient {
             })
     }
 
-    /// Sends `request` as [`request`](Self::request) does, as a task of `tracker`.
+    /// Like [`request`](Self::request), but runs as a task of `tracker`.
     pub(super) fn request_in_background<T, Q>(
         &self,
         tracker: &TaskTracker,
@@ -164,7 +163,6 @@ impl JobStoreClient {
         }
     }
 
-    /// Converts the failure of a request into the error for the user.
     pub(super) fn error(&self, key: Option<Key>, failure: BackendError) -> LockError {
         if self.context.shutdown_started.is_cancelled() {
             return LockError::ShutDown { key };
@@ -180,7 +178,7 @@ impl JobStoreClient {
     }
 }
 
-/// A name for closures that call a method of the store with a timeout.
+/// A trait alias for closures that call a method of the store with a timeout.
 pub(super) trait StoreRequest<T>:
     for<'a> Fn(&'a dyn JobStore, Duration) -> BackendFuture<'a, T> + Send + Sync + 'static
 {

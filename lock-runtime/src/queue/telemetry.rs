@@ -1,4 +1,4 @@
-//! The spans and events of stored calls.
+//! The spans and events of jobs.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -15,10 +15,9 @@ use crate::queue_settings::TracePropagation;
 use crate::telemetry::{millis, shown};
 
 pub(super) fn stored(key: &Key, redact: bool, function: &str, ticket: Ticket) {
-    debug!(key = %shown(key, redact), function, %ticket, "call stored: somebody else holds its lock");
+    debug!(key = %shown(key, redact), function, %ticket, "job enqueued, because its lock is held");
 }
 
-/// Opens the span of one run.
 pub(super) fn run_span(manager: &LockManager, payload: &Payload, job: &LeasedJob) -> Span {
     let key = Key::from(job.group.as_str());
     let span = info_span!(
@@ -37,7 +36,7 @@ pub(super) fn run_span(manager: &LockManager, payload: &Payload, job: &LeasedJob
     span
 }
 
-/// Hides an error text where keys are redacted, because it may contain the key.
+/// Hides an error text when keys are redacted, because it may contain the key.
 fn unless_redacted(error: &str, redact: bool) -> String {
     if redact {
         "(hidden, because `redact_keys` is on)".to_owned()
@@ -46,45 +45,45 @@ fn unless_redacted(error: &str, redact: bool) -> String {
     }
 }
 
-/// Logs the stored result of a job. `run` is `None` if the call could not be decoded.
+/// Logs the stored result of a job. `run` is `None` if the job could not be decoded.
 pub(super) fn run_settled(run: Option<&Span>, job: &LeasedJob, result: &JobResult, settled: SettleReply, redact: bool) {
     let ticket = job.id;
     let shown_error = |error: &str| unless_redacted(error, redact);
     let outcome = match (settled, result) {
         (SettleReply::NotLeased, JobResult::Done) => {
-            debug!(%ticket, "call done, but it had ended before");
+            debug!(%ticket, "job done, but it had already ended");
             "done"
         }
         (SettleReply::NotLeased, result) if !matches!(result, JobResult::Postponed { .. }) => {
-            warn!(%ticket, "the `job_ttl` of a call expired while the call ran; another worker may run it, too");
+            warn!(%ticket, "the job lease (`job_ttl`) expired while the job was running; another worker may run it, too");
             "superseded"
         }
         (_, JobResult::Done) => {
-            debug!(%ticket, "call done");
+            debug!(%ticket, "job done");
             "done"
         }
         (_, JobResult::Unsupported { cause, error }) => {
-            debug!(%ticket, cause, error = shown_error(error), "this worker cannot run the call, and leaves it to others");
+            debug!(%ticket, cause, error = shown_error(error), "this worker cannot run the job, and leaves it to other workers");
             "unsupported"
         }
         (_, JobResult::HandedBack) => {
-            debug!(%ticket, "call handed back to the queue");
+            debug!(%ticket, "job handed back to the queue");
             "handed back"
         }
         (_, JobResult::Postponed { delay, error, .. }) => {
-            debug!(%ticket, delay_ms = millis(*delay), error = shown_error(error), "call did not get its lock, and will be tried again");
+            debug!(%ticket, delay_ms = millis(*delay), error = shown_error(error), "job did not get its lock, and will be retried");
             "again"
         }
         (_, JobResult::Dead { cause, error }) => {
-            error!(%ticket, cause, error = shown_error(error), "call became a dead letter; see `distributed-lock queue`");
+            error!(%ticket, cause, error = shown_error(error), "job became a dead letter; see `distributed-lock queue`");
             "dead"
         }
         (SettleReply::Exhausted, JobResult::Retry { cause, error, .. }) => {
-            error!(%ticket, cause, error = shown_error(error), attempts = job.max_attempts, "call became a dead letter; see `distributed-lock queue`");
+            error!(%ticket, cause, error = shown_error(error), attempts = job.max_attempts, "job became a dead letter; see `distributed-lock queue`");
             "dead"
         }
         (_, JobResult::Retry { delay, error, .. }) => {
-            debug!(%ticket, delay_ms = millis(*delay), error = shown_error(error), "call failed and will be tried again");
+            debug!(%ticket, delay_ms = millis(*delay), error = shown_error(error), "job failed and will be retried");
             "again"
         }
     };
@@ -94,37 +93,37 @@ pub(super) fn run_settled(run: Option<&Span>, job: &LeasedJob, result: &JobResul
 }
 
 pub(super) fn not_withdrawn(ticket: Ticket, reason: &str) {
-    warn!(%ticket, reason, "a call may run although its caller got an error, because it could not be withdrawn");
+    warn!(%ticket, reason, "a job could not be withdrawn, so it may run although its caller got an error");
 }
 
 pub(super) fn not_settled(job: &LeasedJob, reason: &str) {
-    warn!(ticket = %job.id, reason, "the result of a call could not be stored; the call runs again when its `job_ttl` has expired");
+    warn!(ticket = %job.id, reason, "the result of a job could not be stored; the job runs again when its `job_ttl` has expired");
 }
 
 /// Logs dead letters that the backend found: the worker of their last attempt stopped, or no worker could run them.
 pub(super) fn dead_lettered(calls: &[Uuid]) {
     for ticket in calls {
-        error!(%ticket, "call became a dead letter, because its workers stopped or no worker could run it; see `distributed-lock queue`");
+        error!(%ticket, "job became a dead letter, because its workers stopped or no worker could run it; see `distributed-lock queue`");
     }
 }
 
 pub(super) fn evicted(dead_letters: u64) {
     error!(
         dead_letters,
-        "the Redis server has evicted a part of the queue; calls that could not be restored are dead letters; set `maxmemory-policy noeviction`"
+        "the Redis server has evicted a part of the queue; jobs that could not be restored are dead letters; set `maxmemory-policy noeviction`"
     );
 }
 
 pub(super) fn state_missing(missing: &str) {
-    warn!("{missing}; if no other worker can run its calls, they become dead letters after an hour");
+    warn!("{missing}; if no other worker can run its jobs, they become dead letters after an hour");
 }
 
-/// Logs the first unsupported call of a function. `run_settled` logs each of them at the level debug.
+/// Logs the first unsupported job of a function. `run_settled` logs each of them at the level debug.
 pub(super) fn unsupported(function: &str, reason: &str, redact: bool) {
     let reason = unless_redacted(reason, redact);
     warn!(
         function,
-        reason, "this worker cannot run some calls; if no other worker can, they become dead letters after an hour"
+        reason, "this worker cannot run some jobs; if no other worker can, they become dead letters after an hour"
     );
 }
 
@@ -133,13 +132,12 @@ pub(super) fn run_ended(ended: &Result<(), tokio::task::JoinError>) {
     if let Err(error) = ended
         && error.is_panic()
     {
-        error!(%error, "a worker panicked outside of the body, and the call will be tried again; please report this bug");
+        error!(%error, "a worker panicked outside of the body, and the job will be retried; please report this bug");
     }
 }
 
-/// Returns the message of a panic.
 pub(super) fn panic_text(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     let text = text.or_else(|| panic.downcast_ref::<String>().cloned());
-    text.unwrap_or_else(|| "the panic has no text".to_owned())
+    text.unwrap_or_else(|| "the panic has no message".to_owned())
 }

@@ -1,4 +1,4 @@
-//! A call's whole way, with the function that the attribute would have made written by hand.
+//! End-to-end tests of a job, with the attribute's expansion written by hand.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -15,7 +15,7 @@ use crate::key::Key;
 use crate::manager::LockManager;
 use crate::options::CallOptions;
 
-/// What the runs have left.
+/// The arguments of the runs so far.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u32>>>);
 
@@ -80,7 +80,7 @@ async fn calls_that_meet_a_taken_lock_run_later_in_their_order() {
     let worker = tokio::spawn(locks.worker().state(log.clone()).concurrency(2).run_until(stopped));
     guard.release().await.unwrap();
     assert_eq!(queue.wait(tickets[3]).await.unwrap(), JobOutcome::Done);
-    // The call that panics has three attempts, and nobody overtakes it.
+    // The job that panics has three attempts, and nobody overtakes it.
     assert_eq!(*log.0.lock().unwrap(), [0, 1, 2, 13, 13, 13, 3]);
     assert_eq!(
         queue.wait(tickets[2]).await.unwrap(),

@@ -1,4 +1,4 @@
-//! The ticket: the identifier of a stored call.
+//! The ticket: the identifier of a job.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,10 +6,10 @@ use std::str::FromStr;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use uuid::Uuid;
 
-/// The identifier of a stored call: a random version 4 UUID.
+/// The identifier of a job: a random version 4 UUID.
 ///
-/// `Display`, `FromStr` and serde use the usual text of a UUID, such as `67e55044-10b1-426f-9247-bb680e5fe0c8`.
-/// [`Queue::get`](crate::Queue::get) and [`Queue::wait`](crate::Queue::wait) return the state of the call.
+/// `Display`, `FromStr` and serde use the standard UUID format, such as `67e55044-10b1-426f-9247-bb680e5fe0c8`.
+/// [`Queue::get`](crate::Queue::get) and [`Queue::wait`](crate::Queue::wait) return the state of the job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub(crate) Uuid);
 
@@ -33,7 +33,7 @@ impl FromStr for Ticket {
     }
 }
 
-/// The error for a text that is not a [`Ticket`].
+/// The error for a string that is not a valid [`Ticket`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("this text is not a ticket: {0}; a ticket is a UUID, as `Ticket` prints it")]
 pub struct InvalidTicket(#[source] uuid::Error);

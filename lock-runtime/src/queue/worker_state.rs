@@ -4,12 +4,11 @@ use std::any::{Any, TypeId};
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// The values that `Worker::state` was given. Clones share them.
+/// The values passed to `Worker::state`.
 #[derive(Clone, Default)]
 pub(in crate::queue) struct WorkerState(Arc<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>);
 
 impl WorkerState {
-    /// Adds `value`. It replaces an earlier value of its type.
     pub(in crate::queue) fn with<T: Any + Send + Sync>(mut self, value: T) -> Self {
         Arc::make_mut(&mut self.0).insert(TypeId::of::<T>(), Arc::new(value));
         self

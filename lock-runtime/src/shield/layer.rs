@@ -8,8 +8,7 @@ use tower_service::Service;
 
 use super::{DEFAULT_LIMIT, Shield, shield};
 
-/// Puts each request of a tower service into a [`shield`]: when the client hangs up, a handler that holds a lock goes on until it
-/// has released it. Needs the feature `tower`.
+/// Wraps each request of a tower service in a [`shield`]. If the client disconnects, a handler that holds a lock keeps running until it has released the lock. Requires the `tower` feature.
 ///
 /// Add it before a timeout layer, so that the timeout is outside the shield:
 ///
@@ -56,7 +55,7 @@ impl<S> Layer<S> for ShieldLayer {
     }
 }
 
-/// The service that [`ShieldLayer`] makes. Its responses and errors are those of the inner service.
+/// The service created by [`ShieldLayer`]. It returns the inner service's responses and errors unchanged.
 #[derive(Debug, Clone)]
 pub struct ShieldService<S> {
     inner: S,

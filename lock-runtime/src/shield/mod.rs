@@ -1,4 +1,4 @@
-//! [`shield`]: locked work goes on when its caller is dropped.
+//! [`shield`] lets work under a lock continue when its caller is dropped.
 
 #[cfg(feature = "tower")]
 pub(crate) mod layer;
@@ -21,11 +21,9 @@ use crate::telemetry::millis;
 
 const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
 
-/// Lets the locked work in `future` run to its end when the caller is dropped, as an HTTP handler is whose client hangs up.
+/// Lets work under a lock in `future` run to completion even if the caller is dropped, for example when an HTTP client disconnects.
 ///
-/// Without a shield, a dropped call stops its body and releases its lock at once. A `COMMIT` that is on its way then arrives
-/// after the next holder has read the row, and an update is lost. For all requests of a tower service, use `ShieldLayer`
-/// (feature `tower`). See [`guide::cancellation`](crate::guide::cancellation).
+/// Without a shield, a dropped call stops its body and releases its lock immediately. A `COMMIT` that is still in flight can then arrive after the next holder has read the row, and an update is lost. To shield all requests of a tower service, use `ShieldLayer` (feature `tower`). See [`guide::cancellation`](crate::guide::cancellation).
 ///
 /// ```
 /// use std::time::Duration;
@@ -43,7 +41,7 @@ const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
 /// # let locks = LockManager::in_memory();
 /// let owned = locks.clone();
 /// let shipping = shield(async move { ship(&owned, 42).await });
-/// // The timeout is outside the shield. It ends the wait, and the body goes on under its lock.
+/// // The timeout is outside the shield. It ends the wait, and the body continues under its lock.
 /// assert!(tokio::time::timeout(Duration::from_secs(1), shipping).await.is_err());
 /// assert!(locks.inspect("order:42").await?.is_some());
 /// # Ok(())
@@ -52,19 +50,16 @@ const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
 ///
 /// # Cancel safety
 ///
-/// `future` is polled in place. What a drop does depends on what it holds:
+/// `future` is polled in place, not spawned. What happens when the shield is dropped depends on the state of `future`:
 ///
-/// - While a lease that was acquired inside it is held, or a call whose body has begun has not ended (its compensation
-///   included), `future` goes on in a task of its tokio runtime, with its span. It is dropped when neither is true any more, or
-///   after the [`limit`](Shield::limit).
-/// - Otherwise it is dropped at once: while it still waits for its first lock, and without a tokio runtime.
+/// - If `future` holds a lease that it acquired, or is in a call whose body has started (including the call's compensation), it continues in a task on its tokio runtime, in the same span. It is dropped when neither is true any more, or after the [`limit`](Shield::limit).
+/// - Otherwise `future` is dropped immediately, for example while it is still waiting for its first lock. It is also dropped immediately if there is no tokio runtime.
 ///
-/// A lost lease stops its body as always, and [`shutdown`](crate::LockManager::shutdown) waits for it as for every body. A lease
-/// that was acquired outside the shield does not count, nor does that of [`lead`](crate::LockRequest::lead).
+/// A lost lease still stops its body, and [`shutdown`](crate::LockManager::shutdown) waits for a shielded body like for any other. Leases acquired outside the shield or by [`lead`](crate::LockRequest::lead) do not keep the future running.
 ///
 /// # Panics
 ///
-/// The task that goes on after a drop panics if its runtime has no timers.
+/// The task that continues after a drop panics if its runtime has timers disabled.
 pub fn shield<F: Future + Send + 'static>(future: F) -> Shield<F> {
     Shield {
         future: Some(Box::pin(future)),
@@ -74,10 +69,10 @@ pub fn shield<F: Future + Send + 'static>(future: F) -> Shield<F> {
     }
 }
 
-/// The future of [`shield`].
+/// The future returned by [`shield`].
 #[must_use = "futures do nothing unless you `.await` or poll them"]
 pub struct Shield<F: Future + Send + 'static> {
-    /// Boxed, because it moves into a task after it was polled. `None` after its end, and after a panic.
+    /// Boxed, because it may move into a task after it was polled. `None` after it completes or panics.
     future: Option<Pin<Box<F>>>,
     limit: Duration,
     /// Set by the first poll.
@@ -86,7 +81,7 @@ pub struct Shield<F: Future + Send + 'static> {
     caller: Option<Caller>,
 }
 
-/// The surroundings in which a shield was polled.
+/// The runtime and tracing context in which a shield was polled.
 struct Caller {
     runtime: Handle,
     span: Span,
@@ -94,7 +89,7 @@ struct Caller {
 }
 
 impl<F: Future + Send + 'static> Shield<F> {
-    /// Sets for how long the future may go on after a drop. Then it is dropped, and a warning says so. Default: 30 s.
+    /// Sets how long the future may keep running after the shield is dropped. After that, the future is dropped and a warning is logged. Default: 30 s.
     pub fn limit(mut self, limit: Duration) -> Self {
         self.limit = limit;
         self
@@ -157,7 +152,7 @@ async fn finish<F: Future>(mut future: Pin<Box<F>>, scope: Arc<Scope>, limit: Du
     if timeout(limit, work).await.is_err() {
         warn!(
             limit_ms = millis(limit),
-            "a shielded future is dropped, because its `limit` is over and its caller has gone"
+            "a shielded future was dropped because it exceeded its `limit` after its caller was cancelled"
         );
     }
 }

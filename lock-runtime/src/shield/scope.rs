@@ -13,17 +13,17 @@ tokio::task_local! {
 }
 
 pub(super) struct Scope {
-    /// The scope of the surrounding shield. A token counts there, too.
+    /// The scope of the enclosing shield. Each token is counted there too.
     outer: Option<Arc<Scope>>,
     tokens: AtomicUsize,
     /// The caller has dropped the shield.
     is_detached: AtomicBool,
-    /// Wakes the detached task: another task may drop the last token, with a guard.
+    /// Wakes the detached task, because another task may drop a guard that holds the last token.
     waker: AtomicWaker,
 }
 
 impl Scope {
-    /// Call it in the first poll of a shield, where the surrounding one is known.
+    /// Call this in a shield's first poll, when the enclosing shield is known.
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
             outer: CURRENT.try_with(Arc::clone).ok(),
@@ -55,7 +55,7 @@ impl Scope {
     }
 }
 
-/// While this exists, the shields around the code that made it go on after a drop.
+/// While this token exists, the shields around the code that created it keep running after they are dropped.
 pub(crate) struct ShieldToken(Arc<Scope>);
 
 impl ShieldToken {
@@ -79,8 +79,7 @@ impl Drop for ShieldToken {
     }
 }
 
-/// Returns true if a shield drops the calling code after this poll, because its caller has gone and its work is done. A call
-/// that began now would keep it alive for nobody.
+/// Returns true if a shield will drop the calling code after this poll, because its caller is gone and its work is done. Starting a new call now would keep it alive needlessly.
 pub(crate) fn is_finished() -> bool {
     let is_finished = |scope: &Scope| scope.is_detached.load(Ordering::Acquire) && scope.is_idle();
     CURRENT

@@ -1,8 +1,6 @@
-//! Metrics of locks and stored calls. Without the feature `metrics`, all types here are empty, and nothing is measured.
+//! Metrics for locks and jobs. Without the feature `metrics`, all types here are empty, and nothing is measured.
 //!
-//! They go through the facade of the crate [`metrics`](https://docs.rs/metrics), for which most exporters are written. An exporter
-//! sees them only if it uses the same version of that crate. OpenTelemetry's own API has this problem more often: it had a new
-//! incompatible version every three months, and its exporter for Prometheus has ended.
+//! Metrics go through the [`metrics`](https://docs.rs/metrics) facade, which most exporters support. An exporter sees them only if it uses the same version of that crate. OpenTelemetry's own API would make this problem worse: it has had a breaking release every three months, and its Prometheus exporter was discontinued.
 //!
 //! The label `lock` is known at compile time, so the number of time series does not grow with the number of keys.
 
@@ -22,7 +20,7 @@ pub(crate) enum HoldEnd {
 }
 
 impl HoldEnd {
-    /// The end of an owner that is dropped before its body has ended.
+    /// Classifies a handle that is dropped before its body has finished.
     pub(crate) fn of_drop() -> Self {
         if std::thread::panicking() {
             Self::Panicked
@@ -45,7 +43,7 @@ pub(crate) struct HoldMetrics {
     hold: recorded::Hold,
 }
 
-/// Measures one acquire. A drop without a result means that the caller gave up.
+/// Measures one acquire. Dropping it without a result records the acquire as cancelled.
 pub(crate) struct AcquireMetrics {
     #[cfg(feature = "metrics")]
     pending: Option<recorded::PendingAcquire>,
@@ -115,17 +113,16 @@ mod recorded {
     #[cfg(feature = "queue")]
     const QUEUE_STATES: [&str; 5] = ["due", "delayed", "running", "unsupported", "dead"];
 
-    /// Tells the recorder the units and meanings. Each manager does this at its start, because a recorder that is installed later
-    /// does not know them.
+    /// Registers the units and descriptions. Every new manager does this again, because a recorder that was installed after the previous manager would not know them.
     pub(crate) fn describe() {
         describe_histogram!(
             ACQUIRE_DURATION,
             Unit::Seconds,
-            "The time from a call to its lock, or to its refusal."
+            "The time until a call acquired its lock or was refused."
         );
-        describe_gauge!(ACQUIRE_PENDING, "Calls that want a lock at present.");
+        describe_gauge!(ACQUIRE_PENDING, "Calls that are currently acquiring a lock.");
         describe_histogram!(HOLD_DURATION, Unit::Seconds, "The time for which a lock was held.");
-        describe_gauge!(HOLD_ACTIVE, "Locks that are held at present.");
+        describe_gauge!(HOLD_ACTIVE, "Locks that are currently held.");
         describe_histogram!(
             RENEWAL_MARGIN,
             Unit::Seconds,
@@ -133,18 +130,18 @@ mod recorded {
         );
         #[cfg(feature = "queue")]
         {
-            describe_gauge!(QUEUE_CALLS, "Stored calls.");
+            describe_gauge!(QUEUE_CALLS, "Jobs in the queue.");
             describe_gauge!(
                 QUEUE_OLDEST_DUE_AGE,
                 Unit::Seconds,
-                "The time since the oldest due call became due."
+                "The time since the oldest due job became due."
             );
         }
     }
 
-    /// `counts`: how many calls are in each state of [`QUEUE_STATES`], and the time since the oldest due call became due.
+    /// `counts` holds the number of jobs in each state of [`QUEUE_STATES`], and how long the oldest due job has been due.
     ///
-    /// `None`: no worker of this process counts any more. Then the gauges are NaN, which no alert takes for a number.
+    /// It is `None` once no worker in this process reports counts. The gauges are then set to NaN, so that alerts do not mistake them for real values.
     #[cfg(feature = "queue")]
     pub(crate) fn queue(counts: Option<([u64; 5], Duration)>) {
         for (index, state) in QUEUE_STATES.into_iter().enumerate() {
@@ -156,9 +153,9 @@ mod recorded {
             .set(counts.map_or(f64::NAN, |(_, oldest_due)| oldest_due.as_secs_f64()));
     }
 
-    /// The names of the series that each call of one lock needs. They are made once, because that takes longer than to use them.
+    /// The metric keys that every call for a lock needs. They are built once, because building them costs more than using them.
     ///
-    /// The series themselves are not kept: an exporter may delete those that nobody uses for a while.
+    /// The metric handles are not kept, because an exporter may delete series that have been idle for a while.
     #[derive(Debug)]
     pub(crate) struct Series {
         lock: &'static str,
@@ -169,7 +166,7 @@ mod recorded {
     }
 
     impl Series {
-        /// Each lock takes some memory for ever. There are as many as there are call sites.
+        /// Leaks a little memory per lock name, which is bounded by the number of call sites.
         fn of(lock: &'static str) -> &'static Self {
             static ALL: RwLock<Option<HashMap<&'static str, &'static Series>>> = RwLock::new(None);
             let known = ALL.read().unwrap_or_else(PoisonError::into_inner);
@@ -221,7 +218,7 @@ mod recorded {
             }
         }
 
-        /// A call has ended before it asked for its lock: with an earlier result, or behind earlier jobs.
+        /// Records a call that ended before it requested its lock, because it found a cached result or was enqueued behind earlier jobs.
         #[cfg(feature = "once")]
         pub(crate) fn not_acquired(self, outcome: &'static str, took: Duration) {
             histogram!(ACQUIRE_DURATION, "lock" => self.series.lock, "outcome" => outcome).record(took);
@@ -234,7 +231,7 @@ mod recorded {
     }
 
     impl HoldMetrics {
-        /// `margin`: the time that was left before the deadline when the renewal was confirmed.
+        /// `margin` is the time that was left before the deadline when the renewal was confirmed.
         pub(crate) fn renewed(&self, margin: Duration) {
             histogram!(RENEWAL_MARGIN, "lock" => self.hold.series.lock).record(margin);
         }
@@ -304,7 +301,7 @@ mod recorded {
             }
         }
 
-        /// `granted`: when the lock was granted, by the clock of `now`, or why it was not.
+        /// `granted` is the time of the grant according to `now`, or the error.
         pub(crate) fn finish(mut self, granted: Result<Duration, &LockError>) {
             let Some(pending) = self.pending.take() else {
                 return;

@@ -22,11 +22,10 @@ use crate::key::Key;
 
 /// Emits the span and the events of one lease.
 pub(crate) struct Telemetry {
-    /// `None`: no subscriber in this process. Boxed, because that is the usual case, and leases should be small.
+    /// `None` if the process has no subscriber. Boxed to keep leases small in that common case.
     subscriber: Option<Box<CallerSubscriber>>,
 }
 
-/// The subscriber of the caller, and the span of the lease.
 struct CallerSubscriber {
     dispatch: Dispatch,
     span: Span,
@@ -37,7 +36,7 @@ struct CallerSubscriber {
 impl Telemetry {
     pub(crate) const DISABLED: Self = Self { subscriber: None };
 
-    /// Stores the subscriber and the span of the current thread.
+    /// Captures the current thread's subscriber and span.
     pub(crate) fn capture(redact: bool) -> Self {
         if LevelFilter::current() == LevelFilter::OFF {
             return Self::DISABLED;
@@ -52,8 +51,7 @@ impl Telemetry {
         }
     }
 
-    /// Opens the span of a lease that was granted now. `waited` returns how long the acquire took. Without a span if the
-    /// subscriber panics: nothing else knows of the grant yet, so a panic would leave the lock taken.
+    /// Opens the span of a newly granted lease. `waited` returns how long the acquire took. If the subscriber panics, the lease gets no span: nothing else knows about the grant yet, so unwinding would leave the lock held.
     pub(crate) fn granted(&self, key: &Key, owner: &str, fence: Fence, waited: impl FnOnce() -> Duration) -> Self {
         let Some(subscriber) = &self.subscriber else {
             return Self::DISABLED;
@@ -120,7 +118,7 @@ impl Telemetry {
     pub(crate) fn renewal_late(&self, key: &Key, late: Duration, held_leases: usize) {
         self.emit(|subscriber| {
             let late_ms = millis(late);
-            warn!(key = %subscriber.shown(key), late_ms, held_leases, "lease renewal is late: the background thread gets no processor time");
+            warn!(key = %subscriber.shown(key), late_ms, held_leases, "lease renewal is late: the background thread is starved of CPU time");
         });
     }
 
@@ -132,37 +130,34 @@ impl Telemetry {
         }
     }
 
-    /// The backend did not have our token any more when the lease was released.
+    /// The backend no longer had our owner token when the lease was released.
     pub(crate) fn released_late(&self, key: &Key) {
         self.emit(|subscriber| {
             warn!(key = %subscriber.shown(key), "the lease was lost before its release; the last writes may have been unprotected");
         });
     }
 
-    /// A call with `once` has succeeded, but the next one will run again.
     #[cfg(feature = "once")]
     pub(crate) fn not_cached(&self, key: &Key, reason: &str) {
         self.emit(|subscriber| {
-            warn!(key = %subscriber.shown(key), reason, "the result of the call was not remembered, so the next call runs again");
+            warn!(key = %subscriber.shown(key), reason, "the result of the call was not cached, so the next call runs again");
         });
     }
 
-    /// A call with `once` has succeeded, but later calls get an error in place of its value.
     #[cfg(feature = "once")]
     pub(crate) fn value_not_stored(&self, key: &Key, reason: &str) {
         self.emit(|subscriber| {
-            warn!(key = %subscriber.shown(key), reason, "the value of the call cannot be stored, so later calls for its key get an error");
+            warn!(key = %subscriber.shown(key), reason, "the result of the call cannot be serialized, so later calls for its key get an error");
         });
     }
 
-    /// The caller dropped a call while its body ran.
     pub(crate) fn cancelled(&self, key: &Key, function: &str) {
         self.emit(|subscriber| {
             warn!(key = %subscriber.shown(key), function, "a body was cancelled halfway, and its last write may arrive after the release; wrap the call in `shield`, or add `ShieldLayer` to the service");
         });
     }
 
-    /// `by`: the owner label of the operator's manager.
+    /// `by` is the owner label of the operator's manager.
     pub(crate) fn released_by_force(&self, key: &Key, by: &str) {
         self.emit(|subscriber| warn!(key = %subscriber.shown(key), by, "an operator released the lock by force"));
     }
@@ -186,7 +181,6 @@ impl CallerSubscriber {
     }
 }
 
-/// Emits an event if the error says that somebody else holds the lock.
 pub(crate) fn conflict(error: &LockError, redact: bool) {
     if let LockError::Conflict { key, waited, holder } = error {
         let holder = holder.as_deref();
@@ -195,25 +189,22 @@ pub(crate) fn conflict(error: &LockError, redact: bool) {
             holder.map(|holder| millis(holder.remaining())),
         );
         let waited_ms = millis(*waited);
-        debug!(key = %shown(key, redact), owner, remaining_ms, waited_ms, "somebody else holds the lock");
+        debug!(key = %shown(key, redact), owner, remaining_ms, waited_ms, "the lock is held by another caller");
     }
 }
 
 pub(crate) fn campaign_refused(key: &Key, redact: bool, reason: &str) {
-    warn!(key = %shown(key, redact), reason, "the lock backend refuses this replica, so it cannot lead; it keeps campaigning");
+    warn!(key = %shown(key, redact), reason, "the lock backend refuses requests from this replica, so it cannot become the leader; retrying");
 }
 
-/// Emits an event: each caller counts by its own number.
 pub(crate) fn permits_differ(key: &Key, redact: bool, permits: u32, others: u32) {
-    warn!(key = %shown(key, redact), permits, others, "callers of one lock name different numbers of permits; that is normal only during a deploy");
+    warn!(key = %shown(key, redact), permits, others, "callers of one lock use different numbers of permits; this is normal only during a deploy");
 }
 
-/// The value of a field in a span or event whose name ends in `_ms`.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The key, or its hash if `redact` is true, for a span or event.
 pub(crate) fn shown(key: &Key, redact: bool) -> ShownKey<'_> {
     if redact {
         ShownKey::Hash(key)
@@ -222,7 +213,6 @@ pub(crate) fn shown(key: &Key, redact: bool) -> ShownKey<'_> {
     }
 }
 
-/// The key of a lock in a span or event.
 pub(crate) enum ShownKey<'a> {
     Key(&'a Key),
     Hash(&'a Key),
@@ -230,7 +220,7 @@ pub(crate) enum ShownKey<'a> {
 
 impl fmt::Display for ShownKey<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        /// Random in each process, so that nobody finds a key by comparing hashes of guessed keys.
+        /// Seeded randomly in each process, so that a key cannot be recovered by hashing guesses.
         static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
         match self {
             Self::Key(key) => key.fmt(f),

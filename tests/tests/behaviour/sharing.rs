@@ -311,7 +311,7 @@ async fn a_shared_holder_that_wants_the_lock_alone_is_refused_and_does_not_wait_
         let body = reader(locks).run(async {
             let alone = locks.lock(KEY).reentrant().acquire().await.unwrap_err();
             assert!(
-                alone.is_reentered() && alone.to_string().contains("wants more"),
+                alone.is_reentered() && alone.to_string().contains("needs more"),
                 "{alone}"
             );
             let again = locks.lock(KEY).shared().acquire().await.unwrap_err();

@@ -47,7 +47,7 @@ async fn an_outage_is_logged_in_a_few_lines_however_many_leases_it_concerns() {
     .await;
     server.restart();
     eventually("a line says that it is over", LATE, async || {
-        about(LEASES).iter().any(|text| text.contains("answers again"))
+        about(LEASES).iter().any(|text| text.contains("available again"))
     })
     .await;
     let told = about(LEASES);
@@ -55,7 +55,7 @@ async fn an_outage_is_logged_in_a_few_lines_however_many_leases_it_concerns() {
     // No lease has lines of its own.
     assert!(told.len() <= 6, "{} lines", told.len());
     assert!(
-        told[0].contains("does not answer") && !told[0].contains("lasted_ms="),
+        told[0].contains("backend is unavailable") && !told[0].contains("lasted_ms="),
         "{}",
         told[0]
     );

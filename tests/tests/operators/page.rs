@@ -131,7 +131,7 @@ async fn each_button_does_what_it_says() {
     assert_eq!(locks.queue().counts().await.unwrap().due, 1);
 
     click("job").await;
-    assert!(page.get_alert_text().await.unwrap().contains("Take job away?"));
+    assert!(page.get_alert_text().await.unwrap().contains("Force-release job?"));
     page.dismiss_alert().await.unwrap();
     click("job").await;
     page.accept_alert().await.unwrap();
@@ -170,11 +170,11 @@ async fn the_page_says_when_what_it_shows_is_old() {
     let page = &browser.client;
     page.goto(&served.url).await.unwrap();
     until_shown(page, "Held: 0").await;
-    assert!(!text(page).await.contains("What you see is old"));
+    assert!(!text(page).await.contains("This data is stale"));
     server.kill();
-    until_shown(page, "What you see is old. lock backend unavailable").await;
+    until_shown(page, "This data is stale. lock backend unavailable").await;
     server.restart();
-    until_gone(page, "What you see is old").await;
+    until_gone(page, "This data is stale").await;
 }
 
 #[test]

@@ -486,7 +486,7 @@ async fn workers_are_told_who_changed_their_calls() {
     eventually_blocking("a worker has logged it", SOON, || {
         // A message may be lost before the worker listens.
         run(&server.url(), &["queue", "retry", &ticket.to_string()]);
-        let change = format!("alice@{host}: 1 sent back");
+        let change = format!("alice@{host}: 1 retried");
         !traces.events(|event| event.fields.say(&change)).is_empty()
     });
     worker.abort();

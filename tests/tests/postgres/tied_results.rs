@@ -73,7 +73,7 @@ async fn a_value_of_another_type_a_second_value_and_a_call_without_once_are_erro
             assert_says(&tie.with_result("seven").unwrap_err(), "cannot be read as its type");
             run_tie(&client, &tie.with_result(&7)?).await.unwrap();
             let second = run_tie(&client, &tie.with_result(&8)?).await.unwrap_err();
-            assert_says(second.as_db_error().unwrap(), "another result already");
+            assert_says(second.as_db_error().unwrap(), "already cached another result");
             Ok::<u32, LockError>(7)
         };
         locks.lock("payment").run_once(LONG, body).await.unwrap().unwrap();

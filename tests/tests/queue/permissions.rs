@@ -20,7 +20,7 @@ fn rules(row: &str) -> Vec<&'static str> {
 
 /// A manager of a user with what locks and stored calls need, and nothing else.
 async fn least(server: &RedisServer) -> LockManager {
-    let rules = rules("| stored calls");
+    let rules = rules("| jobs");
     let mut command = vec!["ACL", "SETUSER", "locker", "reset"];
     command.extend(rules);
     server.cli(&command);

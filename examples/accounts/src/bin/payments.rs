@@ -1,4 +1,4 @@
-//! A service that books each payment once, however often its clients hang up and send it again.
+//! A service that books each payment once, no matter how often clients disconnect and retry.
 //!
 //! `cargo xtask payments` runs three replicas of it, and kills them.
 
@@ -26,13 +26,13 @@ enum PaymentError {
 #[derive(Clone)]
 struct Bank {
     pool: PgPool,
-    /// The locks are in the database of the bookings. With locks on Redis, a replica that is killed after its commit books twice.
+    /// Whether the locks are in the same database as the bookings. With locks on Redis, a payment is booked twice if a replica is killed after its commit.
     is_tied: bool,
-    /// For so long a killed replica keeps its locks.
+    /// How long the locks of a killed replica stay held.
     ttl: Duration,
 }
 
-/// Returns the number of the receipt. `id` is the client's idempotency key.
+/// Returns the receipt number. `id` is the client's idempotency key.
 #[distributed_lock(key = "payment:<id>", ttl = bank.ttl, on_conflict = "retry", once = "24h", fingerprint = cents.to_be_bytes())]
 async fn pay(bank: &Bank, id: i64, cents: i64) -> Result<i64, PaymentError> {
     let mut tx = bank.pool.begin().await?;
@@ -45,7 +45,7 @@ async fn pay(bank: &Bank, id: i64, cents: i64) -> Result<i64, PaymentError> {
         run_tie(&mut tx, Tie::current()?.with_result(&receipt)?).await?;
     }
     tx.commit().await?;
-    // Stands for a mail to the customer.
+    // Simulates sending an email to the customer.
     tokio::time::sleep(Duration::from_millis(50)).await;
     Ok(receipt)
 }
@@ -65,7 +65,7 @@ async fn post_payment(State(bank): State<Bank>, Path((id, cents)): Path<(i64, i6
         Err(error @ PaymentError::Lock(LockError::ResultMismatch { .. })) => {
             (StatusCode::UNPROCESSABLE_ENTITY, error.to_string())
         }
-        // The client sends the same request again.
+        // The client retries the same request.
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
     }
 }
@@ -88,7 +88,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let bank = Bank {
         pool: PgPoolOptions::new().max_connections(20).connect(&url).await?,
         is_tied,
-        // Without a tie, a lost lease is a second booking.
+        // Without a tie, a lost lease causes a duplicate booking.
         ttl: Duration::from_secs(if is_tied { 3 } else { 30 }),
     };
     migrate(&bank.pool).await?;

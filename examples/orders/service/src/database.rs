@@ -1,5 +1,4 @@
-//! A table of orders that refuses stale fences, as a real one does with
-//! `UPDATE orders SET state = ?, fence = ? WHERE id = ? AND fence <= ?`.
+//! An orders table that rejects stale fencing tokens, as a real one would with `UPDATE orders SET state = ?, fence = ? WHERE id = ? AND fence <= ?`.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,42 +7,41 @@ use lock_runtime::Fence;
 
 use crate::error::ShopError;
 
-/// Where an order stands.
+/// The state of an order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// Somebody packs it.
+    /// The order is being packed.
     Packing,
-    /// It left the house.
+    /// The order has been shipped.
     Shipped,
-    /// Nobody will pack it.
+    /// The order was cancelled and will not be packed.
     Cancelled,
 }
 
-/// In memory, so that the example needs no database. With several processes the database is what
-/// they share besides the locks.
+/// An in-memory table, so that the example needs no database. In a real deployment, all processes share the database as well as the locks.
 #[derive(Debug, Default)]
 pub struct Database {
-    /// For each order its state and the fence of the last write.
+    /// Each order's state and the fencing token of its last write.
     orders: Mutex<HashMap<u64, (State, Fence)>>,
 }
 
 impl Database {
-    /// The state of an order that somebody has worked on.
+    /// Returns the state of an order, or `None` if it was never written.
     #[must_use]
     pub fn state(&self, id: u64) -> Option<State> {
         self.orders().get(&id).map(|(state, _)| *state)
     }
 
-    /// How many orders are in a state.
+    /// Returns the number of orders in the given state.
     #[must_use]
     pub fn count(&self, state: State) -> usize {
         self.orders().values().filter(|(found, _)| *found == state).count()
     }
 
-    /// Writes an order's state. One hold may write more than once, so an equal fence is fine.
+    /// Writes an order's state. A holder may write more than once, so an equal fencing token is accepted.
     ///
     /// # Errors
-    /// [`ShopError::Stale`] when a later holder of the order's lock has written already.
+    /// Returns [`ShopError::Stale`] if a later holder of the order's lock has already written.
     pub fn write(&self, id: u64, fence: Fence, state: State) -> Result<(), ShopError> {
         let mut orders = self.orders();
         if orders.get(&id).is_some_and(|(_, last)| *last > fence) {
@@ -54,7 +52,7 @@ impl Database {
     }
 
     fn orders(&self) -> MutexGuard<'_, HashMap<u64, (State, Fence)>> {
-        // No write can stop half-way, so a poisoned table is still a good one.
+        // A write cannot stop halfway, so the table is consistent even if the mutex is poisoned.
         self.orders.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,21 +1,21 @@
-//! The service's own error. `From<LockError>` is all that an annotated function asks of it.
+//! The service's error type. An annotated function only requires it to implement `From<LockError>`.
 
 use lock_runtime::{LockError, LostReason};
 
-/// Why the shop could not do it.
+/// The reason why a shop operation failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ShopError {
-    /// The lock was taken, could not be asked for, or was lost.
+    /// The lock was held by another caller, could not be requested, or was lost.
     #[error(transparent)]
     Lock(#[from] LockError),
-    /// It has left the house.
+    /// The order has already been shipped.
     #[error("order {id} is shipped already")]
     Shipped {
         /// The order's number.
         id: u64,
     },
-    /// The customer does not want it any more.
+    /// The customer has cancelled the order.
     #[error("order {id} was cancelled")]
     Cancelled {
         /// The order's number.
@@ -35,7 +35,7 @@ pub enum ShopError {
         /// The order's number.
         id: u64,
     },
-    /// A function that writes was called by one that has no lock.
+    /// A function that writes was called without a lock.
     #[error("an order is written only by a function with #[distributed_lock]")]
     OutsideLock,
 }

@@ -1,5 +1,4 @@
-//! The service functions of the example `orders`: what a shop does with an order, one replica at a
-//! time for each order. Nothing here knows of HTTP.
+//! The service layer of the `orders` example. Only one replica at a time works on an order. This crate does not depend on HTTP.
 
 mod database;
 mod error;
@@ -21,24 +20,24 @@ pub const PACKING: Duration = Duration::from_secs(2);
 /// How often the shipped orders are counted.
 const COUNTING: Duration = Duration::from_secs(60);
 
-/// The shop, as one replica sees it.
+/// One replica's handle to the shop.
 #[derive(Clone, Debug)]
 pub struct Shop {
     locks: LockManager,
     database: Arc<Database>,
 }
 
-/// An order that left the house.
+/// A shipped order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shipment {
     /// The order's number.
     pub order: u64,
-    /// The hold under which it was shipped.
+    /// The fencing token of the lease under which the order was shipped.
     pub fence: Fence,
 }
 
 impl Shop {
-    /// A shop without orders.
+    /// Creates a shop without orders.
     #[must_use]
     pub fn new(locks: LockManager) -> Shop {
         Shop {
@@ -47,11 +46,10 @@ impl Shop {
         }
     }
 
-    /// Ships an order, which may happen once. Somebody who works on the same order is an error, at
-    /// once: a customer who clicks twice shall not wait.
+    /// Ships an order, at most once. Fails immediately if another caller is working on the same order, so that a customer who clicks twice does not have to wait.
     ///
     /// # Errors
-    /// [`ShopError::Shipped`], [`ShopError::Cancelled`], and those of the lock.
+    /// Returns [`ShopError::Shipped`], [`ShopError::Cancelled`] or a lock error.
     #[distributed_lock(key = "order:<id>", ttl = "10s", manager = self.locks, compensate = self.unpack(id, reason))]
     pub async fn ship(&self, id: u64) -> Result<Shipment, ShopError> {
         let fence = lease()?.fence();
@@ -66,11 +64,10 @@ impl Shop {
         Ok(Shipment { order: id, fence })
     }
 
-    /// Cancels an order that was not shipped. Waits for somebody who works on it: the answer then
-    /// depends on what they did.
+    /// Cancels an order that has not been shipped. If another caller is working on the order, waits for that caller, because the result depends on what it does.
     ///
     /// # Errors
-    /// [`ShopError::Shipped`], and those of the lock.
+    /// Returns [`ShopError::Shipped`] or a lock error.
     #[distributed_lock(key = "order:<id>", ttl = "10s", on_conflict = "retry", wait = "5s", manager = self.locks)]
     pub async fn cancel(&self, id: u64) -> Result<(), ShopError> {
         if self.database.state(id) == Some(State::Shipped) {
@@ -79,19 +76,19 @@ impl Shop {
         self.database.write(id, lease()?.fence(), State::Cancelled)
     }
 
-    /// Counts the shipped orders; `None` when another replica counts already.
+    /// Counts the shipped orders. Returns `None` if another replica is already counting.
     ///
     /// # Errors
-    /// Those of the lock; never a conflict.
+    /// Returns any lock error except a conflict.
     #[distributed_lock(key = "stock-taking", ttl = "10s", on_conflict = "skip", manager = self.locks)]
     pub async fn take_stock(&self) -> Result<Option<usize>, ShopError> {
         Ok(Some(self.database.count(State::Shipped)))
     }
 
-    /// Says every minute how many orders were shipped. One replica does so for as long as it lives; then the next one.
+    /// Reports the number of shipped orders every minute. One replica does this until it stops, and then another one takes over.
     ///
     /// # Errors
-    /// Those of the lock.
+    /// Returns an error if the lock cannot be acquired or is lost.
     #[distributed_lock(key = "counting", ttl = "10s", on_conflict = "retry", wait = "24h", manager = self.locks)]
     pub async fn keep_counting(&self) -> Result<Infallible, ShopError> {
         loop {
@@ -100,14 +97,13 @@ impl Shop {
         }
     }
 
-    /// What is known of an order. Reading takes no lock.
+    /// Returns the state of an order. Reading needs no lock.
     #[must_use]
     pub fn state(&self, id: u64) -> Option<State> {
         self.database.state(id)
     }
 
-    /// Runs after the lease was lost and packing was stopped. Another replica may have the order by
-    /// now, so this does not write to the database: it has no fence that would count.
+    /// Runs after the lease was lost and packing was aborted. Another replica may hold the order's lock by now, so this function has no valid fencing token and does not write to the database.
     async fn unpack(&self, id: u64, reason: LostReason) -> Result<Shipment, ShopError> {
         Err(ShopError::Stopped { id, reason })
     }
@@ -119,7 +115,7 @@ impl AsRef<LockManager> for Shop {
     }
 }
 
-/// The lease under which the caller runs. The database wants its fence with every write.
+/// Returns the caller's lease. The database requires its fencing token with every write.
 fn lease() -> Result<Lease, ShopError> {
     current().ok_or(ShopError::OutsideLock)
 }

@@ -1,4 +1,4 @@
-//! What customers are told. A mail must go out though nobody waits for it: so it is stored where it cannot go out now.
+//! Customer emails. An email must be sent even though nobody waits for it, so it is enqueued as a job if it cannot be sent immediately.
 
 use std::time::Duration;
 
@@ -6,21 +6,20 @@ use lock_runtime::distributed_lock;
 
 use crate::{Shop, ShopError};
 
-/// How long the provider takes for a mail.
+/// How long the provider takes to send an email.
 const SENDING: Duration = Duration::from_millis(50);
 
-/// Tells the customer of an order what became of it. The provider takes one mail at a time from all replicas; a call that
-/// meets another one is stored, and a worker sends its mail soon, in order.
+/// Tells the customer what happened to an order. The provider accepts one email at a time across all replicas. If the lock is held, the call enqueues a job, and a worker sends the queued emails in order.
 ///
 /// # Errors
-/// Those of the lock, and of the place where calls are stored.
+/// Returns an error if the lock or the job queue fails.
 #[distributed_lock(key = "mail", ttl = "10s", on_conflict = "queue", manager = shop)]
 pub async fn tell_customer(#[state] shop: &Shop, order: u64, news: String) -> Result<(), ShopError> {
     send(order, &news).await;
     Ok(())
 }
 
-/// Stands for the provider.
+/// Simulates the email provider.
 pub async fn send(order: u64, text: &str) {
     tokio::time::sleep(SENDING).await;
     println!("mail for order {order}: {text}");

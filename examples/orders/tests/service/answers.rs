@@ -1,4 +1,4 @@
-//! What the service answers.
+//! Tests of the service's HTTP responses.
 
 use std::thread;
 
@@ -20,7 +20,7 @@ fn two_requests_for_one_order_are_answered_200_and_409_with_retry_after() {
     assert!(shipped.body.contains(r#""state":"shipped""#), "{shipped:?}");
     assert!(refused.retry_after().is_some_and(|seconds| seconds > 0), "{refused:?}");
 
-    // Not the lock's conflict but the order's state: trying again is of no use.
+    // This conflict comes from the order's state and not from the lock, so a retry would not help.
     let again = orders.post("/orders/7/ship");
     assert_eq!((again.status, again.retry_after()), (409, None), "{again:?}");
 

@@ -1,4 +1,4 @@
-//! Replicas that are told to stop, alone and in a rolling deploy under load.
+//! Tests of graceful shutdown, for a single replica and for a rolling deploy under load.
 
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -21,7 +21,7 @@ fn a_task_that_never_ends_does_not_hold_up_the_exit() {
     let began = Instant::now();
     let (status, output) = orders.stop();
     assert!(status.success(), "{status}: {output}");
-    // The grace that it would wait for is 7 s.
+    // Waiting for the whole grace period would take 7 s.
     assert!(
         began.elapsed() < Duration::from_secs(6),
         "it took {:?}",
@@ -29,27 +29,26 @@ fn a_task_that_never_ends_does_not_hold_up_the_exit() {
     );
 }
 
-/// The replicas that get requests, by their addresses, and what has come of these.
+/// The addresses of the replicas that receive requests, and the results of those requests.
 #[derive(Default)]
 struct Balancer {
     present: RwLock<Vec<String>>,
-    /// Those that know how to ask for a review.
+    /// The replicas of the next version, which can request reviews.
     next: RwLock<Vec<String>>,
     turn: AtomicUsize,
     orders: AtomicU64,
     is_over: AtomicBool,
-    /// The mails that must go out.
+    /// The emails that must be sent.
     mails: Mutex<Vec<String>>,
-    /// The address of a replica, and what came of a request to it.
+    /// The replica's address and the result of each failed request.
     failed: Mutex<Vec<(String, String)>>,
 }
 
 impl Balancer {
-    /// Sends a request to one of these replicas. Every answer counts as failed that is neither what was asked for nor that
-    /// the order's state is against it.
+    /// Sends a request to one of these replicas. Any response other than success or a rejection due to the order's state counts as a failure.
     fn send(&self, replicas: &RwLock<Vec<String>>, path: &str) -> Option<Answer> {
         let (address, connection) = {
-            // Whoever takes a replica out waits until this has its connection.
+            // Removing a replica blocks until this request has connected.
             let replicas = replicas.read().unwrap();
             let turn = self.turn.fetch_add(1, Ordering::Relaxed) % replicas.len().max(1);
             let address = replicas.get(turn)?;
@@ -75,7 +74,7 @@ impl Balancer {
             .push(format!("mail for order {order}: {text}"));
     }
 
-    /// A customer who orders and thinks better of it, again and again: the second request waits for the first one's lock.
+    /// Simulates a customer who orders and then cancels. The second request waits for the first request's lock.
     fn order(&self) {
         while !self.is_over.load(Ordering::Relaxed) {
             let order = self.orders.fetch_add(1, Ordering::Relaxed);
@@ -95,7 +94,7 @@ impl Balancer {
         }
     }
 
-    /// Asks for reviews, several at a time: all but one of these calls are stored. Gives how many were asked for.
+    /// Requests several reviews concurrently, so that all but one of the calls enqueue a job.
     fn ask_for_reviews(&self, many: u64) {
         thread::scope(|together| {
             for _ in 0..many {
@@ -136,9 +135,9 @@ async fn three_replicas_survive_a_rolling_deploy_under_load() {
                 replicas.write().unwrap().push(next.address.clone());
             }
             new.push(next);
-            // Old workers are there, too, and do not know what is stored now.
+            // Old workers are still running and do not know the function of these jobs.
             balancer.ask_for_reviews(8);
-            // As in Kubernetes: both at once.
+            // As in Kubernetes, the replica is told to stop and is removed from the load balancer at the same time.
             let told = Instant::now();
             replica.tell_to_stop();
             balancer
@@ -146,7 +145,7 @@ async fn three_replicas_survive_a_rolling_deploy_under_load() {
                 .write()
                 .unwrap()
                 .retain(|address| *address != replica.address);
-            // A service promises its answers to a balancer that is in time; on a busy machine this one may not be.
+            // The service only guarantees responses if the load balancer reacts in time, which this one may not do on a busy machine.
             if told.elapsed() > DRAIN / 2 {
                 late.push(replica.address.clone());
             }
@@ -161,7 +160,7 @@ async fn three_replicas_survive_a_rolling_deploy_under_load() {
     assert!(failed.is_empty(), "{failed:#?}");
 
     let queue = locks.queue();
-    eventually("every stored call has run", DEADLINE, async || {
+    eventually("every job has run", DEADLINE, async || {
         let counts = queue.counts().await.unwrap();
         counts.due + counts.delayed + counts.running + counts.unsupported == 0
     })
@@ -188,7 +187,7 @@ async fn three_replicas_survive_a_rolling_deploy_under_load() {
     assert!(left.is_empty(), "locks are left: {left:?}");
 }
 
-/// Ends the load, also where the test fails.
+/// Stops the load, even if the test fails.
 struct Over<'a>(&'a AtomicBool);
 
 impl Drop for Over<'_> {

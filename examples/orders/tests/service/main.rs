@@ -1,4 +1,4 @@
-//! Starts the service as a user does, and looks at its answers and at how it ends.
+//! Starts the service as a user would, and checks its responses and its shutdown.
 
 #![allow(
     clippy::unwrap_used,

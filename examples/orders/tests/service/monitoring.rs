@@ -1,4 +1,4 @@
-//! `examples/monitoring` beside the service: a real Prometheus, and the trouble for which each alert is there.
+//! Tests `examples/monitoring` with a real Prometheus, by causing the problem that each alert detects.
 
 use std::process::Stdio;
 use std::thread;
@@ -14,7 +14,7 @@ use crate::replica::{DEADLINE, Orders, PRESENT, post};
 
 const RULES: &str = include_str!("../../../monitoring/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../monitoring/dashboard.json");
-/// The times of the rules, and the same 300 times shorter.
+/// The durations in the alert rules, and their 300 times shorter replacements.
 const TIMES: [(&str, &str); 3] = [("10m", "2s"), ("5m", "1s"), ("1h", "12s")];
 
 struct Prometheus {
@@ -24,7 +24,7 @@ struct Prometheus {
 }
 
 impl Prometheus {
-    /// Watches the service, with the rules of the example.
+    /// Starts a Prometheus that monitors the service with the example's rules.
     fn start(orders: &Orders) -> Prometheus {
         let folder = tempfile::tempdir().unwrap();
         let rules = TIMES
@@ -61,7 +61,7 @@ impl Prometheus {
         }
     }
 
-    /// How many series the expression has now.
+    /// Returns the number of series that the expression currently yields.
     fn count(&self, expression: &str) -> usize {
         let query: String = url::form_urlencoded::byte_serialize(format!("count({expression})").as_bytes()).collect();
         let answer = post(&self.address, &format!("/api/v1/query?query={query}")).unwrap();
@@ -101,11 +101,11 @@ async fn each_alert_fires_for_its_trouble_and_the_dashboard_shows_every_series()
         assert!(!prometheus.fires(alert), "{alert} fires without trouble");
     }
 
-    // An operator takes the lock of the replica that counts.
+    // An operator force-releases the lock of the counting replica.
     assert!(locks.force_release("counting").await.unwrap());
     prometheus.until_fires("Lost");
 
-    // One hangs, and more and more others wait for it.
+    // One holder hangs, and a growing number of callers wait for it.
     let hanging = locks.lock("order:50").acquire().await.unwrap();
     let address = orders.address.clone();
     let waiting: Vec<_> = (0..15)
@@ -120,7 +120,7 @@ async fn each_alert_fires_for_its_trouble_and_the_dashboard_shows_every_series()
         request.join().unwrap();
     }
 
-    // Somebody else has stored a list under the name of the lock, so the stored mail can never be sent.
+    // Another client has stored a list under the lock's name, so the email job can never run.
     let mail = locks.lock("mail").acquire().await.unwrap();
     assert_eq!(orders.post("/orders/7/ship").status, 200);
     server.cli(&["DEL", "orders:mail"]);
@@ -128,15 +128,15 @@ async fn each_alert_fires_for_its_trouble_and_the_dashboard_shows_every_series()
     drop(mail);
     prometheus.until_fires("DeadLetters");
 
-    // The stock was taken once, and nobody does it again.
+    // The stock-taking ran once and never runs again.
     prometheus.until_fires("NotAcquired");
 
     shows_every_series(&prometheus);
 
-    // The server hangs until just before the lease of the replica that counts is over.
+    // The server hangs until just before the counting replica's lease expires.
     eventually_blocking("the alert RenewedLate", DEADLINE * 2, || {
         let Some(left) = server.ttl("orders:counting") else {
-            // The last time was too long. Soon the replica has the lock again.
+            // The previous hang was too long. The replica will reacquire the lock soon.
             return false;
         };
         server.pause();
@@ -155,7 +155,7 @@ fn shows_every_series(prometheus: &Prometheus) {
     let expressions: Vec<_> = targets.map(|target| target["expr"].as_str().unwrap()).collect();
     assert!(expressions.len() >= panels.len());
     for expression in expressions {
-        // What Grafana puts in.
+        // Substitute the variables as Grafana would.
         let expression = expression.replace("$__rate_interval", "2s").replace("$lock", ".*");
         assert!(prometheus.count(&expression) > 0, "{expression}");
     }

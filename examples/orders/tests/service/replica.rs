@@ -1,4 +1,4 @@
-//! One process of the service, and requests to it.
+//! Helpers that start a process of the service and send requests to it.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -10,19 +10,19 @@ use std::time::Duration;
 use lock_tests::eventually_blocking;
 use lock_tests::process::Owned;
 
-/// Far more than any answer takes; the service itself answers within 5 s.
+/// Much longer than any response takes. The service itself responds within 5 s.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
 
-/// The version that runs.
+/// The currently deployed version.
 pub(crate) const PRESENT: &str = env!("CARGO_BIN_EXE_orders");
-/// The one that is deployed.
+/// The version that is being rolled out.
 pub(crate) const NEXT: &str = env!("CARGO_BIN_EXE_orders-next");
 
 /// The running service; killed on drop if it did not end by itself.
 pub(crate) struct Orders {
     process: Owned,
     pub(crate) address: String,
-    /// What it has printed so far, and who reads that: a service whose output nobody takes would fail at its next line.
+    /// The output so far and its reader. If nothing read the output, the service would fail when it prints its next line.
     output: Arc<Mutex<String>>,
     reader: JoinHandle<()>,
 }
@@ -62,7 +62,6 @@ impl Orders {
         }
     }
 
-    /// What it has printed so far.
     pub(crate) fn output(&self) -> String {
         self.output.lock().unwrap().clone()
     }
@@ -77,13 +76,13 @@ impl Orders {
         assert!(sent.unwrap().success());
     }
 
-    /// Tells it to stop, and says how it ended and what it has printed.
+    /// Sends SIGTERM, and returns the exit status and the output.
     pub(crate) fn stop(self) -> (ExitStatus, String) {
         self.tell_to_stop();
         self.ended()
     }
 
-    /// Waits until it has ended. How, and what it has printed.
+    /// Waits for the process to exit, and returns the exit status and the output.
     pub(crate) fn ended(mut self) -> (ExitStatus, String) {
         let mut ended = None;
         eventually_blocking("the service ends", DEADLINE, || {
@@ -96,7 +95,7 @@ impl Orders {
     }
 }
 
-/// Status, head and body of an answer.
+/// An HTTP response.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,

@@ -1,8 +1,6 @@
-//! Requests that meet a taken lock are stored, and a worker runs them later: in their order, each at least once, although
-//! the worker is killed on the way.
+//! A request that finds the lock held enqueues a job. A worker runs the jobs later, in order and at least once, even though a worker is killed along the way.
 //!
-//! `cargo run --bin queue_orders` needs nothing. With a server the worker is a process of its own:
-//! `LOCK_URL=redis://127.0.0.1:6379 cargo run --bin queue_orders`
+//! `cargo run --bin queue_orders` needs no server. With a server, the worker is a separate process: `LOCK_URL=redis://127.0.0.1:6379 cargo run --bin queue_orders`
 
 mod orders;
 mod worker;
@@ -18,11 +16,10 @@ use tokio::time::{sleep, timeout};
 use crate::orders::{Change, TABLE, change};
 use crate::worker::Worker;
 
-/// What went wrong, in words.
 type Failure = Box<dyn Error + Send + Sync>;
 
 const ORDER: u64 = 7;
-/// Far more than the whole story takes.
+/// Much longer than the whole example takes.
 const LONGEST: Duration = Duration::from_secs(60);
 
 #[tokio::main(flavor = "current_thread")]
@@ -48,7 +45,7 @@ async fn run() -> Result<(), Failure> {
     let (web_1, web_2) = (named(first, "web-1"), named(second, "web-2"));
     let locks = third.locks.clone();
 
-    println!("1. web-1 packs the order; what web-2 is asked for meanwhile is stored.");
+    println!("1. web-1 packs the order; meanwhile, web-2 enqueues a job for each of its requests.");
     let packing = tokio::spawn(async move { request(&web_1, Change::Pack).await.map(|_| web_1) });
     while locks.inspect(format!("order:{ORDER}")).await?.is_none() {
         sleep(Duration::from_millis(5)).await;
@@ -74,9 +71,7 @@ async fn run() -> Result<(), Failure> {
     worker.holds(TABLE).await?;
     worker.kill().await?;
 
-    println!(
-        "\n3. Another worker takes over: the call that was cut off runs again, and the later ones have waited for it."
-    );
+    println!("\n3. Another worker takes over: the interrupted job runs again, and the later jobs wait for it.");
     let worker = Worker::start(&locks, "worker-b").await?;
     let queue = locks.queue();
     let mut ends = Vec::new();
@@ -108,11 +103,11 @@ async fn run() -> Result<(), Failure> {
         println!("\nAll as it should be.");
         Ok(())
     } else {
-        Err(format!("{done} calls are done, not three, or some are left: {left:?}").into())
+        Err(format!("{done} jobs are done, not three, or some are left: {left:?}").into())
     }
 }
 
-/// What a handler does: 200 when the change was made, 202 with the ticket when it is stored.
+/// Acts like an HTTP handler: responds with 200 if the change was made, or with 202 and a ticket if a job was enqueued.
 async fn request(web: &Replica, asked: Change) -> Result<Option<Ticket>, Failure> {
     let what = asked.to_string();
     match change(web, ORDER, asked).await? {

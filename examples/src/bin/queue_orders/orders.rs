@@ -1,4 +1,4 @@
-//! The function that web replicas call and that the worker runs: one and the same.
+//! The locked function. The web replicas call it, and the worker runs the same function for jobs.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use serde_derive::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 const WORK: Duration = Duration::from_millis(400);
-/// The lock of the shop's only table for wrapping.
+/// The lock key of the shop's only wrapping table.
 pub(crate) const TABLE: &str = "wrapping-table";
 
-/// What a request asks for. It is stored as JSON where it has to wait.
+/// The change that a request asks for. It is stored as JSON if a job is enqueued.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Change {
     Pack,
@@ -55,8 +55,7 @@ impl From<LockError> for ShopError {
     }
 }
 
-/// It may run twice, when a worker dies in the middle of it: so it sets what the order is to be, and adds nothing up. An error
-/// lets it be tried again; where that makes no sense, return `Ok`. This one could know that, and shows what happens otherwise.
+/// This function may run twice if a worker dies while running it, so it is idempotent: it sets values and never increments them. An error causes a retry, so return `Ok` if a retry cannot help. This example returns an error anyway, to show what happens.
 #[distributed_lock(
     key = "order:<order>",
     ttl = "2s",

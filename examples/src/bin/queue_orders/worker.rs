@@ -1,5 +1,4 @@
-//! The worker: a process of its own where the calls are on a server, so that it can really be killed; a task where they are
-//! in this process.
+//! The worker. If the jobs are on a server, it is a separate process, so that it can really be killed. With the in-memory backend, it is a task.
 
 use std::env;
 use std::process::{Child, Command, Stdio};
@@ -13,9 +12,9 @@ use tokio::time::sleep;
 
 use crate::Failure;
 
-/// Tells a process of this program that it is a worker: which one, and of which run.
+/// The environment variable that makes a process a worker. It contains the worker's name and the id of the run.
 const ROLE: &str = "QUEUE_ORDERS_WORKER";
-/// How soon another worker may take the call of one that was killed.
+/// The job lease: how soon another worker may claim the job of a killed worker.
 const LEASE: Duration = Duration::from_secs(2);
 
 /// A worker that can be killed.
@@ -27,12 +26,12 @@ pub(crate) struct Worker {
 
 enum Life {
     Task(JoinHandle<Result<(), LockError>>, oneshot::Sender<()>),
-    /// It stops when its standard input ends.
+    /// The process stops when its standard input is closed.
     Process(Child),
 }
 
 impl Worker {
-    /// Starts a worker for the calls that are stored where `locks` are.
+    /// Starts a worker for the job queue of `locks`.
     pub(crate) async fn start(locks: &LockManager, name: &'static str) -> Result<Self, Failure> {
         let life = if lock_examples::is_in_this_process() {
             let worker = Replica {
@@ -56,7 +55,7 @@ impl Worker {
         Ok(Self { name, locks, life })
     }
 
-    /// Waits until it holds this lock.
+    /// Waits until the worker holds this lock.
     pub(crate) async fn holds(&self, key: &str) -> Result<(), Failure> {
         while self
             .locks
@@ -69,7 +68,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Ends it at once, in the middle of whatever it does.
+    /// Kills the worker immediately, even in the middle of a job.
     pub(crate) async fn kill(&mut self) -> Result<(), Failure> {
         match &mut self.life {
             Life::Task(worker, _) => worker.abort(),
@@ -82,7 +81,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Tells it to stop, and waits until it has.
+    /// Tells the worker to stop, and waits for it.
     pub(crate) async fn stop(self) -> Result<(), Failure> {
         match self.life {
             Life::Task(worker, stop) => {
@@ -101,22 +100,22 @@ impl Worker {
     }
 }
 
-/// The role of this process, if it is a worker's.
+/// Returns the worker's name and the id of the run, if this process is a worker.
 pub(crate) fn role() -> Option<(String, u32)> {
     let role = env::var(ROLE).ok()?;
     let (name, run) = role.split_once(' ')?;
     Some((name.to_owned(), run.parse().ok()?))
 }
 
-/// The whole program of a worker's process.
+/// The entry point of a worker process.
 pub(crate) async fn run((name, run): (String, u32)) -> Result<(), Failure> {
-    // Once in the life of the process.
+    // This leaks only once per process.
     let name: &'static str = name.leak();
     let worker = lock_examples::replica("queue-orders", run, name).await?;
     let (stop, stopped) = oneshot::channel();
     std::thread::spawn(move || {
         let ended = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-        // However its input ended, that is the end.
+        // Stop on both end of input and a read error.
         drop((ended, stop));
     });
     let locks = worker.locks.clone();
@@ -125,7 +124,7 @@ pub(crate) async fn run((name, run): (String, u32)) -> Result<(), Failure> {
     Ok(())
 }
 
-/// What every worker does, until `stopped`.
+/// Runs jobs until `stopped` completes.
 async fn work(replica: Replica, stopped: oneshot::Receiver<()>) -> Result<(), LockError> {
     let locks = replica.locks.clone();
     locks.worker().state(replica).job_ttl(LEASE).run_until(stopped).await

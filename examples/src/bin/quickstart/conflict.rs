@@ -1,4 +1,4 @@
-//! When somebody else holds the lock: the three policies.
+//! Three policies for a lock that another caller holds.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -10,10 +10,10 @@ use tokio::time::sleep;
 use crate::{Failure, check};
 
 const ORDER: u64 = 42;
-/// Long enough that the other replicas meet the held lock, also on a distant server.
+/// Long enough for the other replicas to find the lock held, even with a distant server.
 const PACKING: Duration = Duration::from_millis(200);
 
-/// How many bodies run at this moment. The locks see to it that this is never more than one.
+/// The number of bodies that are running. The lock ensures that it never exceeds one.
 static PACKING_NOW: AtomicU32 = AtomicU32::new(0);
 
 #[distributed_lock(key = "order:<order>", ttl = "5s", manager = replica.locks)]
@@ -28,7 +28,7 @@ async fn ship_in_turn(replica: &Replica, order: u64) -> Result<(), LockError> {
     Ok(())
 }
 
-/// `Option`, because a call that is skipped needs something to return: `None`.
+/// Returns an `Option`, because a skipped call returns `None`.
 #[distributed_lock(key = "order:<order>", ttl = "5s", on_conflict = "skip", manager = replica.locks)]
 async fn ship_if_free(replica: &Replica, order: u64) -> Result<Option<&'static str>, LockError> {
     pack(replica, order, PACKING).await;
@@ -48,7 +48,7 @@ async fn pack(replica: &Replica, order: u64, time: Duration) {
 
 /// `"fail"`, the default.
 pub(crate) async fn fail([a, b, c]: &[Replica; 3]) -> Result<(), Failure> {
-    println!("1. on_conflict = \"fail\": who comes second gets an error, at once.");
+    println!("1. on_conflict = \"fail\": the second caller gets an error immediately.");
     let calls = tokio::join!(
         reported(a, ship_or_fail(a, ORDER)),
         reported(b, ship_or_fail(b, ORDER)),
@@ -66,7 +66,6 @@ pub(crate) async fn fail([a, b, c]: &[Replica; 3]) -> Result<(), Failure> {
     )
 }
 
-/// `"retry"`.
 pub(crate) async fn retry([a, b, c]: &[Replica; 3]) -> Result<(), Failure> {
     println!("\n2. on_conflict = \"retry\": who comes second waits for its turn, here for at most 10 s.");
     tokio::try_join!(ship_in_turn(a, ORDER), ship_in_turn(b, ORDER), ship_in_turn(c, ORDER))?;
@@ -76,7 +75,6 @@ pub(crate) async fn retry([a, b, c]: &[Replica; 3]) -> Result<(), Failure> {
     )
 }
 
-/// `"skip"`.
 pub(crate) async fn skip([a, b, c]: &[Replica; 3]) -> Result<(), Failure> {
     println!("\n3. on_conflict = \"skip\": who comes second does nothing, and that is fine.");
     let ship = async |replica: &Replica| {
@@ -89,7 +87,7 @@ pub(crate) async fn skip([a, b, c]: &[Replica; 3]) -> Result<(), Failure> {
     check(shipped == 1, "one replica shipped the order, the others skipped it")
 }
 
-/// The call's own result, after a line about its error.
+/// Prints the call's error, if any, and returns its result unchanged.
 async fn reported<T>(replica: &Replica, call: impl Future<Output = Result<T, LockError>>) -> Result<T, LockError> {
     let result = call.await;
     if let Err(error) = &result {

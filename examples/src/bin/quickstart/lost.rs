@@ -11,7 +11,7 @@ use crate::{Failure, check};
 
 const ORDER: u64 = 43;
 
-/// Far longer than this program runs: the body never gets to its end.
+/// Much longer than the example runs, so the body never finishes.
 const CARRIER: Duration = Duration::from_secs(600);
 
 #[distributed_lock(key = "order:<order>", ttl = "1s", manager = replica.locks, compensate = put_back(replica, order, reason))]
@@ -24,7 +24,7 @@ async fn ship(replica: &Replica, order: u64, at_work: &Notify) -> Result<&'stati
     Ok("shipped")
 }
 
-/// Runs after the body was dropped, without the lock. What it returns is what `ship` returns.
+/// Runs without the lock, after the body was dropped. Its result becomes the result of `ship`.
 async fn put_back(replica: &Replica, order: u64, reason: LostReason) -> Result<&'static str, LockError> {
     replica.says(format_args!(
         "lost the lease ({reason}): puts the goods of order {order} back"
@@ -32,7 +32,7 @@ async fn put_back(replica: &Replica, order: u64, reason: LostReason) -> Result<&
     Ok("put back")
 }
 
-/// The holder learns of the loss by its next renewal, here a third of a second later at most.
+/// The holder detects the loss at its next renewal, which here is at most a third of a second later.
 pub(crate) async fn compensated([a, b, _]: &[Replica; 3]) -> Result<(), Failure> {
     println!("\n4. A lease is lost while the body runs: the body is stopped, `compensate` cleans up.");
     let at_work = Notify::new();

@@ -1,8 +1,6 @@
-//! Three replicas, one order, one lock: what each policy does, what happens when a lease is lost,
-//! and how a fence stops a write that comes too late.
+//! Three replicas compete for the lock of an order. Shows what each policy does, what happens when a lease is lost, and how a fencing token stops a late write.
 //!
-//! `cargo run --bin quickstart` needs nothing. With a server:
-//! `LOCK_URL=redis://127.0.0.1:6379 cargo run --bin quickstart`
+//! `cargo run --bin quickstart` needs no server. With a server: `LOCK_URL=redis://127.0.0.1:6379 cargo run --bin quickstart`
 
 mod conflict;
 mod lost;
@@ -11,7 +9,6 @@ mod stale;
 use std::error::Error;
 use std::process::ExitCode;
 
-/// What went wrong, in words.
 type Failure = Box<dyn Error + Send + Sync>;
 
 #[tokio::main(flavor = "current_thread")]
@@ -39,7 +36,7 @@ async fn run() -> Result<(), Failure> {
     stale::refused(&replicas).await
 }
 
-/// The program checks what it shows: it ends with an error when the locks did not do as described.
+/// Makes the example exit with an error if the locks did not behave as described.
 fn check(holds: bool, what: &str) -> Result<(), Failure> {
     if holds {
         Ok(())

@@ -1,4 +1,4 @@
-//! A holder that sleeps past its lease and then writes. No lock can prevent that; a fence can.
+//! A holder that sleeps past its lease and then writes. A lock cannot prevent that, but a fencing token can.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -10,13 +10,12 @@ use crate::{Failure, check};
 
 const ORDER: u64 = 44;
 
-/// The protected resource: it keeps the fence of the last write and refuses older ones. In a
-/// database this is `UPDATE … SET label = ?, fence = ? WHERE id = ? AND fence < ?`.
+/// The protected resource. It keeps the fencing token of the last write and rejects older tokens. In a database this is `UPDATE … SET label = ?, fence = ? WHERE id = ? AND fence < ?`.
 #[derive(Default)]
 struct Label(Mutex<Option<(Fence, &'static str)>>);
 
 impl Label {
-    /// Whether the write was taken.
+    /// Returns true if the write was accepted.
     fn write(&self, fence: Fence, text: &'static str) -> bool {
         let mut written = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let newer = written.is_none_or(|(last, _)| last < fence);
@@ -27,8 +26,7 @@ impl Label {
     }
 }
 
-/// `renew = false` and `on_lost = "continue"` make this replica as careless as a process that the
-/// machine stopped for a while: it goes on after its lease is over, and knows nothing of it.
+/// `renew = false` and `on_lost = "continue"` simulate a paused process, which continues without noticing that its lease has expired.
 #[distributed_lock(
     key = "order:<order>", ttl = "500ms", renew = false, on_lost = "continue",
     on_conflict = "retry", wait = "10s", manager = replica.locks,
@@ -42,7 +40,7 @@ async fn print_label(
 ) -> Result<bool, LockError> {
     let Some(lease) = current() else { return Ok(false) };
     replica.says(format_args!(
-        "has the lock of order {order}, with fence {}",
+        "has the lock of order {order}, with fencing token {}",
         lease.fence()
     ));
     asleep.await;
@@ -53,7 +51,10 @@ async fn print_label(
     };
     let taken = label.write(lease.fence(), text);
     let answer = if taken { "taken" } else { "refused" };
-    replica.says(format_args!("{held}, writes with fence {}: {answer}", lease.fence()));
+    replica.says(format_args!(
+        "{held}, writes with fencing token {}: {answer}",
+        lease.fence()
+    ));
     Ok(taken)
 }
 
@@ -66,7 +67,7 @@ pub(crate) async fn refused([a, b, _]: &[Replica; 3]) -> Result<(), Failure> {
 
     let late = async {
         let asleep = async {
-            // The other side is gone only when it failed, and then its error is the answer.
+            // The receiver is only dropped if the other replica failed, and then that error is returned.
             let _ = holds.send(());
             let _ = woken.await;
         };

@@ -1,4 +1,4 @@
-//! Gives a grant to the first waiter, and acquires the lock for all others that fit.
+//! Gives a grant to the first waiter, and acquires the lock for as many other waiters as it has room for.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::pin::pin;
@@ -17,23 +17,23 @@ use crate::holder::StoredLock;
 use crate::lease::state::deadline;
 use crate::options::{Caller, LockMode};
 
-/// The delay before a grant that came by a message is renewed. A shorter body needs no renewal.
+/// The delay before the first renewal of a grant that arrived as a notification. A body that finishes sooner needs no renewal.
 const FIRST_RENEWAL_DELAY: Duration = Duration::from_millis(50);
-/// The most waiters that are admitted together with the first one. Their requests must all get a reply within one timeout.
+/// The maximum number of waiters admitted together with the first one. All their requests must get a reply within one timeout.
 const MAX_BATCH: u32 = 1_000;
 
-/// How a grant has come.
+/// How a grant arrived.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Grant {
     ByReply,
-    /// A release has made it, with a short ttl.
+    /// Granted by another holder's release, with a short ttl.
     ByMessage,
-    /// By a reply, while requests for other waiters are on their way.
+    /// Granted in a reply, while requests for other waiters are in flight.
     InBatch,
 }
 
 impl Acquisition<'_> {
-    /// Breaks unless the first waiter needs another request.
+    /// Returns `Break` unless the first waiter needs another request.
     pub(super) async fn admit(&mut self, granted: Granted) -> ControlFlow<()> {
         let task = self.task;
         let room = match self.claim.claim.value.mode {
@@ -56,8 +56,7 @@ impl Acquisition<'_> {
         }
         let replies: FuturesUnordered<_> = batch.iter().map(|waiter| task.request_for(waiter)).collect();
         let mut replies = pin!(replies.peekable());
-        // The first waiter gets its lease when these requests have arrived. If its release came before them, it would pass the lock
-        // to a later writer.
+        // Delay the first waiter's lease until the batch has reached the server. If its release arrived first, the lock would go to a later writer.
         let remaining = deadline(granted.sent, granted.ttl).since(granted.granted_at);
         let limit = granted.granted_at.plus(remaining / 4);
         let _arrived_or_slow = task
@@ -87,7 +86,7 @@ impl Acquisition<'_> {
         }
         task.with_queue(|queue| queue.end_batch(admitted, refused_after));
         if !self.is_shared() && batch.len() == room {
-            // The batch has taken the last permit. In a crowd every request is granted, so overdue waiters get no other last reply.
+            // The batch took the last permit. Under high contention every request is granted, so overdue waiters would never get a "busy" reply.
             let (now, holder) = (task.now(), task.with_queue(|queue| queue.holder(task.now())));
             task.with_queue(|queue| queue.record_busy(holder.as_ref(), now));
             let _whether_any_is_left = task.refuse(&NotGranted::Busy(holder));
@@ -99,8 +98,7 @@ impl Acquisition<'_> {
         self.claim.claim.value.mode == LockMode::Shared
     }
 
-    /// The waiter that may have the claim's lease. A later reader must not use the place of one that has left: a writer may have come
-    /// between them.
+    /// Returns the waiter that may receive the claim's lease. A later reader must not inherit the place of a reader that left, because a writer may have queued between them.
     fn receiver(&self) -> Option<Arc<Waiter>> {
         self.task.with_queue(|queue| {
             if self.is_shared() {
@@ -113,11 +111,11 @@ impl Acquisition<'_> {
         })
     }
 
-    /// Gives the claim's lease to its [receiver](Self::receiver), if there is one. Continues if that needs another ttl.
+    /// Gives the claim's lease to its [receiver](Self::receiver), if any. Returns `Continue` if the receiver needs a different ttl.
     pub(super) fn grant_to_first(&mut self, granted: Granted, how: Grant) -> ControlFlow<()> {
         while let Some(waiter) = self.receiver() {
             let options = &waiter.options.lease;
-            // A longer lease is not used either: a renewal would shorten it, and its holder would notice that too late.
+            // Even a longer lease is unusable: a renewal would shorten it, and its holder would notice too late.
             if self.claim.ttl != options.ttl || (how == Grant::ByMessage && options.renew_every.is_none()) {
                 self.claim.ttl = options.ttl;
                 return Continue(());
@@ -144,13 +142,13 @@ impl AcquireTask {
         (waiter, claim, reply)
     }
 
-    /// Gives the claim's lease to a waiter. Returns false if that one has given up, or has another lease by now.
+    /// Returns false if the waiter has left or already has another lease.
     fn grant_to(&self, waiter: &Arc<Waiter>, claim: &Claim, granted: Granted, how: Grant) -> bool {
         let now = granted.granted_at;
         let mut lease = granted.lease(claim.clone(), &waiter.options.lease);
         let remaining = lease.deadline.since(now);
         if how == Grant::ByMessage {
-            // The lease has a short ttl. Its first renewal gives it the whole one.
+            // The lease has a short ttl until its first renewal extends it to the full ttl.
             let soon = now.plus((remaining / 4).min(FIRST_RENEWAL_DELAY));
             lease.next_renewal = lease.next_renewal.min(soon);
         }
@@ -163,7 +161,7 @@ impl AcquireTask {
             return false;
         };
         if how != Grant::InBatch {
-            // The lock is full, which is the last reply that overdue waiters need.
+            // The lock is now held, which serves as the last reply for overdue waiters.
             let _whether_any_is_left = self.refuse(&NotGranted::Busy(Some(holder)));
         }
         lease.hand_offs = hand_off_budget(now, granted.fences.count, others);

@@ -1,4 +1,4 @@
-//! Tests who asks for the waiters, who gets the lock, and which leases are handed off, on the test's own clock.
+//! Tests who sends the waiters' requests, who gets the lock, and which leases are handed off, on a paused clock.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -23,7 +23,7 @@ fn granted(fence: u64) -> Acquired {
     Acquired::granted(Fences::one(Fence::from(fence)))
 }
 
-/// Waits long. Its checks are so rare that only a notification or a hand-off can wake it.
+/// Options with a long wait. Polls are so rare that only a notification or a hand-off can wake the call.
 fn options() -> CallOptions {
     CallOptions::retry().wait(LONG).backoff(LONG, LONG)
 }
@@ -34,7 +34,7 @@ async fn acquire(manager: &Arc<ManagerInner>, options: &CallOptions) -> Result<L
     manager.acquirer(&key).unwrap().acquire(&key.into(), &options).await
 }
 
-/// The callers that got the lock, with their fences, in this order.
+/// The callers that got the lock, in order, with their fencing tokens.
 type Log = Arc<Mutex<Vec<(usize, u64)>>>;
 
 /// Callers that wait for a lock which another one holds. Each keeps it for `held_for`.
@@ -61,8 +61,7 @@ async fn callers(
     (holder, log, callers)
 }
 
-/// Lets callers with these options get the lock one after the other. Returns the difference between each fence and the one
-/// before: 1 after a hand-off.
+/// Lets callers with these options get the lock in turn. Returns the differences between consecutive fencing tokens: 1 means a hand-off.
 async fn fence_steps(manager: &LockManager, options: &[CallOptions], held_for: Duration) -> Vec<u64> {
     let (holder, log, callers) = callers(&manager.0, options, held_for).await;
     drop(holder);
@@ -288,7 +287,7 @@ async fn a_crowd_that_is_too_large_for_its_permits_gets_conflicts_although_every
     );
 }
 
-/// Calls for a key of their own and one in common, which is taken. One comes 100 ms before the others, and waits longer.
+/// Each call wants its own key and a common key, which is held. One call starts 100 ms before the others and waits longer.
 fn crowd_at_a_common_key(count: u64, options: CallOptions) -> (Arc<MockBackend>, impl Future<Output = Vec<LockError>>) {
     let holder = StoredLock {
         value: "other".to_owned(),
@@ -301,7 +300,7 @@ fn crowd_at_a_common_key(count: u64, options: CallOptions) -> (Arc<MockBackend>,
         let manager = Arc::clone(&manager);
         async move {
             sleep(if account == 0 { AT_ONCE } else { ms(100) }).await;
-            // This backend asks for one key after the other, in the order of their names.
+            // This backend acquires the keys one at a time, in name order.
             let keys = vec![Key::from("bank"), Key::from(format!("customer:{account}"))];
             let options = if account == 0 { options.wait(LONG) } else { options };
             let options = ResolvedOptions::new(&options, DEFAULT_TTL, None, &keys[0]).unwrap();

@@ -1,4 +1,4 @@
-//! The trait for job stores. A job is a stored call.
+//! The trait for job stores. A job is a call that was enqueued to run later.
 //!
 //! The states of a job:
 //!
@@ -14,14 +14,11 @@
 //! | waiting, unsupported, dead | ended | `cancel` |
 //! | dead | waiting | `retry` |
 //!
-//! The jobs of one *group* need the same lock. They run in the order in which they were stored: only the first one can be leased,
-//! and it stays the first until it has ended or is dead.
+//! Jobs that need the same lock form a *group* and run in the order in which they were enqueued. Only the first job of a group can be leased, and it stays first until it ends or dies.
 //!
-//! A job becomes *unsupported* if its worker does not have its function or cannot read its arguments. It stays the first of its
-//! group. Every worker checks it once, without a lease. A worker that can run it leases it by its id. If all workers have checked
-//! it and [`MAX_UNSUPPORTED_TIME`] is over, it is dead.
+//! A job becomes *unsupported* if its worker does not have its function or cannot deserialize its arguments. It stays first in its group. Every worker checks it once without leasing it, and a worker that can run it leases it by id. The job dies once all workers have checked it and [`MAX_UNSUPPORTED_TIME`] has elapsed.
 //!
-//! Every operation is atomic and idempotent: a client may send it twice. All times are by the clock of the store.
+//! Every operation is atomic and idempotent, so a client may send it twice. All times use the store's clock.
 
 #[cfg(test)]
 pub(in crate::backend) mod tests;
@@ -34,22 +31,18 @@ use crate::backend::BackendFuture;
 
 /// The longest delay between two attempts, unless the first delay is longer.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// If a worker is killed, its job has at least so many attempts, even if its option `attempts` is lower: the worker may have been
-/// killed between [`JobStore::start`] and the body.
+/// The minimum number of attempts for a job whose worker is killed, even if `attempts` is lower. The worker may have been killed after [`JobStore::start`] but before the body began.
 pub(crate) const MAX_WORKER_DEATHS: u32 = 3;
-/// A job dies after so many stalls: leases that expired before [`JobStore::start`]. They use no attempt, and a job whose arguments
-/// abort the process would otherwise kill workers for ever.
+/// A job dies after this many stalls, which are job leases that expire before [`JobStore::start`]. Stalls do not count as attempts, so without this limit a job whose arguments abort the process would kill workers forever.
 pub(crate) const MAX_STALLS: u32 = 20;
-/// The store remembers the end of a job for so long: for callers that wait for the end, and so that a late repeated `enqueue` does
-/// not store the job again.
+/// How long the store keeps the outcome of an ended job. Waiting callers read it, and it stops a late retry of `enqueue` from adding the job again.
 pub(crate) const ENDED_JOB_MEMORY: Duration = Duration::from_secs(600);
 
-/// An unsupported job dies after this time. It begins when the first worker reports the job as unsupported.
+/// An unsupported job dies this long after the first worker reports it.
 pub(crate) const MAX_UNSUPPORTED_TIME: Duration = Duration::from_secs(3_600);
-/// The beginning of the error of a job that died after [`MAX_UNSUPPORTED_TIME`]. The error of the first worker follows.
+/// The error prefix for a job that died after [`MAX_UNSUPPORTED_TIME`]. The first worker's error is appended.
 pub(crate) const UNSUPPORTED_ERROR: &str = "for an hour, no worker could run this call; the first one reported: ";
 
-/// A job that will be stored.
 #[derive(Debug, Clone)]
 pub(crate) struct NewJob {
     pub(crate) id: Uuid,
@@ -58,71 +51,65 @@ pub(crate) struct NewJob {
     pub(crate) payload: String,
     /// The delay before the first attempt. It is doubled after each attempt.
     pub(crate) delay: Duration,
-    /// The job is dead after so many attempts.
     pub(crate) max_attempts: u32,
-    /// The job is refused if the store has so many jobs. Dead ones are not counted.
+    /// The job is rejected if the store already has this many jobs, not counting dead ones.
     pub(crate) limit: u64,
 }
 
-/// The reply to [`JobStore::enqueue`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EnqueueReply {
-    /// The job is stored, by this request or an earlier one.
+    /// The job was enqueued by this request or an earlier one.
     Stored,
-    /// The limit is reached. The number of stored jobs.
+    /// The limit is reached. Contains the number of jobs.
     Full(u64),
 }
 
-/// The request of a worker for jobs.
 #[derive(Debug, Clone)]
 pub(crate) struct LeaseJobsRequest {
-    /// One new token for each job that the worker has room for. A repeated request with the same tokens gets the same jobs.
+    /// One new token per free slot of the worker. A retry with the same tokens gets the same jobs.
     pub(crate) tokens: Vec<Uuid>,
     /// A lease expires after this time, unless it is extended.
     pub(crate) lease: Duration,
-    /// The owner label, for people.
+    /// The human-readable owner label.
     pub(crate) worker: String,
-    /// The jobs that wait for their lock and should be in the reply, if there are fewer due jobs than tokens.
+    /// Which jobs that are waiting for their lock to include in the reply, if there are fewer due jobs than tokens.
     pub(crate) upcoming: LookAhead,
-    /// The unique id of the worker.
     pub(crate) worker_id: Uuid,
     /// The position of the last unsupported job that this worker has checked.
     pub(crate) last_checked: u64,
-    /// The largest number of unsupported jobs after that position in the reply.
+    /// The maximum number of unsupported jobs to return after that position.
     pub(crate) check_limit: usize,
     /// The unsupported jobs that this worker can run. They are leased first.
     pub(crate) supported: Vec<Uuid>,
-    /// Jobs that are unsupported for longer die, as soon as every worker has checked them.
+    /// Jobs that stay unsupported for longer than this die once every worker has checked them.
     pub(crate) max_unsupported_time: Duration,
 }
 
-/// A choice among the jobs that are the first of their group and not due yet.
+/// Selects among the jobs that are first in their group but not yet due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LookAhead {
     Nothing,
-    /// At most so many, the earliest due time first.
+    /// Up to this many jobs, earliest due time first.
     Soonest(usize),
-    /// At most so many with the latest due time. These are the newest ones if all delays are the same.
+    /// Up to this many jobs with the latest due times. If all delays are equal, these are the newest jobs.
     Latest(usize),
 }
 
-/// The reply to [`JobStore::lease`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LeasedJobs {
     pub(crate) leased: Vec<LeasedJob>,
-    /// The requested [`LookAhead`], without jobs that do not wait for their lock.
+    /// The requested [`LookAhead`], limited to jobs that are waiting for their lock.
     pub(crate) upcoming: Vec<UpcomingJob>,
-    /// The jobs that died during this request: the worker of their last attempt stopped, or no worker could run them.
+    /// The jobs that died during this request, because their worker stopped during the last attempt or no worker could run them.
     pub(crate) dead: Vec<Uuid>,
     /// The requested unsupported jobs, sorted by position.
     pub(crate) unsupported: Vec<UnsupportedJob>,
     /// The time until there may be another job to lease. `None` if no job will become due without a new request.
     pub(crate) next: Option<Duration>,
-    /// `Some` if the server has evicted a part of the store since the last request: the number of jobs that died of it.
+    /// `Some` if the server has evicted part of the store since the last request. Contains the number of jobs that died as a result.
     pub(crate) lost_to_eviction: Option<u64>,
 }
 
-/// A job that was leased to a worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LeasedJob {
     pub(crate) id: Uuid,
@@ -135,7 +122,7 @@ pub(crate) struct LeasedJob {
     pub(crate) delay: Duration,
     /// The time until the planned attempt, if the job was leased early because its lock may be free. Zero if it was due.
     pub(crate) early: Duration,
-    /// The time since the job was stored.
+    /// The time since the job was enqueued.
     pub(crate) age: Duration,
 }
 
@@ -150,99 +137,91 @@ pub(crate) struct UpcomingJob {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct UnsupportedJob {
     pub(crate) id: Uuid,
-    /// The time of the first worker's report, in microseconds since 1970. Unique for each job.
+    /// The time of the first worker's report, in Unix microseconds. Unique for each job.
     pub(crate) position: u64,
     pub(crate) payload: String,
 }
 
-/// The result of a leased job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum JobResult {
     /// The body has ended. This result counts even if another worker has the lease now.
     Done,
-    /// The job failed, and no further attempt makes sense.
+    /// The job failed permanently.
     Dead { cause: String, error: String },
     /// The attempt failed. The next one follows after `delay`. If there is none left, the job dies with `cause`.
     ///
-    /// `for_lock`: the job waits for its lock, so a release makes it due earlier.
+    /// If `for_lock` is set, the job is waiting for its lock, and a release makes it due earlier.
     Retry {
         delay: Duration,
         for_lock: bool,
         cause: String,
         error: String,
     },
-    /// The body did not run, because its lock was taken or the backend was away. As `Retry`, but this is no attempt.
+    /// The body did not run, because its lock was held or the backend was unavailable. Like `Retry`, but does not count as an attempt.
     Postponed {
         delay: Duration,
         for_lock: bool,
         error: String,
     },
-    /// The worker cannot run the job. This is no attempt.
+    /// The worker cannot run the job. Does not count as an attempt.
     Unsupported { cause: String, error: String },
-    /// The worker did not finish the job. This is no attempt, and the planned time stays.
+    /// The worker did not finish the job. Does not count as an attempt, and the scheduled time is unchanged.
     HandedBack,
 }
 
-/// The reply to [`JobStore::settle`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SettleReply {
     Settled,
     /// The job is dead, because that was its last attempt.
     Exhausted,
-    /// The lease is not ours any more, or the job has ended. Nothing was changed, but [`JobResult::Postponed`] has given back
-    /// the attempt that the expiry of a started lease had used.
+    /// The worker no longer holds the job lease, or the job has ended. Nothing changes, except that [`JobResult::Postponed`] refunds the attempt that was counted when a started lease expired.
     NotLeased,
 }
 
-/// The state of a stored call.
+/// The state of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum JobState {
-    /// The time of the next attempt has come. The call waits for a free worker, or for an earlier call for the same lock.
+    /// The next attempt is due. The job is waiting for a free worker, or for an earlier job that needs the same lock.
     Due,
-    /// The time of the next attempt has not come. If the call waits for its lock, the release of the lock starts it
-    /// earlier.
+    /// The next attempt is not due yet. If the job is waiting for its lock, it starts early when the lock is released.
     Delayed,
-    /// A worker runs the call.
+    /// A worker is running the job.
     Running,
-    /// No worker so far can run the call, because another version of the program, or another program, stored it.
+    /// No worker has been able to run the job, because another application or another version of this one enqueued it.
     ///
-    /// The call waits for a worker that has its function and can read its arguments. This uses up no attempts. After an
-    /// hour the call becomes a dead letter. [`Job::cause`](crate::Job::cause) says why no worker can run it.
+    /// The job waits for a worker that has its function and can deserialize its arguments. This uses no attempts. After an hour, the job becomes a dead letter. [`Job::cause`](crate::Job::cause) says why no worker can run it.
     Unsupported,
-    /// A dead letter: the call failed, and no worker tries it again unless [`Queue::retry`](crate::Queue::retry)
-    /// is called.
+    /// A dead letter: the job failed, and only runs again if you call [`Queue::retry`](crate::Queue::retry).
     Dead,
 }
 
-/// The number of stored calls in each state.
+/// The number of jobs in each state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueueCounts {
-    /// Calls in [`JobState::Due`].
+    /// Jobs in [`JobState::Due`].
     pub due: u64,
-    /// Calls in [`JobState::Delayed`].
+    /// Jobs in [`JobState::Delayed`].
     pub delayed: u64,
-    /// Calls in [`JobState::Running`].
+    /// Jobs in [`JobState::Running`].
     pub running: u64,
-    /// Calls in [`JobState::Unsupported`].
+    /// Jobs in [`JobState::Unsupported`].
     pub unsupported: u64,
-    /// Dead letters: calls in [`JobState::Dead`].
+    /// Dead letters: jobs in [`JobState::Dead`].
     pub dead: u64,
-    /// The time since the oldest due call became due; `None` if no call is due. If it keeps growing, there are too few
-    /// workers.
+    /// How long the oldest due job has been due, or `None` if no job is due. If it keeps growing, there are too few workers.
     pub oldest_due: Option<Duration>,
 }
 
-/// The reply to [`JobStore::count`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct JobCounts {
     pub(crate) counts: QueueCounts,
-    /// The time of the store's clock, in milliseconds since 1970.
+    /// The store's current time, in Unix milliseconds.
     pub(crate) now: u64,
 }
 
-/// All data of a job. Times are in milliseconds since 1970.
+/// All data of a job. Times are in Unix milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct JobRecord {
     pub(crate) id: Uuid,
@@ -250,7 +229,7 @@ pub(crate) struct JobRecord {
     pub(crate) group: String,
     pub(crate) payload: String,
     pub(crate) stored: u64,
-    /// The time that belongs to the state: due at, lease expires at, unsupported since, or died at.
+    /// Depending on the state: when the job is due, when its lease expires, when it became unsupported, or when it died.
     pub(crate) at: u64,
     pub(crate) attempts_made: u32,
     pub(crate) max_attempts: u32,
@@ -262,13 +241,12 @@ pub(crate) struct JobRecord {
     pub(crate) error: Option<String>,
 }
 
-/// The reply to [`JobStore::find`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum FindReply {
     Job(Box<JobRecord>),
     Done,
     Cancelled,
-    /// The job was never stored, or it ended longer ago than [`ENDED_JOB_MEMORY`].
+    /// The job was never enqueued, or it ended more than [`ENDED_JOB_MEMORY`] ago.
     Nothing,
 }
 
@@ -276,29 +254,28 @@ pub(crate) enum FindReply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Cancellation {
-    /// The call was deleted. It will not run.
+    /// The job was deleted and will not run.
     Cancelled,
-    /// A worker is running the call. It was not changed.
+    /// A worker is running the job, so it was not cancelled.
     Running,
-    /// No call with this ticket is stored. It may have ended.
+    /// There is no job with this ticket. It may have ended already.
     NotFound,
 }
 
-/// The action of [`JobStore::sweep_dead`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeadJobAction {
     Retry,
     Forget,
 }
 
-/// The stored jobs of one namespace.
+/// The jobs of one namespace.
 ///
 /// Every operation returns a [`BackendError`] if there is no reply within `timeout`.
 pub(crate) trait JobStore: Send + Sync + 'static {
     /// The channel for [`Backend::subscribe`](crate::backend::Backend::subscribe). A message means: there may be jobs to lease.
     fn channel(&self) -> &str;
 
-    /// The channel on which the end or the death of one job is announced.
+    /// The channel that announces when one job ends or dies.
     fn end_channel(&self, id: Uuid) -> String;
 
     /// Adds a job to the end of its group.
@@ -307,16 +284,14 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Returns true if `group` has a job that has neither ended nor died.
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BackendFuture<'a, bool>;
 
-    /// Leases jobs to a worker: first the unsupported ones that it can run, then those that are due or whose lock may be free.
+    /// Leases jobs to a worker: first the unsupported jobs that it can run, then jobs that are due or whose lock may be free.
     ///
-    /// Before that, it ends expired leases. One counts as a failed attempt if its body was [started](Self::start); the job
-    /// of any other is handed back.
+    /// Expired job leases are ended first. An expired lease counts as a failed attempt if the body was [started](Self::start). Otherwise the job is handed back.
     ///
     /// If the payloads are large, the reply has fewer jobs than there are tokens, and its `next` is zero.
     fn lease<'a>(&'a self, request: &'a LeaseJobsRequest, timeout: Duration) -> BackendFuture<'a, LeasedJobs>;
 
-    /// Extends leases, given as job id and token: each then lasts for `lease` from now on. Returns for each whether it was still
-    /// valid.
+    /// Extends job leases, given as job id and token, to last `lease` from now. Returns whether each was still valid.
     fn extend<'a>(
         &'a self,
         leases: &'a [(Uuid, Uuid)],
@@ -327,10 +302,9 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Extends a lease, and records that the body of its job begins. Returns false if the lease is not valid.
     fn start(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BackendFuture<'_, bool>;
 
-    /// Stores the result of a job, which ends the lease. `notify`: send a message if there may be another job to lease.
+    /// Stores the result of a job and ends its lease. If `notify` is set, notifies the workers when there may be another job to lease.
     ///
-    /// When a job leaves its group, the next one can be leased at once if it waits for the lock, which was probably released just
-    /// now. Its planned time is then at least its delay from now, so that this first try is an early one and does not wait.
+    /// When a job leaves its group, the lock has probably just been released. If the next job is waiting for that lock, it can be leased immediately. It is also rescheduled to at least its delay from now, so this first try counts as early and does not wait for the lock.
     fn settle<'a>(
         &'a self,
         id: Uuid,
@@ -340,8 +314,7 @@ pub(crate) trait JobStore: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, SettleReply>;
 
-    /// Lets a job be leased at once, because its lock may be free. Does nothing unless the job is the first of its group and waits
-    /// for its lock.
+    /// Allows a job to be leased immediately, because its lock may be free. Does nothing unless the job is first in its group and is waiting for its lock.
     fn make_due(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()>;
 
     /// Tells all workers what an operator has changed, for their logs.
@@ -352,8 +325,7 @@ pub(crate) trait JobStore: Send + Sync + 'static {
 
     fn count(&self, timeout: Duration) -> BackendFuture<'_, JobCounts>;
 
-    /// Returns the jobs in `state`, sorted by time: the earliest first, but dead jobs the latest first. The page can be shorter
-    /// than `limit` if the payloads are large.
+    /// Returns the jobs in `state`, earliest first (dead jobs: latest first). The page can be shorter than `limit` if the payloads are large.
     fn list(&self, state: JobState, offset: u64, limit: u32, timeout: Duration) -> BackendFuture<'_, Vec<JobRecord>>;
 
     fn find(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, FindReply>;
@@ -361,20 +333,19 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Deletes a job, unless it is running.
     fn cancel(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, Cancellation>;
 
-    /// Cancels a job whose `enqueue` had no reply. If that request arrives later, the job is not stored.
+    /// Cancels a job whose `enqueue` got no reply. If that request arrives later, it is ignored.
     fn withdraw(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()>;
 
-    /// Moves a dead job to the end of its group. It is due at once, and its attempts begin at zero. Returns true if it was dead.
+    /// Moves a dead job to the end of its group, resets its attempts, and makes it due immediately. Returns true if it was dead.
     ///
-    /// `request` identifies a repeated request: the job may have died again in the meantime.
+    /// `request` deduplicates a resent request, because the job may have died again in the meantime.
     fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> BackendFuture<'_, bool>;
 
-    /// Applies `action` to at most `limit` jobs that died at `until` or earlier (ms since 1970), the earliest first. Returns their
-    /// number; zero means that there are no more.
+    /// Applies `action` to at most `limit` jobs that died at or before `until` (Unix milliseconds), earliest first. Returns the number of jobs, which is zero when none are left.
     fn sweep_dead(&self, until: u64, limit: u32, action: DeadJobAction, timeout: Duration) -> BackendFuture<'_, u64>;
 }
 
-/// Returns the delay after `tried` failed attempts, without jitter: `delay`, doubled each time, up to [`MAX_RETRY_DELAY`].
+/// Returns the delay after `attempts_made` failed attempts, without jitter: `delay`, doubled each time, up to [`MAX_RETRY_DELAY`].
 pub(crate) fn retry_delay(delay: Duration, attempts_made: u32) -> Duration {
     let cap = MAX_RETRY_DELAY.max(delay);
     delay

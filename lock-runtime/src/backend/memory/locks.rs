@@ -18,36 +18,34 @@ use crate::key::Key;
 use crate::mutex::Mutex;
 use crate::options::LockMode;
 
-/// Uses a std mutex, which is held for a few map operations and never across an await.
 #[derive(Default)]
 pub(crate) struct LockTable {
     state: Mutex<LockTableState>,
-    /// The stored calls of each namespace. A std mutex, held for a map operation.
+    /// The jobs of each namespace.
     #[cfg(feature = "queue")]
     jobs: Mutex<HashMap<String, Arc<NamespaceJobs>>>,
 }
 
 #[derive(Default)]
 struct LockTableState {
-    /// The locks that are held, and some that have expired.
-    /// Sorted, so that a page of a list begins where the last one ended.
+    /// The held locks, and some expired ones. Sorted to allow pagination.
     locks: BTreeMap<String, Lock>,
-    /// The topics with subscribers, and some without: the names of locks, and the channels of stored calls.
+    /// The notifiers by lock name or job channel. Some may have no subscribers left.
     topics: HashMap<String, Weak<Notifier>>,
     fences: FenceCounter,
-    /// The remembered results of calls, and when they are forgotten.
+    /// The cached results and their expiry times.
     #[cfg(feature = "once")]
     results: HashMap<String, (String, BootInstant)>,
-    /// The tokens of the last locks that were released by force, and who did it.
+    /// The owner tokens of recently force-released locks, and who released them.
     released_by_force: VecDeque<(Uuid, String)>,
-    /// When `locks` or `topics` has so many entries, those that nobody needs are removed.
+    /// Unused entries are removed when `locks` or `topics` reaches this size.
     sweep_at: usize,
 }
 
 /// A lock that is held, or for which a process waits.
 #[derive(Default)]
 struct Lock {
-    /// In the order in which they got the lock. There are several only if they share it.
+    /// In acquisition order. Only shared locks and semaphores have more than one.
     holders: Vec<LockHolder>,
     /// In the order in which their calls began.
     waiting: Vec<WaitEntry>,
@@ -58,30 +56,30 @@ struct LockHolder {
     expires: BootInstant,
 }
 
-/// A process that waits for a lock. No later call that shares the lock passes it, and only [`MAX_PASSES`] others.
+/// A process that waits for a lock. Later shared or semaphore claims never overtake it, and at most [`MAX_PASSES`] exclusive claims do.
 struct WaitEntry {
     value: OwnerToken,
     calls: u64,
-    /// Since when its first call waits.
+    /// When its first call started waiting.
     since: BootInstant,
     valid_until: BootInstant,
-    /// How many later calls have got the lock.
+    /// How many later calls have overtaken it.
     passes: u32,
 }
 
-/// Not 0, so that a call finds a free lock although a waiter that has given up has not removed its position yet.
+/// Nonzero, so that a call can acquire a free lock even if a cancelled waiter has not left the wait queue yet.
 const MAX_PASSES: u32 = 3;
 
 const LOCKS_PER_PAGE: usize = 500;
-/// How many forced releases are remembered. A holder asks for its own at its next renewal.
+/// How many force-releases are kept. A holder looks up its entry at its next renewal.
 const MAX_FORCED_RELEASES: usize = 100;
 /// The smallest [`LockTableState::sweep_at`].
 const SWEEP_THRESHOLD: usize = 1_024;
 
 struct FenceCounter {
-    /// The last fence of all locks.
+    /// The last fencing token issued for any lock.
     last: u64,
-    /// The same moment on two clocks: microseconds since 1970, and the lease clock.
+    /// One instant in both Unix microseconds and lease clock time.
     origin: (u64, BootInstant),
 }
 
@@ -100,7 +98,7 @@ fn micros(duration: Duration) -> u64 {
 }
 
 impl FenceCounter {
-    /// Reserves `count` fences. The first one is the time in microseconds, or the last fence plus one if that is larger.
+    /// Reserves `count` fencing tokens. The first is the time in microseconds, or the last token plus one if that is larger.
     fn next(&mut self, now: BootInstant, count: u64) -> Fences {
         let (wall, moment) = self.origin;
         // A paused clock may be before `origin`.
@@ -115,7 +113,7 @@ impl FenceCounter {
 }
 
 impl LockTable {
-    /// A table whose fences are larger than `fence`.
+    /// Creates a table whose fencing tokens are larger than `fence`.
     pub(super) fn after(fence: u64) -> Self {
         let table = Self::default();
         table.state().fences.last = fence;
@@ -127,7 +125,6 @@ impl LockTable {
     }
 
     fn state(&self) -> MutexGuard<'_, LockTableState> {
-        // No operation panics between two changes, so the state is valid even if the mutex is poisoned.
         self.state.lock()
     }
 
@@ -137,14 +134,14 @@ impl LockTable {
         Arc::clone(jobs.entry(namespace.to_owned()).or_default())
     }
 
-    /// Returns true if there are stored calls or dead letters.
+    /// Returns true if there are jobs, including dead letters.
     #[cfg(feature = "queue")]
     pub(super) fn has_jobs(&self) -> bool {
         let jobs = self.jobs.lock();
         jobs.values().any(|jobs| jobs.has_jobs())
     }
 
-    /// Gives all locks of `claim` to it, if other claims allow that.
+    /// Grants all of the claim's locks, unless another claim blocks one of them.
     pub(super) fn acquire(&self, claim: &Claim, request: AcquireRequest, now: BootInstant) -> Acquired {
         let mut state = self.state();
         let since = now.minus(request.waited);
@@ -202,7 +199,6 @@ impl LockTable {
         }
     }
 
-    /// Releases the lock if `claim` holds it, ends the claim's queue position, and notifies the waiters.
     pub(super) fn release(&self, claim: &Claim, after: AfterRelease, now: BootInstant) -> Released {
         let mut state = self.state();
         let was_waiting = claim.is_contended && state.leave_queue(claim.name(), claim);
@@ -235,13 +231,11 @@ impl LockTable {
         released
     }
 
-    /// The holder of `name`.
     pub(super) fn inspect(&self, name: &str, now: BootInstant) -> Option<HeldLock> {
         self.state().locks.get(name)?.held(name, now)
     }
 
-    /// Returns a page of the locks whose names begin with `prefix`, sorted, and the name after which the next page begins.
-    /// `None`: there are no more.
+    /// Returns a sorted page of the locks whose names begin with `prefix`, and the cursor for the next page. Returns `None` after the last page.
     pub(super) fn list(&self, prefix: &str, after: Bound<&str>, now: BootInstant) -> Option<(Vec<HeldLock>, String)> {
         let state = self.state();
         let page = state.locks.range::<str, _>((after, Bound::Unbounded));
@@ -278,14 +272,13 @@ impl LockTable {
         !holders.is_empty()
     }
 
-    /// Returns who released the lock of this token by force.
     pub(super) fn released_by(&self, token: Uuid) -> Option<String> {
         let state = self.state();
         let mut released = state.released_by_force.iter();
         released.find_map(|(of, by)| (*of == token).then(|| by.clone()))
     }
 
-    /// Stores a result if `claim` holds the lock.
+    /// Caches a result if `claim` holds the lock.
     #[cfg(feature = "once")]
     pub(super) fn store_result(&self, claim: &Claim, result: &str, result_ttl: Duration, now: BootInstant) -> bool {
         let mut state = self.state();
@@ -311,7 +304,7 @@ impl LockTable {
         self.state().results.remove(name).is_some_and(|(_, until)| until > now)
     }
 
-    /// Subscribes to the release of a lock, or to a channel of stored calls.
+    /// Subscribes to the release of a lock, or to a job channel.
     pub(super) fn subscribe(&self, name: &str) -> NotifierSubscription {
         let mut state = self.state();
         state.sweep(Clock::for_caller().now());
@@ -320,7 +313,6 @@ impl LockTable {
         topic.subscribe()
     }
 
-    /// Notifies everybody who has subscribed to `name`.
     #[cfg(feature = "queue")]
     pub(super) fn notify(&self, name: &str) {
         let topic = self.state().topic(name);
@@ -329,14 +321,14 @@ impl LockTable {
 }
 
 impl LockTableState {
-    /// The lock `name`, without expired holders. `None`: it is free.
+    /// Removes the expired holders of the lock `name` and returns it, or `None` if it is free.
     fn held_lock(&mut self, name: &str, now: BootInstant) -> Option<&mut Lock> {
         let lock = self.locks.get_mut(name)?;
         lock.holders.retain(|holder| holder.expires > now);
         (!lock.holders.is_empty()).then_some(lock)
     }
 
-    /// Replaces the holder with this token, or adds one. `since`: when its call began.
+    /// Adds a holder, or replaces the one with the same owner token. `since` is when its call began.
     fn add_holder(&mut self, name: &str, holder: LockHolder, since: BootInstant) {
         match self.locks.get_mut(name) {
             Some(lock) => {
@@ -356,7 +348,7 @@ impl LockTableState {
         }
     }
 
-    /// Returns how many more claims like this one fit into all of its locks.
+    /// Returns the smallest number of free semaphore permits among the claim's locks.
     fn free_permits(&self, claim: &Claim) -> u32 {
         let LockMode::Permits(permits) = claim.value.mode else {
             return 0;
@@ -366,7 +358,7 @@ impl LockTableState {
         permits.saturating_sub(u32::try_from(holders).unwrap_or(u32::MAX))
     }
 
-    /// Refuses a claim because of its key with this index. If it waits, it joins the queue, or keeps its position.
+    /// Refuses a claim that is blocked on the key at `key_index`. A waiting claim joins the wait queue or keeps its position.
     fn refuse(&mut self, claim: &Claim, key_index: usize, request: AcquireRequest, now: BootInstant) -> Acquired {
         let lock = self
             .locks
@@ -401,7 +393,7 @@ impl LockTableState {
         Acquired::Queued(holder)
     }
 
-    /// Returns true if the claim had a position in the queue of the lock `name`.
+    /// Returns true if the claim was in the wait queue of the lock `name`.
     fn leave_queue(&mut self, name: &str, claim: &Claim) -> bool {
         let Some(lock) = self.locks.get_mut(name) else {
             return false;
@@ -418,13 +410,12 @@ impl LockTableState {
         }
     }
 
-    /// Notify it without the mutex, because wakers run an executor's code. A new topic if there are no subscribers.
+    /// Returns the notifier for `name`, or a new one if there are no subscribers. Release the mutex before notifying, because wakers run executor code.
     fn topic(&self, name: &str) -> Arc<Notifier> {
         self.topics.get(name).and_then(Weak::upgrade).unwrap_or_default()
     }
 
-    /// Removes expired locks and topics without subscribers when the table has doubled since the last time. So the cost
-    /// for each new entry is constant.
+    /// Removes expired locks and unused notifiers whenever the table has doubled in size, which keeps the amortized cost constant.
     fn sweep(&mut self, now: BootInstant) {
         if self.locks.len().max(self.topics.len()) >= self.sweep_at {
             self.locks.retain(|_, lock| lock.is_used(now));
@@ -444,7 +435,7 @@ impl Lock {
         self.holders(now).next().is_some() || self.waiting.iter().any(|waiting| waiting.valid_until > now)
     }
 
-    /// Returns true if the claim with this value can get the lock now, or has it. `since`: when its call began.
+    /// Returns true if this claim holds the lock or can acquire it now. `since` is when its call began.
     fn admits(&mut self, value: &OwnerToken, since: BootInstant, now: BootInstant) -> bool {
         self.holders.retain(|holder| holder.expires > now);
         self.waiting.retain(|waiting| waiting.valid_until > now);
@@ -458,7 +449,7 @@ impl Lock {
         {
             return false;
         }
-        // Those who wait before this claim get the lock first.
+        // Earlier waiters get the lock first.
         let ahead = self
             .waiting
             .iter()
@@ -483,7 +474,7 @@ impl Lock {
             .find(|holder| holder.value.token == claim.value.token)
     }
 
-    /// The oldest holder, and the time until which the lock stays taken. `None`: it is free.
+    /// Returns the oldest holder and how long the lock stays held, or `None` if it is free.
     fn stored(&self, now: BootInstant) -> Option<StoredLock> {
         Some(StoredLock {
             value: self.holders(now).next()?.value.text(),
@@ -507,7 +498,6 @@ impl Lock {
         })
     }
 
-    /// `None`: the lock is free.
     fn held(&self, name: &str, now: BootInstant) -> Option<HeldLock> {
         let valid = self.waiting.iter().filter(|waiting| waiting.valid_until > now);
         let waiting = valid.map(|waiting| WaitingProcess {
@@ -534,7 +524,7 @@ mod tests {
     const TTL: Duration = Duration::from_secs(1);
     const REQUEST: AcquireRequest = AcquireRequest::new(TTL);
 
-    /// A request of a process in which so many calls wait.
+    /// A request from a process with `calls` waiting calls.
     fn waiting(calls: u64, fences: u64) -> AcquireRequest {
         let queue = QueueRequest {
             request_number: 1,

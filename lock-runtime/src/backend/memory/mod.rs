@@ -19,35 +19,32 @@ use crate::backend::{
 use crate::background::clock::Clock;
 use crate::mutex::Mutex;
 
-/// A table of locks. All operations complete at once.
+/// All operations complete immediately.
 pub(crate) struct MemoryBackend {
     store: Arc<LockTable>,
     /// The name in the URL, by which other managers find the same table.
     name: Option<String>,
 }
 
-/// The tables with names. Managers of this process share them.
+/// The named tables, shared by all managers in this process.
 static NAMED: LazyLock<Mutex<NamedStores>> = LazyLock::new(Mutex::default);
 
 #[derive(Default)]
 struct NamedStores {
     stores: HashMap<String, NamedStore>,
-    /// The largest fence of all dropped tables. A new table with an old name continues from there, because its fences
-    /// may have been ahead of the clock.
+    /// The largest fencing token of any dropped table. A new table continues from here, because an earlier table with the same name may have been ahead of the clock.
     fence: u64,
 }
 
 #[derive(Default)]
 struct NamedStore {
     store: Weak<LockTable>,
-    /// Keeps the table after its last manager while it has stored calls. They wait for a worker as long as the process
-    /// lives.
+    /// Keeps the table alive after its last manager is dropped, so that its jobs can wait for a worker for as long as the process lives.
     #[cfg(feature = "queue")]
     kept_for_jobs: Option<Arc<LockTable>>,
 }
 
 fn named() -> MutexGuard<'static, NamedStores> {
-    // No operation panics between two changes of the map.
     NAMED.lock()
 }
 
@@ -60,7 +57,6 @@ impl MemoryBackend {
         }
     }
 
-    /// The table with this name.
     pub(crate) fn named(name: &str) -> Self {
         let mut names = named();
         names.stores.retain(|_, named| named.store.strong_count() > 0);
@@ -87,7 +83,7 @@ impl Drop for MemoryBackend {
         names.fence = names.fence.max(self.store.last_fence());
         #[cfg(feature = "queue")]
         if let Some(named) = self.name.as_ref().and_then(|name| names.stores.get_mut(name)) {
-            // A table that was kept before is this one, so it is not dropped here.
+            // Any previous value is this same table, so overwriting it does not drop the table.
             named.kept_for_jobs = self.store.has_jobs().then(|| Arc::clone(&self.store));
         }
     }

@@ -1,4 +1,4 @@
-//! User and password from a function of the user, which is called for each new connection.
+//! Fetches the user and password for each new connection from an application-provided callback.
 
 use std::error::Error;
 use std::future::Future;
@@ -12,18 +12,18 @@ use crate::backend::BoxFuture;
 
 type Login = Result<(String, String), Box<dyn Error + Send + Sync>>;
 
-/// The function that the user gave to [`LockManagerBuilder::credentials`](crate::LockManagerBuilder::credentials).
+/// The callback passed to [`LockManagerBuilder::credentials`](crate::LockManagerBuilder::credentials).
 #[derive(Clone)]
 pub(crate) struct Credentials(Arc<dyn Fn() -> BoxFuture<'static, Login> + Send + Sync>);
 
-/// Why the function returned no credentials. Contains no password, unless the function's own error does.
+/// Why the callback returned no credentials. It contains no password, unless the callback's own error does.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CredentialsError {
-    #[error("the function that was given to `credentials` failed: {0}")]
+    #[error("the `credentials` callback failed: {0}")]
     Failed(Box<dyn Error + Send + Sync>),
-    #[error("the function that was given to `credentials` panicked")]
+    #[error("the `credentials` callback panicked")]
     Panicked,
-    #[error("the function that was given to `credentials` did not return within {0:?}")]
+    #[error("the `credentials` callback did not return within {0:?}")]
     Timeout(Duration),
 }
 
@@ -41,7 +41,7 @@ impl Credentials {
         }))
     }
 
-    /// Calls the function, in a task of its own: a panic in it ends only that task.
+    /// Runs the callback in its own task, so that a panic ends only that task.
     pub(crate) async fn fetch(&self, time_limit: Duration) -> Result<(String, String), CredentialsError> {
         let ask = Arc::clone(&self.0);
         let task = AbortOnDropHandle::new(tokio::spawn(async move { ask().await }));

@@ -16,7 +16,7 @@ pub(crate) enum TcpError {
     Unreachable(io::Error),
 }
 
-/// Connects to all addresses of `host`, and returns the first connection.
+/// Connects to all addresses of `host` concurrently, and returns the first connection that succeeds.
 pub(crate) async fn tcp(host: &str, port: u16) -> Result<Box<dyn Stream>, TcpError> {
     let addresses = lookup_host((host, port)).await.map_err(TcpError::UnknownHost)?;
     let connecting: Vec<_> = addresses.map(|address| Box::pin(TcpStream::connect(address))).collect();
@@ -43,7 +43,7 @@ pub(crate) async fn unix(path: &Path) -> io::Result<Box<dyn Stream>> {
     Ok(Box::new(tokio::net::UnixStream::connect(path).await?))
 }
 
-/// Never called: such a URL is refused.
+/// Never called, because Unix socket URLs are rejected on this platform.
 #[cfg(not(unix))]
 pub(crate) async fn unix(_path: &Path) -> io::Result<Box<dyn Stream>> {
     Err(io::ErrorKind::Unsupported.into())

@@ -1,12 +1,11 @@
-//! Parses URLs, with errors that name the wrong part and never contain the password.
+//! Parses URLs. Errors name the invalid part and never contain the password.
 
 use url::{ParseError, Url};
 
 use crate::backend::invalid;
 use crate::error::LockError;
 
-/// Finds a `/`, `?` or `#` in the user or password. A URL parser takes it for the end of the host, and would name the
-/// port, the path or the query as the wrong part.
+/// Detects an unescaped `/`, `?` or `#` in the user or password. A URL parser would treat it as the end of the host, and blame the port, the path or the query.
 pub(crate) fn check_login(url: &str) -> Result<(), LockError> {
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     let (authority, after) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
@@ -16,7 +15,7 @@ pub(crate) fn check_login(url: &str) -> Result<(), LockError> {
     }
     Err(invalid(
         "user and password",
-        "there is a `/`, `?` or `#` in them, which ends them too early; write `%2F` for `/`, `%3F` for `?` and `%23` for `#`",
+        "they contain an unescaped `/`, `?` or `#`; write `%2F` for `/`, `%3F` for `?` and `%23` for `#`",
     ))
 }
 
@@ -25,9 +24,9 @@ pub(crate) fn parse(url: &str) -> Result<Url, LockError> {
         ParseError::EmptyHost => invalid("host", "it is missing; write for example `redis://127.0.0.1:6379`"),
         ParseError::InvalidPort if url.contains(',') => invalid(
             "port",
-            "it is no number; several servers are named by `redis+sentinel://`, `redis+cluster://` or `redlock://`",
+            "it is not a number; to list several servers, use `redis+sentinel://`, `redis+cluster://` or `redlock://`",
         ),
-        ParseError::InvalidPort => invalid("port", "it is no number from 1 to 65535"),
+        ParseError::InvalidPort => invalid("port", "it is not a number from 1 to 65535"),
         ParseError::IdnaError
         | ParseError::InvalidIpv4Address
         | ParseError::InvalidIpv6Address

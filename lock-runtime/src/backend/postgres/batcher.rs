@@ -1,7 +1,6 @@
-//! Sends requests over one connection, in their order, and replaces the connection when it fails.
+//! Sends requests in order over one connection, and replaces the connection when it fails.
 //!
-//! The requests that come while a statement runs go into the next one together. So they share one flush of the disk, and a few
-//! connections do the work of a pool. If the server is far away, the next statement does not wait for the reply to the last one.
+//! Requests that arrive while a statement is running are batched into the next statement. They share one disk flush, so a few connections do the work of a pool. When latency is high, statements are pipelined.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,31 +29,30 @@ use crate::background::runtime::{Deadline, RuntimeRef};
 
 /// Each name in a request takes an advisory lock, and a server has room for 64 for each of its connections (`max_locks_per_transaction`).
 const MAX_BATCH_NAMES: usize = 64;
-/// Also for one name, so that the requests of a crowd wait in the backlog, where others can pass them.
+/// Applies even to a single name, so that a burst waits in the backlog, where other requests can overtake it.
 const MAX_BATCH_REQUESTS: usize = 128;
-/// A batch ends with the request that exceeds this size, so that it takes milliseconds.
+/// A batch is closed once it exceeds this size, so that it runs in milliseconds.
 const MAX_BATCH_BYTES: usize = 64 * 1024;
-/// The renewal of a short lease has a shorter timeout, but that says nothing about the connection.
+/// Renewals of short leases have shorter timeouts, but missing those does not mean that the connection is dead.
 const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_millis(250);
-/// If a statement takes longer than this, the next ones do not wait for replies.
+/// Statements are pipelined once one takes longer than this.
 const FAR_AWAY: Duration = Duration::from_millis(8);
-/// They are sent when they are full, or so often in one round-trip time of the network.
+/// A pipelined batch is sent when it is full, or this many times per network round trip.
 const STATEMENTS_PER_ROUND_TRIP: u32 = 12;
-/// But at most so often in the time that the server takes for one. More would wait for each other, at a slow disk for example.
+/// Limits partial batches to this many per server execution time. More would only queue up on the server, for example behind a slow disk.
 const STATEMENTS_PER_SERVER_TIME: u32 = 4;
-/// The most statements without a reply.
+/// The maximum number of statements in flight.
 const MAX_PIPELINED: usize = 16;
 
-/// Opens the connections of one backend.
 pub(super) struct Connector {
     pub(super) endpoints: Vec<Endpoint>,
-    /// `None`: the program of an operator, which creates nothing.
+    /// `None` for an operator's manager, which creates nothing in the database.
     pub(super) namespace: Option<String>,
     pub(super) topics: Arc<Topics>,
     pub(super) background: RuntimeRef,
-    /// Counts the connections that replace another one: there may have been a failover.
+    /// Counts reconnects, because each may indicate a failover.
     pub(super) data_loss_epoch: watch::Sender<u64>,
-    /// The last attempt to connect timed out, so the next one has twice the time.
+    /// The last connection attempt timed out, so the next one gets twice the timeout.
     pub(super) has_timed_out: AtomicBool,
 }
 
@@ -106,7 +104,7 @@ impl Connector {
         }
         if self.namespace.is_none() {
             return Err(BackendError::permanent(
-                "no program of this version has used locks in this database; check the database in the URL, and that this program is not newer than the services",
+                "no application of this version has used locks in this database; check the database in the URL, and that the CLI is not newer than your services",
             ));
         }
         schema::install(connection).await?;
@@ -114,7 +112,7 @@ impl Connector {
         registered.and(prepared)
     }
 
-    /// Returns a new connection when it shows that a stalled one is dead: the server replies, and does not work on a request.
+    /// Returns a new connection once it proves that `stalled` is dead: the server replies, and is not working on the stalled request.
     async fn replacement(&self, stalled: &Connection) -> Connection {
         loop {
             if let Ok(connection) = self.connect().await {
@@ -133,21 +131,21 @@ impl Connector {
 
 pub(super) struct Batcher {
     connector: Arc<Connector>,
-    /// The first request starts the task that has the connection. The drop of this sender ends it.
+    /// The first request spawns the task that owns the connection. Dropping this sender stops the task.
     requests: OnceLock<mpsc::UnboundedSender<Queued>>,
 }
 
 struct Queued {
     request: Encoded,
     timeout: Duration,
-    /// `Some`: under overload it waits in the backlog, and requests with `None` pass it. Those finish work that has begun.
+    /// If `Some`, the request waits in the backlog under overload. Requests with `None` overtake it, because they finish work that has already started.
     sheddable: Option<Sheddable>,
-    /// The session sets this when it sends the request, and the caller when it gives up. The first of the two decides.
+    /// Set by the batcher when it sends the request, or by the caller when it times out or is cancelled. Whoever sets it first wins.
     is_taken: Arc<AtomicBool>,
     reply: oneshot::Sender<BackendResult<Value>>,
 }
 
-/// A request in the queue of a session, or on the server.
+/// A request that is queued in a batcher or running on the server.
 pub(crate) struct PendingReply {
     deadline: Deadline,
     is_taken: Arc<AtomicBool>,
@@ -162,7 +160,7 @@ impl Batcher {
         }
     }
 
-    /// Queues a request, which is sent also if nobody waits for its reply. `backlog`: the key under which it may wait in the backlog, and for how long.
+    /// Queues a request, which is sent even if nobody awaits the reply. `backlog` is the key under which it may wait in the backlog, and for how long.
     pub(super) fn send(
         &self,
         request: Encoded,
@@ -192,12 +190,11 @@ impl Batcher {
         })
     }
 
-    /// Opens the connection.
     pub(super) async fn connect(&self, timeout: Duration) -> BackendResult<()> {
         self.request(Encoded::default(), timeout).await
     }
 
-    /// Queues a request at once, not at the first poll.
+    /// Queues a request immediately, rather than on the first poll.
     pub(super) fn request<T: DeserializeOwned>(
         &self,
         request: Encoded,
@@ -221,7 +218,7 @@ impl PendingReply {
         }
     }
 
-    /// Returns true if the request was not sent. Then it never will be.
+    /// Returns true if the request has not been sent, in which case it never will be.
     pub(super) fn withdraw(&self) -> bool {
         !self.is_taken.swap(true, Ordering::AcqRel)
     }
@@ -257,7 +254,6 @@ async fn serve(connector: Arc<Connector>, requests: mpsc::UnboundedReceiver<Queu
     }
 }
 
-/// The requests that are not sent yet.
 struct RequestQueue {
     requests: mpsc::UnboundedReceiver<Queued>,
     next: Option<Queued>,
@@ -265,7 +261,7 @@ struct RequestQueue {
 }
 
 impl RequestQueue {
-    /// Waits for a request. Returns false if the session has ended. Cancel safe.
+    /// Waits for a request. Returns false if the batcher was dropped. Cancel safe.
     async fn wait(&mut self) -> bool {
         if self.next.is_none() && self.backlog.len() == 0 {
             self.next = self.requests.recv().await;
@@ -296,7 +292,7 @@ impl RequestQueue {
                 if !std::mem::take(&mut has_woken) {
                     break;
                 }
-                // The waiters run on this thread.
+                // Let the woken waiters, which run on this thread, add their requests to this batch.
                 tokio::task::yield_now().await;
                 continue;
             };
@@ -314,7 +310,7 @@ impl RequestQueue {
                 ..
             } = &request.request;
             has_woken |= *is_release && own.iter().any(|name| topics.release_is_sent(name));
-            // The requests of a crowd need the same advisory locks.
+            // Consecutive requests for the same names share their advisory locks, so count them once.
             if own.is_empty() || batch.last().is_none_or(|last| last.request.names != *own) {
                 names += own.len().max(1);
             }
@@ -325,16 +321,16 @@ impl RequestQueue {
     }
 }
 
-/// The statements of one connection that have no reply yet.
+/// The statements in flight on one connection.
 struct Statements<'a> {
     connector: &'a Connector,
-    /// The requests of each, and when it was sent.
+    /// The requests in each statement, and when it was sent.
     running: VecDeque<(Vec<Queued>, Instant)>,
     last_reply: Instant,
     latency: Latency,
-    /// The time between two statements. `None`: each waits for the reply to the last one.
+    /// The interval between pipelined statements, or `None` if pipelining is off.
     interval: Option<Duration>,
-    /// The connection replaces another one, and has had no success yet.
+    /// This is a reconnect, and no statement has succeeded on it yet.
     is_replaced: bool,
 }
 
@@ -350,7 +346,7 @@ impl<'a> Statements<'a> {
         }
     }
 
-    /// Uses the connection until it fails. A new one then finds a new primary, and checks the schema. Returns that if it is open already.
+    /// Uses the connection until it fails, and returns its replacement if one is already open. Reconnecting finds the current primary and checks the schema.
     async fn run(mut self, connection: Connection, queue: &mut RequestQueue) -> Option<Connection> {
         let replacement = self.until_failure(&connection, queue).await;
         if !self.running.is_empty() {
@@ -401,7 +397,7 @@ impl<'a> Statements<'a> {
         }
     }
 
-    /// Returns when the next statement may be sent. `None`: after a reply.
+    /// Returns when the next statement may be sent, or `None` if it must wait for a reply.
     fn next_send(&self, queue: &RequestQueue) -> Option<Instant> {
         let Some((_, last_sent)) = self.running.back() else {
             return Some(self.last_reply);
@@ -414,7 +410,7 @@ impl<'a> Statements<'a> {
         })
     }
 
-    /// Returns when the connection is stalled, and when nobody waits for a reply any more. `None`: no statement runs.
+    /// Returns when the connection counts as stalled and when the last request times out, or `None` if no statement is running.
     fn timeouts(&self) -> Option<(Instant, Instant)> {
         let longest = |batch: &[Queued]| {
             batch
@@ -430,7 +426,7 @@ impl<'a> Statements<'a> {
         ))
     }
 
-    /// `None`: the statement has failed.
+    /// Returns `None` if the statement failed.
     fn finish_first(&mut self, reply: BackendResult<Vec<Value>>, round_trip: Duration) -> Option<()> {
         let (batch, sent) = self.running.pop_front()?;
         let replies = match reply {
@@ -449,10 +445,10 @@ impl<'a> Statements<'a> {
             (network / STATEMENTS_PER_ROUND_TRIP).max(latency.saturating_sub(network) / STATEMENTS_PER_SERVER_TIME)
         });
         for (request, reply) in batch.into_iter().zip(replies) {
-            // An error means that the caller has given up.
+            // An error means that the caller timed out or was cancelled.
             drop(request.reply.send(Ok(reply)));
         }
-        // Only after a success. Otherwise each renewal that fails would cause the next one at once.
+        // Signal only after a success. Otherwise each failed renewal would immediately trigger another.
         if std::mem::take(&mut self.is_replaced) {
             self.connector.data_loss_epoch.send_modify(|count| *count += 1);
         }
@@ -460,7 +456,7 @@ impl<'a> Statements<'a> {
     }
 }
 
-/// The first request gets the source of the failure, which cannot be cloned.
+/// Only the first request gets the error's source, which cannot be cloned.
 fn fail(batch: Vec<Queued>, mut failure: BackendError) {
     for request in batch {
         let copy = failure.without_source();

@@ -22,14 +22,13 @@ use super::statement::{Batch, STATEMENTS};
 use super::subscriptions::Topics;
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult, REPLY_TIMEOUT};
 
-/// The timeout for the stream, the login and the first reply. `connect` must answer within 5 s.
+/// The timeout for connecting, logging in and the first reply. `connect` must return within 5 s.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_millis(3_500);
 const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time in which the server begins the next statement after one was cancelled.
+/// The time that the server needs to start the next statement after a cancellation.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Finds a statement of this library that the server has been working on for a while: that of the server process `$1`, or any in this
-/// database if `$1` is NULL. A role sees its own statements.
+/// Checks whether the server has been running one of this library's statements for a while, in the server process `$1`, or anywhere in this database if `$1` is NULL. A role can always see its own statements.
 const IS_SERVER_SLOW: &str = "SELECT EXISTS (SELECT FROM pg_stat_activity
     WHERE datname = current_database() AND pid = coalesce($1, pid) AND state = 'active' AND wait_event_type IS DISTINCT FROM 'Client'
     AND starts_with(query, 'CALL distributed_lock.') AND query_start < now() - interval '50 ms')";
@@ -42,18 +41,18 @@ const CHECK_SERVER: &str = "SELECT CASE
     END, EXISTS (SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version'),
     pg_backend_pid()";
 
-/// A drop closes the connection.
+/// Dropping it closes the connection.
 pub(super) struct Connection {
     pub(super) client: Client,
-    /// The schema was there at the login, in any version.
+    /// Some version of the schema existed at login.
     pub(super) had_schema: bool,
     /// There is a pooler between this client and the server.
     pub(super) is_pooled: bool,
-    /// The time of a query that does not wait for the disk, at the login.
+    /// The latency of a query that does not wait for the disk, measured at login.
     pub(super) round_trip: Duration,
     /// The id of the server process at the login.
     process: i32,
-    /// [`STATEMENTS`], unless there is a pooler.
+    /// The prepared [`STATEMENTS`]. Unset behind a pooler.
     prepared: OnceLock<Vec<Statement>>,
     endpoint: Endpoint,
     topics: Arc<Topics>,
@@ -88,7 +87,7 @@ impl Connection {
         }
         let connected = config.connect_raw(endpoint.open_stream().await?, NoTls).await;
         let (client, mut messages) = connected.map_err(classify).map_err(|mut failure| {
-            // The function for credentials may know a newer password at the next attempt.
+            // A credentials provider may return a newer password on the next attempt.
             if wrong_part(&failure).is_some() && endpoint.credentials.is_none() {
                 failure.kind = BackendErrorKind::Permanent;
             }
@@ -103,7 +102,7 @@ impl Connection {
                     AsyncMessage::Notification(message) => {
                         subscribers.deliver(serde_json::from_str(message.payload()).unwrap_or_default());
                     }
-                    // The text depends on the server's language, and the code is that of all warnings.
+                    // Match on the routine, because the message is localized and the SQLSTATE is the generic one for warnings.
                     AsyncMessage::Notice(notice)
                         if notice.routine() == Some("SyncRepWaitForLSN")
                             && *notice.code() != SqlState::SUCCESSFUL_COMPLETION =>
@@ -121,7 +120,7 @@ impl Connection {
         if let Some(reason) = row.try_get::<_, Option<String>>(0).map_err(classify)? {
             return Err(BackendError::transient(reason));
         }
-        // A pooler invents the process id of the login.
+        // A pooler reports a fake process id at login.
         let process: i32 = row.try_get(2).map_err(classify)?;
         Ok(Self {
             had_schema: row.try_get(1).map_err(classify)?,
@@ -137,7 +136,7 @@ impl Connection {
         })
     }
 
-    /// Saves the server a part of the work for each later [`run`](Self::run).
+    /// Prepares the statements and session settings, which saves server time in each [`run`](Self::run).
     pub(super) async fn prepare(&self) -> BackendResult<()> {
         if !self.is_pooled {
             let prepared = STATEMENTS.map(|(text, types)| self.client.prepare_typed(text, types));
@@ -159,7 +158,6 @@ impl Connection {
         row.and_then(|row| row.try_get(0)).map_err(classify)
     }
 
-    /// Runs a query that returns one value.
     pub(super) async fn select<T: FromSqlOwned>(&self, query: &str) -> BackendResult<T> {
         let row = self.client.query_typed_one(query, &[]).await.map_err(classify)?;
         row.try_get(0).map_err(classify)
@@ -177,7 +175,7 @@ impl Connection {
                 self.client.query_typed_one(text, &typed).await
             }
         };
-        // It stays set: the warning may be that of a later statement.
+        // The flag is never cleared, because the warning may belong to a later statement.
         if self.is_unconfirmed.load(Ordering::Acquire) {
             let reason =
                 "the synchronous standby of PostgreSQL has not confirmed the commit; check `pg_stat_replication`";
@@ -197,20 +195,19 @@ impl Connection {
         }
     }
 
-    /// Cancels so many running statements, and closes the connection. A server process that waits for a standby does not notice a
-    /// closed connection, so without this, our retries would use up `max_connections`.
+    /// Cancels `statements` running statements and closes the connection. A server process that is waiting for a standby does not notice a closed connection, so our retries would otherwise exhaust `max_connections`.
     pub(super) fn abandon(self, statements: usize) {
         tokio::spawn(timeout(REPLY_TIMEOUT, async move {
             for _ in 0..statements {
-                // After an error the server is out of reach, and nothing more can be done.
+                // An error means that the server is unreachable, so nothing more can be done.
                 let mut stream = self.endpoint.open_stream().await.ok()?;
                 stream.write_all(&cancel_request(&self.client).await.ok()?).await.ok()?;
                 stream.flush().await.ok()?;
-                // The server closes the stream when it has the request. Until then, a pooler needs both connections.
+                // The server closes the stream once it has received the request. Until then, a pooler needs both connections to stay open.
                 drop(stream.read_u8().await);
                 sleep(CANCEL_INTERVAL).await;
             }
-            // Named, so that all of it lives until here.
+            // Moves all of `self` into this task, so that the connection stays open until here.
             drop(self);
             Some(())
         }));

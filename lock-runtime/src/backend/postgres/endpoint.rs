@@ -18,7 +18,7 @@ use crate::backend::{BackendError, BackendResult, invalid};
 use crate::error::LockError;
 
 const DEFAULT_PORT: u16 = 5432;
-/// The message `SSLRequest` of the protocol. The server answers `S` or `N`.
+/// The protocol's `SSLRequest` message. The server replies `S` or `N`.
 const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 const EXAMPLE: &str = "write for example `postgres://user:password@host:5432/database`";
 
@@ -48,10 +48,7 @@ impl Endpoint {
         }
         let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
         if address.matches('@').count() > 1 {
-            return Err(invalid(
-                "user and password",
-                "there is an `@` in them; write `%40` for it",
-            ));
+            return Err(invalid("user and password", "they contain an `@`; encode it as `%40`"));
         }
         let (encryption, query) = parse_query(query, settings)?;
         let mut config = format!("postgres://{address}?{query}")
@@ -108,7 +105,7 @@ impl Endpoint {
             (b'N', _) => Err(io::Error::other(
                 "it offers no TLS, which `sslmode` or `.tls(…)` requires",
             )),
-            _ => Err(io::Error::other("it does not answer as PostgreSQL does")),
+            _ => Err(io::Error::other("the reply is not from a PostgreSQL server")),
         }
     }
 
@@ -125,7 +122,7 @@ impl Endpoint {
     }
 }
 
-/// Reads the parameters for TLS. Also returns the parameters that tokio-postgres reads.
+/// Parses the TLS parameters, and returns the remaining ones for tokio-postgres.
 fn parse_query(query: &str, settings: &BackendSettings) -> Result<(Encryption, String), LockError> {
     let (mut mode, mut certificates, mut client, mut others) =
         ("prefer", settings.tls.clone(), (None, None), Vec::new());
@@ -145,10 +142,10 @@ fn parse_query(query: &str, settings: &BackendSettings) -> Result<(Encryption, S
             ("host" | "port" | "user" | "password" | "dbname" | "options" | "application_name", _) => {
                 others.push(parameter)
             }
-            // The library always does this.
+            // This is already the library's behavior.
             ("target_session_attrs", "read-write" | "primary") | ("channel_binding", "disable" | "prefer") => {}
             _ => {
-                // The name may be a part of a password.
+                // Do not print the name if it may be part of a password.
                 let which = if query.contains("password") || query.contains('@') {
                     "a parameter".to_owned()
                 } else {
@@ -168,7 +165,7 @@ fn parse_query(query: &str, settings: &BackendSettings) -> Result<(Encryption, S
             certificates = Some(certificates.unwrap_or_default().client(certificate, key))
         }
         (None, None) => {}
-        _ => return Err(invalid("query", "`sslcert` and `sslkey` belong together; write both")),
+        _ => return Err(invalid("query", "`sslcert` and `sslkey` must be set together")),
     }
     let encryption = match (mode, &certificates) {
         ("disable", None) => Encryption::Off,

@@ -1,4 +1,4 @@
-//! Converts the errors of PostgreSQL into failures that say what to do. The codes are from appendix A of its manual.
+//! Converts PostgreSQL errors into errors that say what to do. The codes are from appendix A of the PostgreSQL manual.
 
 use std::error::Error as _;
 
@@ -9,7 +9,6 @@ use crate::backend::BackendErrorKind::{Permanent, Transient};
 use crate::backend::net::tls;
 use crate::backend::{Applied, BackendError};
 
-/// The failure of a statement, or of a login.
 pub(super) fn classify(error: Error) -> BackendError {
     let failure = match error.as_db_error() {
         Some(refusal) => {

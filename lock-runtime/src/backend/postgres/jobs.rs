@@ -21,9 +21,9 @@ use crate::backend::job_store::{
     QueueCounts, SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob,
 };
 
-/// A reply ends with the payload that exceeds this size.
+/// No more jobs are added to a reply once its payloads exceed this size.
 const MAX_REPLY_BYTES: u32 = 4 * 1024 * 1024;
-/// Larger than every offset, and small enough for the server to add a limit.
+/// Larger than any real offset, but small enough that adding a limit cannot overflow on the server.
 const MAX_OFFSET: u64 = 1 << 62;
 
 const STATES: [(JobState, &str); 5] = [
@@ -36,7 +36,6 @@ const STATES: [(JobState, &str); 5] = [
 
 type Reply<T> = BackendFuture<'static, T>;
 
-/// The jobs of one namespace.
 pub(super) struct PostgresJobStore {
     database: Arc<Database>,
     namespace: String,
@@ -57,7 +56,7 @@ impl PostgresJobStore {
         Box::pin(self.database.reports.request(Encoded::new(&request, &[]), timeout))
     }
 
-    /// The server runs requests with the same name one after the other.
+    /// Sends a request that modifies jobs. These all use the same advisory lock name, so the server serializes them.
     fn change<T: DeserializeOwned + 'static>(&self, mut request: Value, timeout: Duration) -> Reply<T> {
         self.database.sweep_if_due();
         request["names"] = json!([self.channel]);
@@ -70,12 +69,12 @@ impl PostgresJobStore {
     }
 }
 
-/// Converts a reply. `None` from `convert` means that the server sends no such reply.
+/// Converts a reply. `convert` returns `None` if the reply is invalid.
 fn read<R: 'static, T: 'static>(reply: Reply<R>, convert: fn(R) -> Option<T>) -> Reply<T> {
     Box::pin(reply.map(move |reply| convert(reply?).ok_or_else(unreadable_reply)))
 }
 
-/// The request that stores a job. The function `store_call` takes it, too.
+/// Builds the request that enqueues a job. The SQL function `store_call` accepts the same format.
 pub(crate) fn enqueue_request(namespace: &str, job: &NewJob) -> Value {
     json!({
         "do": "enqueue", "namespace": namespace, "id": job.id, "key": job.group, "payload": job.payload,
@@ -99,7 +98,7 @@ impl JobStore for PostgresJobStore {
 
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> Reply<bool> {
         let request = json!({"do": "has_unfinished", "namespace": self.namespace, "key": group});
-        // Each direct call asks this, so it must not wait behind workers or lists.
+        // Every direct call sends this request, so it must not wait behind worker requests or listings.
         let (request, backlog) = (Encoded::new(&request, &[]), Some((group, timeout)));
         Box::pin(reply(self.database.locks.send(request, timeout, backlog)))
     }

@@ -8,9 +8,9 @@ use serde::de::DeserializeOwned;
 use serde_json::ser::{CharEscape, CompactFormatter, Formatter};
 use serde_json::{Serializer, Value};
 
-/// PostgreSQL cannot store NUL in a text, but a key may have one. So U+0001 and a digit stand for NUL, and for U+0001 itself.
+/// A key may contain NUL, which PostgreSQL cannot store in `text`. NUL and U+0001 are therefore escaped as U+0001 followed by a digit.
 pub(super) const ESCAPE: &str = r"\u0001";
-/// Two hundred years: longer than every option, and far from the end of `timestamptz`.
+/// Two hundred years: longer than any option allows, and well within the range of `timestamptz`.
 const MAX_MILLIS: u64 = 200 * 365 * 24 * 60 * 60 * 1_000;
 
 struct EscapeNul;
@@ -26,7 +26,7 @@ impl Formatter for EscapeNul {
 
 pub(crate) fn encode(request: &impl Serialize) -> String {
     let mut json = Vec::with_capacity(256);
-    // Requests consist of texts and numbers, which cannot fail.
+    // Requests contain only strings and numbers, so serialization cannot fail.
     drop(request.serialize(&mut Serializer::with_formatter(&mut json, EscapeNul)));
     String::from_utf8(json).unwrap_or_default()
 }
@@ -47,7 +47,7 @@ fn unescape(value: &mut Value) {
     }
 }
 
-/// Rounds up, so that nothing ends earlier on the server than here.
+/// Rounds up, so that nothing expires earlier on the server than on the client.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).map_or(MAX_MILLIS, |millis| millis.min(MAX_MILLIS))
 }

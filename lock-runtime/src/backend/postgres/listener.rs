@@ -14,15 +14,15 @@ use crate::backend::{Applied, BackendResult};
 use crate::background::backoff::JitteredBackoff;
 
 const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
-/// A silent connection is checked so often.
+/// How often an idle connection is checked.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Listens until it is dropped. `direct`: the endpoints of `notifications_url`.
+/// Listens until it is dropped. `direct` contains the endpoints of `notifications_url`.
 pub(super) async fn run(connector: Arc<Connector>, direct: Option<Vec<Endpoint>>) {
     loop {
         let Some(mut connection) = connect(&connector, direct.as_deref()).await else {
             tracing::info!(
-                "PostgreSQL is behind a pooler, so waiters look again every 500 ms; set `notifications_url` to wake them at once"
+                "PostgreSQL is behind a pooler, so waiters poll every 500 ms; set `notifications_url` to wake them immediately"
             );
             return;
         };
@@ -38,10 +38,10 @@ pub(super) async fn run(connector: Arc<Connector>, direct: Option<Vec<Endpoint>>
     }
 }
 
-/// Tries until it listens. `None`: there is a pooler.
+/// Retries until it is listening. Returns `None` behind a pooler.
 async fn connect(connector: &Connector, direct: Option<&[Endpoint]>) -> Option<Connection> {
     let mut delays = JitteredBackoff::new(RECONNECT_BACKOFF.0, RECONNECT_BACKOFF.1);
-    // Without `notifications_url`, the other connections fail, too, and report it.
+    // Without `notifications_url`, the other connections fail too and report the error.
     let mut must_warn = direct.is_some();
     loop {
         let attempt = timeout(OPEN_TIMEOUT * 3, listen(connector, direct)).await;
@@ -50,7 +50,7 @@ async fn connect(connector: &Connector, direct: Option<&[Endpoint]>) -> Option<C
             Err(failure) if std::mem::take(&mut must_warn) => {
                 tracing::warn!(
                     reason = failure.reason,
-                    "no connection to `notifications_url`, so waiters look again every 500 ms"
+                    "no connection to `notifications_url`, so waiters poll every 500 ms"
                 );
             }
             Err(_) => {}

@@ -45,17 +45,17 @@ use crate::error::LockError;
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Each statement that renews leases flushes the disk, so there should be few.
 const RENEWAL_WINDOW: Duration = Duration::from_millis(500);
-/// The delay before a renewal is repeated because a row was locked. Mostly the release of that lease has locked it.
+/// The delay before retrying a renewal whose row was locked, usually by the release of the same lease.
 const LOCKED_ROW_DELAY: Duration = Duration::from_millis(10);
-/// The other leases of a batch wait for that at most so long.
+/// The longest that a locked row may delay the other leases in its batch.
 const LOCKED_ROW_TIMEOUT: Duration = Duration::from_millis(250);
-/// Under overload, a call with `once` has asked for the lock after this time, and reads its result under the lock.
+/// The longest that a read waits in the backlog. By then, a call with `once` has requested the lock, and will read the cached result while holding it.
 const MAX_LOAD_DELAY: Duration = Duration::from_millis(250);
-/// The delay before `connect` asks the function for credentials again.
+/// The delay before `connect` calls the credentials provider again.
 const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
-/// An acquire takes an advisory lock for each key, and a whole server has room for some thousands.
+/// An acquire takes one advisory lock per key, and the whole server only has room for a few thousand.
 const MAX_KEYS: usize = 1_000;
-/// An entry of an index has at most 2,704 bytes, and an escaped key up to 2,048.
+/// An index entry is limited to 2,704 bytes, and an escaped key can take up to 2,048.
 const MAX_NAMESPACE_BYTES: usize = 256;
 
 #[derive(Clone)]
@@ -67,16 +67,16 @@ pub(crate) struct PostgresBackend {
 /// The five connections of a manager.
 struct Database {
     connector: Arc<Connector>,
-    /// Acquires and releases. They share a connection, so that a release never passes its acquire.
+    /// Acquires and releases. They share a connection, so that a release never overtakes its acquire.
     locks: Batcher,
     /// Renewals and sweeps. These wait for no other transaction.
     renewals: Batcher,
-    /// Changes of stored calls.
+    /// Requests that modify jobs.
     #[cfg(feature = "queue")]
     jobs: Batcher,
-    /// Lists and counts, which can take long.
+    /// Lists and counts, which can be slow.
     reports: Batcher,
-    /// The first subscription starts it.
+    /// Started by the first subscription.
     listener: OnceLock<AbortOnDropHandle<()>>,
     /// The endpoints of `notifications_url`.
     direct: Option<Vec<Endpoint>>,
@@ -84,12 +84,12 @@ struct Database {
     created: Instant,
     /// The minute since `created` in which the next sweep is due.
     next_sweep_minute: AtomicU64,
-    /// The same for the next warning of an old snapshot.
+    /// The minute since `created` in which the next old-snapshot warning may be logged.
     next_warning_minute: AtomicU64,
 }
 
 impl Database {
-    /// Warns once a minute at most. `process`: the id of the server process that has the snapshot.
+    /// Warns at most once a minute. `process` is the id of the server process that holds the snapshot.
     fn warn_of_old_snapshot(&self, process: u64) {
         let minute = self.created.elapsed().as_secs() / 60;
         if self.next_warning_minute.fetch_max(minute + 1, Ordering::Relaxed) <= minute {
@@ -100,7 +100,7 @@ impl Database {
         }
     }
 
-    /// Deletes expired rows, once a minute. Call it for each request that may store something, so an idle manager sends nothing.
+    /// Deletes expired rows, at most once a minute. It is triggered by writes rather than a timer, so that an idle manager sends nothing.
     fn sweep_if_due(self: &Arc<Self>) {
         let minute = self.created.elapsed().as_secs() / 60;
         if self.next_sweep_minute.fetch_max(minute + 1, Ordering::Relaxed) <= minute
@@ -117,7 +117,7 @@ impl Database {
 }
 
 impl PostgresBackend {
-    /// Opens no connection yet.
+    /// Creates the backend without connecting.
     pub(crate) fn new(url: &str, settings: &BackendSettings) -> Result<Self, LockError> {
         let invalid_option = |option, reason| LockError::invalid_option(None, option, reason);
         if settings.min_replicas > 0 {
@@ -169,7 +169,7 @@ impl PostgresBackend {
         crate::backend::deadline(&self.database.connector.background, timeout)
     }
 
-    /// Opens the two connections that every lease needs. A server may have none left when the first renewal is due.
+    /// Opens both connections that a lease needs up front, because the server may have no free connection when the first renewal is due.
     async fn connect(&self, timeout: Duration) -> BackendResult<()> {
         let deadline = self.deadline(timeout)?;
         let connect = async |batcher: &Batcher| {
@@ -208,7 +208,7 @@ impl PostgresBackend {
             return Err(runtime_ended());
         };
         let reply = pending.wait().await;
-        // After a failure the connection is replaced, so a release may pass the request.
+        // After a failure the connection is replaced, so a release may overtake the request.
         *in_flight = InFlight::Lost;
         let reply = reply?;
         if let AcquireReply::Granted {
@@ -221,7 +221,7 @@ impl PostgresBackend {
         reply.into_acquired(claim, request).ok_or_else(error::unreadable_reply)
     }
 
-    /// Queues the request at once, not at the first poll.
+    /// Queues the request immediately, rather than on the first poll.
     fn queue_release(
         &self,
         claim: &Claim,
@@ -345,7 +345,7 @@ impl Backend for PostgresBackend {
                 if let Some(part) = error::wrong_part(&failure) {
                     return invalid(part, failure.reason);
                 }
-                // Only here: it is too long for the error of each call.
+                // Append the SQL only here, because it is too long to include in every call's error.
                 if failure.reason.starts_with(schema::NOT_INSTALLED) {
                     failure.reason = format!("{0}\n\n{1}\n-- {0}", failure.reason, schema::SCHEMA);
                 }

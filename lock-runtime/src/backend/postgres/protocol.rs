@@ -94,7 +94,7 @@ impl<'a> Acquire<'a> {
 pub(super) struct Release<'a> {
     pub(super) names: [&'a str; 1],
     pub(super) token: Uuid,
-    /// For how long the lock stays taken. `None`: only the result is stored.
+    /// How long the lock stays held. If `None`, the result is cached without releasing the lock.
     pub(super) keep_ms: Option<u64>,
     pub(super) namespace: &'a str,
     #[serde(flatten)]
@@ -138,7 +138,7 @@ pub(super) enum AcquireReply {
 impl AcquireReply {
     pub(super) fn into_acquired(self, claim: &Claim, request: &AcquireRequest) -> Option<Acquired> {
         match self {
-            // One token, so the lease is never handed off: a tie could not tell its holders apart.
+            // Grant a single fencing token, so that the lease is never handed off. A tie could not tell the successive holders apart.
             Self::Granted {
                 fence, free_permits, ..
             } => Some(Acquired::Granted {

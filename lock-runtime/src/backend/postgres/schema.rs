@@ -1,14 +1,12 @@
 //! Creates the schema `distributed_lock`, and upgrades it.
 //!
-//! Old and new programs run side by side during a deploy. So a new version of the SQL only adds: tables, columns with defaults,
-//! requests, fields. It raises `oldest_client` only to remove what no supported version uses any more.
+//! Old and new application versions run side by side during a deploy, so a new schema version may only add things: tables, columns with defaults, requests and fields. Raise `oldest_client` only to remove something that no supported version uses.
 
 use super::connection::Connection;
 use super::error::classify;
 use crate::backend::{BackendError, BackendResult};
 
-/// The SQL that creates or upgrades the schema `distributed_lock`, for a migration. Run it in one transaction. You can run it
-/// again, also while locks are held. [`guide::postgres`](crate::guide::postgres) shows it.
+/// The SQL that creates or upgrades the schema `distributed_lock`, for use in a migration. Run it in one transaction. It is safe to run again, even while locks are held. [`guide::postgres`](crate::guide::postgres) shows the full script.
 pub const SCHEMA: &str = concat!(
     include_str!("sql/tables.sql"),
     include_str!("sql/requests.sql"),
@@ -19,15 +17,15 @@ pub const SCHEMA: &str = concat!(
 /// The version that `sql/tables.sql` stores.
 const VERSION: i32 = 6;
 
-/// The beginning of the failure if somebody else has to run [`SCHEMA`].
+/// The prefix of the error for a role that cannot install [`SCHEMA`] itself.
 pub(super) const NOT_INSTALLED: &str = "the schema `distributed_lock` is missing or too old";
 
-/// Returns true if this program can use the schema as it is. Fails if there is none.
+/// Returns true if this client can use the schema without an upgrade. Fails if the schema is missing.
 pub(super) async fn is_current(connection: &Connection) -> BackendResult<bool> {
     let query = "SELECT ARRAY(SELECT unnest(ARRAY[oldest_client, version]) FROM distributed_lock.version)";
     match connection.select::<Vec<i32>>(query).await?[..] {
         [oldest_client, version] if oldest_client > VERSION => Err(BackendError::permanent(format!(
-            "the schema `distributed_lock` has version {version}, which no longer supports this program (version {VERSION}); update lock-runtime"
+            "the schema `distributed_lock` has version {version}, which no longer supports this client (version {VERSION}); update lock-runtime"
         ))),
         [_, version] => Ok(version >= VERSION),
         _ => Ok(false),
@@ -35,12 +33,12 @@ pub(super) async fn is_current(connection: &Connection) -> BackendResult<bool> {
 }
 
 pub(super) async fn install(connection: &Connection) -> BackendResult<()> {
-    // The statements of one message are one transaction. The session may have the settings for requests already.
+    // Statements sent in one message run in one transaction. `RESET ALL` undoes any session settings made for requests.
     let script = format!("RESET ALL; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {SCHEMA}");
     let Err(error) = connection.client.batch_execute(&script).await else {
         return Ok(());
     };
-    // Another program may have installed it meanwhile.
+    // Another process may have installed it in the meantime.
     let exists = connection.select("SELECT to_regclass('distributed_lock.version') IS NOT NULL");
     if exists.await? && is_current(connection).await? {
         return Ok(());

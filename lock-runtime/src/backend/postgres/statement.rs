@@ -6,7 +6,6 @@ use tokio_postgres::types::{ToSql, Type};
 use super::json;
 use super::protocol::Request;
 
-/// The text of each statement, and the types of its parameters.
 pub(super) const STATEMENTS: [(&str, &[Type]); 2] = [
     ("CALL distributed_lock.run($1)", &[Type::TEXT]),
     (
@@ -23,14 +22,14 @@ pub(super) const STATEMENTS: [(&str, &[Type]); 2] = [
     ),
 ];
 
-/// A request, as a batch needs it.
+/// A serialized request.
 #[derive(Default)]
 pub(super) struct Encoded {
-    /// Empty: the request only waits for the connection.
+    /// Empty if the request only waits for the connection to open.
     pub(super) json: String,
     /// The advisory locks that it takes.
     pub(super) names: Vec<String>,
-    /// Its lock's waiters in this process send their request in the same statement.
+    /// A release wakes the local waiters for its lock, so that their acquires join the same statement.
     pub(super) is_release: bool,
     /// `Some` if `run_one_lock` can run it: the token, the namespace of a release or the value of an acquire, and the ttl of an acquire.
     parameters: Option<(String, String, Option<i64>)>,
@@ -81,7 +80,7 @@ impl From<Request<'_>> for Encoded {
 pub(super) struct Batch {
     pub(super) len: usize,
     json: String,
-    /// The further parameters of `run_one_lock`. `None`: the batch needs `run`.
+    /// The extra parameters of `run_one_lock`, or `None` if the batch needs `run`.
     one_lock: Option<([Option<String>; 5], Option<i64>)>,
 }
 

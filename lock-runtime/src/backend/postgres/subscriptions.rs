@@ -1,4 +1,4 @@
-//! The subscribers of this process. Messages of the server wake them, and so does a timer.
+//! The subscribers in this process. They are woken by server notifications and by a timer.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,15 +14,14 @@ use crate::background::clock::BootInstant;
 use crate::background::runtime::RuntimeRef;
 use crate::mutex::Mutex;
 
-/// Waiters ask so often to keep their positions (`position_ttl` in `locks.sql`), and workers to find the calls that a user's
-/// transaction has stored.
+/// How often waiters poll to keep their positions (`position_ttl` in `locks.sql`), and how often workers poll for jobs enqueued in an application's transaction.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A worker may watch 1,000 locks. Without a listener, it reads one in this time.
+/// A worker may watch 1,000 locks. Without a listener, it polls at most one lock per this interval on average.
 const POLL_INTERVAL_PER_WATCH: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
 pub(super) struct Topics {
-    /// A std mutex, held for a map operation. Nobody is woken under it.
+    /// Subscribers are never woken while this mutex is held.
     by_name: Mutex<HashMap<String, Weak<Notifier>>>,
     /// True while a connection receives the messages of all processes.
     is_listening: AtomicBool,
@@ -45,7 +44,7 @@ impl Topics {
 
     fn topic(&self, name: String) -> Arc<Notifier> {
         let mut by_name = self.by_name.lock();
-        // Before the map grows, so the cost for each subscription is constant.
+        // Prune only when the map would grow, which keeps the amortized cost constant.
         if by_name.len() == by_name.capacity() {
             by_name.retain(|_, topic| topic.strong_count() > 0);
         }
@@ -68,7 +67,7 @@ impl Topics {
         })
     }
 
-    /// Wakes the waiter of this process for the lock `name`, whose release is about to be sent. Returns false if there is none.
+    /// Wakes the local waiter for the lock `name`, whose release is about to be sent. Returns false if there is none.
     pub(super) fn release_is_sent(&self, name: &str) -> bool {
         let topic = self
             .by_name
@@ -78,13 +77,13 @@ impl Topics {
         topic.inspect(|topic| topic.notify()).is_some()
     }
 
-    /// A message is a topic, and a note of an operator or `null`.
+    /// A message is a pair: the topic, and an operator's note or `null`.
     pub(super) fn deliver(&self, message: Value) {
         let (name, change): (String, Option<String>) = json::decode(message).unwrap_or_default();
         let topic = self.by_name.lock().get(&name).and_then(Weak::upgrade);
         if let Some(topic) = topic {
             if let Some(change) = change {
-                tracing::info!(%change, "an operator changed stored calls");
+                tracing::info!(%change, "an operator changed queued jobs");
             }
             topic.notify();
         }
@@ -104,10 +103,10 @@ impl Topics {
 
 struct PollingSubscription {
     messages: NotifierSubscription,
-    /// `Some` if a worker watches a lock. That needs the timer only while there is no listener.
+    /// `Some` if this is a worker watching a lock, which only needs to poll while there is no listener.
     watch: Option<Arc<Topics>>,
     background: RuntimeRef,
-    /// Kept here, so that a cancelled wait does not begin again.
+    /// Stored here, so that cancelling a wait does not restart the timer.
     next_poll: Option<BootInstant>,
 }
 

@@ -1,4 +1,4 @@
-//! Acquires a lock: by plain commands where nobody waits, else by a script.
+//! Acquires a lock, with plain commands if nobody is waiting and with a script otherwise.
 
 use std::time::Duration;
 
@@ -24,9 +24,9 @@ use crate::holder::is_shared;
 use crate::key::Key;
 use crate::options::LockMode;
 
-/// The bounds of the time for which a release keeps the lock for a waiter that must acquire it itself. It grows with the latency.
+/// The minimum and maximum time that a release reserves the lock for a waiter that must acquire it itself. The time grows with the latency.
 const RESERVATION: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(3));
-/// A claim for more locks has a script of its own, because no other client of the server runs during one.
+/// A claim with more keys is not merged with other claims, because a long script blocks every other client of the server.
 const MAX_MERGED_KEYS: usize = 4;
 
 type InFlight = cleanup::InFlight<Connection>;
@@ -52,11 +52,11 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Acquired> {
-        // One step of a claim for several locks needs the same place in each queue.
+        // Each step of a multi-lock claim must keep the same position in every wait queue.
         let is_step = request.queue.is_some_and(|queue| queue.grant_ttl.is_zero());
         // The scripts are boxed, because their futures are large and rare.
         if is_step || !claim.is_plain() {
-            // A script that has no fallback: while its slot moves, it fails.
+            // This script has no fallback, so it fails while its slot is migrating.
             return Box::pin(self.acquire_together(claim, *request, deadline, in_flight)).await;
         }
         let mut may_hold_lock = false;
@@ -87,7 +87,7 @@ impl RedisBackend {
         if let Some(acquired) = decided {
             return Ok(acquired);
         }
-        // The fallback needs the fewest permissions, and works on every server and while a slot moves.
+        // The fallback needs the fewest permissions, and works on every server and during slot migration.
         *in_flight = InFlight::Lost;
         match Box::pin(self.acquire_by_script(claim, *request, deadline)).await {
             Err(failure) if may_hold_lock => Err(failure.in_later_step()),
@@ -95,7 +95,7 @@ impl RedisBackend {
         }
     }
 
-    /// Runs a script that acquires the claim, and records where. `None`: its keys are on several nodes, and nothing was done.
+    /// Runs an acquire script and records its connection in `in_flight`. Returns `None`, with no effect, if the keys are on several nodes.
     async fn run_acquire(
         &self,
         claim: &Claim,
@@ -116,8 +116,7 @@ impl RedisBackend {
         unsplit(connection.run_script(script, deadline).await)
     }
 
-    /// The connection for plain commands. `None`: with `min_replicas`, and if a node of a cluster cannot be reached. A script
-    /// finds out where the lock is then.
+    /// Returns the connection for plain commands, or `None` if a script must be used: with `min_replicas`, or if the cluster node is unreachable (running the script finds the lock's current node).
     pub(super) async fn connection(&self, name: &str, deadline: &Deadline) -> BackendResult<Option<Connection>> {
         if self.0.min_replicas > 0 {
             return Ok(None);
@@ -129,7 +128,7 @@ impl RedisBackend {
         }
     }
 
-    /// Acquires by plain commands. `None`: a script must decide. `may_hold_lock`: set if the claim may have the lock then.
+    /// Returns `None` if a script must decide. In that case, sets `may_hold_lock` if the SET may have succeeded.
     async fn acquire_by_commands(
         &self,
         connection: &Connection,
@@ -161,7 +160,7 @@ impl RedisBackend {
         refusal.await
     }
 
-    /// Completes the reply to a SET that has found `holder`. `None`: a script must decide.
+    /// Builds the `Busy` reply after a SET found the lock held by `holder`. Returns `None` if a script must decide.
     async fn read_refusal(
         &self,
         connection: &Connection,
@@ -183,7 +182,7 @@ impl RedisBackend {
             None => connection.run_command(cmd("PTTL").arg(name), deadline).await,
         };
         let pttl = match pttl {
-            // The key has moved to another node since, where the script finds it.
+            // The key has since moved to another node. The script follows the redirect.
             Err(CommandError::Moved(_) | CommandError::Ask(_)) => return Ok(None),
             pttl => pttl?,
         };
@@ -205,8 +204,7 @@ impl RedisBackend {
         let script = script.with_sheddable(Sheddable::new(name.as_bytes(), deadline));
         let reply = match topology.run_unsplit(name, &script, confirmation, deadline).await? {
             Some(reply) => reply,
-            // The slot is moving: the lock and the fences are on different nodes. The lock comes first, then its fence. A later
-            // holder gets the lock later, and so a larger fence.
+            // The slot is migrating, and the lock and the fencing token stream are on different nodes. Acquiring the lock before drawing the token ensures that a later holder gets a larger token.
             None => {
                 let script = ACQUIRE.keys(1).arg(name).arg(options);
                 topology.run(name, &script, confirmation, deadline).await?
@@ -221,7 +219,7 @@ impl RedisBackend {
         Ok(Acquired::granted(Fences { first, count }))
     }
 
-    /// Acquires the lock or joins its queue. `None`: the queue cannot be used.
+    /// Acquires the lock or joins its wait queue. Returns `None` if the wait queue cannot be used.
     async fn acquire_or_wait(
         &self,
         claim: &Claim,
@@ -252,7 +250,7 @@ impl RedisBackend {
         }
     }
 
-    /// Acquires a lock that others may hold, too, or several locks in one slot.
+    /// Acquires a shared lock, a semaphore permit, or several locks in one slot.
     async fn acquire_together(
         &self,
         claim: &Claim,
@@ -275,7 +273,7 @@ impl RedisBackend {
         }
         let Some(reply) = self.run_acquire(claim, &script, deadline, in_flight).await? else {
             return Err(BackendError::transient(
-                "the lock is moving to another node of the cluster at present",
+                "the lock's slot is migrating to another cluster node; retry later",
             ));
         };
         match reply::acquired(&reply, request.fences())? {
@@ -285,7 +283,7 @@ impl RedisBackend {
         }
     }
 
-    /// Adds the fields of a queue position. `keep`: for how long a release keeps the lock for the claim.
+    /// Appends the fields of a wait queue entry. `keep` is how long a release keeps the lock for the claim.
     fn with_waiter(&self, script: ScriptCall, queue: QueueRequest, keep: Duration) -> ScriptCall {
         let channel = self.0.subscriptions.granted_channel();
         script.arg((
@@ -297,7 +295,7 @@ impl RedisBackend {
         ))
     }
 
-    /// `None`: no replica must confirm a lease. Otherwise the claim is for one lock.
+    /// Returns `None` if leases need no replica confirmation. Otherwise the claim has exactly one lock.
     fn confirmation(&self, claim: &Claim) -> Option<ReplicaConfirmation> {
         (self.0.min_replicas > 0).then(|| {
             let (name, value, after) = (claim.name(), claim.value.text(), AfterRelease::Nothing);
@@ -313,17 +311,17 @@ impl RedisBackend {
         })
     }
 
-    /// Makes the later fences in the slot of `name` larger than `fence`.
+    /// Ensures that future fencing tokens in the slot of `name` are larger than `fence`.
     pub(super) async fn move_fences_above(&self, name: &str, fence: Fence, deadline: &Deadline) -> BackendResult<()> {
         let id = format!("{}-{}", fence.get() / 1_000, fence.get() % 1_000);
         let script = RAISE_STREAM.keys(1).arg((self.names().fences(name), id));
-        // This is the third round trip of its call, and the script is short.
+        // Sending the short source avoids a NOSCRIPT retry in a call that already takes three round trips.
         let script = script.always_with_source();
         self.0.topology.run(name, &script, None, deadline).await.map(drop)
     }
 }
 
-/// The first arguments of the scripts that know the queue.
+/// The leading arguments of the scripts that use the wait queue.
 fn claim_args(claim: &Claim, request: AcquireRequest) -> impl ToRedisArgs {
     // Rounded down, so that a claim never seems older than a waiter that came before it.
     let waited_ms = u64::try_from(request.waited.as_millis()).unwrap_or(u64::MAX);

@@ -1,4 +1,4 @@
-//! Inspects, lists and force-releases locks. Lists come in pages, so no command takes longer if there are more locks.
+//! Inspects, lists and force-releases locks. Listing is paginated, so the duration of a command does not grow with the number of locks.
 
 use std::collections::{HashSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -23,21 +23,20 @@ use crate::holder::{HeldLock, is_shared, token_of};
 use crate::key::RESERVED_PREFIX;
 use crate::options::LockMode;
 
-/// How many keys of its table a server looks at in one command: 0.1 to 0.3 ms with a million locks (measured).
+/// The COUNT of each SCAN, which takes 0.1 to 0.3 ms with a million locks (measured).
 const KEYS_PER_SCAN: u32 = 100;
-/// Longer values are cut off: they are no locks, but may be in the same namespace.
+/// Longer values are truncated. They are not locks, but may be in the same namespace.
 const MAX_VALUE_BYTES: u32 = 1_024;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long it is stored who released a lock by force, after the end of that lock's ttl.
+/// How long the record of a forced release outlives the lock's ttl.
 const FORCED_RELEASE_GRACE: Duration = Duration::from_secs(60);
-/// Stands for the token if a lock with several holders was released by force.
+/// Replaces the owner token in the record when a lock with several holders is force-released.
 const ALL_HOLDERS: &str = "*";
 
-/// The progress of a listing.
 struct Scan {
     backend: RedisBackend,
     pattern: String,
-    /// The servers that are left. `None`: not known yet.
+    /// The servers still to scan, or `None` before they are discovered.
     servers: Option<VecDeque<ReplicatedServer>>,
     /// The cursor of the first server.
     cursor: String,
@@ -70,15 +69,14 @@ impl Admin for RedisBackend {
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
         Box::pin(async move {
-            // Reads the value, then releases only that lease: a request may be sent twice, and must not release the next
-            // one.
+            // Read the value first and release only that lease, so that a retried request cannot release the next holder's lease.
             let deadline = self.deadline(timeout)?;
             let holder = self.read_value(name, &deadline).await?;
             let Some(value) = reply::raw_value(&holder)? else {
                 return Ok(false);
             };
             if let Some(only) = only {
-                // Of several holders, operators know the oldest. The value may name another one.
+                // Operators see the oldest of several holders, but the lock's value may name a different one.
                 let shown = self.read_lock(name, None, &deadline).await?;
                 if shown.is_none_or(|held| token_of(&held.lock.value) != only) {
                     return Ok(false);
@@ -88,7 +86,7 @@ impl Admin for RedisBackend {
                 .await;
             let after = AfterRelease::Nothing;
             let release = || self.release_by_script(name, value, after, &deadline);
-            // Each result means that the lease is over.
+            // Any successful reply means that the lease has ended.
             let released = retry(&deadline, release).await;
             released.map(|_| true)
         })
@@ -109,13 +107,13 @@ impl Admin for RedisBackend {
 }
 
 impl RedisBackend {
-    /// Reads the value of a lock without any change, because it is compared on the server.
+    /// Reads the lock's value untruncated, because the server compares it later.
     pub(super) async fn read_value(&self, name: &str, deadline: &Deadline) -> BackendResult<Value> {
         let call = INSPECT.keys(1).arg(name);
         retry(deadline, || self.0.topology.run(name, &call, None, deadline)).await
     }
 
-    /// Stores who releases the lock by force. `holder`: the stored lock.
+    /// Records who is force-releasing the lock. `holder` is the reply of `read_value`.
     async fn record_forced_release(&self, name: &str, holder: &Value, by: &str, deadline: &Deadline) {
         let Ok(Some(lock)) = reply::stored(holder) else {
             return;
@@ -125,7 +123,7 @@ impl RedisBackend {
         } else {
             lock.value.split(' ').next().unwrap_or_default()
         };
-        // Until the holder must have noticed its loss.
+        // The record must last until the holder has noticed that it lost the lock.
         let ttl = lock.remaining.unwrap_or_default() + FORCED_RELEASE_GRACE;
         let mut command = cmd("SET");
         command
@@ -140,7 +138,7 @@ impl RedisBackend {
         }
     }
 
-    /// The names of all locks that begin with `prefix`. One may come twice if locks come or go meanwhile.
+    /// Streams the names of all locks that begin with `prefix`. A name may repeat if locks are created or deleted during the scan.
     pub(super) fn scan(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<String>>> {
         let reserved = [&self.0.namespace, RESERVED_PREFIX].concat();
         let names = self.scan_keys(format!("{}*", escape(prefix)));
@@ -150,7 +148,7 @@ impl RedisBackend {
         }))
     }
 
-    /// The names of all keys that match the pattern. One may come twice if keys come or go meanwhile.
+    /// Streams the names of all keys that match `pattern`. A name may repeat if keys are created or deleted during the scan.
     pub(super) fn scan_keys(&self, pattern: String) -> BoxStream<'static, BackendResult<Vec<String>>> {
         let scan = Scan {
             backend: self.clone(),
@@ -161,13 +159,13 @@ impl RedisBackend {
         Box::pin(stream::try_unfold(scan, Scan::next_page))
     }
 
-    /// Reads these locks. `None`: the lock is free by now.
+    /// An element is `None` if that lock is no longer held.
     pub(super) async fn read_locks(&self, names: &[String]) -> BackendResult<Vec<Option<HeldLock>>> {
         let mut locks = Vec::with_capacity(names.len());
         let Some((first, rest)) = names.split_first() else {
             return Ok(locks);
         };
-        // Alone, because it may have to load the script.
+        // The first read is sent alone, because it may have to load the script.
         locks.push(self.read_again(first).await?);
         let mut replies = self.read_together(rest).await.into_iter();
         for name in rest {
@@ -180,7 +178,7 @@ impl RedisBackend {
         Ok(locks)
     }
 
-    /// Reads one lock, wherever it is. `None`: it is free, or the key has another type.
+    /// Reads one lock from whichever node has it. Returns `None` if the lock is free or the key has another type.
     async fn read_again(&self, name: &str) -> BackendResult<Option<HeldLock>> {
         match self
             .read_lock(name, Some(MAX_VALUE_BYTES), &self.deadline(PAGE_TIMEOUT)?)
@@ -191,7 +189,7 @@ impl RedisBackend {
         }
     }
 
-    /// Reads a lock, and who waits for it. `max_bytes`: the length after which the value is cut off.
+    /// Reads a lock and its waiters. The value is truncated to `max_bytes`.
     pub(super) async fn read_lock(
         &self,
         name: &str,
@@ -202,7 +200,7 @@ impl RedisBackend {
         let reply = retry(deadline, || async {
             match topology.run_unsplit(name, with_queue, None, deadline).await {
                 Ok(Some(reply)) => return Ok(reply),
-                // The slot is moving, and the queue is on another node than the lock.
+                // The slot is migrating, and the wait queue and the lock are on different nodes.
                 Ok(None) => {}
                 Err(failure) if is_forbidden(&failure) => {}
                 Err(failure) => return Err(failure),
@@ -213,7 +211,7 @@ impl RedisBackend {
         reply::held_lock(name, &reply.await?)
     }
 
-    /// Sends one request for each lock, all in one write. Without a connection there is no reply.
+    /// Pipelines one request per lock. Returns no replies if the connection fails.
     async fn read_together(&self, names: &[String]) -> Vec<BackendResult<Value>> {
         let (Some(first), Ok(deadline)) = (names.first(), self.deadline(PAGE_TIMEOUT)) else {
             return Vec::new();
@@ -236,7 +234,7 @@ impl RedisBackend {
 }
 
 impl Scan {
-    /// Returns the names of the next page, which may be empty, and the rest of the scan. `None`: it has ended.
+    /// Returns the next page of names, which may be empty, and the scan state. Returns `None` when the scan is complete.
     async fn next_page(mut self) -> BackendResult<Option<(Vec<String>, Self)>> {
         let deadline = self.backend.deadline(PAGE_TIMEOUT)?;
         let servers = match &mut self.servers {
@@ -265,11 +263,11 @@ impl Scan {
     }
 }
 
-/// Leaves out the names that came before, and pages without a new one.
+/// Drops duplicate names and empty pages.
 pub(super) fn new_names(
     names: BoxStream<'static, BackendResult<Vec<String>>>,
 ) -> BoxStream<'static, BackendResult<Vec<String>>> {
-    // Hashes, because there may be millions of names.
+    // Only hashes are stored, because there may be millions of names.
     let (hasher, mut seen) = (RandomState::new(), HashSet::new());
     let new = names.map_ok(move |mut page| {
         page.retain(|name| seen.insert(hasher.hash_one(name)));
@@ -278,7 +276,7 @@ pub(super) fn new_names(
     Box::pin(new.try_filter(|page| std::future::ready(!page.is_empty())))
 }
 
-/// A pattern that matches only this text.
+/// Escapes the glob characters of a SCAN pattern.
 fn escape(text: &str) -> String {
     let mut pattern = String::with_capacity(text.len());
     for char in text.chars() {

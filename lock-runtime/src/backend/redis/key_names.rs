@@ -1,21 +1,18 @@
-//! The names of the keys and channels that the backend uses besides the locks.
+//! The names of the helper keys and channels.
 //!
-//! All of them begin with the manager's namespace, so a Redis user needs permissions for that prefix only.
+//! All names begin with the manager's namespace, so a Redis user needs permissions for that prefix only.
 //!
-//! The other keys of one lock have a hash tag that puts them into the lock's slot: in a cluster, and on a sharded server behind
-//! one address, only the commands for one slot are carried out in their order. There is one stream of fences, or one for each
-//! slot, so their number is bounded.
+//! A lock's helper keys have a hash tag that puts them in the lock's slot, because a cluster, or a sharded server behind one address, orders commands only within a slot. There is one fencing token stream in total or one per slot, so the number of streams is bounded.
 
 use uuid::Uuid;
 
 use super::client::hash_slot::{slot, tag_of};
 use crate::key::RESERVED_PREFIX;
 
-/// Creates the names in one namespace.
 #[derive(Clone, Copy)]
 pub(super) struct KeyNames<'a> {
     pub(super) namespace: &'a str,
-    /// True if each slot has its own stream of fences.
+    /// True if each slot has its own fencing token stream.
     pub(super) by_slot: bool,
 }
 
@@ -32,7 +29,7 @@ impl<'a> KeyNames<'a> {
         [self.namespace, RESERVED_PREFIX, kind].concat()
     }
 
-    /// The stream whose ids are the fences of `lock`, which includes the namespace.
+    /// The stream whose entry ids are the fencing tokens of `lock`. `lock` includes the namespace.
     pub(super) fn fences(self, lock: &str) -> String {
         if self.by_slot {
             self.in_slot(slot(lock))
@@ -41,22 +38,21 @@ impl<'a> KeyNames<'a> {
         }
     }
 
-    /// The stream of fences in this slot.
+    /// The fencing token stream of this slot.
     pub(super) fn in_slot(self, slot: u16) -> String {
         [self.namespace, RESERVED_PREFIX, "fences:{", &tag_of(slot), "}"].concat()
     }
 
-    /// The queue of waiters for `lock`.
     pub(super) fn waiters(self, lock: &str) -> String {
         self.beside_lock("waiters:{", lock)
     }
 
-    /// The holders of `lock`, if there may be several.
+    /// The set of holders of a shared lock or semaphore.
     pub(super) fn holders(self, lock: &str) -> String {
         self.beside_lock("holders:{", lock)
     }
 
-    /// The remembered result of the calls for `lock`.
+    /// The cached `once` result for `lock`.
     #[cfg(feature = "once")]
     pub(super) fn result(self, lock: &str) -> String {
         self.beside_lock("result:{", lock)
@@ -67,12 +63,12 @@ impl<'a> KeyNames<'a> {
         self.beside_lock("gap:{", lock)
     }
 
-    /// Names who released `lock` by force, for its holder.
+    /// Records who force-released `lock`, so that its holder can find out.
     pub(super) fn released_by_force(self, lock: &str) -> String {
         self.beside_lock("forced:{", lock)
     }
 
-    /// A key for one lock, in its slot.
+    /// A helper key in the same slot as `lock`.
     fn beside_lock(self, kind: &str, lock: &str) -> String {
         let (tag, key) = (tag_of(slot(lock)), self.without_namespace(lock));
         [self.namespace, RESERVED_PREFIX, kind, &tag, "}:", key].concat()
@@ -88,22 +84,22 @@ impl<'a> KeyNames<'a> {
         format!("{}:{}", self.name("granted"), Uuid::new_v4())
     }
 
-    /// One of the keys by which a connection finds out whether all keys are on one server.
+    /// A key used to check whether all keys are on one server.
     pub(super) fn probe(self, id: Uuid, number: usize) -> String {
         format!("{}:{number}:{id}", self.name("probe"))
     }
 
-    /// The fence counter. Only on independent servers (see `acquire_vote.lua`).
+    /// The fencing token counter. Redlock only (see `lua/acquire_vote.lua`).
     pub(super) fn fence_counter(self) -> String {
         self.name("fence")
     }
 
-    /// The longest ttl of all requests in this namespace. Only on independent servers (see `restart_guard.rs`).
+    /// The longest ttl requested in this namespace. Redlock only (see `redlock/restart_guard.rs`).
     pub(super) fn longest_ttl(self) -> String {
         self.name("longest-ttl")
     }
 
-    /// The run id of the server process that may vote on locks of this namespace. Only on independent servers.
+    /// The run id of the server process that may vote on locks in this namespace. Redlock only.
     pub(super) fn voter_run_id(self) -> String {
         self.name("voter")
     }

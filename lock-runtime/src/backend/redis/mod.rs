@@ -1,16 +1,10 @@
-//! Locks on Redis: on one server, on the master that sentinels name, or in a cluster.
+//! Locks on Redis: a single server, a master discovered through Sentinel, or a cluster.
 //!
-//! A lock is a string key with a ttl. Its value is the claim's token, and every change compares it, so a client may send a
-//! request twice.
+//! A lock is a string key with a ttl. Its value holds the claim's owner token, which every change compares first, so requests are safe to retry.
 //!
-//! Where nobody waits, an acquire is a SET and a release is a conditional delete. Under load they go in [batches](batch). A script does
-//! everything else: it decides if a reply is unexpected, on older servers, and while somebody waits. A waiter marks the value of the lock,
-//! so that the conditional delete fails.
+//! Without waiters, an acquire is a SET and a release is a conditional delete. Under load, these are sent in batches (`client/batch.rs`). Scripts handle everything else: unexpected replies, older servers, and locks with waiters. A waiter marks the lock's value so that the conditional delete fails.
 //!
-//! **Waiters** of all processes stand in a queue on the server, in the order of their requests. A release grants the lock to the
-//! first one and sends it a message. If a lock is free without a release (it expired, or another client deleted it), the next
-//! request of a waiter does the same. A waiter that misses its message learns of the grant by its next request. A waiter without
-//! requests loses its queue position, so a crash leaves nothing behind. `lua/lib/wait_queues.lua` describes what is stored.
+//! **Waiters** from all processes form a wait queue on the server, in request order. A release grants the lock to the first waiter and sends it a message. If a lock becomes free without a release (it expired, or another client deleted it), the next request from any waiter does the same. A waiter that misses its message learns of the grant from its next request. A waiter that stops sending requests loses its position, so a crash leaves nothing behind. `lua/lib/wait_queues.lua` describes the stored data.
 
 mod acquire;
 mod admin;
@@ -77,25 +71,25 @@ struct RedisShared {
     namespace: String,
     topology: Arc<Topology>,
     subscriptions: Arc<Subscriptions>,
-    /// Counts the events after which locks may be lost: reconnections, failovers, slots that moved.
+    /// Counts the events that may lose locks: reconnections, failovers and slot migrations.
     data_loss_epoch: Arc<watch::Sender<u64>>,
     /// How many replicas must confirm a new lease.
     min_replicas: usize,
-    /// A lock that goes from one waiter to the next is left free now and then.
+    /// Whether to leave a contended lock free occasionally, so that polling clients can acquire it.
     turns_for_pollers: bool,
     queue_hints: QueueHints,
-    /// The stream of fences, unless each slot has one.
+    /// The fencing token stream, unless each slot has its own.
     fence_stream: Arc<str>,
     background: RuntimeRef,
     releases: ReleaseRetries,
 }
 
 impl RedisBackend {
-    /// A backend for one server. Does not connect yet.
+    /// Creates a backend for one server, without connecting.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidUrl`] with the part that is wrong.
+    /// Returns [`LockError::InvalidUrl`], which names the invalid part of the URL.
     pub(crate) fn single(url: &Url, settings: &BackendSettings) -> Result<Self, LockError> {
         let endpoint = url::endpoint(url, settings)?;
         let data_loss_epoch = Arc::new(watch::Sender::new(0));
@@ -103,11 +97,11 @@ impl RedisBackend {
         Ok(Self::at(Arc::new(endpoint), data_loss_epoch, background, settings))
     }
 
-    /// A backend for the master of `service`, which the sentinels name.
+    /// Creates a backend that discovers the master of `service` through the sentinels.
     ///
     /// # Errors
     ///
-    /// Like [`single`](Self::single).
+    /// Same as [`single`](Self::single).
     pub(crate) fn sentinel(sentinels: &[Url], service: &str, settings: &BackendSettings) -> Result<Self, LockError> {
         let data_loss_epoch = Arc::new(watch::Sender::new(0));
         let locator = SentinelLocator::new(sentinels, service, settings, Arc::clone(&data_loss_epoch))?;
@@ -115,11 +109,11 @@ impl RedisBackend {
         Ok(Self::at(Arc::new(locator), data_loss_epoch, background, settings))
     }
 
-    /// A backend for the cluster of these nodes.
+    /// Creates a backend for the cluster that these nodes belong to.
     ///
     /// # Errors
     ///
-    /// Like [`single`](Self::single).
+    /// Same as [`single`](Self::single).
     pub(crate) fn cluster(nodes: &[Url], settings: &BackendSettings) -> Result<Self, LockError> {
         let endpoints = nodes
             .iter()
@@ -139,7 +133,6 @@ impl RedisBackend {
         ))
     }
 
-    /// A backend for the server that `locator` finds.
     pub(super) fn at(
         locator: Arc<dyn ServerLocator>,
         data_loss_epoch: Arc<watch::Sender<u64>>,
@@ -161,7 +154,7 @@ impl RedisBackend {
         )
     }
 
-    /// `publisher`: the server that publishes the messages.
+    /// `publisher` locates the server used for pub/sub.
     fn new(
         topology: Topology,
         publisher: Arc<dyn ServerLocator>,
@@ -185,7 +178,7 @@ impl RedisBackend {
         }))
     }
 
-    /// The same server for another namespace, over the same connections.
+    /// Returns a backend for another namespace that shares this one's connections.
     #[cfg(feature = "cli-core")]
     pub(super) fn in_namespace(&self, namespace: &str) -> Self {
         let shared = &self.0;
@@ -221,18 +214,17 @@ impl RedisBackend {
         }
     }
 
-    /// Subscribes to the channel on which each release of `name` is published.
     fn subscribe_release(&self, name: &str) -> ChannelSubscription {
         Subscriptions::subscribe(&self.0.subscriptions, self.names().free_channel(name))
     }
 
-    /// Lets the present holder of `name` publish its release. Returns false if the lock is free.
+    /// Marks the lock so that its current holder publishes the release. Returns false if the lock is free.
     async fn watch(&self, name: &str) -> BackendResult<bool> {
         let (script, deadline) = (WATCH.keys(1).arg(name), self.deadline(REPLY_TIMEOUT)?);
         Ok(self.0.topology.run(name, &script, None, &deadline).await? != Value::Int(0))
     }
 
-    /// Runs a command on a helper key of the lock `name`, perhaps twice. Locks work without these keys.
+    /// Runs a command on a helper key of the lock `name`, with retries, so it may run twice. Locks work without these keys.
     pub(super) async fn run_beside_lock(&self, name: &str, command: &Cmd, timeout: Duration) -> BackendResult<Value> {
         let deadline = self.deadline(timeout)?;
         retry(&deadline, || self.0.topology.run_command(name, command, &deadline)).await
@@ -326,7 +318,7 @@ impl Backend for RedisBackend {
                 if self.0.min_replicas == 0 {
                     return granted;
                 }
-                // Its releases are all published, so it needs no permission for the queue to learn of them.
+                // With `min_replicas`, every release is published, so the waiter learns of it even without permission for the wait queue.
                 let released = AnyOf::each_lock(claim, |part| Box::new(self.subscribe_release(part.name())));
                 Box::new(AnyOf(vec![granted, released]))
             }
@@ -350,7 +342,7 @@ impl Backend for RedisBackend {
     }
 }
 
-/// Notifies when a lock is released, also if nobody is in its queue.
+/// Notifies when a lock is released, even if its wait queue is empty.
 struct WatchedRelease {
     backend: RedisBackend,
     channel: ChannelSubscription,

@@ -1,7 +1,6 @@
-//! Renews and releases a lock with several holders while its slot moves to another node of a cluster.
+//! Renews and releases a lock with several holders while its slot is migrating to another cluster node.
 //!
-//! The lock and its set of holders may then be on two nodes, and a node refuses every script for several keys of which one is
-//! missing (TRYAGAIN). So each step here has one key. The move may end between two steps; then the usual scripts run between them.
+//! The lock and its holder set may then be on different nodes, and a node rejects a multi-key script with TRYAGAIN if one key is missing. Each step here therefore uses a single key. The migration may finish between two steps, so the regular scripts can run between them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +24,7 @@ impl RedisBackend {
         ttl: Duration,
         deadline: &Deadline,
     ) -> BackendResult<Renewed> {
-        // The lock comes first, because its set means nothing without it.
+        // Extend the lock first, because the holder set is meaningless without it.
         let lock = self.extend_shared(claim.name(), millis(ttl), deadline).await?;
         if lock != Renewed::Extended {
             return Ok(lock);
@@ -33,7 +32,7 @@ impl RedisBackend {
         if !self.set_holder_end(claim, millis(ttl), deadline).await?.was_holder {
             return Ok(Renewed::Missing);
         }
-        // Again, because another holder may have cut the lock to the ends that it found in the set.
+        // Extend again, because another holder may have shortened the lock based on the old expiry times in the set.
         self.extend_shared(claim.name(), millis(ttl), deadline).await
     }
 
@@ -74,7 +73,7 @@ impl RedisBackend {
         deadline: &Deadline,
     ) -> BackendResult<Released> {
         let (name, topology, stay_ms) = (claim.name(), &self.0.topology, remaining_ms(after));
-        // Read before the set becomes empty: whoever joins after that writes another value, which is not deleted below.
+        // Read the value before the set becomes empty. A holder that joins after that writes a new value, so the delete below does not affect it.
         let lock = self.read_value(name, deadline).await?;
         let value = match reply::raw_value(&lock)? {
             None => return Ok(Released::Missing),
@@ -104,7 +103,7 @@ impl RedisBackend {
         })
     }
 
-    /// Makes the lock end with its last holder, as soon as one script reaches both. In steps, that could undo a renewal.
+    /// Makes the lock expire with its last holder, once a single script can reach both keys. Doing this in separate steps could undo a renewal.
     fn shorten_after_move(&self, claim: &Claim, remaining: Duration) {
         let (backend, name, mut nobody) = (self.clone(), claim.name().to_owned(), claim.value.clone());
         nobody.token = Uuid::nil();

@@ -1,4 +1,4 @@
-//! Finds the namespaces on a server by their helper keys for fences, which every acquire needs.
+//! Discovers the namespaces on a server from their fencing token keys, which every acquire uses.
 
 use std::sync::Arc;
 
@@ -9,7 +9,6 @@ use super::admin::new_names;
 use crate::backend::{AllNamespaces, Backend, BackendFuture, BackendResult, HeldLock, Search, SearchPage};
 use crate::key::RESERVED_PREFIX;
 
-/// The pattern for `SCAN`.
 pub(super) fn pattern(wanted: Search) -> String {
     match wanted {
         Search::Namespaces => format!("*{RESERVED_PREFIX}fence*"),

@@ -1,14 +1,13 @@
-//! ResultCodec which locks probably have waiters.
+//! Tracks which locks probably have waiters.
 //!
-//! A plain SET does not look at the queue. Mostly that does no harm, because a release passes the lock on in one step. But a lock with
-//! waiters is free after `hold_at_least`, and in a gap for clients that poll. A process that calls in a loop would take it every time.
+//! A plain SET ignores the wait queue. That is usually harmless, because a release hands off the lock atomically. But a lock with waiters is briefly free after `hold_at_least` and during a gap for polling clients, and a process that acquires in a loop would win it every time.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 const SLOTS: usize = 256;
 
-/// A direct-mapped cache of hashes of lock names. A hint that is lost lets one call pass the waiters.
+/// A direct-mapped cache of lock name hashes. Losing a hint lets one call overtake the waiters.
 pub(super) struct QueueHints([AtomicU64; SLOTS]);
 
 impl QueueHints {

@@ -1,4 +1,4 @@
-//! Releases a lock: by a conditional delete where nobody waits, else by a script.
+//! Releases a lock, with a conditional delete if nobody is waiting and with a script otherwise.
 
 use std::time::Duration;
 
@@ -16,7 +16,6 @@ use crate::backend::{AfterRelease, BackendFuture, BackendResult, BoxFuture, Clai
 use crate::background::runtime::Deadline;
 use crate::options::LockMode;
 
-/// The waiters that a release notifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wake {
     Waiters,
@@ -25,7 +24,6 @@ pub(super) enum Wake {
 }
 
 impl Server for RedisBackend {
-    /// The connection of the request.
     type Request = Connection;
 
     fn releases(&self) -> &ReleaseRetries {
@@ -41,7 +39,7 @@ impl Server for RedisBackend {
         if claim.value.mode != LockMode::Exclusive {
             return Box::pin(self.release_shared(claim, after, &deadline)).await;
         }
-        // If somebody waits, the lock has a mark, and the delete fails.
+        // If there are waiters, the lock's value is marked and the delete fails.
         if after == AfterRelease::Nothing
             && !claim.is_contended
             && let Some(connection) = self.connection(name, &deadline).await?
@@ -91,7 +89,7 @@ impl RedisBackend {
         }
     }
 
-    /// Releases the lock if its value is `value`. Ends the queue position of that claim, too.
+    /// Releases the lock if its value is `value`, and removes that claim from the wait queue.
     pub(super) async fn release_by_script(
         &self,
         name: &str,
@@ -120,21 +118,21 @@ impl RedisBackend {
             .arg((value, remaining_ms(after), names.free_channel(name)))
     }
 
-    /// Releases a lock that others may hold, too.
+    /// Builds the script call that releases a shared lock or a semaphore permit.
     pub(super) fn release_holder(&self, name: &str, value: &str, after: AfterRelease) -> ScriptCall {
         let channel = self.names().free_channel(name);
         let script = self.with_holders(RELEASE_HOLDER.keys(4), name);
         script.arg((value, remaining_ms(after), channel))
     }
 
-    /// The keys of a lock for the scripts that know several holders.
+    /// Appends a lock's four keys, for the scripts that support several holders.
     pub(super) fn with_holders(&self, script: ScriptCall, name: &str) -> ScriptCall {
         let names = self.names();
         script.arg((name, names.fences(name), names.waiters(name), names.holders(name)))
     }
 }
 
-/// Releases a lock without its queue.
+/// Builds a release script call that ignores the wait queue.
 pub(super) fn release_script(
     names: KeyNames<'_>,
     name: &str,
@@ -149,7 +147,7 @@ pub(super) fn release_script(
     }
 }
 
-/// How long the lock stays taken, in milliseconds.
+/// How long the lock remains held after the release, in milliseconds.
 pub(super) fn remaining_ms(after: AfterRelease) -> u64 {
     match after {
         AfterRelease::Nothing => 0,

@@ -53,8 +53,7 @@ impl RedisBackend {
         if let Some(reply) = reply.transpose() {
             return reply::renewed(reply, claims.len());
         }
-        // The keys are in several slots, or some keys of a slot that is moving are on another node already. One script for
-        // each key finds all of them.
+        // The keys are in several slots, or a migrating slot has already moved some of them. One script per key reaches them all.
         let one_by_one = claims.iter().map(|lease @ (claim, ttl)| async move {
             if claim.value.mode != LockMode::Exclusive {
                 return vec![self.renew_in_steps(claim, *ttl, deadline).await];
@@ -110,7 +109,6 @@ mod tests {
         }
     }
 
-    /// The keys and arguments of the renewal script.
     fn sent(claims: &[(&Claim, Duration)]) -> Vec<String> {
         let call = renewal_script(claims);
         let args = call.by_hash().args_iter().skip(2).map(|arg| match arg {

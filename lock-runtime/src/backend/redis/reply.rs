@@ -13,13 +13,11 @@ use crate::holder::{HeldLock, StoredLock, WaitingProcess};
 /// What a waiter appends to the value of a lock (`lua/lib/mark.lua`).
 const MARK: &[u8] = b"\t-waited";
 
-/// Returns the value that a holder has stored.
 pub(super) fn without_mark(value: &[u8]) -> &[u8] {
     value.strip_suffix(MARK).unwrap_or(value)
 }
 
-/// Parses the reply to an acquire that wanted `count` fences. `None`: the claim has the lock, and needs fences from another
-/// script.
+/// Parses the reply to an acquire that requested `count` fencing tokens. Returns `None` if the claim holds the lock but must draw its tokens with another script.
 pub(super) fn acquired(reply: &Value, count: u64) -> BackendResult<Option<Acquired>> {
     let parts = match reply {
         Value::Array(parts) => parts.as_slice(),
@@ -62,7 +60,7 @@ pub(super) fn fence(reply: &Value) -> BackendResult<Fence> {
     fence.map(Fence::from).ok_or_else(|| unexpected(reply))
 }
 
-/// Parses a message to a waiter: the token of its claim, and the notification.
+/// Parses a message to a waiter into its owner token and the notification.
 pub(super) fn grant_message(message: &[u8]) -> Option<(Uuid, Notification)> {
     let (fence, rest) = str::from_utf8(message).ok()?.split_once(' ')?;
     let (request_number, claim) = rest.split_once(' ')?;
@@ -86,7 +84,7 @@ pub(super) fn released(reply: &Value) -> BackendResult<Released> {
     }
 }
 
-/// One reply for each of `count` leases. A failure of the script is the reply for each of them.
+/// Returns one result for each of `count` leases. If the script failed, every lease gets that error.
 pub(super) fn renewed(reply: BackendResult<Value>, count: usize) -> Vec<BackendResult<Renewed>> {
     let failure = match reply {
         Ok(Value::BulkString(replies)) if replies.len() == count => {
@@ -179,7 +177,7 @@ pub(super) fn stored(reply: &Value) -> BackendResult<Option<StoredLock>> {
     }
 }
 
-/// `value`: may be no UTF-8 if another client has set it.
+/// `value` may be invalid UTF-8 if another client set it.
 fn stored_lock(value: &[u8], pttl: i64) -> StoredLock {
     StoredLock {
         value: String::from_utf8_lossy(without_mark(value)).into_owned(),
@@ -188,7 +186,7 @@ fn stored_lock(value: &[u8], pttl: i64) -> StoredLock {
     }
 }
 
-/// The value as its holder has stored it, because it is compared on the server.
+/// Returns the exact bytes that the holder stored, for comparison on the server.
 pub(super) fn raw_value(reply: &Value) -> BackendResult<Option<&[u8]>> {
     match reply {
         Value::Nil => Ok(None),

@@ -1,4 +1,4 @@
-//! The results of `once`: each is a key beside its lock.
+//! Cached results of `once`. Each is stored in a helper key of its lock.
 
 use std::time::Duration;
 
@@ -62,7 +62,7 @@ impl RedisBackend {
                 .arg((&result.record, millis(result.ttl), u8::from(claim.is_contended)));
             match topology.run_unsplit(name, &script, None, deadline).await {
                 Ok(Some(reply)) => return Ok(reply == Value::Int(1)),
-                // The slot is moving, or the user has no permission for the wait queue. Each step below has one key.
+                // The slot is migrating, or the user lacks permission for the wait queue. The fallback uses one key per step.
                 Ok(None) => {}
                 Err(failure) if is_forbidden(&failure) => {}
                 Err(failure) => return Err(failure),
@@ -88,7 +88,7 @@ impl RedisBackend {
         set.arg((names.result(name), &result.record, "PX", millis(result.ttl)));
         topology.run_command(name, &set, deadline).await?;
         if let Some(after) = release {
-            // After a failure, it is repeated in the background.
+            // A failed release is retried in the background.
             drop(self.release(claim, after, ttl).await);
         }
         Ok(true)

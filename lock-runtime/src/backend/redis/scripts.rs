@@ -7,7 +7,7 @@ use redis::{Cmd, RedisWrite, ToRedisArgs};
 use super::client::script::{LuaScript, words};
 use crate::backend::OwnerToken;
 
-/// A script: the libraries that it needs, and the file of its entry point.
+/// Builds a script from the libraries that it needs and its entry point.
 macro_rules! script {
     ($($file:literal),+) => {
         LuaScript::new(concat!($(include_str!(concat!("lua/", $file))),+))
@@ -27,23 +27,23 @@ pub(super) static RELEASE_WITH_RESULT: LuaScript = script!(with_wait_queues, "re
 pub(super) static WATCH: LuaScript = script!(with_wait_queues, "watch.lua");
 pub(super) static RENEW: LuaScript = script!("lib/mark.lua", "renew.lua");
 pub(super) static INSPECT: LuaScript = script!("lib/holders.lua", "inspect.lua");
-// For claims that share a lock, or want several.
+// For shared locks, semaphores and multi-lock claims.
 pub(super) static ACQUIRE_TOGETHER: LuaScript = script!(with_wait_queues, "acquire_together.lua");
 pub(super) static RELEASE_HOLDER: LuaScript = script!(with_wait_queues, "release_holder.lua");
 pub(super) static RAISE_STREAM: LuaScript = script!("raise_stream.lua");
 pub(super) static RENEW_HOLDERS: LuaScript = script!("lib/holders.lua", "renew_holders.lua");
 pub(super) static DELETE_ALL: LuaScript = script!("delete_all.lua");
-// For a slot that moves.
+// For use during slot migration.
 pub(super) static SET_HOLDER_END: LuaScript = script!("set_holder_end.lua");
 pub(super) static EXTEND_SHARED: LuaScript = script!("lib/holders.lua", "extend_shared.lua");
-// For independent servers.
+// For Redlock.
 pub(super) static ACQUIRE_VOTE: LuaScript = script!("acquire_vote.lua");
 pub(super) static RAISE_FENCE: LuaScript = script!("raise_fence.lua");
 
-/// In a call, the keys come after EVALSHA, the hash and their number.
+/// The keys follow EVALSHA, the script hash and the key count.
 const FIRST_KEY: usize = 3;
 
-/// Makes one call of [`RELEASE_HOLDER`] from calls for one claim each.
+/// Merges single-claim calls of [`RELEASE_HOLDER`] into one call.
 pub(super) fn merge_releases(calls: &[&Cmd]) -> Cmd {
     const KEYS: usize = 4;
     RELEASE_HOLDER
@@ -53,7 +53,7 @@ pub(super) fn merge_releases(calls: &[&Cmd]) -> Cmd {
         .into_command()
 }
 
-/// Makes one call of [`ACQUIRE_TOGETHER`] from calls for one claim each.
+/// Merges single-claim calls of [`ACQUIRE_TOGETHER`] into one call.
 pub(super) fn merge_acquires(calls: &[&Cmd]) -> Cmd {
     const ARGUMENTS: usize = 4;
     let keys = |call: &&Cmd| call.args_iter().len() - FIRST_KEY - ARGUMENTS;

@@ -1,4 +1,4 @@
-//! Checks at the first connection to a server that it can store locks safely.
+//! Checks, on the first connection, that a server can store locks safely.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,13 +28,13 @@ use crate::error::LockError;
 
 /// The timeout for INFO and TIME. The check passes without their replies.
 const OPTIONAL_REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// A larger difference is logged. Leases do not depend on the server's clock, but the fences after a failover do.
+/// A larger difference is logged. Leases do not depend on the server's clock, but fencing tokens after a failover do.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(1);
 /// The oldest version in which a script may write after it has read the time.
 const OLDEST_VERSION: u32 = 5;
-/// A proxy before two servers routes so many random keys to the same one once in 30,000 times.
+/// The chance that a proxy in front of two servers routes this many random keys to the same one is about 1 in 30,000.
 const PROBES: usize = 16;
-/// A probe lives so long if the connection breaks before it is deleted.
+/// Expires the probes if the connection breaks before they are deleted.
 const PROBE_TTL_MS: u32 = 5_000;
 
 /// Connects to every server.
@@ -52,7 +52,7 @@ pub(super) async fn check(topology: &Topology, deadline: &Deadline) -> Result<()
     });
     let mut results = join_all(results).await;
     let usable = results.iter().filter(|result| result.is_ok()).count();
-    // A cluster can be used if some nodes are down. An error in the settings concerns all nodes, so it is reported.
+    // A cluster is usable with some nodes down. A configuration error affects all nodes, so it is reported.
     results.retain(|result| match result {
         Err(error @ LockError::Unavailable { .. }) if usable > 0 => {
             tracing::warn!(%error, "a node of the Redis Cluster cannot be used");
@@ -65,10 +65,8 @@ pub(super) async fn check(topology: &Topology, deadline: &Deadline) -> Result<()
 
 #[derive(Debug, Clone)]
 pub(super) struct CheckSettings {
-    /// The prefix of the locks.
     namespace: String,
-    /// True if a refusal does not matter, because the manager acquires no locks. An operator may have permissions for another
-    /// namespace only.
+    /// True if permission errors are ignored because the manager acquires no locks. An operator may have permissions only for another namespace.
     is_operator: bool,
 }
 
@@ -85,7 +83,7 @@ impl CheckSettings {
 pub(super) struct HealthChecked {
     locator: Arc<dyn ServerLocator>,
     settings: CheckSettings,
-    /// Set if several servers are behind the address. `None`: this is a node of a cluster, which has only some of the slots.
+    /// Set to true if several servers are behind the address. `None` for a cluster node, which serves only some slots.
     is_sharded: Option<Arc<AtomicBool>>,
     /// Set after the check, which runs once even if several connections are opened at the same time.
     checked: OnceCell<()>,
@@ -105,13 +103,12 @@ impl HealthChecked {
         })
     }
 
-    /// Sends all its requests together: the server may be far away.
+    /// Sends all requests concurrently, because the latency may be high.
     async fn check(&self, endpoint: &Endpoint, connection: &MultiplexedConnection) -> BackendResult<()> {
         let (names, server) = (KeyNames::new(&self.settings.namespace), endpoint.address());
-        // No node of a cluster has both the first and the last slot, unless it is the only one. So this finds a cluster
-        // node behind a `redis://` URL.
+        // No cluster node serves both the first and the last slot, unless it is the only node. These keys therefore detect a cluster node behind a `redis://` URL.
         let slots = [0, SLOTS - 1].map(|slot| names.in_slot(slot));
-        // Not PING, because a user with the least permissions may not send it.
+        // PING is avoided, because a user with minimal permissions cannot send it.
         let touch = |keys: &[String]| {
             let request = RENEW.keys(keys.len()).arg(keys).args(keys.iter().map(|_| "")).arg(1);
             send(connection, request.with_source())
@@ -131,7 +128,7 @@ impl HealthChecked {
         for reply in [first, last] {
             match reply {
                 Ok(_) => {}
-                // Another node has the slot, or none has it. This node replied, and that is enough.
+                // The slot is on another node or unassigned. It is enough that this node replied.
                 Err(CommandError::Moved(_) | CommandError::Ask(_) | CommandError::Unavailable(_)) if !is_single => {}
                 Err(error) => return Err(error.into()),
             }
@@ -162,7 +159,7 @@ impl HealthChecked {
                 );
             }
             Ok(_) => {}
-            // Also if INFO has closed the connection.
+            // This also catches a connection that was closed by INFO.
             Err(failure) if is_closed(&failure) => return Err(closes_connections(&server, failure)),
             Err(failure) => {
                 tracing::info!(
@@ -205,8 +202,7 @@ impl ServerLocator for HealthChecked {
     }
 }
 
-/// Refuses a proxy that spreads keys over several servers, sends a script to the server of its first key, and does not say so with
-/// CROSSSLOT (Envoy 1.40 with a ring hash). A script would take the keys of the other servers for missing.
+/// Rejects a proxy that shards keys but routes a script by its first key without reporting CROSSSLOT (Envoy 1.40 with a ring hash). Scripts would treat the keys on other servers as missing.
 async fn check_scripts_reach_all_keys(
     server: &str,
     names: KeyNames<'_>,
@@ -227,7 +223,7 @@ async fn check_scripts_reach_all_keys(
         .send_packed_commands(&commands, 0, commands.len())
         .await;
     let replies = replies.map_err(|error| parse_error(error).0)?;
-    // A key that the script has left is proof. One that it did not find is none: it may have been evicted, or refused.
+    // A probe that survived the script proves sharding. A probe that the script did not find proves nothing: it may have been evicted, or its SET rejected.
     match replies.get(PROBES..) {
         Some([Value::Int(_), deleted @ ..]) if deleted.contains(&Value::Int(1)) => {
             Err(BackendError::permanent(format!(
@@ -238,7 +234,7 @@ async fn check_scripts_reach_all_keys(
     }
 }
 
-/// Returns true if the connection has ended. A refusal has a code, and a timeout has no source.
+/// Returns true if the connection was closed. A server error has a code, and a timeout has no source.
 fn is_closed(failure: &BackendError) -> bool {
     let error = failure
         .source
@@ -251,7 +247,7 @@ fn is_closed(failure: &BackendError) -> bool {
 fn closes_connections(server: &str, failure: BackendError) -> BackendError {
     BackendError {
         reason: format!(
-            "the server at {server} closed the connection at INFO or TIME; twemproxy does so at each command that it does not know, also at those that locks need; connect to the Redis server itself"
+            "the server at {server} closed the connection on INFO or TIME; twemproxy does this for every unsupported command, including those that locks need; connect directly to the Redis server"
         ),
         ..failure
     }
@@ -265,7 +261,6 @@ async fn send(connection: &MultiplexedConnection, command: Cmd) -> Result<Value,
     }
 }
 
-/// Like [`send`], with a timeout.
 async fn send_with_timeout(connection: &MultiplexedConnection, command: Cmd) -> BackendResult<Value> {
     match timeout(OPTIONAL_REPLY_TIMEOUT, send(connection, command)).await {
         Ok(result) => Ok(result?),
@@ -273,7 +268,6 @@ async fn send_with_timeout(connection: &MultiplexedConnection, command: Cmd) -> 
     }
 }
 
-/// The reply to INFO.
 pub(super) struct ServerInfo(pub(super) String);
 
 impl ServerInfo {
@@ -340,12 +334,11 @@ async fn clock_difference(connection: &MultiplexedConnection) -> BackendResult<D
     Ok(behind.max(ahead))
 }
 
-/// Parses the reply to TIME: seconds and microseconds.
 fn parse_time(reply: &Value) -> Option<SystemTime> {
     let Value::Array(parts) = reply else { return None };
     let mut numbers = parts.iter().map(|part| text(part)?.parse::<u64>().ok());
     let (seconds, micros) = (numbers.next()??, numbers.next()??);
-    // Checked, because an unexpected reply must not cause a panic. Envoy's second number counts from 1970, too.
+    // Checked arithmetic, because an unexpected reply must not cause a panic. Envoy reports microseconds since 1970 in the second field, hence the modulo.
     UNIX_EPOCH
         .checked_add(Duration::from_secs(seconds))?
         .checked_add(Duration::from_micros(micros % 1_000_000))

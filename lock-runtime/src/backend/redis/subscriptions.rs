@@ -1,8 +1,6 @@
-//! Notifies waiters, over one pub/sub connection for each manager. It is opened when the first waiter subscribes.
+//! Notifies waiters over one pub/sub connection per manager, which is opened when the first waiter subscribes.
 //!
-//! A release publishes on the lock's channel, or grants the lock to the first waiter and publishes on its manager's
-//! channel. Redis delivers a message at most once, so waiters use timers, too. After a reconnection all waiters are
-//! notified.
+//! A release either publishes on the lock's channel, or grants the lock to the first waiter and publishes on the channel of that waiter's manager. Redis delivers a message at most once, so waiters also use timers. All waiters are notified after a reconnection.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::pending;
@@ -22,18 +20,15 @@ use crate::backend::{BackendResult, BoxFuture, Claim, Notification, REPLY_TIMEOU
 use crate::background::runtime::RuntimeRef;
 use crate::mutex::Mutex;
 
-/// The delay before the next connection after one broke; doubled each time, until one lasts.
+/// The initial reconnect backoff. It doubles until a connection is stable.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) struct Subscriptions {
-    /// Finds the server that publishes the messages.
     locator: Arc<dyn ServerLocator>,
     background: RuntimeRef,
-    /// The channel on which the server announces grants to this manager. It is kept for a while without waiters, because the
-    /// next one often comes soon.
+    /// The channel on which the server announces grants to this manager. It stays subscribed for a while after the last waiter leaves, because another often follows soon.
     granted_channel: String,
-    /// A std mutex, held for a map operation.
     channels: Mutex<Channels>,
     /// Notifies the task that `channels` has changed.
     changed: Notify,
@@ -50,9 +45,8 @@ struct Channels {
 
 #[derive(Default)]
 struct Channel {
-    /// Notified by a message, and when the subscription changes: then a message may have been lost.
+    /// Notified on each message, and whenever the subscription changes, because a message may have been lost.
     topic: Arc<Notifier>,
-    /// The server has confirmed the subscription.
     is_confirmed: bool,
     subscribers: usize,
 }
@@ -60,7 +54,6 @@ struct Channel {
 /// The last notification of one claim, until it is read.
 #[derive(Default)]
 struct Inbox {
-    /// A std mutex, held for a move.
     notification: Mutex<Option<Notification>>,
     arrived: Notify,
 }
@@ -68,7 +61,7 @@ struct Inbox {
 impl Inbox {
     fn put(&self, new: Notification) {
         let mut notification = self.notification.lock();
-        // A grant says more than that something has changed.
+        // `Changed` must not overwrite an unread grant.
         if new != Notification::Changed || notification.is_none() {
             *notification = Some(new);
         }
@@ -103,7 +96,6 @@ impl Subscriptions {
         &self.granted_channel
     }
 
-    /// Subscribes to the messages for a claim that waits in the server's queue.
     pub(super) fn subscribe_claim(this: &Arc<Self>, claim: &Claim) -> ClaimSubscription {
         let (token, inbox) = (claim.value.token, Arc::<Inbox>::default());
         this.channels.lock().claims.insert(token, Arc::clone(&inbox));
@@ -120,7 +112,7 @@ impl Subscriptions {
         channel.subscribers += 1;
         let (topic, is_confirmed) = (channel.topic.subscribe(), channel.is_confirmed);
         let had_task = std::mem::replace(&mut channels.has_task, true);
-        // Unlocked first: a runtime that has ended drops a new task at once, and that locks the mutex.
+        // Unlock first: a runtime that has shut down drops a new task immediately, and dropping it locks the mutex.
         drop(channels);
         if !had_task {
             let task_guard = TaskGuard {
@@ -151,14 +143,13 @@ impl Subscriptions {
         } else {
             // The scripts send empty messages.
             if !message.is_empty() {
-                tracing::info!(change = %String::from_utf8_lossy(message), "an operator changed stored calls");
+                tracing::info!(change = %String::from_utf8_lossy(message), "an operator changed queued jobs");
             }
             self.notify(|channel_name, _| channel_name == name);
         }
     }
 
-    /// Records that the connection broke. Notifies all waiters, because messages may be lost. They are notified again when
-    /// they are subscribed.
+    /// Notifies all waiters, because messages may have been lost. They are notified again once resubscribed.
     fn disconnected(&self) {
         self.notify(|_, channel| std::mem::take(&mut channel.is_confirmed));
     }
@@ -169,7 +160,7 @@ impl Subscriptions {
         });
     }
 
-    /// Notifies the subscribers of these channels, without the mutex, because wakers run an executor's code.
+    /// Notifies the subscribers of the selected channels. Unlocks the mutex first, because wakers run executor code.
     fn notify(&self, which: impl Fn(&str, &mut Channel) -> bool) {
         let mut channels = self.channels.lock();
         let notified = channels
@@ -187,13 +178,12 @@ impl Subscriptions {
 }
 
 impl Channels {
-    /// Returns true if there are no waiters.
     fn is_empty(&self) -> bool {
         self.by_name.values().all(|channel| channel.subscribers == 0)
     }
 }
 
-/// Allows the next waiter to start another task, however this one ends.
+/// Lets the next waiter start a new task, no matter how this task ends.
 struct TaskGuard {
     subscriptions: Arc<Subscriptions>,
     /// The task has cleared `has_task` itself.
@@ -220,13 +210,13 @@ async fn run(mut task_guard: TaskGuard) {
         match timeout(REPLY_TIMEOUT, connect(&*subscriptions.locator)).await {
             Ok(Ok(connection)) => receive(&subscriptions, connection, failover_epoch).await,
             Ok(Err(failure)) => log_disconnected(&failure.reason),
-            Err(_) => log_disconnected("there was no connection in time"),
+            Err(_) => log_disconnected("connecting timed out"),
         }
         subscriptions.disconnected();
         {
             let mut channels = subscriptions.channels.lock();
             if channels.is_empty() {
-                // With the mutex still locked: a waiter that comes now starts another task.
+                // Done under the mutex, so that any waiter that arrives from now on starts a new task.
                 channels.by_name.clear();
                 channels.has_task = false;
                 task_guard.finished = true;
@@ -252,7 +242,7 @@ async fn connect(locator: &dyn ServerLocator) -> BackendResult<PubSub> {
     locator.endpoint().await?.subscribe().await
 }
 
-/// How often the connection is closed if there are no waiters. Not at once, because the next one often comes soon.
+/// How often to check for waiters and close an idle connection. Closing is delayed because another waiter often follows soon.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Receives messages until the connection breaks or there are no waiters.
@@ -310,7 +300,7 @@ async fn update_subscriptions(
     if added.is_empty() {
         return true;
     }
-    // All channels in one request: messages are not read in the meantime.
+    // Subscribe to all channels in one request, because no messages are read in the meantime.
     match timeout(REPLY_TIMEOUT, sink.subscribe(&added)).await {
         Ok(Ok(())) => {
             for name in added {
@@ -327,7 +317,6 @@ async fn update_subscriptions(
     true
 }
 
-/// A subscription to one channel.
 pub(super) struct ChannelSubscription {
     subscriptions: Arc<Subscriptions>,
     topic: NotifierSubscription,
@@ -369,7 +358,7 @@ impl Drop for ChannelSubscription {
     }
 }
 
-/// A subscription of a claim that waits in the server's queue.
+/// The subscription of a claim in the server's wait queue.
 pub(super) struct ClaimSubscription {
     channel: ChannelSubscription,
     token: Uuid,

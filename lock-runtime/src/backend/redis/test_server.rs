@@ -15,7 +15,7 @@ use crate::background::runtime::BackgroundRuntime;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Starts a backend on the runtime of the test, for the rest of its process.
+/// Starts a backend on the test's runtime, and keeps it running until the process exits.
 pub(super) fn started(backend: RedisBackend) -> RedisBackend {
     let background = Arc::new(BackgroundRuntime::on_caller_runtime(Handle::current()));
     backend.releases().start(&background);
@@ -24,7 +24,7 @@ pub(super) fn started(backend: RedisBackend) -> RedisBackend {
     backend
 }
 
-/// Has no persistence, and listens on a Unix socket in a temporary folder. Dropping it ends the server.
+/// A server without persistence that listens on a Unix socket in a temporary directory. It is killed on drop.
 pub(super) struct Server {
     process: Child,
     folder: TempDir,
@@ -50,7 +50,7 @@ impl Server {
             .stdout(Stdio::null())
             .stderr(Stdio::null());
         let process = command
-            // Cargo sets it for the compiler. Redis has the same allocator.
+            // Cargo sets this for the compiler, but Redis uses the same allocator and would read it too.
             .env_remove("MALLOC_CONF")
             .spawn()
             .expect("redis-server must be installed (Debian: apt-get install redis-server)");
@@ -58,7 +58,7 @@ impl Server {
         let start = Instant::now();
         while server.connection().is_err() {
             assert_eq!(server.process.try_wait().unwrap(), None, "redis-server has ended");
-            assert!(start.elapsed() < START_TIMEOUT, "redis-server does not answer");
+            assert!(start.elapsed() < START_TIMEOUT, "redis-server did not start in time");
             std::thread::sleep(Duration::from_millis(2));
         }
         server
@@ -76,7 +76,6 @@ impl Server {
         redis::Client::open(format!("redis+unix://{}", self.path("redis.sock").display()))?.get_connection()
     }
 
-    /// Runs one command.
     pub(super) fn run<T: FromRedisValue>(&self, words: &[&str]) -> T {
         let mut command = Cmd::new();
         command.arg(words);

@@ -33,7 +33,6 @@ pub(crate) enum LeaseState {
 }
 
 impl LeaseState {
-    /// Returns why the lease is lost, or `None`.
     pub(crate) fn loss(self) -> Option<LostReason> {
         match self {
             Self::Lost(reason) => Some(reason),
@@ -42,7 +41,7 @@ impl LeaseState {
     }
 }
 
-/// One held lock. Shared by its owners, its [`Lease`](crate::lease::Lease) handles, and the timer that renews it.
+/// One held lock, shared by its `LeaseHandle`s, its [`Lease`](crate::lease::Lease) clones, and the timer that renews it.
 pub(crate) struct LeaseInner {
     pub(crate) claim: Claim,
     fence: Fence,
@@ -53,25 +52,23 @@ pub(crate) struct LeaseInner {
     pub(crate) metrics: HoldMetrics,
     /// The time at which the grant arrived. `hold_at_least` and `max_hold` count from here.
     granted_at: BootInstant,
-    /// The limit for hand-offs of this lease to waiters of this process.
     pub(crate) hand_offs: HandOffBudget,
     pub(crate) handles: AtomicU32,
     /// A body has begun under this lease, or a guard was made for it.
     is_used: AtomicBool,
-    /// A std mutex, held for a few instructions. No user's code runs under it.
+    /// User code never runs under this mutex.
     progress: Mutex<Progress>,
     /// Set before the body of a call with `once` begins.
     #[cfg(feature = "once")]
     pub(crate) result: OnceLock<Box<crate::cached_result::PendingResult>>,
     /// Set when the lease is watched.
     pub(crate) timer_key: OnceLock<TimerKey>,
-    /// Notified when the lease is lost. The first owner's body has `body_waker` instead.
+    /// Notified when the lease is lost. The body of the first handle uses `body_waker` instead.
     lost: Notify,
-    /// Wakes the task of the first owner's body.
+    /// Wakes the task that polls the body of the first handle.
     pub(crate) body_waker: AtomicWaker,
 }
 
-/// The part of a lease that changes.
 struct Progress {
     state: LeaseState,
     /// The release has started. Lost leases are released, too.
@@ -87,11 +84,11 @@ struct Progress {
     failing: Option<FailureGuard>,
     /// The time at which the body finished or the release started.
     finished_at: Option<BootInstant>,
-    /// A shutdown gives the body its grace while this exists: until the release starts, or a loss is reported.
+    /// While this token exists, a shutdown gives the body its grace period. It is dropped when the release starts or a loss is reported.
     held: Option<TaskTrackerToken>,
-    /// A shutdown gives a lost body a moment to be dropped while this exists: until the release starts.
+    /// While this token exists, a shutdown waits briefly for the body of a lost lease to be dropped. It is dropped when the release starts.
     unreleased: Option<TaskTrackerToken>,
-    /// The shield in which the lease was acquired goes on while this exists: as long as `held`.
+    /// Keeps the shield in which the lease was acquired running. It is dropped together with `held`.
     shield: Option<ShieldToken>,
 }
 
@@ -106,7 +103,7 @@ impl Progress {
         self.state
     }
 
-    /// Records a loss without a report. The first reason stays.
+    /// Records a loss without reporting it. The first reason wins.
     fn record_loss(&mut self, reason: LostReason) {
         if self.state == LeaseState::Held {
             self.state = LeaseState::Lost(reason);
@@ -180,13 +177,11 @@ impl LeaseInner {
         self.progress().state_at(self.clock.now())
     }
 
-    /// Returns why the lease is lost, or `None`.
     pub(crate) fn loss(&self) -> Option<LostReason> {
         self.state().loss()
     }
 
-    /// As [`loss`](Self::loss), for a body that has just finished. If there is no other owner, the lease keeps the
-    /// state of this moment, however long the body's parameters take to be dropped.
+    /// Like [`loss`](Self::loss), for a body that has just finished. If there is no other handle, the release uses the state at this moment, however long the body's parameters take to drop.
     pub(crate) fn finish(&self) -> Option<LostReason> {
         let now = self.clock.now();
         let mut progress = self.progress();
@@ -196,7 +191,7 @@ impl LeaseInner {
         progress.state_at(now).loss()
     }
 
-    /// As [`loss`](Self::loss), without a look at the clock: returns only a loss that was recorded before.
+    /// Like [`loss`](Self::loss), but does not read the clock, so it returns only a loss that is already recorded.
     pub(crate) fn recorded_loss(&self) -> Option<LostReason> {
         self.progress().state.loss()
     }
@@ -215,18 +210,17 @@ impl LeaseInner {
         self.granted_at
     }
 
-    /// Returns how long the lock was held until its release started. Reads no clock, which would take a percent of a call.
+    /// Returns how long the lock was held until its release started. Avoids reading the clock, which would cost about 1% of a call.
     pub(crate) fn held_until_release(&self) -> Duration {
         let finished_at = self.progress().finished_at;
         finished_at.unwrap_or_else(|| self.clock.now()).since(self.granted_at)
     }
 
-    /// Returns how long the lock has been held.
     pub(crate) fn held_for(&self) -> Duration {
         self.clock.now().since(self.granted_at)
     }
 
-    /// Returns a token of the shield around the caller, if this lease counts for one.
+    /// Returns a token for the shield around the caller, if this kind of lease keeps a shield running.
     pub(crate) fn shield_token(&self) -> Option<ShieldToken> {
         match self.options.stopped_by {
             StoppedBy::Caller => ShieldToken::current(),
@@ -234,7 +228,7 @@ impl LeaseInner {
         }
     }
 
-    /// Keeps the shield around the caller going while this lease is held.
+    /// Keeps the shield around the caller running while this lease is held.
     pub(crate) fn enter_shield(&self) {
         if let Some(token) = self.shield_token() {
             let mut progress = self.progress();
@@ -248,8 +242,7 @@ impl LeaseInner {
         self.is_used.store(true, Ordering::Release);
     }
 
-    /// Returns how much longer `hold_at_least` keeps the lock taken. `None`: it does not. Without a body it never does: other
-    /// replicas would skip work that nobody has done.
+    /// Returns how much longer `hold_at_least` keeps the lock held, if at all. It does not apply if no body ran, because other replicas would skip work that nobody has done.
     pub(crate) fn remaining_min_hold(&self) -> Option<Duration> {
         let min_hold = self
             .options
@@ -264,7 +257,6 @@ impl LeaseInner {
         self.lost.notified()
     }
 
-    /// Declares the lease lost, and reports it.
     pub(crate) fn mark_lost(&self, reason: LostReason) {
         self.progress().record_loss(reason);
         self.report_loss();
@@ -307,8 +299,7 @@ impl LeaseInner {
         true
     }
 
-    /// Ends the wait of a shutdown for this lease. Call it after the release has taken its own token: otherwise a shutdown
-    /// in between would stop the background thread.
+    /// Stops a shutdown from waiting for this lease. Call this after the release has taken its own token, or a shutdown in between would stop the background thread.
     pub(crate) fn release_started(&self) {
         let mut progress = self.progress();
         let tokens = (progress.held.take(), progress.unreleased.take(), progress.shield.take());
@@ -316,13 +307,13 @@ impl LeaseInner {
         drop(tokens);
     }
 
-    /// Returns when the renewal task must look at this lease next.
+    /// Returns when the renewal task must next check this lease.
     pub(crate) fn next_event(&self) -> BootInstant {
         let progress = self.progress();
         match progress.state {
             LeaseState::Held if progress.is_renewing => progress.deadline.min(progress.max_end),
             LeaseState::Held => progress.next_renewal.min(progress.deadline).min(progress.max_end),
-            // An unreported loss is due at once.
+            // An unreported loss is due immediately.
             LeaseState::Lost(_) if progress.held.is_some() => BootInstant::from_nanos(0),
             LeaseState::Lost(_) | LeaseState::Ended => BootInstant::NEVER,
         }
@@ -333,7 +324,7 @@ impl LeaseInner {
         self.progress().is_released
     }
 
-    /// Returns a moment shortly before the last confirmed request was sent: earlier by the clock drift.
+    /// Returns when the last confirmed request was sent, minus the clock drift allowance.
     pub(crate) fn last_confirmed(&self) -> BootInstant {
         BootInstant::from_nanos(self.deadline().as_nanos().saturating_sub(nanos(self.options.ttl)))
     }
@@ -358,16 +349,16 @@ pub(crate) struct NewLease {
 /// Limits how often a lease may be handed to waiters of this process.
 #[derive(Debug)]
 pub(crate) struct HandOffBudget {
-    /// The number of further leases from the same grant. Each takes the next of its fences.
+    /// How many more leases the same grant allows. Each takes the grant's next fencing token.
     pub(crate) left: u64,
-    /// No hand-off from this moment on, because other processes wait, too.
+    /// Hand-offs stop at this time, because other processes are waiting too.
     pub(crate) until: BootInstant,
-    /// `Some` if the last waiter got this lease. Cancelled when the backend has no queue position any more that nobody needs.
+    /// `Some` if the last waiter got this lease. Cancelled once the task's unneeded position in the backend's wait queue is released.
     pub(crate) position_released: Option<CancellationToken>,
 }
 
 impl HandOffBudget {
-    /// The lease is released to the backend.
+    /// Allows no hand-off: the lease is released to the backend.
     pub(crate) const NONE: Self = Self {
         left: 0,
         until: BootInstant::from_nanos(0),
@@ -384,8 +375,7 @@ pub(crate) fn deadline(sent: BootInstant, ttl: Duration) -> BootInstant {
     sent.plus_nanos(ttl.saturating_sub(ttl / 100 + GRAIN))
 }
 
-/// Returns a moment up to a tenth of the period early, so that leases which were granted together are not always
-/// renewed together.
+/// Returns the next renewal time. It is up to a tenth of the period early, so that leases granted together are not always renewed together.
 pub(crate) fn next_renewal(sent: BootInstant, options: &LeaseOptions) -> BootInstant {
     options.renew_every.map_or(BootInstant::NEVER, |period| {
         let period = nanos(period);
@@ -422,7 +412,7 @@ impl LeaseInner {
         true
     }
 
-    /// Logs a late renewal. Many late renewals lead to one event.
+    /// Logs a late renewal, with rate limiting.
     fn warn_late(&self, now: BootInstant, late: Duration) {
         let is_due = {
             let mut throttle = self.context.late_renewals.lock();
@@ -441,8 +431,7 @@ impl LeaseInner {
         }
     }
 
-    /// Returns after which time without a reply a renewal that is sent `now` is repeated. There is still time for the second one
-    /// before the deadline.
+    /// Returns how long to wait for a reply before retrying a renewal sent at `now`. This leaves time for the retry before the deadline.
     pub(crate) fn request_timeout(&self, now: BootInstant) -> Duration {
         const LONGEST: Duration = Duration::from_secs(1);
         let left = self.deadline().since(now);
@@ -493,7 +482,7 @@ impl LeaseInner {
         self.report_loss();
     }
 
-    /// Ends a renewal, with or without a reply. Without one, the next renewal is due at once.
+    /// Ends a renewal. If it got no reply, the next renewal is due immediately.
     pub(crate) fn end_renewal(&self) {
         let now = self.clock.now();
         let mut progress = self.progress();
@@ -503,8 +492,7 @@ impl LeaseInner {
         progress.is_renewing = false;
     }
 
-    /// Returns when the next holder must renew the lease. At once if a renewal is in flight, because its reply does not
-    /// reach the next holder.
+    /// Returns when the next holder must renew the lease. If a renewal is in flight, that is immediately, because its reply does not reach the next holder.
     pub(crate) fn next_renewal_after_hand_off(&self, now: BootInstant) -> BootInstant {
         let progress = self.progress();
         if progress.is_renewing {

@@ -35,7 +35,7 @@ fn lease(options: &CallOptions) -> LeaseInner {
     LeaseInner::new(grant, resolved.lease, Arc::new(context), Clock::Paused, telemetry)
 }
 
-/// How many leases a shutdown gives its grace, and how many are not released.
+/// The number of leases that a shutdown gives a grace period, and the number of unreleased leases.
 fn counts(context: &ManagerContext) -> (usize, usize) {
     (context.held_leases.len(), context.unreleased_leases.len())
 }
@@ -314,7 +314,7 @@ async fn a_getter_records_a_loss_and_wakes_no_task() {
     );
     assert!(futures_util::poll!(&mut lost).is_pending(), "the getter woke a task");
     assert_eq!(counted(), (1, 1), "the getter woke a shutdown");
-    // The renewal task reports the loss at once.
+    // The renewal task reports the loss immediately.
     assert_eq!(lease.next_event(), BootInstant::from_nanos(0));
     assert!(!lease.begin_renewal(now()));
     lost.await;

@@ -1,4 +1,4 @@
-//! Runs one leased job: decodes the call, runs its function, and stores the result.
+//! Runs one leased job: decodes its payload, runs its function, and stores the result.
 
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -23,7 +23,7 @@ use crate::error::{LockError, LostReason};
 use crate::manager::LockManager;
 use crate::mutex::Mutex;
 
-/// The bounds of the random delay before a lock is watched again, after another caller was faster than this one.
+/// The bounds of the random delay before a lock is watched again, after another caller won the race for it.
 const RETRY_DELAY_MS: (u64, u64) = (20, 100);
 
 pub(super) struct WorkerContext {
@@ -31,23 +31,22 @@ pub(super) struct WorkerContext {
     pub(super) functions: Functions,
     pub(super) state: WorkerState,
     pub(super) watches: LockWatches,
-    /// The functions for which the warning about unsupported calls was logged.
+    /// The functions that already logged the warning about unsupported jobs.
     pub(super) reported_functions: Mutex<HashSet<String>>,
 }
 
 impl WorkerContext {
-    /// Returns true if this worker can run the call in `payload`.
     pub(super) fn supports(&self, payload: &str) -> bool {
         let supports = || {
             let payload = Payload::decode(payload).ok()?;
             let function = self.functions.get(&payload.function)?;
             function.check(&payload.arguments, &self.state).ok()
         };
-        // `Deserialize` of the arguments is the user's code, and can panic.
+        // Deserializing the arguments runs user code, which can panic.
         catch_unwind(AssertUnwindSafe(supports)).ok().flatten().is_some()
     }
 
-    /// Logs a warning for the first unsupported call of each function, and not for each of a thousand calls.
+    /// Warns only once per function, so that a large backlog does not flood the log.
     fn report_unsupported(&self, function: &str, reason: &str) {
         let mut reported = self.reported_functions.lock();
         let is_new = reported.insert(function.to_owned());
@@ -94,8 +93,7 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
         let running = AssertUnwindSafe((function.run)(job_run.clone())).catch_unwind();
         let after = match running.await {
             Ok(()) => match job_run.take_report() {
-                // The second try can read the arguments. This worker would get such a call again, so the failure must count
-                // as an attempt.
+                // Reading the arguments failed, but succeeds on a second check. This worker would lease the job again, so the failure must count as an attempt.
                 Some(RunReport::Unreadable(unreadable)) if context.supports(&job.payload) => {
                     AfterRun::again(&job, &unreadable.reason)
                 }
@@ -115,10 +113,9 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
     work.instrument(span).await;
 }
 
-/// The longest delay of a call whose backend was away. No release wakes it, and its own `delay` may be hours.
+/// The maximum delay of a job after the backend was unavailable. No lock release wakes such a job, and its own `delay` may be hours.
 const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(2);
 
-/// The result of a run, and what the worker does next.
 struct AfterRun {
     result: JobResult,
     /// `Some` if somebody else held the lock: watch it after this delay.
@@ -133,7 +130,7 @@ impl AfterRun {
         })
     }
 
-    /// For a call that other workers may be able to run.
+    /// For a job that other workers may be able to run.
     fn unsupported(cause: FailureReason, error: &str) -> Self {
         Self::settled(JobResult::Unsupported {
             cause: cause.name().to_owned(),
@@ -148,18 +145,18 @@ impl AfterRun {
         }
     }
 
-    /// For a run whose body did not end.
+    /// For a run whose body did not finish.
     fn again(job: &LeasedJob, error: &str) -> Self {
         Self::again_because(FailureReason::Exhausted, job, error)
     }
 
-    /// For a call whose body did not begin. It uses no attempt.
+    /// For a job whose body did not start. This does not count as an attempt.
     fn postponed(job: &LeasedJob, error: &LockError) -> Self {
         let mut delay = retry_delay(job.delay, job.attempts_made);
-        // Another version of the program may have stored the call, with another key. The lock of that key is not watched.
+        // Another version of the application may have enqueued the job under a different key. In that case, the lock is not watched.
         let for_lock = error.is_conflict() && error.key().is_some_and(|key| key.as_str() == job.group);
         if for_lock {
-            // The delay grows without attempts, too: each try keeps a place of the worker, and the release ends the delay.
+            // Back off even though no attempt was used: each try occupies a worker slot, and a release of the lock ends the delay early anyway.
             delay = delay.max((job.age / 2).min(MAX_RETRY_DELAY));
         } else if !error.is_conflict() {
             delay = delay.min(MAX_OUTAGE_DELAY);
@@ -174,7 +171,7 @@ impl AfterRun {
         }
     }
 
-    /// `cause` applies if that was the last attempt.
+    /// `cause` is recorded if this was the last attempt.
     fn again_because(cause: FailureReason, job: &LeasedJob, error: &str) -> Self {
         Self::settled(JobResult::Retry {
             delay: with_jitter(retry_delay(job.delay, job.attempts_made)),
@@ -189,21 +186,21 @@ impl AfterRun {
             Some(RunReport::Ended(Ok(()))) => Self::settled(JobResult::Done),
             Some(RunReport::Ended(Err(error))) => Self::again_because(FailureReason::Failed, job, &error),
             Some(RunReport::Unreadable(unreadable)) => Self::unsupported(unreadable.cause, &unreadable.reason),
-            // Another worker has the job now, or has ended it.
+            // Another worker has the job now, or has finished it.
             Some(RunReport::Superseded) => Self::settled(JobResult::Postponed {
                 delay: job.delay,
                 for_lock: true,
                 error: "the worker's `job_ttl` expired before the body began".to_owned(),
             }),
             Some(RunReport::Refused(error)) => Self::refused(&error, job),
-            // A shutdown of the manager is no failure of the call.
+            // A shutdown of the manager is not a failure of the job.
             Some(RunReport::Lost(LostReason::Shutdown)) => Self::settled(JobResult::HandedBack),
             Some(RunReport::Lost(reason)) => Self::again(job, &format!("the lease was lost: {reason}")),
             None => Self::again_because(FailureReason::Failed, job, "the function did not return"),
         }
     }
 
-    /// For a call whose body did not run.
+    /// For a job whose body did not run.
     fn refused(error: &LockError, job: &LeasedJob) -> Self {
         match error {
             LockError::ShutDown { .. }
@@ -211,25 +208,24 @@ impl AfterRun {
                 reason: LostReason::Shutdown,
                 ..
             } => Self::settled(JobResult::HandedBack),
-            // The lock was free for a moment, and another caller was faster. The planned time stays.
+            // The lock was free for a moment, and another caller acquired it first. The job keeps its scheduled time.
             LockError::Conflict { key, .. } if key.as_str() == job.group && !job.early.is_zero() => Self {
                 result: JobResult::HandedBack,
                 watch_after: Some(Duration::from_millis(fastrand::u64(RETRY_DELAY_MS.0..RETRY_DELAY_MS.1))),
             },
             error if error.is_conflict() || error.is_unavailable() || error.is_lost() => Self::postponed(job, error),
-            // An option of this worker is wrong. The next worker may have a correct one. The call waits as long as an unsupported one.
+            // This worker has an invalid option, but another worker may not. The job waits as long as an unsupported job would.
             LockError::InvalidOption { .. } if job.age < MAX_UNSUPPORTED_TIME => Self::postponed(job, error),
             error => Self::dead(FailureReason::Refused, &error.to_string()),
         }
     }
 }
 
-/// Adds a random time, so that calls that failed together are not tried together.
+/// Jitter keeps jobs that failed together from being retried together.
 fn with_jitter(delay: Duration) -> Duration {
     delay.mul_f64(1.0 + fastrand::f64())
 }
 
-/// Limits the size of stored error texts.
 fn truncate(text: &str) -> String {
     const MAX_BYTES: usize = 4 * 1024;
     if text.len() <= MAX_BYTES {
@@ -252,7 +248,7 @@ async fn finish(context: &WorkerContext, lease: &JobLease, job: &LeasedJob, run:
                 context.watches.watch(job.id, &job.group, delay);
             }
         }
-        // The job lease expires, and the call runs again.
+        // The job lease expires, and the job runs again.
         Err(failure) => telemetry::not_settled(job, &failure.reason),
     }
 }

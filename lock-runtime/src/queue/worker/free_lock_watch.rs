@@ -1,4 +1,4 @@
-//! Watches the locks of waiting jobs. When a lock is released or expires, its job is due at once.
+//! Watches the locks of waiting jobs. When a lock is released or expires, its job becomes due immediately.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,20 +17,18 @@ use crate::background::runtime::boxed;
 use crate::mutex::Mutex;
 
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// After this time, a watch checks that its job still waits.
+/// How often a watch checks that its job is still waiting.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The watches of a worker: one for each waiting job. Only the first job of a lock waits for it, so there is one for each
-/// lock.
+/// A worker's watches, one per waiting job. Only the first job of a lock waits for it, so there is also one watch per lock.
 #[derive(Clone)]
 pub(super) struct LockWatches(Arc<LockWatchesShared>);
 
 struct LockWatchesShared {
     client: JobStoreClient,
     max_watches: usize,
-    /// True when the worker stops: no watch may begin.
+    /// True once the worker stops, after which no watch may start.
     closed: AtomicBool,
-    /// The task of each job's watch. Held only for map operations, never across an await.
     tasks: Mutex<HashMap<Uuid, Option<AbortHandle>>>,
 }
 
@@ -60,7 +58,7 @@ impl LockWatches {
             watches: Arc::clone(&self.0),
             id,
         };
-        // Without the mutex: a runtime that has ended drops the task at once, and `WatchedLock::drop` needs the mutex.
+        // Spawn without holding the mutex: a runtime that has shut down drops the task immediately, and `WatchedLock::drop` locks the mutex.
         let watching = tokio::spawn(boxed(async move {
             sleep(delay).await;
             let mut delays = doubling_delays();
@@ -68,7 +66,7 @@ impl LockWatches {
                 if failure.kind != BackendErrorKind::Transient {
                     tracing::debug!(
                         reason = failure.reason,
-                        "a lock cannot be watched; its calls run at their planned time"
+                        "a lock cannot be watched; its jobs run at their scheduled time"
                     );
                     return;
                 }
@@ -122,12 +120,12 @@ impl Drop for WatchedLock {
     }
 }
 
-/// Waits until the lock is free, and makes the job due. Returns early if the job does not wait any more.
+/// Waits until the lock is free, and makes the job due. Returns early if the job is no longer waiting.
 async fn make_due_when_free(watched: &WatchedLock, name: &str) -> BackendResult<()> {
     let (client, id) = (&watched.watches.client, watched.id);
     let mut subscription = client.backend().subscribe(SubscribeTo::Release(name));
     loop {
-        // Subscribe first, then read the holder: otherwise a release between the two is missed.
+        // Subscribe before reading the holder, or a release in between is missed.
         let _subscribed = timeout(
             client.background().latency.at_least(SUBSCRIBE_TIMEOUT),
             subscription.ready(),
@@ -139,7 +137,7 @@ async fn make_due_when_free(watched: &WatchedLock, name: &str) -> BackendResult<
         let Some(holder) = admin.inspect(name, REPLY_TIMEOUT).await? else {
             break;
         };
-        // One millisecond more, because servers count whole ones. If the lease was renewed, the loop reads the new time.
+        // Add a millisecond, because servers count whole milliseconds. If the lease was renewed, the loop reads the new time.
         let expiry = holder
             .lock
             .remaining

@@ -1,4 +1,4 @@
-//! The worker: runs stored calls, each under its lock, until it is stopped.
+//! The worker: runs jobs, each under its lock, until it is stopped.
 
 mod execute;
 mod free_lock_watch;
@@ -19,23 +19,23 @@ use crate::options::MAX_DURATION;
 
 const DEFAULT_CONCURRENCY: usize = 16;
 const DEFAULT_JOB_LEASE: Duration = Duration::from_secs(30);
-/// The lease is extended every third of its time, and a failed request must have time for a second one.
+/// The job lease is extended every third of its TTL, and a failed request needs time for a retry.
 const MIN_JOB_LEASE: Duration = Duration::from_millis(500);
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
 #[cfg(feature = "metrics")]
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Runs the stored calls of a manager. [`LockManager::worker`] makes one.
+/// Runs the jobs of a manager. [`LockManager::worker`] creates one.
 ///
-/// A worker finds all functions with `on_conflict = "queue"` by itself, in every crate that is linked into the program. You can
-/// run several workers, in one process or in many: they share the calls.
+/// A worker finds all functions with `on_conflict = "queue"` automatically, in every crate that is linked into the binary. You can
+/// run several workers, in one process or in many: they share the jobs.
 ///
-/// Workers of different programs, or of different versions of a program, can run at the same time. A worker leaves a call to the
+/// Workers of different applications, or of different versions of one application, can run at the same time. A worker leaves a job to the
 /// others if it does not have the function, cannot read the arguments, or has no value for a `#[state]` parameter. This uses up
 /// no attempts; see [`JobState::Unsupported`](crate::JobState::Unsupported). If a value for a `#[state]` parameter is missing,
 /// the worker logs a warning when it starts.
 ///
-/// A worker starts a call as soon as its lock is released. It watches at most 1,000 locks for this. Calls for other locks start
+/// A worker starts a job as soon as its lock is released. It watches at most 1,000 locks for this. Jobs for other locks start
 /// at the time of their next attempt.
 ///
 /// ```
@@ -54,7 +54,7 @@ pub struct Worker {
 }
 
 impl LockManager {
-    /// A worker for the calls that are stored.
+    /// Returns a worker that runs this manager's jobs.
     pub fn worker(&self) -> Worker {
         Worker::new(self.clone())
     }
@@ -79,19 +79,19 @@ impl Worker {
         self
     }
 
-    /// Sets the largest number of bodies that run at the same time. The default is 16.
+    /// Sets the maximum number of bodies that run at the same time. The default is 16.
     ///
-    /// While more calls are due, the worker starts the next one as soon as a body has succeeded. So up to twice as many calls can count
+    /// While more jobs are due, the worker starts the next one as soon as a body has succeeded. So up to twice as many jobs can count
     /// as running, until their locks are released and their results are stored.
     pub fn concurrency(mut self, calls: usize) -> Self {
         self.concurrency = calls;
         self
     }
 
-    /// Sets the time after which other workers take over the calls of a worker that was killed. The default is 30 s, the
+    /// Sets the time after which other workers take over the jobs of a worker that was killed. The default is 30 s, the
     /// minimum 500 ms.
     ///
-    /// This does not limit how long a call runs: a living worker keeps its calls.
+    /// This does not limit how long a job runs: a live worker keeps extending its job leases.
     pub fn job_ttl(mut self, lease: Duration) -> Self {
         self.lease = lease;
         self
@@ -99,28 +99,28 @@ impl Worker {
 
     /// Sets how long running bodies may continue after the worker was stopped. The default is 30 s.
     ///
-    /// Then the worker drops the bodies that still run, and other workers run their calls again. This uses up no attempt.
+    /// Then the worker drops the bodies that still run, and other workers run their jobs again. This uses up no attempt.
     pub fn grace(mut self, grace: Duration) -> Self {
         self.grace = grace;
         self
     }
 
-    /// Runs stored calls until `stop` is ready or the manager is shut down.
+    /// Runs jobs until `stop` is ready or the manager is shut down.
     ///
-    /// Then the worker starts no more calls, and waits for the running bodies at most for the time of [`grace`](Self::grace).
+    /// Then the worker starts no more jobs, and waits for the running bodies for at most the [`grace`](Self::grace) period.
     ///
     /// Stop the workers before you shut down their manager. The shutdown ends the leases of running bodies, and waits only two
-    /// seconds for the last requests to the backend. If the result of a call is not stored by then, the call runs again.
+    /// seconds for the last requests to the backend. If the result of a job is not stored by then, the job runs again.
     ///
     /// If the backend is unavailable, the worker waits for it.
     ///
     /// # Errors
     ///
-    /// The worker returns an error only before it runs the first call:
+    /// The worker returns an error only before it runs the first job:
     ///
     /// - [`LockError::InvalidWorker`], if two functions have the same path (`formerly` included), if a function has two `#[state]`
     ///   parameters of the same type, or if an option of the worker is out of bounds;
-    /// - [`LockError::Unsupported`], if the backend stores no calls;
+    /// - [`LockError::Unsupported`], if the backend has no job queue;
     /// - [`LockError::ShutDown`], if the manager is shut down.
     ///
     /// # Panics
@@ -129,11 +129,11 @@ impl Worker {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops the running bodies and releases their locks. Other workers run their calls again.
+    /// Dropping the future drops the running bodies and releases their locks. Other workers run their jobs again.
     pub async fn run_until<F: Future>(self, stop: F) -> Result<(), LockError> {
         let invalid = |reason: String| Err(LockError::InvalidWorker { reason });
         if self.concurrency == 0 {
-            return invalid("`concurrency` is 0, so no call would ever run; write at least 1".to_owned());
+            return invalid("`concurrency` is 0, so no job would ever run; write at least 1".to_owned());
         }
         if self.lease < MIN_JOB_LEASE || self.lease > MAX_DURATION {
             return invalid(format!(
@@ -159,7 +159,7 @@ impl Worker {
     }
 }
 
-/// Measures the queue while the worker runs. Never ends.
+/// Reports the queue metrics while the worker runs. Never returns.
 #[cfg(feature = "metrics")]
 async fn report_counts(manager: LockManager) {
     struct Counted;

@@ -27,18 +27,18 @@ use crate::background::runtime::boxed;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
 use crate::mutex::Mutex;
 
-/// The server does nothing else for the queue while it leases, and Redis leases no more in one request.
+/// A lease request blocks the server's other queue operations, and Redis never leases more than this per request.
 const JOBS_PER_POLL: usize = 100;
-/// While jobs are due, polls overlap. Each of those asks for at least `concurrency / MAX_POLLS_IN_FLIGHT` jobs, so that few are needed.
+/// While jobs are due, polls overlap. Each overlapping poll requests at least `concurrency / MAX_POLLS_IN_FLIGHT` jobs, so that few are needed.
 const MAX_POLLS_IN_FLIGHT: usize = 16;
-/// A worker watches at most so many locks. Jobs for other locks start at the time of their next attempt.
+/// The maximum number of locks that a worker watches. Jobs for other locks start at the time of their next attempt.
 const MAX_WATCHED_LOCKS: usize = 1_000;
-/// After a message about new jobs, the worker asks for so many of the newest. The others are in the next survey.
+/// After a notification, the worker requests this many of the newest jobs to watch. The next survey finds the others.
 const NEWEST_WATCHED: usize = 32;
 const UNSUPPORTED_PER_POLL: usize = 100;
-/// The worker polls at least this often, because a message may be lost.
+/// The worker polls at least this often, because a notification may be lost.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// The minimum delay after a poll that returned no jobs: there can be many messages about jobs that are not due yet.
+/// The minimum delay after a poll that returned no jobs: there can be many notifications about jobs that are not due yet.
 const POLL_DEBOUNCE: Duration = Duration::from_millis(10);
 /// The timeout for dropping the last bodies, and again for storing the last results.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -91,7 +91,7 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
         }
     }
     leases.stop();
-    // The drop of a reply hands its jobs back.
+    // Dropping a reply hands its jobs back.
     while poller.next_reply().await.is_some() {}
     drop(end_watches);
     let grace = async {
@@ -102,20 +102,20 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
     if timeout(worker.grace, grace).await.is_err() {
         tracing::warn!(
             calls = running.len(),
-            "the worker's grace is over; the running bodies are dropped, and their calls run again"
+            "the worker's grace period has expired; the running bodies are dropped, and their jobs will run again"
         );
         if timeout(LAST_REQUEST_TIMEOUT, running.shutdown()).await.is_err() {
             tracing::warn!(
-                "a body blocks its thread and cannot be dropped; its call runs again when its `job_ttl` has expired"
+                "a body blocks its thread and cannot be dropped; its job runs again when its `job_ttl` has expired"
             );
         }
     }
     if timeout(LAST_REQUEST_TIMEOUT, leases.wait_settled()).await.is_err() {
-        tracing::warn!("the results of some calls could not be stored in time; these calls run again");
+        tracing::warn!("the results of some jobs could not be stored in time; these jobs will run again");
     }
 }
 
-/// Sleeps until `at`, and for ever without one. A time that has passed does not wait for the timer's next tick.
+/// Sleeps until `at`, or forever for `None`. Returns immediately for a past time, without waiting for the timer's next tick.
 async fn until(at: Option<Instant>) {
     match at {
         Some(at) if at <= Instant::now() => {}
@@ -126,29 +126,29 @@ async fn until(at: Option<Instant>) {
 
 type PollReply = BackendResult<(LeasedJobs, Vec<(JobLease, LeasedJob)>)>;
 
-/// Decides when to lease jobs, and for what to ask.
+/// Decides when to lease jobs, and what to request.
 struct Poller<'a> {
     leases: &'a Arc<JobLeases>,
     context: &'a WorkerContext,
     worker_id: Uuid,
     concurrency: usize,
     in_flight: FuturesUnordered<BoxFuture<'a, (LeaseJobsRequest, PollReply)>>,
-    /// The slots for which `in_flight` and `unanswered` ask.
+    /// The number of slots reserved by the requests in `in_flight` and `unanswered`.
     requested: usize,
     next: Instant,
     /// The next poll if the worker has no room. It leases nothing, but it shows the backend that the worker is alive.
     next_without_room: Instant,
-    /// No message causes a poll before this time.
+    /// No notification triggers a poll before this time.
     not_before: Instant,
-    /// The jobs that are not due yet for which the next poll asks.
+    /// Which upcoming (not yet due) jobs the next poll requests.
     look_ahead: LookAhead,
-    /// The next poll that asks for all jobs whose locks may be watched: messages may be lost, and there may be room again.
+    /// The time of the next survey: a poll that requests all jobs whose locks could be watched. Notifications can be lost, and there may be room for more watches.
     next_survey: Instant,
     /// The position of the last unsupported job that this worker has checked.
     last_checked: u64,
     /// The unsupported jobs that this worker can run, with their positions. They wait until it has room.
     supported: VecDeque<(u64, Uuid)>,
-    /// Requests that have failed. Each is repeated unchanged, so that the reply has the jobs that were leased for it.
+    /// Failed requests. Each is retried unchanged, so that the reply includes any jobs that the failed try already leased.
     unanswered: VecDeque<LeaseJobsRequest>,
     retry_delays: Box<dyn Iterator<Item = Duration> + Send>,
     /// `Some` after a failed poll. Until a poll succeeds, no other reply counts as the end of the outage.
@@ -184,7 +184,7 @@ impl<'a> Poller<'a> {
         }
     }
 
-    /// Returns how many more jobs the worker can lease while it has so many runs.
+    /// Returns how many more jobs the worker can lease while `runs` jobs are running.
     fn room(&self, runs: usize) -> usize {
         // Bounded, in case results are stored more slowly than jobs are leased.
         let finishing = self.leases.finishing().min(self.concurrency);
@@ -192,7 +192,7 @@ impl<'a> Poller<'a> {
             .saturating_sub(runs.saturating_sub(finishing) + self.requested)
     }
 
-    /// Returns the time of the next poll. `None`: after a reply, or with more room.
+    /// Returns the time of the next poll. `None` means that the worker must first get a reply or a free slot.
     fn next_poll(&self, room: usize) -> Option<Instant> {
         if self.in_flight.is_empty() {
             let asks_for_jobs = room > 0 || !self.unanswered.is_empty();
@@ -210,7 +210,6 @@ impl<'a> Poller<'a> {
         may_overlap.then_some(self.not_before)
     }
 
-    /// Polls as soon as possible, because there may be jobs to lease.
     fn poll_soon(&mut self, ahead: LookAhead) {
         self.next = self.next.min(self.not_before.max(Instant::now()));
         if self.look_ahead == LookAhead::Nothing {
@@ -218,7 +217,6 @@ impl<'a> Poller<'a> {
         }
     }
 
-    /// Begins to lease at most `wanted` jobs.
     fn poll(&mut self, wanted: usize, worker: &str) {
         let (leases, is_repeated) = (self.leases, !self.unanswered.is_empty());
         let request = self.unanswered.pop_front().unwrap_or_else(|| {
@@ -239,7 +237,7 @@ impl<'a> Poller<'a> {
         }));
     }
 
-    /// `None`: no poll is in flight. Cancel safe.
+    /// Returns `None` if no poll is in flight. Cancel safe.
     async fn next_reply(&mut self) -> Option<PollResult> {
         Some(match self.in_flight.next().await? {
             (request, Ok((reply, leased))) => self.record_reply(&request, reply, leased),
@@ -271,7 +269,7 @@ impl<'a> Poller<'a> {
         self.retry_delays = Box::new(doubling_delays());
         self.outage = None;
         self.leases.client().record_reply();
-        // The reply has upcoming jobs only if there were too few due ones.
+        // The reply has upcoming jobs only if fewer jobs were due than requested.
         let is_full = leased.len() == request.tokens.len();
         match request.upcoming {
             LookAhead::Soonest(_) if !is_full => self.next_survey = now + MAX_POLL_INTERVAL,
@@ -326,7 +324,7 @@ impl<'a> Poller<'a> {
         }
     }
 
-    /// Checks each job only once, because neither the job nor this program changes.
+    /// Checks each job only once, because neither the job nor this binary changes.
     fn check_unsupported(&mut self, jobs: Vec<UnsupportedJob>) {
         // Polls that overlap can return the same jobs.
         let checked = self.last_checked;
@@ -339,8 +337,7 @@ impl<'a> Poller<'a> {
     }
 }
 
-/// Leases jobs. The `JobLease` of each is made when the reply arrives: if this future was dropped before, the leases are
-/// dropped, too, and hand the jobs back.
+/// Leases jobs. Each `JobLease` is created when the reply arrives, so if this future was already dropped, the leases are dropped too and hand their jobs back.
 async fn lease_jobs(leases: &Arc<JobLeases>, request: LeaseJobsRequest) -> PollReply {
     let owner = Arc::clone(leases);
     leases

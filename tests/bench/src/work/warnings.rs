@@ -33,7 +33,7 @@ impl Subscriber for Warnings {
     fn event(&self, event: &Event<'_>) {
         let mut message = Message::default();
         event.record(&mut message);
-        if ["renewal is late", "backend does not answer", "lease lost"]
+        if ["renewal is late", "backend is unavailable", "lease lost"]
             .iter()
             .any(|text| message.0.contains(text))
         {

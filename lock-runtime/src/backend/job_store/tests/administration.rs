@@ -1,4 +1,4 @@
-//! Cancelling calls, and sending dead ones back.
+//! Cancelling jobs and retrying dead ones.
 
 use super::*;
 use crate::backend::job_store::{Cancellation, DeadJobAction};
@@ -12,7 +12,6 @@ impl StoreFixture {
         self.store.retry(id, Uuid::new_v4(), TIMEOUT).await.unwrap()
     }
 
-    /// Sweeps the calls that are dead now.
     async fn sweep(&self, limit: u32, sweep: DeadJobAction) -> u64 {
         let now = self.count().await.now;
         self.store.sweep_dead(now, limit, sweep, TIMEOUT).await.unwrap()
@@ -67,7 +66,7 @@ pub(in crate::backend) async fn a_call_whose_lease_has_expired_is_cancelled(fixt
     let former = fixture.abandon(id).await;
     fixture.lease(&request(0, LONG)).await;
     assert_eq!(fixture.cancel(id).await, Cancellation::Cancelled);
-    // The body may have ended in the meantime, but the call stays cancelled.
+    // The body may have finished in the meantime, but the job stays cancelled.
     assert_eq!(fixture.settle(&former, JobResult::Done).await, SettleReply::NotLeased);
     assert_eq!(fixture.find(id).await, FindReply::Cancelled);
 }

@@ -1,4 +1,4 @@
-//! Storing calls.
+//! Enqueuing jobs.
 
 use super::*;
 

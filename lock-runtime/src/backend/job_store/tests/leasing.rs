@@ -1,4 +1,4 @@
-//! Leases: how they begin, are extended, and expire.
+//! Starting, extending and expiring job leases.
 
 use super::*;
 use crate::backend::job_store::{MAX_STALLS, retry_delay};
@@ -27,7 +27,7 @@ pub(in crate::backend) async fn the_same_tokens_get_the_same_calls(fixture: Stor
     fixture.due("c").await;
     let second = fixture.lease(&request).await.leased;
     assert_eq!(first.len(), 2);
-    // The third token has no call yet.
+    // The third token has no job yet.
     assert_eq!(second.len(), 3);
     for (first, second) in first.iter().zip(&second) {
         assert_eq!(

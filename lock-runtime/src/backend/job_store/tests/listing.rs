@@ -1,4 +1,4 @@
-//! Finding, counting and listing calls.
+//! Finding, counting and listing jobs.
 
 use super::*;
 
@@ -133,7 +133,7 @@ pub(in crate::backend) async fn dead_calls_are_listed_the_latest_first(fixture: 
     }
 }
 
-/// Stores many calls in `state`. Returns their number.
+/// Creates many jobs in `state` and returns how many.
 async fn many(fixture: &StoreFixture, state: JobState) -> usize {
     for group in 0..25 {
         let group = &format!("{state:?} {group}");

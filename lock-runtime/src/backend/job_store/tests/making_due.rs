@@ -1,4 +1,4 @@
-//! Calls that wait for their lock, and `make_due`.
+//! Jobs that wait for their lock, and `make_due`.
 
 use super::*;
 

@@ -30,7 +30,7 @@ use crate::backend::job_store::{
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// A lease or a delay that does not end during a test.
 const LONG: Duration = Duration::from_secs(3_600);
-/// A lease or a delay whose end a test waits for.
+/// A lease or delay that is short enough for a test to wait out.
 const SHORT: Duration = Duration::from_millis(30);
 
 /// An empty store, and its backend.
@@ -54,7 +54,6 @@ impl StoreFixture {
         }
     }
 
-    /// Returns the store of another namespace.
     fn other(&self, namespace: &str) -> Arc<dyn JobStore> {
         job_store(Arc::clone(&self.backend), namespace)
     }
@@ -63,12 +62,12 @@ impl StoreFixture {
         self.store.enqueue(call, TIMEOUT).await.unwrap()
     }
 
-    /// Stores a call that is due at once.
+    /// Enqueues a job that is due immediately.
     async fn due(&self, group: &str) -> Uuid {
         self.stored(call(group)).await
     }
 
-    /// Stores a call that is due after a long time, or when its lock is released.
+    /// Enqueues a job that is due after a long delay, or when its lock is released.
     async fn delayed(&self, group: &str) -> Uuid {
         self.stored(NewJob {
             delay: LONG,
@@ -86,32 +85,32 @@ impl StoreFixture {
         self.store.lease(request, TIMEOUT).await.unwrap()
     }
 
-    /// Leases at most `count` calls for a long time.
+    /// Takes long leases on at most `count` jobs.
     async fn lease_due(&self, count: usize) -> Vec<LeasedJob> {
         self.lease(&request(count, LONG)).await.leased
     }
 
     async fn lease_one(&self) -> LeasedJob {
         let mut job = self.lease_due(1).await;
-        job.pop().expect("a call can be job")
+        job.pop().expect("a job can be leased")
     }
 
-    /// Waits until a call can be leased, and leases it.
+    /// Waits until a job can be leased, and leases it.
     async fn lease_soon(&self) -> LeasedJob {
-        soon("a call can be job", async || self.lease_due(1).await.pop()).await
+        soon("a job can be leased", async || self.lease_due(1).await.pop()).await
     }
 
-    /// Leases the next call, which must be `id`, starts it, and waits until the lease has expired.
+    /// Leases and starts the next job, which must be `id`, then waits for the lease to expire.
     async fn abandon(&self, id: Uuid) -> LeasedJob {
         let mut job = self.lease(&request(1, SHORT)).await.leased;
-        let job = job.pop().expect("a call can be job");
+        let job = job.pop().expect("a job can be leased");
         assert_eq!(job.id, id);
         assert!(self.start(&job, SHORT).await);
         self.after(SHORT).await;
         job
     }
 
-    /// Lets the leases of `id`, the only call, expire until the call is dead. Returns the last lease.
+    /// Lets the leases of `id`, the only job, expire until it dies. Returns the last lease.
     async fn abandon_for_good(&self, id: Uuid) -> LeasedJob {
         let mut last = self.abandon(id).await;
         let given_up = soon("it is given up", async || {
@@ -140,7 +139,7 @@ impl StoreFixture {
         self.store.settle(id, token, &result, true, TIMEOUT).await.unwrap()
     }
 
-    /// Stores a call and makes it dead.
+    /// Enqueues a job and makes it a dead letter.
     async fn dead(&self, group: &str) -> Uuid {
         let id = self.due(group).await;
         let job = self.lease_one().await;
@@ -149,7 +148,7 @@ impl StoreFixture {
         id
     }
 
-    /// Stores a call and reports it as unsupported.
+    /// Enqueues a job and reports it as unsupported.
     async fn unsupported(&self, group: &str) -> Uuid {
         let id = self.due(group).await;
         let job = self.lease_one().await;
@@ -175,7 +174,7 @@ impl StoreFixture {
         self.store.count(TIMEOUT).await.unwrap()
     }
 
-    /// Returns the numbers of due, delayed, running and dead calls.
+    /// Returns the numbers of due, delayed, running and dead jobs.
     async fn counts(&self) -> [u64; 4] {
         let count = self.count().await.counts;
         [count.due, count.delayed, count.running, count.dead]
@@ -257,7 +256,7 @@ fn leased_ids(job: &[LeasedJob]) -> Vec<Uuid> {
     job.iter().map(|job| job.id).collect()
 }
 
-/// Calls `look` until it returns a value.
+/// Polls `look` until it returns a value.
 async fn soon<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {

@@ -1,4 +1,4 @@
-//! The messages to workers, and to callers that wait for an end.
+//! Notifications to workers, and to callers that wait for a job to end.
 
 use tokio::time::timeout;
 
@@ -7,7 +7,7 @@ use crate::backend::job_store::Cancellation;
 use crate::backend::{SubscribeTo, Subscription};
 
 impl StoreFixture {
-    /// Returns a subscription that has begun.
+    /// Returns an active subscription.
     async fn subscribe(&self, channel: &str) -> Box<dyn Subscription> {
         let mut subscription = self.backend.subscribe(SubscribeTo::Jobs(channel));
         timeout(TIMEOUT, subscription.ready())

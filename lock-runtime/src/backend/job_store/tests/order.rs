@@ -1,4 +1,4 @@
-//! The order of calls within a group.
+//! The order of jobs within a group.
 
 use std::collections::BTreeMap;
 
@@ -128,7 +128,7 @@ pub(in crate::backend) async fn groups_differ_by_any_byte(fixture: StoreFixture)
     assert_eq!(fixture.counts().await, [0; 4]);
 }
 
-/// Stores two calls of one group, and leases the first.
+/// Enqueues two jobs in one group and leases the first.
 async fn two(fixture: &StoreFixture) -> (LeasedJob, Uuid) {
     fixture.due("a").await;
     let second = fixture.delayed("a").await;
@@ -138,7 +138,7 @@ async fn two(fixture: &StoreFixture) -> (LeasedJob, Uuid) {
 async fn is_next(fixture: &StoreFixture, id: Uuid) {
     let job = fixture.lease_one().await;
     assert_eq!(job.id, id);
-    // It is leased long before its planned time, because the lock was released just now.
+    // It is leased long before its scheduled time, because the lock was just released.
     assert!(job.early > LONG / 2, "{:?}", job.early);
 }
 
@@ -188,13 +188,13 @@ pub(in crate::backend) async fn the_first_try_after_another_call_is_early_and_co
     let delay = Duration::from_secs(1);
     let second = fixture.stored(NewJob { delay, ..call("a") }).await;
     let first = fixture.lease_one().await;
-    // The planned time of the second call is over.
+    // The second job's scheduled time has passed.
     fixture.after(delay + SHORT).await;
     let settled = Instant::now();
     fixture.settle(&first, JobResult::Done).await;
     let job = fixture.lease_one().await;
     assert_eq!(job.id, second);
-    // Its delay has begun again.
+    // Its delay has restarted.
     assert!(
         job.early + settled.elapsed() + SHORT >= delay && job.early <= delay,
         "{:?}",

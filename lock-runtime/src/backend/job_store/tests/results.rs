@@ -1,4 +1,4 @@
-//! The results of leased calls.
+//! The results of leased jobs.
 
 use super::*;
 
@@ -15,7 +15,7 @@ pub(in crate::backend) async fn done_by_a_former_worker_counts_while_the_call_wa
     let id = fixture.due("a").await;
     let second = fixture.due("a").await;
     let former = fixture.abandon(id).await;
-    // The call waits again, and is due later.
+    // The job is waiting again and is due later.
     let leases = fixture.lease(&request(0, LONG)).await;
     assert_eq!(leases.leased, []);
     assert_eq!(fixture.settle(&former, JobResult::Done).await, SettleReply::Settled);
@@ -64,7 +64,7 @@ pub(in crate::backend) async fn a_former_worker_whose_body_did_not_begin_gives_i
     let former = fixture.abandon(id).await;
     let present = fixture.lease_soon().await;
     assert_eq!(present.attempts_made, 2);
-    // The second is a repeated request.
+    // The second request is a retry.
     for _ in 0..2 {
         let postponed = JobResult::Postponed {
             delay: LONG,

@@ -1,10 +1,10 @@
-//! Calls that a worker cannot run.
+//! Jobs that a worker cannot run.
 
 use super::*;
 use crate::backend::job_store::{Cancellation, UNSUPPORTED_ERROR, UnsupportedJob};
 
 fn position(calls: &[UnsupportedJob]) -> u64 {
-    calls.last().expect("a call is told").position
+    calls.last().expect("a job is reported").position
 }
 
 pub(in crate::backend) async fn an_unsupported_call_is_shown_to_other_workers_and_leased_by_its_id(
@@ -25,7 +25,7 @@ pub(in crate::backend) async fn an_unsupported_call_is_shown_to_other_workers_an
     };
     assert_eq!((told.id, told.payload.as_str()), (id, "a call for a"));
 
-    // It is leased before the due calls.
+    // It is leased before the due jobs.
     fixture.due("b").await;
     let supported = vec![Uuid::new_v4(), id];
     let leases = fixture
@@ -41,7 +41,7 @@ pub(in crate::backend) async fn an_unsupported_call_is_shown_to_other_workers_an
     );
     let record = fixture.record(id).await;
     assert_eq!((record.state, record.cause), (JobState::Running, None));
-    // Another worker asks for the same call.
+    // Another worker requests the same job.
     let supported = vec![id];
     let late = fixture
         .lease(&LeaseJobsRequest {
@@ -102,7 +102,7 @@ pub(in crate::backend) async fn each_unsupported_call_is_shown_once(fixture: Sto
         told.extend(leases.unsupported.iter().map(|call| call.id));
     }
     assert_eq!(told, calls);
-    // A call that becomes unsupported again has a new position.
+    // A job that becomes unsupported again gets a new position.
     let supported = vec![calls[4]];
     let leases = fixture
         .lease(&LeaseJobsRequest {
@@ -124,7 +124,7 @@ pub(in crate::backend) async fn a_call_that_is_unsupported_for_too_long_is_dead_
     let mut old = request(1, LONG);
     let looked = position(&fixture.lease(&old).await.unsupported);
     old.last_checked = looked;
-    // This worker has not checked the call yet, because it had no room.
+    // This worker has not checked the job yet, because it had no free slot.
     let mut busy = request(0, LONG);
     busy.check_limit = 0;
     fixture.lease(&busy).await;
@@ -139,7 +139,7 @@ pub(in crate::backend) async fn a_call_that_is_unsupported_for_too_long_is_dead_
     assert_eq!(record.cause.as_deref(), Some("unknown function"));
     assert_eq!(record.error, Some(format!("{UNSUPPORTED_ERROR}never heard of it")));
     assert_eq!(fixture.lease_soon().await.id, next);
-    // After it was sent back, it is a normal call.
+    // After the retry, it is a normal job.
     assert!(fixture.store.retry(id, Uuid::new_v4(), TIMEOUT).await.unwrap());
     assert_eq!(fixture.record(id).await.cause, None);
 }

@@ -11,7 +11,7 @@ use crate::backend::job_store::{
     SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob, retry_delay,
 };
 
-/// A worker without a request for so long is taken for dead: unsupported jobs do not wait for its check any more.
+/// A worker that sends no request for this long is considered dead, and unsupported jobs no longer wait for its check.
 const WORKER_MEMORY_MS: u64 = 60_000;
 /// The cause of death for a job whose worker stopped in its last attempt.
 const EXHAUSTED: &str = "exhausted";
@@ -59,8 +59,7 @@ impl JobTable {
 
     /// Adds the unsupported jobs that the worker has not checked yet to the reply.
     ///
-    /// A job that is unsupported for too long dies, but only when every worker has checked it: a worker that can run it may have
-    /// had no room.
+    /// A job that stays unsupported for too long dies, but only after every worker has checked it, because a worker that can run it may have had no free slot.
     fn check_unsupported(
         &mut self,
         request: &LeaseJobsRequest,
@@ -154,7 +153,6 @@ impl JobTable {
         }
     }
 
-    /// Leases a waiting or unsupported job to `worker`.
     fn start_lease(&mut self, id: Uuid, token: Uuid, until: u64, worker: &str) {
         self.stop_waiting(id);
         self.stop_being_unsupported(id);
@@ -237,7 +235,7 @@ impl JobTable {
         }
     }
 
-    /// Ends a lease: the job waits again or dies. It dies for lack of attempts only after `min_attempts`.
+    /// Ends a lease, after which the job waits again or dies. The job gets at least `min_attempts` before it counts as exhausted.
     fn end_lease(
         &mut self,
         id: Uuid,

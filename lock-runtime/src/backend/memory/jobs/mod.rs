@@ -1,7 +1,6 @@
-//! The job store inside one process.
+//! The in-process job store.
 //!
-//! The lock table owns the jobs. A named lock table lives as long as it has users or jobs. Times are by the caller's clock, which
-//! a test can pause.
+//! The lock table owns the jobs. A named lock table lives as long as it has users or jobs. Times use the caller's clock, which a test can pause.
 
 mod inspect;
 mod leases;
@@ -26,19 +25,16 @@ use crate::background::clock::{BootInstant, Clock};
 use crate::key::RESERVED_PREFIX;
 use crate::mutex::Mutex;
 
-/// The job store of one namespace.
 pub(super) struct MemoryJobStore {
-    /// Sends the notifications, as for locks.
+    /// Delivers the notifications.
     locks: Arc<LockTable>,
     jobs: Arc<NamespaceJobs>,
     channel: String,
 }
 
-/// The jobs of one namespace. The lock table owns them.
 pub(super) struct NamespaceJobs {
-    /// Held only for map operations, never across an await.
     table: Mutex<JobTable>,
-    /// The same moment on both clocks: ms since 1970, and the lease clock. Together they convert times of the lease clock.
+    /// One instant in both Unix milliseconds and lease clock time, for converting between them.
     origin: (u64, BootInstant),
 }
 
@@ -68,7 +64,7 @@ impl MemoryJobStore {
         }
     }
 
-    /// Runs one operation at the present time, and sends its notifications.
+    /// Runs one operation at the current time and sends its notifications.
     fn step<T>(&self, step: impl FnOnce(&mut JobTable, u64, &mut Notifications) -> T) -> T {
         let mut notifications = Notifications::default();
         let reply = step(&mut self.table(), self.now(), &mut notifications);
@@ -81,16 +77,15 @@ impl MemoryJobStore {
         reply
     }
 
-    /// Returns the present time in milliseconds since 1970.
+    /// Returns the current time in Unix milliseconds.
     fn now(&self) -> u64 {
         let (wall, moment) = self.jobs.origin;
         let now = Clock::for_caller().now();
-        // The present time can be before the origin, because a test can pause its clock.
+        // The current time can be before the origin, because a test can pause its clock.
         (wall + millis(now.since(moment))).saturating_sub(millis(moment.since(now)))
     }
 
     fn table(&self) -> MutexGuard<'_, JobTable> {
-        // The table is consistent even if the mutex is poisoned: no operation panics in the middle of a change.
         self.jobs.table.lock()
     }
 }

@@ -8,7 +8,6 @@ use uuid::Uuid;
 use super::millis;
 use crate::backend::job_store::{Cancellation, ENDED_JOB_MEMORY, EnqueueReply, FindReply, NewJob};
 
-/// The notifications that an operation causes.
 #[derive(Default)]
 pub(super) struct Notifications {
     /// There may be jobs to lease.
@@ -17,24 +16,24 @@ pub(super) struct Notifications {
     pub(super) ended: Vec<Uuid>,
 }
 
-/// Job ids, sorted by a time in ms since 1970.
+/// Job ids, sorted by a time in Unix milliseconds.
 pub(super) type Order = BTreeSet<(u64, Uuid)>;
 
 #[derive(Default)]
 pub(super) struct JobTable {
     pub(super) jobs: HashMap<Uuid, StoredJob>,
-    /// The jobs of each group in the order in which they were stored, without the dead ones.
+    /// The live jobs of each group, in enqueue order.
     pub(super) groups: HashMap<String, BTreeMap<u64, Uuid>>,
     /// The waiting jobs that were due at the last `update_due`.
     pub(super) due: Order,
     /// The other waiting jobs.
     pub(super) delayed: Order,
-    /// The first job of each group, if it waits, by the time from which it can be leased.
+    /// The waiting jobs that are first in their group, sorted by when they can be leased.
     pub(super) heads: Order,
     pub(super) running: Order,
     /// The unsupported jobs by position.
     pub(super) unsupported: BTreeMap<u64, Uuid>,
-    /// A new position is always larger, even if the clock was set back: workers ask for the jobs after the last one they know.
+    /// Positions must increase even if the clock is set back, because workers request the jobs after the last position they know.
     pub(super) last_position: u64,
     /// For each worker: the position of the last unsupported job that it has checked, and the time of its last request.
     pub(super) workers: HashMap<Uuid, (u64, u64)>,
@@ -61,7 +60,7 @@ pub(super) struct StoredJob {
     pub(super) stalls: u32,
     /// The token of the last lease whose body was started.
     pub(super) started: Option<Uuid>,
-    /// The token of the last started lease that has expired, and so counts in `tried`.
+    /// The token of the last started lease that expired, and was therefore counted in `attempts_made`.
     pub(super) expired: Option<Uuid>,
     /// True if the job waits for its lock, so that a release makes it due.
     pub(super) for_lock: bool,
@@ -71,7 +70,7 @@ pub(super) struct StoredJob {
 }
 
 pub(super) enum JobPhase {
-    /// `head`: the time from which the job can be leased; `None` unless it is the first of its group.
+    /// `head` is the time from which the job can be leased, or `None` if it is not first in its group.
     Waiting {
         head: Option<u64>,
     },
@@ -184,8 +183,7 @@ impl JobTable {
         }
     }
 
-    /// Removes a job from its group. The next one can then be leased: at once if it waits for the lock, which was probably
-    /// released just now.
+    /// Removes a job from its group, so that the next job can be leased. If that job is waiting for the lock, it can be leased immediately, because the lock was probably just released.
     pub(super) fn leave_group(&mut self, id: Uuid, now: u64, notifications: &mut Notifications) {
         let Some(job) = self.jobs.get(&id) else {
             return;
@@ -206,7 +204,7 @@ impl JobTable {
             return;
         }
         if job.for_lock {
-            // Plan it for later, so that this first try is an early one: it costs no attempt.
+            // Schedule it for later, so that this first try counts as early and uses no attempt.
             let before = (job.due, next);
             job.due = job.due.max(now.saturating_add(millis(job.delay)));
             let planned = (job.due, next);
@@ -269,7 +267,7 @@ impl JobTable {
     pub(super) fn cancel(&mut self, id: Uuid, now: u64, notifications: &mut Notifications) -> Cancellation {
         match self.jobs.get(&id).map(|job| &job.phase) {
             None => match self.ended.get(&id) {
-                // A repeated request.
+                // This is a retried request.
                 Some(FindReply::Cancelled) => Cancellation::Cancelled,
                 _ => Cancellation::NotFound,
             },

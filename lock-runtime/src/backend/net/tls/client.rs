@@ -1,4 +1,4 @@
-//! The TLS client, built on rustls. It installs no crypto provider for the process, and needs none installed.
+//! The TLS client, built on rustls. It neither installs nor requires a process-wide crypto provider.
 
 use std::error::Error as StdError;
 use std::io;
@@ -19,7 +19,6 @@ use super::{Tls, missing_feature};
 use crate::backend::net::stream::Stream;
 use crate::error::LockError;
 
-/// Opens TLS streams.
 #[derive(Clone)]
 pub(crate) struct TlsClient(TlsConnector);
 
@@ -33,7 +32,7 @@ impl TlsClient {
     pub(crate) fn new(tls: Option<&Tls>) -> Result<Self, LockError> {
         let provider = crypto_provider().ok_or_else(|| {
             missing_feature(
-                "this program has no crypto provider for rustls: call `CryptoProvider::install_default` first, or use ours",
+                "this application has no crypto provider for rustls: call `CryptoProvider::install_default` first, or enable a built-in provider",
             )
         })?;
         let (default, tls) = (Tls::default(), tls);
@@ -49,7 +48,7 @@ impl TlsClient {
         Self::with(tls, trusted, provider)
     }
 
-    /// A client that encrypts and checks no certificate, as `sslmode=prefer` of PostgreSQL means. `None`: there is no crypto provider.
+    /// Creates a client that encrypts without verifying the certificate, like PostgreSQL's `sslmode=prefer`. Returns `None` if there is no crypto provider.
     #[cfg(feature = "postgres")]
     pub(crate) fn unverified() -> Option<Self> {
         Self::with(&Tls::default(), None, crypto_provider()?).ok()
@@ -87,11 +86,11 @@ impl TlsClient {
         Ok(Self(Arc::new(config).into()))
     }
 
-    /// Does the TLS handshake with `host` over `stream`.
+    /// Performs the TLS handshake with `host` over `stream`.
     ///
     /// # Errors
     ///
-    /// The error of rustls; [`advice`] says what to do about it.
+    /// Returns the rustls error. [`advice`] explains how to fix it.
     pub(crate) async fn connect(&self, host: &str, stream: Box<dyn Stream>) -> io::Result<Box<dyn Stream>> {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| {
             io::Error::other("no certificate can contain this host name; write another name of the server")
@@ -103,7 +102,7 @@ impl TlsClient {
     }
 }
 
-/// Says what to do about an error of rustls. `None`: it is another error, or there is no advice.
+/// Returns advice for a rustls error, or `None` if the error is not from rustls or there is no advice.
 pub(crate) fn advice(error: &(dyn StdError + 'static)) -> Option<&'static str> {
     let inner = error.downcast_ref::<io::Error>()?.get_ref()?;
     Some(match inner.downcast_ref::<Error>()? {
@@ -119,11 +118,11 @@ pub(crate) fn advice(error: &(dyn StdError + 'static)) -> Option<&'static str> {
     })
 }
 
-/// The error of rustls follows in the text, and has the details.
+/// The advice is brief, because the message continues with the details from rustls.
 fn certificate_advice(error: &CertificateError) -> &'static str {
     match error {
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            "TLS: the server's certificate is not for this host name; write a name of the certificate into the URL, or give the server another certificate"
+            "TLS: the server's certificate is not for this host name; use one of the certificate's names in the URL, or give the server another certificate"
         }
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             "TLS: the server's certificate has expired; renew it, or set this machine's clock"
@@ -131,11 +130,11 @@ fn certificate_advice(error: &CertificateError) -> &'static str {
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
             "TLS: the server's certificate is not valid yet; check this machine's clock"
         }
-        // `BadSignature`: another authority with the same name is trusted, for example the one before a change.
+        // `BadSignature` occurs when a different authority with the same name is trusted, for example after the authority was replaced.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "TLS: the server's certificate is not trusted; pass its certificate authority to `Tls::ca`, or the certificate itself if it is self-signed"
         }
-        // An error of webpki, which is not one of our dependencies.
+        // Matched by its text, because the error type belongs to webpki, which is not a direct dependency.
         CertificateError::Other(other) if other.to_string().contains("CaUsedAsEndEntity") => {
             "TLS: the server's certificate is self-signed; pass that certificate to `Tls::ca`"
         }
@@ -143,7 +142,7 @@ fn certificate_advice(error: &CertificateError) -> &'static str {
     }
 }
 
-/// The provider that the program has installed, or else the one of our feature, or else one that is linked.
+/// Returns the provider that the application installed, or else the one that our features select, or else one that another crate has enabled.
 fn crypto_provider() -> Option<Arc<CryptoProvider>> {
     CryptoProvider::get_default()
         .cloned()
@@ -171,8 +170,7 @@ mod linked {
     #[cfg(not(any(feature = "tls-ring", feature = "tls-aws-lc-rs")))]
     pub(super) use by_name::provider;
 
-    /// Finds the providers that other crates have enabled. rustls has a module for each of them. The glob import below
-    /// brings `aws_lc_rs` and `ring` into scope if they exist; otherwise the names mean the modules at the end.
+    /// Finds the providers that other crates have enabled. rustls has a module for each provider. The glob import below brings `aws_lc_rs` and `ring` into scope if they exist. Otherwise those names resolve to the fallback modules at the end.
     #[cfg(not(any(feature = "tls-ring", feature = "tls-aws-lc-rs")))]
     mod by_name {
         use super::CryptoProvider;
@@ -278,8 +276,7 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         };
         match authorities.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
-            // webpki takes a self-signed certificate for an authority, and refuses it as a server's. It has checked the
-            // validity period before.
+            // webpki treats a self-signed certificate as an authority, and rejects it as a server certificate. By then it has already checked the validity period.
             Err(Error::InvalidCertificate(CertificateError::Other(_))) if named.contains(end_entity) => {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
                 Ok(ServerCertVerified::assertion())
@@ -319,7 +316,7 @@ fn parse_certificates(pem: &[u8], what: &str) -> Result<Vec<CertificateDer<'stat
 }
 
 fn invalid_pem(what: &str) -> LockError {
-    invalid(format!("the {what} is not PEM text; it begins with `-----BEGIN`"))
+    invalid(format!("the {what} is not PEM text; it must begin with `-----BEGIN`"))
 }
 
 /// The reason must not contain a part of a certificate or key.

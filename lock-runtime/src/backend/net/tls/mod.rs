@@ -37,15 +37,13 @@ impl Tls {
         self
     }
 
-    /// The certificate and private key that this client shows to a server that asks for one.
+    /// Sets the certificate and private key that the client presents when the server requests a client certificate (mutual TLS).
     pub fn client(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
         self.client = Some((certificate.into(), key.into()));
         self
     }
 
-    /// Accepts every server certificate, for every host name. An attacker between this process and the server can then
-    /// read the password and all keys. Use it in tests or to find a mistake, never in production. Each manager with
-    /// this setting logs a warning when it connects.
+    /// Accepts any server certificate, for any host name. An attacker between this process and the server can then read the password and all keys. Use it for tests or debugging, never in production. Each manager with this setting logs a warning when it connects.
     pub fn danger_accept_any_certificate(mut self) -> Self {
         self.accepts_any_certificate = true;
         self
@@ -63,7 +61,7 @@ impl fmt::Debug for Tls {
     }
 }
 
-/// An error that says what to write in Cargo.toml.
+/// Builds an error that tells the user which feature to enable in Cargo.toml.
 fn missing_feature(what: &str) -> LockError {
     invalid(
         "scheme",

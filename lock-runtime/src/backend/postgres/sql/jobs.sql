@@ -1,10 +1,10 @@
--- Stored calls. The requests that change those of one namespace run one after the other.
+-- Jobs. Requests that modify the jobs of one namespace are serialized.
 
 CREATE OR REPLACE FUNCTION distributed_lock.group_name(namespace text, lock_name text) RETURNS text LANGUAGE sql IMMUTABLE
 AS $$ SELECT length(namespace)::text || ' ' || lock_name $$;
 
--- The position of a new job. Logical replication does not copy the sequence, and the clock can be set back. The larger of the two
--- still grows.
+-- Returns the position for a new job. Logical replication does not copy the sequence, and the clock can be set back,
+-- but the larger of the two still increases.
 CREATE OR REPLACE FUNCTION distributed_lock.next_position() RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
   counted bigint := nextval('distributed_lock.job_position');
@@ -13,8 +13,8 @@ BEGIN
   RETURN CASE WHEN counted < clock THEN setval('distributed_lock.job_position', clock) ELSE counted END;
 END $$;
 
--- Stores a call in the caller's transaction. It locks no other row and sends no message, so transactions do not wait for each
--- other. A worker finds the call at its next request.
+-- Enqueues a job in the caller's transaction. It locks no other row and sends no notification, so transactions do not
+-- block each other. Workers find the job on their next poll.
 CREATE OR REPLACE FUNCTION distributed_lock.store_call(prepared_job text) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
   request jsonb := prepared_job;
@@ -33,8 +33,8 @@ BEGIN
   INSERT INTO namespace VALUES (queue, change) ON CONFLICT (name) DO UPDATE SET jobs = namespace.jobs + change;
 END $$;
 
--- Makes the oldest job of a group its first one, unless there is one. Returns true if it did. With `try_at`, a worker can
--- lease the job from then on. That is before the job is due, so the try does not wait for the lock.
+-- Marks the oldest job of a group as first, unless the group already has a first job. Returns true if it did. With
+-- `try_at`, the job can be leased from that time, which is before it is due, so that try does not wait for the lock.
 CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, try_at timestamptz) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
   UPDATE job SET is_first = true, ready_at = coalesce(try_at, due_at),
@@ -43,7 +43,7 @@ BEGIN
   RETURN FOUND;
 END $$;
 
--- Counts a new job, and lets it run when it is its turn.
+-- Adds a new job to the namespace's count, and promotes it if it is next in its group.
 CREATE OR REPLACE FUNCTION distributed_lock.admit(job_id uuid, try_at timestamptz) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   admitted record;
@@ -55,19 +55,20 @@ BEGIN
   END IF;
 END $$;
 
--- Ends the lease of a job, if it has one. A repeated request gets the same reply, and a late one gets no other job.
+-- Ends the job's lease, if any. A memo ensures that a retried request gets the same reply, and that a late request
+-- cannot lease another job with this token.
 CREATE OR REPLACE FUNCTION distributed_lock.end_lease(j distributed_lock.job, result text) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   IF j.token IS NOT NULL THEN
     PERFORM set_memo('job lease', j.token::text, result, '1 minute');
   END IF;
-  -- The row of a job that is done is deleted next.
+  -- Skip the update for a finished job, because its row is about to be deleted.
   IF j.token IS NOT NULL AND result <> 'done' THEN
     UPDATE job SET token = NULL, worker = NULL, leased_at = NULL, is_started = false, stalls = j.stalls WHERE id = j.id;
   END IF;
 END $$;
 
--- Ends a job: it is 'done', 'cancelled' or 'dead'. Returns true if the next one of its group can run now.
+-- Ends a job as 'done', 'cancelled' or 'dead'. Returns true if the next job in its group can run now.
 CREATE OR REPLACE FUNCTION distributed_lock.end_job(j distributed_lock.job, outcome text) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
   IF outcome = 'dead' THEN
@@ -84,7 +85,7 @@ BEGIN
   RETURN promote(j.job_group, clock_timestamp());
 END $$;
 
--- Lets the first job of a group wait for its next attempt.
+-- Schedules the next attempt of a group's first job.
 CREATE OR REPLACE FUNCTION distributed_lock.reschedule(j distributed_lock.job, due timestamptz) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   UPDATE job SET state = 'waiting', state_at = due, due_at = due, ready_at = due, tried = j.tried,
@@ -107,7 +108,7 @@ BEGIN
     'early_ms', to_ms(j.due_at - j.leased_at), 'age_ms', to_ms(clock - j.stored_at), 'worker', j.worker, 'cause', j.cause, 'error', j.error);
 END $$;
 
--- Ends expired leases, and jobs that no worker could run for too long. Returns the jobs that died.
+-- Ends expired leases, and dead-letters jobs that have been unsupported for too long. Returns the jobs that died.
 CREATE OR REPLACE FUNCTION distributed_lock.expire_jobs(request jsonb, queue text, clock timestamptz) RETURNS uuid[] LANGUAGE plpgsql AS $$
 DECLARE
   j distributed_lock.job;
@@ -135,7 +136,7 @@ BEGIN
     END IF;
   END LOOP;
   IF EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'unsupported') THEN
-    -- Every worker must have checked the job: one that can run it may have had no room.
+    -- Every worker must have checked the job, because a worker that can run it may have had no free slot.
     PERFORM set_memo('worker ' || queue, request->>'worker_id', request->>'last_checked', '1 minute');
     checked := (SELECT min(value::bigint) FILTER (WHERE until > clock) FROM memo WHERE kind = 'worker ' || queue);
     FOR j IN SELECT * FROM job WHERE namespace = queue AND state = 'unsupported'
@@ -220,7 +221,7 @@ BEGIN
   ELSIF result <> 'done' AND j.token IS DISTINCT FROM (request->>'token')::uuid THEN
     earlier := get_memo('job lease', request->>'token');
     IF earlier = 'expired' AND result = 'postponed' THEN
-      -- The expiry has counted as an attempt, and now its worker says that the body did not begin.
+      -- The expired lease was counted as an attempt, but the worker now reports that the body never started.
       PERFORM set_memo('job lease', request->>'token', 'ended', '1 minute');
       UPDATE job SET tried = greatest(tried - 1, 0) WHERE id = j.id AND state <> 'dead';
     END IF;
@@ -253,7 +254,7 @@ BEGIN
   RETURN CASE result WHEN 'exhausted' THEN result ELSE 'settled' END;
 END $$;
 
--- Counts the jobs in a state whose `state_at` is in a range, at most `max_count`. NULL: all.
+-- Counts the jobs in a state whose `state_at` is in a range, up to `max_count` (NULL for no limit).
 CREATE OR REPLACE FUNCTION distributed_lock.count_state(queue text, wanted text, max_count bigint = NULL,
   after timestamptz = '-infinity', until timestamptz = 'infinity') RETURNS bigint LANGUAGE plpgsql STABLE AS $$
 BEGIN
@@ -261,7 +262,8 @@ BEGIN
     SELECT FROM job WHERE namespace = queue AND state = wanted AND state_at > after AND state_at <= until ORDER BY state_at LIMIT max_count) found);
 END $$;
 
--- A backlog is not read: it is what the other jobs leave of the namespace's count. STABLE, so that all queries have one snapshot.
+-- A large backlog is not scanned. Its size is the namespace's total minus the other states. The function is STABLE so
+-- that all queries share one snapshot.
 CREATE OR REPLACE FUNCTION distributed_lock.count_jobs(queue text, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql STABLE AS $$
 DECLARE
   backlog CONSTANT bigint := 10000;
@@ -311,7 +313,7 @@ END $$;
 CREATE OR REPLACE FUNCTION distributed_lock.apply_to_jobs(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   queue text := request->>'namespace';
-  -- The job that the request names, or how it has ended.
+  -- The job named by the request, or its outcome if it has ended.
   j distributed_lock.job;
   outcome text;
   total bigint := 0;
@@ -326,7 +328,8 @@ BEGIN
   CASE request->>'do'
   WHEN 'enqueue' THEN
     IF j.id IS NOT NULL OR outcome IS NOT NULL THEN
-      -- Only a commit that has written waits for the standby, which may not have the first request yet.
+      -- Force a write, because a read-only commit does not wait for the standby, which may not have the first request
+      -- yet.
       PERFORM add_to_count(queue, 0);
       RETURN NULL;
     END IF;
@@ -369,7 +372,7 @@ BEGIN
     END IF;
     RETURN to_jsonb(outcome);
   WHEN 'retry' THEN
-    -- After a repeated request, the job may have died again.
+    -- If this request is a duplicate, the job may have died again and must not be retried twice.
     IF j.state = 'dead' AND get_memo('job retry', request->>'request') IS NULL THEN
       PERFORM retry(j.id, clock), set_memo('job retry', request->>'request', '', '1 minute');
     END IF;

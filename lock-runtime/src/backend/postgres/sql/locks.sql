@@ -4,7 +4,7 @@ BEGIN
   RETURN coalesce((SELECT number FROM horizon WHERE name = lock_name ORDER BY number DESC LIMIT 1), 0);
 END $$;
 
--- The condition for the holders or waiters of a lock, from the number `low` on. The planner inlines these functions.
+-- Matches the holders or waiters of a lock whose number is at least `low`. The planner inlines these functions.
 CREATE OR REPLACE FUNCTION distributed_lock.is_of(name text, number bigint, lock_name text, low bigint) RETURNS boolean LANGUAGE sql IMMUTABLE
 AS $$ SELECT name || '' = lock_name AND number >= low $$;
 
@@ -16,8 +16,8 @@ CREATE OR REPLACE FUNCTION distributed_lock.waiters(lock_name text) RETURNS SETO
 AS $$ SELECT * FROM distributed_lock.waiter WHERE distributed_lock.is_of(name, number, lock_name,
   coalesce((SELECT h.number FROM distributed_lock.horizon h WHERE h.name = lock_name ORDER BY h.number DESC LIMIT 1), 0)) $$;
 
--- Moves the horizon of a lock to its oldest row. Returns the process with the oldest snapshot, if the lock had a horizon before and that
--- snapshot is old.
+-- Advances a lock's horizon to its oldest row. Returns the process with the oldest snapshot, if the lock already had a
+-- horizon and that snapshot is old.
 CREATE OR REPLACE FUNCTION distributed_lock.move_horizon(lock_name text, clock timestamptz) RETURNS integer LANGUAGE plpgsql AS $$
 DECLARE
   low bigint := horizon_of(lock_name);
@@ -34,8 +34,9 @@ BEGIN
       AND (datname = current_database() OR backend_xid IS NOT NULL OR datname IS NULL));
 END $$;
 
--- Ties the caller's transaction to a lease: nobody can delete the holder's rows, and so take its locks, until the transaction
--- has ended. FOR KEY SHARE lets renewals pass. `locks` is {names}, or {names, result, result_ms} to store a result, too.
+-- Ties the caller's transaction to a lease. Until the transaction ends, nobody can delete the holder's rows and take
+-- over its locks. FOR KEY SHARE does not block renewals. `locks` is {names}, or {names, result, result_ms} to also
+-- cache a result.
 CREATE OR REPLACE FUNCTION distributed_lock.tie(locks text, lease_fence bigint) RETURNS boolean LANGUAGE plpgsql
 SET enable_seqscan = off AS $$
 DECLARE
@@ -50,31 +51,31 @@ BEGIN
     EXIT WHEN NOT FOUND;
   END LOOP;
   IF lease_ms IS NULL THEN
-    RAISE 'the lease with fence % is lost, so this transaction must not commit; if that happens each time, '
+    RAISE 'the lease with fencing token % is lost, so this transaction must not commit; if that happens each time, '
       'begin the transaction inside the locked body, in the database of the lock URL', lease_fence USING ERRCODE = 'DL001';
   END IF;
   IF request ? 'result' THEN
     PERFORM pg_advisory_xact_lock(distributed_lock.result_lock(lock_name));
     IF distributed_lock.store_result(lock_name, request) IS DISTINCT FROM request->>'result' THEN
-      RAISE 'the call with fence % has stored another result already; use `with_result` once, in the last transaction of the body',
+      RAISE 'the call with fencing token % has already cached another result; use `with_result` once, in the last transaction of the body',
         lease_fence USING ERRCODE = 'unique_violation';
     END IF;
   END IF;
-  -- Otherwise a process that stands still would keep the lock for ever.
+  -- Otherwise a paused process would hold the lock forever.
   IF idle_limit = '0' OR idle_limit > distributed_lock.from_ms(lease_ms) THEN
     PERFORM set_config('idle_in_transaction_session_timeout', least(lease_ms, 2147483647)::text, true);
   END IF;
-  -- A session whose client stands still in the middle of a large result is not idle.
+  -- The idle timeout does not cover a client that is paused while receiving a large result.
   PERFORM set_config('tcp_user_timeout', least(lease_ms, 2147483647)::text, true);
   RETURN true;
 END $$;
 
--- A living waiter asks 500 ms after each reply. One that is silent for so long while the lock has room loses its position. It grows
--- with the waiter's latency, in whole seconds, so that waiting writes nothing.
+-- A live waiter polls 500 ms after each reply. A waiter loses its position if it is silent for this long while the lock
+-- is available. The ttl grows with the waiter's latency, in whole seconds so that polling causes no writes.
 CREATE OR REPLACE FUNCTION distributed_lock.position_ttl(request jsonb) RETURNS interval LANGUAGE sql IMMUTABLE
 AS $$ SELECT interval '1500 ms' + interval '1 s' * coalesce((request->'latency_ms')::bigint / 500, 0) $$;
 
--- Deletes the expired holders of a lock, unless a transaction is tied to them, and its silent waiters.
+-- Deletes a lock's expired waiters, and its expired holders unless a transaction is tied to them.
 CREATE OR REPLACE FUNCTION distributed_lock.delete_expired(lock_name text, clock timestamptz) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   expired record;
@@ -102,7 +103,7 @@ BEGIN
   END LOOP;
 END $$;
 
--- Returns NULL if the claim can have this lock now. Otherwise it returns who is in the way, and for how long.
+-- Returns NULL if the claim can acquire this lock now. Otherwise returns who blocks it, and for how long.
 CREATE OR REPLACE FUNCTION distributed_lock.conflict(request jsonb, lock_name text, arrival timestamptz, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
@@ -121,7 +122,7 @@ BEGIN
   SELECT count(*), bool_or(token = own) AS is_own, bool_or(mode <> request->>'mode') AS excludes,
     bool_or(mode = 'exclusive') AS is_exclusive, min(until) AS first_end, max(until) AS last_end
   INTO held FROM holders(lock_name);
-  -- The claim can pass the waiters before it only if the lock has room for them, too.
+  -- The claim can overtake earlier waiters only if the lock has room for them too.
   SELECT count(*), bool_or(mode <> request->>'mode' OR held.count + place > max_holders) AS excludes, min(until) AS first_end,
     min(value) FILTER (WHERE place = 1) AS value
   INTO ahead FROM (
@@ -130,7 +131,7 @@ BEGIN
   IF held.is_own OR ((held.excludes OR ahead.excludes) IS NOT TRUE AND held.count + ahead.count < room) THEN
     RETURN NULL;
   END IF;
-  -- Only waiters are in the way, so they must show that they are alive.
+  -- Only waiters block the claim. Start their ttl, so that dead waiters expire.
   IF held.excludes IS NOT TRUE AND held.count < room THEN
     UPDATE waiter SET until = clock + ttl WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL;
   END IF;
@@ -141,7 +142,8 @@ BEGIN
     'is_full', held.first_end > clock AND (held.is_exclusive OR (NOT held.excludes AND held.count >= room)));
 END $$;
 
--- No message announces the end of a tied transaction. So a lock that one keeps taken always has 50 ms left.
+-- The end of a tied transaction sends no notification, so an expired lock that is held by a tie always reports 50 ms
+-- left.
 CREATE OR REPLACE FUNCTION distributed_lock.remaining_ms(until timestamptz, clock timestamptz) RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT CASE WHEN until > clock THEN distributed_lock.to_ms(until - clock) ELSE 50 END $$;
 
@@ -158,11 +160,12 @@ BEGIN
   ON CONFLICT (name, token) DO UPDATE SET calls = excluded.calls, until = excluded.until, ttl = excluded.ttl;
 END $$;
 
--- The search for the holders and waiters of a lock takes a tenth of this time without deleted rows.
+-- Without dead rows, searching for a lock's holders and waiters takes a tenth of this time.
 CREATE OR REPLACE FUNCTION distributed_lock.is_slow_search(started timestamptz) RETURNS boolean LANGUAGE sql
 AS $$ SELECT clock_timestamp() > started + interval '300 us' $$;
 
--- The sequence goes back in a failover to a late replica, and the clock when it is set. The larger of the two does not.
+-- The sequence can go back after a failover to a lagging replica, and the clock can be set back. The larger of the two
+-- still increases.
 CREATE OR REPLACE FUNCTION distributed_lock.next_fence(lowest bigint) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
   drawn bigint := nextval('fence');
@@ -171,8 +174,8 @@ BEGIN
   RETURN CASE WHEN drawn < least_fence THEN setval('fence', least_fence) ELSE drawn END;
 END $$;
 
--- Gives all locks to the claim, or none. Returns {fence}, with `free_permits` for a claim with permits, or the result of `conflict`.
--- A grant has `old_snapshot` if the server process with that id slows the lock down.
+-- Grants all of the claim's locks, or none. Returns {fence}, plus `free_permits` for a semaphore, or the result of
+-- `conflict`. A grant includes `old_snapshot`, a server process id, if that process's snapshot slows the lock down.
 CREATE OR REPLACE FUNCTION distributed_lock.acquire(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   names jsonb := request->'names';
@@ -193,7 +196,7 @@ BEGIN
   FOR i IN 0 .. jsonb_array_length(names) - 1 LOOP
     lock_name := names->>i;
     started := clock_timestamp();
-    -- One statement without a call, because every acquire needs it.
+    -- Inlined into one statement, because every acquire runs it.
     SELECT h.number, EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, h.number))
       OR EXISTS (SELECT FROM waiter w WHERE is_of(name, w.number, lock_name, h.number))
     INTO low, is_used FROM (SELECT coalesce((SELECT number FROM horizon WHERE name = lock_name ORDER BY number DESC LIMIT 1), 0) AS number OFFSET 0) h;
@@ -206,7 +209,7 @@ BEGIN
     END IF;
   END LOOP;
   IF used IS NOT NULL THEN
-    -- All queues have the same order, so two claims for several locks never wait for each other.
+    -- All wait queues use the same order, so two multi-lock claims never wait for each other.
     arrival := coalesce((SELECT min(since) FROM waiter WHERE name = ANY (used) AND token = own),
       clock - from_ms((request->'waited_ms')::bigint), 'infinity');
     FOREACH lock_name IN ARRAY used LOOP
@@ -236,7 +239,7 @@ BEGIN
     reply := reply || jsonb_build_object('free_permits', greatest(0, (request->'max_holders')::bigint
       - (SELECT max((SELECT count(*) FROM holders(each_name))) FROM jsonb_array_elements_text(names) each_name)));
   END IF;
-  -- Only with a grant, because waiting writes nothing.
+  -- Move the horizon only on a grant, because waiting must not write.
   IF slow IS NOT NULL THEN
     reply := reply || jsonb_build_object('old_snapshot', (SELECT max(move_horizon(each_name, clock)) FROM unnest(slow) each_name));
   END IF;
@@ -249,7 +252,7 @@ BEGIN
   RETURN CASE WHEN EXISTS (SELECT FROM holders(lock_name) WHERE until > clock) THEN 'taken' ELSE 'missing' END;
 END $$;
 
--- A lease is [name, token, ttl in ms]. It skips a row that is locked, so that one lease cannot delay the others.
+-- Each lease is [name, token, ttl in ms]. Locked rows are skipped, so that one lease cannot delay the others.
 CREATE OR REPLACE FUNCTION distributed_lock.renew(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql
 SET lock_timeout = '100ms' AS $$
 DECLARE
@@ -257,7 +260,7 @@ DECLARE
   replies text[] := '{}';
 BEGIN
   FOR lease IN SELECT l->>0 AS name, (l->>1)::uuid AS token, (l->2)::bigint AS ttl_ms FROM jsonb_array_elements(request->'leases') l LOOP
-    -- With xmax = 0, nobody has locked the row. SKIP LOCKED would write a second record into the log.
+    -- xmax = 0 means that nobody has locked the row. SKIP LOCKED would write a second WAL record.
     UPDATE holder SET until = clock + from_ms(lease.ttl_ms)
     WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released AND xmax = 0;
     IF NOT FOUND THEN
@@ -276,7 +279,7 @@ BEGIN
   RETURN to_jsonb(replies);
 END $$;
 
--- Notifies those who wait for a lock that a holder has left: processes, and workers with a stored call.
+-- Notifies the waiting processes, and the workers with a job for this lock, that a holder has released it.
 CREATE OR REPLACE FUNCTION distributed_lock.announce_release(lock_name text, lock_namespace text, clock timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -289,7 +292,7 @@ BEGIN
   END IF;
 END $$;
 
--- Ends the lease of a claim, or its wait.
+-- Releases the claim's lease, or removes the claim from the wait queue.
 CREATE OR REPLACE FUNCTION distributed_lock.release(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   lock_name text := request->'names'->>0;
@@ -301,11 +304,11 @@ BEGIN
     SELECT ctid FROM holder WHERE name = lock_name AND token = own AND until > clock FOR UPDATE SKIP LOCKED);
   IF NOT FOUND THEN
     UPDATE holder SET until = clock + from_ms(keep_ms), is_released = true WHERE name = lock_name AND token = own AND until > clock;
-    -- If a renewal had locked the row, it can go now. The condition keeps FOUND as it is.
+    -- If a renewal had locked the row, it can be deleted now. The WHERE clause preserves FOUND.
     PERFORM delete_expired(lock_name, clock) WHERE FOUND;
   END IF;
   IF FOUND THEN
-    -- Mostly there is nobody to notify.
+    -- Usually there is nobody to notify.
     IF EXISTS (SELECT FROM waiters(lock_name) UNION ALL SELECT FROM job WHERE job_group = group_name(request->>'namespace', lock_name)) THEN
       PERFORM announce_release(lock_name, request->>'namespace', clock);
     END IF;
@@ -339,7 +342,8 @@ END $$;
 -- Returns true if a transaction has locked the row of this holder.
 CREATE OR REPLACE FUNCTION distributed_lock.is_tied(lock_name text, own uuid) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
-  -- Without the advisory lock, an acquire would take this check for a tie. If it is taken, the lock is in use.
+  -- Without the advisory lock, an acquire would mistake this check's row lock for a tie. If the advisory lock is held,
+  -- the lock is in use.
   IF NOT pg_try_advisory_xact_lock(1819239275, hashtext(lock_name)) THEN
     RETURN true;
   END IF;
@@ -367,11 +371,12 @@ BEGIN
     WHERE starts_with(name, request->>'prefix'));
 END $$;
 
--- The advisory lock of a transaction that stores the result for this name.
+-- The advisory lock that a transaction holds while it caches the result for this name.
 CREATE OR REPLACE FUNCTION distributed_lock.result_lock(lock_name text) RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT hashtextextended(lock_name, 1819239276) $$;
 
--- Stores the result of a call, unless there is one: a committed result is never overwritten. Returns the one that counts.
+-- Caches the result of a call. A committed result is never overwritten before it expires. Returns the result that is
+-- now cached.
 CREATE OR REPLACE FUNCTION distributed_lock.store_result(lock_name text, request jsonb) RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
   INSERT INTO distributed_lock.memo
@@ -383,8 +388,8 @@ BEGIN
   RETURN (SELECT value FROM distributed_lock.memo WHERE kind = 'result' AND key = lock_name);
 END $$;
 
--- Stores the result of a call, and releases its lock unless `keep_ms` is null. Returns false if its claim does not hold the lock, and
--- no earlier request has stored the result.
+-- Caches the result of a call, and releases its lock unless `keep_ms` is null. Returns false if the claim does not hold
+-- the lock and no earlier request cached the result.
 CREATE OR REPLACE FUNCTION distributed_lock.release_with_result(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   lock_name text := request->'names'->>0;
@@ -392,11 +397,12 @@ BEGIN
   IF NOT EXISTS (SELECT FROM holder WHERE name = lock_name AND token = (request->>'token')::uuid AND until > clock) THEN
     RETURN to_jsonb(get_memo('result', lock_name) IS NOT DISTINCT FROM request->>'result');
   END IF;
-  -- If a tied transaction with the result is still open, its end decides. A wait for it would delay all requests of the manager.
+  -- If a tied transaction with a result is still open, let its commit or rollback decide. Waiting for it would delay
+  -- all of the manager's requests.
   IF pg_try_advisory_xact_lock(result_lock(lock_name)) THEN
     PERFORM store_result(lock_name, request);
   END IF;
-  -- All waiting processes read the result now, and not one after the other under the lock.
+  -- Wake all waiters, so that they read the result now instead of acquiring the lock one by one.
   PERFORM notify('waiter ' || token) FROM waiters(lock_name);
   IF request->>'keep_ms' IS NOT NULL THEN
     PERFORM release(request, clock);
@@ -406,7 +412,7 @@ END $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.forget(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
-  -- Not an expired row: the open transaction of a new call may have locked it.
+  -- Skip an expired row, because the open transaction of a new call may have locked it.
   DELETE FROM memo WHERE kind = 'result' AND key = request->'names'->>0 AND until > clock;
   RETURN to_jsonb(FOUND);
 END $$;

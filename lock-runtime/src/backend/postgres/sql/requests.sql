@@ -3,7 +3,8 @@ CREATE OR REPLACE PROCEDURE distributed_lock.run(INOUT batch text) LANGUAGE plpg
 DECLARE
   messages text;
 BEGIN
-  -- A request must see what was committed while it waited. Behind a pooler, a setting of the session would not last.
+  -- A request must see what was committed while it waited. This is set per transaction, because session settings do not
+  -- persist behind a pooler.
   IF current_setting('transaction_isolation') <> 'read committed' THEN
     COMMIT;
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
@@ -11,24 +12,25 @@ BEGIN
   batch := distributed_lock.apply(batch::jsonb);
   messages := coalesce(current_setting('distributed_lock.messages', true), '');
   batch := '[' || batch || messages || ']';
-  -- The commit needs no further message of the client, so a client that stands still blocks nobody.
+  -- Committing here needs no further message from the client, so a paused client blocks nobody.
   COMMIT;
-  -- In a transaction that writes, NOTIFY would make the commits of the whole server wait for each other.
+  -- Notify after the commit, because NOTIFY in a writing transaction would serialize commits across the server.
   IF messages <> '' THEN
     PERFORM pg_notify('distributed_lock', message::text) FROM jsonb_array_elements(('[' || substr(messages, 2) || ']')::jsonb) message;
   END IF;
 END $$;
 
--- Gives the session, or the transaction, the settings that `apply` has. A client with a server process of its own calls it once.
+-- Applies the settings of `apply` to the session or the transaction. A client with a dedicated server process calls it
+-- once.
 CREATE OR REPLACE FUNCTION distributed_lock.configure(is_local boolean) RETURNS text LANGUAGE sql AS $$
   SELECT concat(set_config('search_path', 'distributed_lock, pg_temp', is_local), set_config('plan_cache_mode', 'force_generic_plan', is_local),
     set_config('enable_seqscan', 'off', is_local), set_config('enable_bitmapscan', 'off', is_local), set_config('jit', 'off', is_local),
     set_config('distributed_lock.is_configured', 'on', is_local))
 $$;
 
--- As `run`, for a batch that releases one lock, or acquires it exclusively, or does both in this order. The other parameters repeat what
--- `batch` says. It leaves all to `run` unless the case is the simplest: no waiter, no job, no tie, no other holder.
--- PL/pgSQL prepares each expression anew in each transaction, so this has few of them.
+-- A fast path of `run` for a batch that releases one lock, acquires it exclusively, or does both in that order. The
+-- other parameters duplicate the contents of `batch`. It falls back to `run` if there is a waiter, job, tie or other
+-- holder. It uses few expressions, because PL/pgSQL prepares each one again in every transaction.
 CREATE OR REPLACE PROCEDURE distributed_lock.run_one_lock(
   INOUT batch text, lock_name text, released uuid, lock_namespace text, acquirer uuid, acquirer_value text, lease_ms bigint)
 LANGUAGE plpgsql AS $$
@@ -66,9 +68,9 @@ BEGIN
   END IF;
 END $$;
 
--- Runs those requests of a large batch that are as simple, in one statement for all releases and two for all acquires. Returns their
--- replies at their positions. No other request of the batch has their locks, so the order does not matter.
--- With OFFSET 0, the planner searches an index for each request, and cannot read a whole table to hash it.
+-- A fast path for the uncontended requests of a large batch: one statement for all releases and two for all acquires.
+-- Returns the replies at their requests' positions. No other request in the batch uses the same locks, so order does
+-- not matter. OFFSET 0 forces an index lookup per request instead of hashing a whole table.
 CREATE OR REPLACE FUNCTION distributed_lock.apply_simple(requests jsonb, clock timestamptz) RETURNS jsonb[] LANGUAGE plpgsql
 SET enable_hashjoin = off SET enable_mergejoin = off AS $$
 DECLARE
@@ -114,7 +116,8 @@ BEGIN
   RETURN replies;
 END $$;
 
--- Lets the commit wait for the disk. Only a warning tells the client that it has stopped waiting for a standby.
+-- Makes the commit wait for the disk. Also enables warnings, which are the only sign that a commit stopped waiting for
+-- a standby.
 CREATE OR REPLACE FUNCTION distributed_lock.flush_commit() RETURNS text LANGUAGE sql AS $$
   SELECT concat(CASE WHEN current_setting('synchronous_commit') = 'off' THEN set_config('synchronous_commit', 'on', true) END,
     set_config('client_min_messages', 'warning', true))
@@ -132,8 +135,9 @@ DECLARE
   must_flush boolean := false;
   ignored text;
 BEGIN
-  -- Requests for one name run one after the other. Unlike a row lock, an advisory lock writes nothing. One order: no deadlock.
-  -- The first case saves a query: one request for one lock, or a release and the next acquire.
+  -- Advisory locks serialize the requests for each name and, unlike row locks, write nothing. They are taken in sorted
+  -- order to avoid deadlocks. The first branch saves a query for one request for one lock, or a release followed by an
+  -- acquire.
   IF requests->2 IS NULL AND requests->0->'names'->1 IS NULL AND (requests->1 IS NULL OR requests->1->'names' = requests->0->'names') THEN
     ignored := pg_advisory_xact_lock(1819239275, hashtext(requests->0->'names'->>0));
   ELSE
@@ -147,9 +151,9 @@ BEGIN
   FOR i IN 1 .. jsonb_array_length(requests) LOOP
     CONTINUE WHEN replies[i] IS NOT NULL;
     request := requests->(i - 1);
-    -- Read after the wait, or a lease could be expired when it is granted.
+    -- Read the clock after waiting for the advisory locks, or a lease could already be expired when it is granted.
     clock := clock_timestamp();
-    -- If a crash loses a release, the lease expires. If it loses a waiter, that one asks again. Neither waits for the disk.
+    -- Releases and waiters need no disk flush. After a crash, the lease expires and the waiter polls again.
     CASE request->>'do'
     WHEN 'acquire' THEN
       reply := acquire(request, clock);
@@ -216,7 +220,7 @@ BEGIN
   RETURN NULL;
 END $$;
 
--- Deletes expired memos and the rows that `hold_at_least` and killed processes leave. It does little at a time, because
+-- Deletes expired memos, and rows left by `hold_at_least` and by killed processes. It works in small steps, because
 -- renewals wait behind it. Returns true if there may be more.
 CREATE OR REPLACE FUNCTION distributed_lock.sweep(clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE

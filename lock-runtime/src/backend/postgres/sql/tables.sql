@@ -1,27 +1,28 @@
 -- The schema of lock-runtime, version 6. Run all of it in one transaction. You can run it again, also while locks are held.
 DO $$
 BEGIN
-  -- Replicas that start at the same time run this one after the other.
+  -- Serializes application instances that start at the same time.
   PERFORM pg_advisory_xact_lock(1819239274, 0);
   IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'distributed_lock') THEN
     CREATE SCHEMA distributed_lock;
   END IF;
-  -- One row. A program works with this schema if its own version is between `oldest_client` and `version`.
+  -- One row. A client works with this schema if its own version is between `oldest_client` and `version`.
   CREATE TABLE IF NOT EXISTS distributed_lock.version (version integer PRIMARY KEY, oldest_client integer NOT NULL);
   IF EXISTS (SELECT FROM distributed_lock.version WHERE version > 6) THEN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
 
-  -- Not by the row in `version`: a database that was restored without its data has the tables, and no rows.
+  -- Do not rely on the row in `version`, because a schema-only restore has the tables but no rows.
   IF to_regclass('distributed_lock.fence') IS NULL THEN
     CREATE SEQUENCE distributed_lock.fence;
     CREATE SEQUENCE distributed_lock.job_position;
 
-    -- `jobs` counts the stored calls that are neither new nor dead, because count(*) would read all of them.
+    -- `jobs` counts the jobs that are neither new nor dead, to avoid a full scan with count(*).
     CREATE TABLE distributed_lock.namespace (name text COLLATE "C" PRIMARY KEY, jobs bigint NOT NULL DEFAULT 0);
 
-    -- One row for each holder of a lock. A row keeps its lock taken until it is deleted, and a tied transaction prevents that.
-    -- `until` has no index, so that a renewal changes one page. VACUUM would lock the whole table to truncate it.
+    -- One row per lock holder. The lock is held until the row is deleted, which a tied transaction prevents. `until`
+    -- has no index, so that a renewal changes only one page. Truncation is off because VACUUM would lock the whole
+    -- table for it.
     CREATE TABLE distributed_lock.holder (
       name text COLLATE "C",
       token uuid,
@@ -34,7 +35,8 @@ BEGIN
       PRIMARY KEY (name, token)
     ) WITH (fillfactor = 50, vacuum_truncate = false);
 
-    -- One row for each process that waits for a lock. `until` is NULL while the lock has no room, so waiting writes nothing.
+    -- One row per process that waits for a lock. `until` is NULL while the lock is unavailable, so that polling causes
+    -- no writes.
     CREATE TABLE distributed_lock.waiter (
       name text COLLATE "C",
       token uuid,
@@ -47,7 +49,7 @@ BEGIN
       PRIMARY KEY (name, token)
     ) WITH (fillfactor = 50, vacuum_truncate = false);
 
-    -- Values that expire: results of `once`, who released a lock by force, how a stored call ended.
+    -- Values that expire: cached results of `once`, who force-released a lock, and how a job ended.
     CREATE TABLE distributed_lock.memo (
       kind text COLLATE "C",
       key text COLLATE "C",
@@ -57,7 +59,7 @@ BEGIN
     ) WITH (vacuum_truncate = false);
     CREATE INDEX ON distributed_lock.memo (until);
 
-    -- One row for each stored call.
+    -- One row per job.
     CREATE TABLE distributed_lock.job (
       id uuid PRIMARY KEY,
       namespace text COLLATE "C" NOT NULL,
@@ -66,11 +68,12 @@ BEGIN
       job_group text COLLATE "C",
       position bigint NOT NULL,
       is_first boolean NOT NULL DEFAULT false,
-      -- A transaction of the user has stored it, and no worker has seen it yet.
+      -- An application's transaction enqueued the job, and no worker has seen it yet.
       is_new boolean NOT NULL DEFAULT true,
       payload text NOT NULL,
       state text NOT NULL DEFAULT 'waiting',
-      -- waiting: due at; running: the lease expires at; unsupported: since; dead: died at.
+      -- Depending on the state: when the job is due, when its lease expires, when it became unsupported, or when it
+      -- died.
       state_at timestamptz NOT NULL,
       stored_at timestamptz NOT NULL,
       due_at timestamptz NOT NULL,
@@ -93,18 +96,19 @@ BEGIN
     CREATE INDEX ON distributed_lock.job (token) WHERE token IS NOT NULL;
   END IF;
 
-  -- Not ADD COLUMN IF NOT EXISTS, which waits for every transaction that has stored a call, also if there is nothing to add.
+  -- ADD COLUMN IF NOT EXISTS would wait for every transaction that has enqueued a job, even if the column exists.
   IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = 'distributed_lock.job'::regclass AND attname = 'stalls') THEN
     -- `stalls` counts the leases that expired before the body was started.
     ALTER TABLE distributed_lock.job ADD is_started boolean NOT NULL DEFAULT false, ADD stalls bigint NOT NULL DEFAULT 0;
   END IF;
 
-  -- While a session keeps an old snapshot, deleted rows stay, and each search for the holders or waiters of a lock would visit all of
-  -- them. So these rows have numbers that grow, and searches begin at the lock's `horizon`: no row below it is left.
+  -- While a session holds an old snapshot, deleted rows are not vacuumed, and every search for a lock's holders or
+  -- waiters would visit them all. The rows therefore have increasing numbers, and searches start at the lock's
+  -- `horizon`, below which there are no live rows.
   IF to_regclass('distributed_lock.horizon') IS NULL THEN
     CREATE TABLE distributed_lock.horizon (name text COLLATE "C", number bigint, PRIMARY KEY (name, number)) WITH (vacuum_truncate = false);
     ALTER TABLE distributed_lock.waiter ADD number bigint NOT NULL DEFAULT 0, ADD ttl interval NOT NULL DEFAULT '1500 ms';
-    -- On an expression, so that the planner cannot confuse them with the primary keys.
+    -- These are expression indexes, so that the planner cannot confuse them with the primary keys.
     CREATE INDEX ON distributed_lock.holder ((name || ''), fence);
     CREATE INDEX ON distributed_lock.waiter ((name || ''), number);
   END IF;

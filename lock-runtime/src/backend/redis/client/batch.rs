@@ -1,7 +1,6 @@
 //! Sends the requests of one scheduler turn as one pipeline.
 //!
-//! Under load this saves a write for each request, and on the server a fence for each acquire and a script for each release. The next
-//! pipeline does not wait for the replies to the last one.
+//! Under load this saves a write per request. On the server, the operations of a batch share one XADD per stream and one delete script. A pipeline is sent without waiting for the replies to the previous pipeline.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -21,32 +20,31 @@ use super::script::{DELETE_IF_EQUAL, Merge, MergeFn, words};
 use crate::backend::BoxFuture;
 use crate::backend::backlog::{Backlog, Sheddable};
 
-/// The most operations in one pipeline. The server works on it while the client makes the next one.
+/// The maximum number of operations in one pipeline. The server processes one pipeline while the client builds the next.
 const MAX_OPERATIONS: usize = 32;
-/// Further acquires wait in the [`Backlog`]. That allows 50,000 a second at a round-trip time of 80 ms.
+/// Sheddable requests beyond this limit wait in the [`Backlog`]. The limit allows 50,000 requests per second at a round-trip time of 80 ms.
 const MAX_SHEDDABLE_IN_FLIGHT: usize = 4_096;
-/// After so many acquires without a conflict, a batch does not ask for the ttl of other holders. That saves the server a fifth of its
-/// time, and costs the next conflict a second round trip.
+/// After this many consecutive successful `SET NX` commands, batches omit the PTTL that follows each SET. That saves a fifth of the server's time, but the next conflict needs a second round trip.
 const SETS_BEFORE_OPTIMISM: usize = 1_000;
 
 pub(crate) enum Operation {
-    /// `set`: `SET key value NX GET PX ttl`. The replies are that of `set`, a [fence](reply::id_to_number) from `stream`, and perhaps that of PTTL.
+    /// `set` is `SET key value NX GET PX ttl`. The replies are the SET reply, an [increasing number](reply::id_to_number) from `stream`, and optionally the PTTL reply.
     SetNx {
         set: Cmd,
         stream: Arc<str>,
     },
-    /// Deletes the key if it has this value, on a server without such a command. The reply is 1 if it did.
+    /// Deletes the key if it has this value, using a script because the server has no such command. The reply is 1 if the key was deleted.
     Delete {
         key: String,
         value: String,
     },
     Merged(Cmd, Merge),
     Command(Cmd),
-    /// There is a reply for each.
+    /// Each command gets its own reply.
     Commands(Vec<Cmd>),
 }
 
-/// The replies to one operation. A few need no allocation, which another thread would have to free.
+/// The replies to one operation. Up to three are stored inline, to avoid an allocation that another thread would have to free.
 #[derive(Default)]
 pub(crate) struct Replies {
     first: [Option<Value>; 3],
@@ -71,11 +69,10 @@ type ReplySender = oneshot::Sender<Result<Option<Replies>, RedisError>>;
 struct Request {
     operation: Operation,
     sheddable: Option<Sheddable>,
-    /// `None`: it was shed.
+    /// Receives `None` if the request was shed.
     replies: ReplySender,
 }
 
-/// Sends the operations of one connection.
 pub(crate) struct Batcher {
     requests: mpsc::UnboundedSender<Request>,
     shared: Arc<BatcherShared>,
@@ -83,9 +80,9 @@ pub(crate) struct Batcher {
 
 #[derive(Default)]
 struct BatcherShared {
-    /// The operations that wait for their batch.
+    /// The number of operations that are waiting to be batched.
     unsent: AtomicUsize,
-    /// The batches that have their replies, whether or not anybody has waited for them.
+    /// The number of batches that received replies, even if their callers have stopped waiting.
     answered: AtomicU64,
     sets_in_a_row: AtomicUsize,
     /// The server has run [`DELETE_IF_EQUAL`], so its hash is enough.
@@ -93,24 +90,23 @@ struct BatcherShared {
 }
 
 impl Batcher {
-    /// Returns the task that makes the batches, too. It ends when the batcher is dropped.
+    /// Returns the batcher and the task that builds its batches. The task ends when the batcher is dropped.
     pub(crate) fn new(connection: MultiplexedConnection) -> (Self, impl Future<Output = ()>) {
         let ((requests, receiver), shared) = (mpsc::unbounded_channel(), Arc::<BatcherShared>::default());
         let task = run(connection, receiver, Arc::clone(&shared));
         (Self { requests, shared }, task)
     }
 
-    /// Returns true if a request that is sent without a batch would pass an earlier one.
+    /// Returns true if an unbatched request would overtake a request that is still waiting for its batch.
     pub(crate) fn has_unsent(&self) -> bool {
         self.shared.unsent.load(Ordering::Acquire) > 0
     }
 
-    /// Returns how many batches have their replies.
     pub(crate) fn answered(&self) -> u64 {
         self.shared.answered.load(Ordering::Relaxed)
     }
 
-    /// Sends the operation with the next batch. If it is `sheddable`, later ones may pass it, and `None` means that it was shed.
+    /// Sends the operation with the next batch. If it is `sheddable`, later operations may overtake it, and `None` means that it was shed.
     pub(crate) fn send(
         &self,
         operation: Operation,
@@ -118,7 +114,7 @@ impl Batcher {
     ) -> impl Future<Output = Result<Option<Replies>, RedisError>> + use<> {
         let (sender, replies) = oneshot::channel();
         self.shared.unsent.fetch_add(1, Ordering::AcqRel);
-        // After an error the sender of the replies is dropped.
+        // If this fails, the reply sender is dropped, which reports the error to the caller.
         drop(self.requests.send(Request {
             operation,
             sheddable,
@@ -127,7 +123,7 @@ impl Batcher {
         replies.map(|replies| replies.map_err(|_| runtime_ended())?)
     }
 
-    /// Sends the operation now, in a pipeline of its own.
+    /// Sends the operation immediately, in its own pipeline.
     pub(crate) async fn send_alone(
         &self,
         mut connection: MultiplexedConnection,
@@ -143,12 +139,11 @@ fn runtime_ended() -> RedisError {
     io::Error::from(io::ErrorKind::BrokenPipe).into()
 }
 
-/// The requests that are not sent yet.
 struct RequestQueue<'a> {
     requests: mpsc::UnboundedReceiver<Request>,
     next: Option<Request>,
     backlog: Backlog<Request>,
-    /// The sheddable requests that have left this queue, and have no reply yet.
+    /// The number of sheddable requests that have left this queue and have no reply yet.
     sheddable_in_flight: usize,
     unsent: &'a AtomicUsize,
 }
@@ -175,7 +170,7 @@ impl RequestQueue<'_> {
                 })?,
                 None => return None,
             };
-            // The release of a caller that has given up may have passed this acquire.
+            // Skip a sheddable request whose caller was cancelled: the command that undoes it may already have overtaken it.
             if request.sheddable.is_none() || !request.replies.is_closed() {
                 return Some(request);
             }
@@ -209,14 +204,14 @@ async fn run(
                 },
             }
         }
-        // Otherwise replies would wait for as long as there is something to send.
+        // Poll the batches in flight, or their replies would be starved as long as there is something to send.
         while let Some(Some(sheddable)) = in_flight.next().now_or_never() {
             queue.sheddable_in_flight -= sheddable;
         }
         yield_once().await;
         let (mut operations, mut senders, mut sheddable) = (Vec::<Operation>::new(), Vec::new(), 0);
         while let Some(request) = left_over.take().or_else(|| queue.pop()) {
-            // Two holders of one key must not get the same fence.
+            // Two SETs of the same key go into separate batches, so that they get different numbers from the stream.
             let key = request.operation.set_key();
             let is_repeated = key.is_some() && operations.iter().any(|other| other.set_key() == key);
             if is_repeated || operations.len() == MAX_OPERATIONS {
@@ -233,7 +228,7 @@ async fn run(
         }
         let asks_ttl = count == 1 || shared.sets_in_a_row.load(Ordering::Relaxed) < SETS_BEFORE_OPTIMISM;
         let batch = Batch::new(operations, asks_ttl, &shared);
-        // Its first poll gives the pipeline its place among the requests of the connection.
+        // Poll once now: the first poll fixes the pipeline's position among the connection's requests.
         let delivery = deliver(batch, senders, connection.clone(), &shared).map(move |()| sheddable);
         let mut delivery: BoxFuture<'_, usize> = Box::pin(unconstrained(delivery));
         if delivery.as_mut().now_or_never().is_none() {
@@ -244,7 +239,7 @@ async fn run(
     }
 }
 
-/// Lets the tasks run that are ready. Not `yield_now` of tokio, which also waits for a poll of the sockets.
+/// Lets other ready tasks run. Tokio's `yield_now` is not used because it also waits for the sockets to be polled.
 async fn yield_once() {
     let mut has_yielded = false;
     poll_fn(|context| {
@@ -263,7 +258,7 @@ async fn deliver(
     mut connection: MultiplexedConnection,
     shared: &BatcherShared,
 ) {
-    // An error of `send` means that the caller has given up.
+    // Sending a reply fails only if the caller was cancelled, so those errors are ignored.
     match batch.send(&mut connection, shared).await {
         Ok(replies) => {
             shared.answered.fetch_add(1, Ordering::Relaxed);
@@ -292,11 +287,10 @@ fn key_of(set: &Cmd) -> Option<&[u8]> {
     words(set).nth(1)
 }
 
-/// The pipeline of some operations: one script for all deletes, one for all calls with [`Merge::First`], the others in their order, and
-/// an XADD for each stream.
+/// The pipeline for a group of operations, in this order: one script for all deletes, one script for all [`Merge::First`] calls, the other operations in their original order, and one XADD per stream.
 struct Batch {
     commands: Pipeline,
-    /// Where the replies to each operation are.
+    /// The position of each operation's replies.
     places: Vec<Place>,
     has_deletes: bool,
     asks_ttl: bool,
@@ -346,7 +340,7 @@ impl Batch {
         let (mut streams, mut bit, mut index) = (Vec::<Arc<str>>::new(), 0, 0);
         let mut in_order = Vec::new();
         for operation in operations {
-            // An acquire must not pass a release before it, and the release of a caller that gives up must not pass its acquire.
+            // Merged calls must keep their order relative to other commands: an acquire must not overtake an earlier release, and a cancelled caller's release must not overtake its acquire.
             if matches!(
                 operation,
                 Operation::SetNx { .. } | Operation::Command(_) | Operation::Commands(_)
@@ -401,8 +395,7 @@ impl Batch {
         }
         add_merged(&mut commands, in_order.iter().map(|(call, merge)| (call, *merge)));
         let first_id = commands.len();
-        // After the last SET, so that each fence is larger than that of the holder before. Only a script starts a stream: its first id
-        // must be above those of a stream that was deleted just now. `lib/fences.lua` says which streams keep entries.
+        // The XADDs follow the last SET, so that each number is larger than the one given to the key's previous holder. Only a script may create a stream, because its first id must exceed the ids of a stream that was just deleted. `redis/lua/lib/fences.lua` explains which streams keep entries.
         for stream in streams {
             let kept = if stream.ends_with('}') { "0" } else { "1" };
             commands.add_command(command((
@@ -452,7 +445,7 @@ impl Batch {
         Ok(replies)
     }
 
-    /// Returns the replies to each operation. The library returns one for each command.
+    /// Groups the replies by operation. The `redis` crate returns one reply per command.
     fn split(&self, mut replies: Vec<Value>) -> impl Iterator<Item = Replies> {
         replies.iter_mut().skip(self.first_id).for_each(reply::id_to_number);
         self.places.iter().map(move |place| match *place {
@@ -481,7 +474,7 @@ impl Batch {
     }
 }
 
-/// Adds the calls to the pipeline, as one call.
+/// Merges the calls into one script call and adds it to the pipeline.
 fn add_merged<'a>(commands: &mut Pipeline, calls: impl Iterator<Item = (&'a Cmd, MergeFn)>) {
     let (calls, merges): (Vec<_>, Vec<_>) = calls.unzip();
     if let Some(merge) = merges.first() {
@@ -489,7 +482,7 @@ fn add_merged<'a>(commands: &mut Pipeline, calls: impl Iterator<Item = (&'a Cmd,
     }
 }
 
-/// A command with room for common lengths.
+/// Builds a command, preallocated for typical argument sizes.
 pub(crate) fn command(words: impl redis::ToRedisArgs) -> Cmd {
     let mut command = Cmd::with_capacity(7, 256);
     command.arg(words);

@@ -1,8 +1,6 @@
-//! Redis Cluster: finds the node that has a slot, also while slots move.
+//! Redis Cluster: routes requests to the node that owns a slot, including during slot migration.
 //!
-//! The cluster client of the `redis` crate is not used: it sends commands again after their timeout (measured with
-//! redis 1.8.1: one call was applied five times), and it stays with a node that hangs. Here each node has a connection
-//! like a single server, and each operation has a deadline.
+//! The `redis` crate's cluster client is not used: it resends commands after they time out (measured with redis 1.8.1: one call was applied five times), and it keeps using a node that hangs. Here each node is connected like a single server, and each operation has a deadline.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -23,14 +21,14 @@ use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, Bac
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::mutex::Mutex;
 
-/// If a node has not replied to CLUSTER SLOTS after this time, the next one is asked, too.
+/// If a node has not replied to CLUSTER SLOTS within this time, the next node is queried as well.
 const NEXT_NODE_DELAY: Duration = Duration::from_millis(500);
-/// The bounds of the random delay before an operation is repeated that was not applied, in milliseconds.
+/// The range of the random delay before retrying an operation that was not applied, in milliseconds.
 const RETRY_DELAY_MS: (u64, u64) = (5, 40);
 
 pub(crate) struct Cluster(Arc<ClusterShared>);
 
-/// Wraps the locator of each node, to check the node at its first connection.
+/// Wraps each node's locator so that the node is checked on its first connection.
 type AddCheck = Box<dyn Fn(Arc<dyn ServerLocator>) -> Arc<dyn ServerLocator> + Send + Sync>;
 
 struct ClusterShared {
@@ -39,10 +37,8 @@ struct ClusterShared {
     add_check: AddCheck,
     data_loss_epoch: Arc<watch::Sender<u64>>,
     background: RuntimeRef,
-    /// A std mutex, held for map operations.
     map: Mutex<SlotMap>,
-    /// Locked while the map is read from a node, so that many callers cause one request. A tokio mutex, because it is
-    /// held across awaits.
+    /// Held while the slot map is fetched, so that concurrent callers cause only one request. It is a tokio mutex because it is held across awaits.
     refresh_lock: tokio::sync::Mutex<()>,
 }
 
@@ -52,7 +48,6 @@ struct SlotMap {
     masters: Vec<Option<Arc<str>>>,
     /// The known nodes, by `host:port`.
     nodes: HashMap<Arc<str>, (Endpoint, ReplicatedServer)>,
-    /// Incremented by each update.
     version: u64,
 }
 
@@ -74,7 +69,7 @@ impl Cluster {
         }))
     }
 
-    /// A connection to the node that has `slot`, as far as this knows.
+    /// Returns a connection to the node that owns `slot`, according to the cached slot map.
     pub(crate) async fn connection(&self, slot: u16, deadline: &Deadline) -> Result<Connection, CommandError> {
         match deadline.limit(self.0.node_for_slot(slot, deadline)).await {
             Ok(found) => found?.0.connection(deadline).await,
@@ -82,8 +77,7 @@ impl Cluster {
         }
     }
 
-    /// Runs a script on the node that has `slot`. If a node is unavailable or refuses, it has applied nothing; then
-    /// this finds another one until the deadline.
+    /// Runs a script on the node that owns `slot`. A node that is unavailable or rejects the call has applied nothing, so the call is retried on the slot's current owner until the deadline.
     pub(crate) async fn run_script(
         &self,
         slot: u16,
@@ -113,7 +107,7 @@ impl Cluster {
             match reply {
                 Err(CommandError::Moved(address)) => {
                     self.0.record_moved(slot, &address);
-                    // Other slots have moved, too.
+                    // Other slots have probably moved as well.
                     self.refresh_in_background(version, deadline);
                     redirects += 1;
                     if redirects > 1 {
@@ -132,7 +126,7 @@ impl Cluster {
                     self.0.refresh(version, deadline).await;
                 }
                 Err(CommandError::Other(failure)) if failure.kind == BackendErrorKind::Transient => {
-                    // The script may have run, so the caller decides about a retry. That should find the new master.
+                    // The script may have run, so the caller decides whether to retry. Refresh the map so that a retry finds the new master.
                     self.refresh_in_background(version, deadline);
                     return Err(CommandError::Other(failure));
                 }
@@ -141,20 +135,18 @@ impl Cluster {
         }
     }
 
-    /// Updates the slot map in a task of its own.
     fn refresh_in_background(&self, version: u64, deadline: &Deadline) {
         let (shared, runtime) = (Arc::clone(&self.0), Arc::clone(deadline.runtime()));
         let refresh = async move { shared.refresh(version, &Deadline::after(&runtime, REPLY_TIMEOUT)).await };
         deadline.runtime().spawn(refresh);
     }
 
-    /// All masters of the cluster.
     pub(crate) async fn masters(&self, deadline: &Deadline) -> BackendResult<Vec<ReplicatedServer>> {
         let mut last = no_node();
         loop {
             match deadline.limit(self.0.read_slots(deadline)).await {
                 Ok(Ok(())) => break,
-                // The connection is still being opened. The next read uses it.
+                // The connection is still being opened, and the next attempt will use it.
                 Ok(Err(failure)) if failure.applied != Applied::No && can_wait(deadline) => {
                     last = failure;
                     retry_delay(deadline).await;
@@ -173,7 +165,7 @@ impl Cluster {
             .collect())
     }
 
-    /// For subscriptions: a message that is published on one node reaches all nodes.
+    /// Returns a locator for subscriptions. Any node will do, because a published message reaches all nodes.
     pub(crate) fn any_node(&self) -> Arc<dyn ServerLocator> {
         Arc::new(AnyNode(Arc::clone(&self.0)))
     }
@@ -184,7 +176,7 @@ struct AnyNode(Arc<ClusterShared>);
 impl ServerLocator for AnyNode {
     fn endpoint(&self) -> BackendFuture<'_, Endpoint> {
         let endpoints = self.0.endpoints();
-        // Random: if the node is down, the next attempt may find another one.
+        // Choose at random, so that the next attempt can avoid a node that is down.
         let endpoint = fastrand::choice(endpoints).ok_or_else(no_node);
         Box::pin(std::future::ready(endpoint))
     }
@@ -231,7 +223,7 @@ impl ServerLocator for NodeLocator {
 }
 
 impl ClusterShared {
-    /// The node that has `slot`, and the version of the map.
+    /// Returns the node that owns `slot`, and the version of the slot map.
     async fn node_for_slot(&self, slot: u16, deadline: &Deadline) -> BackendResult<(ReplicatedServer, u64)> {
         if let Some(found) = self.map.lock().node_for_slot(slot) {
             return Ok(found);
@@ -249,7 +241,7 @@ impl ClusterShared {
         self.get_or_add_node(&mut map, address).map(|(_, node)| node)
     }
 
-    /// Returns the node with this address. A new one connects at its first request.
+    /// A newly added node connects on its first request.
     fn get_or_add_node(&self, map: &mut SlotMap, address: &str) -> BackendResult<(Endpoint, ReplicatedServer)> {
         if let Some(known) = map.nodes.get(address) {
             return Ok(known.clone());
@@ -269,7 +261,7 @@ impl ClusterShared {
             (self.add_check)(Arc::new(locator)),
             &self.data_loss_epoch,
             &self.background,
-            // Each runtime would need a connection to each node.
+            // No per-runtime connections, because each runtime would need one to every node.
             false,
         );
         map.nodes.insert(Arc::from(address), (endpoint.clone(), node.clone()));
@@ -289,8 +281,7 @@ impl ClusterShared {
         }
     }
 
-    /// Updates the slot map, unless its version has changed since. A failure is only logged: the next operation reports
-    /// it.
+    /// Refreshes the slot map, unless it has been updated since `version`. A failure is only logged, because the next operation reports it.
     async fn refresh(&self, version: u64, deadline: &Deadline) {
         if self.map.lock().version == version
             && let Ok(Err(failure)) = deadline.limit(self.read_slots(deadline)).await
@@ -310,7 +301,7 @@ impl ClusterShared {
             return Ok(());
         }
         let mut endpoints = self.endpoints();
-        // In random order: the node that replied last time may be cut off from the others.
+        // Use a random order, because the node that replied last time may be partitioned from the others.
         fastrand::shuffle(&mut endpoints);
         let (mut endpoints, mut reads, mut last) = (endpoints.iter(), FuturesUnordered::new(), no_node());
         loop {
@@ -357,7 +348,7 @@ impl ClusterShared {
                 tracing::debug!(%address, "a node of the Redis Cluster has an address that cannot be used");
             }
         }
-        // The seeds stay, because a removed node is connected and checked again at the next read.
+        // Keep the seeds. If they were removed, the next refresh would have to reconnect and check them again.
         let seeds: Vec<String> = self.seeds.iter().map(Endpoint::address).collect();
         map.nodes.retain(|address, _| {
             seeds.iter().any(|seed| **seed == **address) || masters.iter().flatten().any(|master| master == address)
@@ -370,7 +361,6 @@ impl ClusterShared {
         }
     }
 
-    /// The endpoints of the seeds and of all known nodes.
     fn endpoints(&self) -> Vec<Endpoint> {
         let map = self.map.lock();
         let known = map.nodes.values().map(|(endpoint, _)| endpoint.clone());
@@ -411,7 +401,7 @@ fn parse_masters(reply: &Value, ask_address: &str) -> BackendResult<Vec<Option<A
             Value::BulkString(host) if !is_unnamed(host) => Some(String::from_utf8_lossy(host).into_owned()),
             _ => None,
         };
-        // No host in the reply means the host that was asked (documentation of CLUSTER SLOTS).
+        // According to the CLUSTER SLOTS documentation, a missing host means the host that received the command.
         let same = || {
             ask_address
                 .rsplit_once(':')
@@ -430,13 +420,12 @@ fn parse_masters(reply: &Value, ask_address: &str) -> BackendResult<Vec<Option<A
     Ok(masters)
 }
 
-/// Returns true if a node announces no host name, although `cluster-preferred-endpoint-type` demands one.
+/// Returns true if a node announces no host name, although `cluster-preferred-endpoint-type` requires one.
 fn is_unnamed(host: &[u8]) -> bool {
     matches!(host, b"" | b"?")
 }
 
-/// Finds the IP address of a node. `more`: the parts after its port, which are its id and, since Redis 7, a list of
-/// names.
+/// Finds a node's IP address. `more` holds the fields after the port: the node id and, since Redis 7, a list of name-value pairs.
 fn announced_ip(more: &[Value]) -> Option<&Value> {
     let Some(Value::Array(names)) = more.get(1) else {
         return None;

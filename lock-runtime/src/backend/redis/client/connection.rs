@@ -22,7 +22,7 @@ use crate::background::clock::BootInstant;
 use crate::background::latency::{Latency, STALL_TIMEOUT};
 use crate::background::runtime::Deadline;
 
-/// With fewer requests in flight, each one is written at once: few gain nothing by waiting for others.
+/// Up to this many requests in flight, each request is written immediately, because batching so few gains nothing.
 const MAX_UNBATCHED: usize = 4;
 
 /// Cheap to clone. Requests arrive at the server in the order in which they were sent.
@@ -31,27 +31,27 @@ pub(crate) struct Connection {
     pub(crate) state: Arc<ConnectionState>,
 }
 
-// Each call changes the reference count, which must not share a cache line with fields that other threads read.
+// Every request updates the `Arc`'s reference count, so the count must not share a cache line with fields that other threads read.
 #[repr(align(64))]
 pub(crate) struct ConnectionState {
     multiplexed: MultiplexedConnection,
     batcher: Batcher,
-    /// Gone when the task has ended that reads and writes the socket.
+    /// Expires when the task that drives the socket has ended.
     driver: Weak<()>,
-    /// The epoch in which it was opened. In a later one it leads to an old master.
+    /// The failover epoch in which the connection was opened. In a later epoch, the connection points to an old master.
     pub(crate) failover_epoch: u64,
     pub(crate) opened_at: BootInstant,
     /// Replaces this connection when it is dead.
     connections: Weak<ConnectionsShared>,
-    /// The commands that the server has in place of scripts.
+    /// The native commands that the server offers in place of scripts.
     plain_commands: Option<PlainCommands>,
     in_flight: AtomicUsize,
-    /// How many callers have got their replies.
+    /// The number of replies delivered to callers.
     replies: AtomicU64,
     latency: Latency,
-    /// No reply has come for a while. The connection gets no new requests until one comes.
+    /// True if no reply has arrived for a while. The connection gets no new requests until a reply arrives.
     is_stalled: AtomicBool,
-    /// Cancelled when its requests should not wait any longer, because another connection works.
+    /// Cancelled to abort the requests on this connection, because another connection works.
     pub(crate) dead: CancellationToken,
 }
 
@@ -87,12 +87,12 @@ impl Connection {
         self.state.is_stalled.load(Ordering::Acquire)
     }
 
-    /// Returns a number that grows with the replies, also with those to requests that have timed out.
+    /// Returns a counter that increases as replies arrive, including replies to requests that have timed out.
     pub(crate) fn progress(&self) -> u64 {
         self.state.replies.load(Ordering::Relaxed) + self.state.batcher.answered()
     }
 
-    /// Lets a stalled connection have requests again, because it got a reply.
+    /// Makes a stalled connection usable again after it has received a reply.
     pub(crate) fn recover(&self) {
         if self.is_stalled()
             && !self.state.dead.is_cancelled()
@@ -107,12 +107,11 @@ impl Connection {
         self.state.in_flight.load(Ordering::Relaxed) > 0
     }
 
-    /// Returns true if the server can acquire and release without scripts.
+    /// Returns true if the server supports `SET … NX GET`, so that callers can avoid scripts.
     pub(crate) fn has_plain_commands(&self) -> bool {
         self.state.plain_commands.is_some()
     }
 
-    /// The operation that deletes a key with this value.
     pub(crate) fn delete_if_equal(&self, key: &str, value: String) -> Operation {
         match self
             .state
@@ -127,7 +126,7 @@ impl Connection {
         }
     }
 
-    /// Returns false if the runtime of the connection has ended, or the server has closed it.
+    /// Returns false if the connection's runtime has shut down, or the server has closed the connection.
     pub(crate) fn is_open(&self) -> bool {
         self.state.driver.strong_count() > 0
     }
@@ -140,14 +139,13 @@ impl Connection {
             .await
         {
             Err(CommandError::NoScript) => call.with_source(),
-            // The server checks the permissions for all keys before a script runs, and those of another claim may be missing.
+            // The server checks permissions for all keys before it runs a script. A merged call may have been rejected because of another call's keys, so retry this call alone.
             Err(CommandError::Other(failure)) if call.merge().is_some() && is_forbidden(&failure) => call.with_source(),
             reply => return reply,
         };
         Box::pin(self.send(&again, None, call.sheddable(), deadline)).await
     }
 
-    /// Sends one command.
     pub(crate) async fn run_command(&self, command: &Cmd, deadline: &Deadline) -> Result<Value, CommandError> {
         self.send(command, None, None, deadline).await
     }
@@ -184,7 +182,7 @@ impl Connection {
         deadline: &Deadline,
     ) -> Result<impl Iterator<Item = Result<Value, CommandError>> + use<'_>, CommandError> {
         let batcher = &self.state.batcher;
-        // The larger future is boxed, because under load it would only be copied.
+        // The future of `send_alone` is large and unused under load, so it is boxed to avoid copying it.
         let replies = pin!(async {
             if self.is_busy() {
                 let sheddable = operation.set_key().map(|key| Sheddable::new(key, deadline));
@@ -209,7 +207,7 @@ impl Connection {
         }
     }
 
-    /// `reply` is a pointer, because a future that is passed by value makes the caller's future several times as large.
+    /// `reply` is passed by reference, because passing a future by value makes the caller's future several times larger.
     async fn exchange<T>(
         &self,
         mut reply: Pin<&mut impl Future<Output = Result<T, RedisError>>>,
@@ -219,7 +217,7 @@ impl Connection {
         let _in_flight = InFlight::new(&state.in_flight);
         let (sent, progress) = (runtime.clock.now(), self.progress());
         let stalled_at = sent.plus(state.latency.stall_timeout(deadline.at().since(sent)));
-        // Not `match`, which would keep room for the first result in this future.
+        // A `match` would keep space for the first result in this future.
         let reply = if let Ok(reply) = runtime.timeout_at(stalled_at.min(deadline.at()), reply.as_mut()).await {
             reply
         } else {
@@ -237,11 +235,10 @@ impl Connection {
         Ok(reply)
     }
 
-    /// Resolves at the deadline, or when this connection has turned out to be dead. The library would keep such a connection for ever.
-    /// `progress`: its value when the request was sent.
+    /// Resolves at the deadline, or once this connection is found to be dead. The `redis` crate would keep a dead connection forever. `progress` is the value of [`Self::progress`] when the request was sent.
     async fn until_hopeless(&self, sent: BootInstant, mut progress: u64, deadline: &Deadline) {
         let state = &*self.state;
-        // A shorter timeout says nothing about the connection.
+        // A wait this short is no evidence that the connection has stalled.
         if deadline.runtime().clock.now().since(sent) < STALL_TIMEOUT.0 {
             return;
         }
@@ -263,13 +260,13 @@ impl Connection {
     fn command_error(&self, error: RedisError) -> CommandError {
         let (error, is_broken) = parse_error(error);
         if is_broken {
-            // An unavailable server may have a successor at the same address, but not at once.
+            // Another server may take over the address of an unavailable server, but not immediately.
             self.discard(matches!(error, CommandError::Unavailable(_)));
         }
         error
     }
 
-    /// Replaces the connection. `same_server`: a new one would most probably lead to the same server, and not help yet.
+    /// Replaces the connection. Set `same_server` if reconnecting now would most likely reach the same server, and so would not help.
     fn discard(&self, same_server: bool) {
         if let Some(connections) = self.state.connections.upgrade() {
             connections.discard(self, same_server);
@@ -303,10 +300,9 @@ pub(crate) fn parse_error(error: RedisError) -> (CommandError, bool) {
         Some("ASK") if !address.is_empty() => (CommandError::Ask(address.to_owned()), false),
         Some("TRYAGAIN" | "CROSSSLOT") => (CommandError::SeveralSlots(classify(error)), false),
         Some("CLUSTERDOWN") => (CommandError::Unavailable(classify(error)), false),
-        // This connection leads to an old master; the address may lead to the new one. A master without enough replicas
-        // may have a successor, too.
+        // This connection points to an old master, but the address may now lead to the new master. A master with too few replicas may also have been replaced.
         Some("READONLY" | "MASTERDOWN" | "NOREPLICAS") => (CommandError::Unavailable(classify(error)), true),
-        // The server, or a proxy before it, ended the login. Only a new connection logs in again.
+        // The server, or a proxy in front of it, revoked the login. Only a new connection logs in again.
         Some("NOAUTH") => (CommandError::Other(classify(error)), true),
         Some(_) => (CommandError::Other(classify(error)), false),
         // Not an error reply: the connection broke.
@@ -317,11 +313,11 @@ pub(crate) fn parse_error(error: RedisError) -> (CommandError, bool) {
 /// Why a command got no usable reply.
 pub(crate) enum CommandError {
     NoScript,
-    /// Another node of the cluster, with this address, has the slot.
+    /// The slot belongs to the cluster node at this address.
     Moved(String),
-    /// The slot is moving to the node with this address, which may have the key already.
+    /// The slot is migrating to the node at this address, which may already have the key.
     Ask(String),
-    /// The keys are in several slots, or in a slot that is moving, and so on several nodes.
+    /// The keys are on several nodes, because they span several slots or their slot is migrating.
     SeveralSlots(BackendError),
     /// Nothing was applied: the server cannot be reached, or it is not the master.
     Unavailable(BackendError),
@@ -340,10 +336,10 @@ impl From<CommandError> for BackendError {
             CommandError::Other(failure) | CommandError::SeveralSlots(failure) | CommandError::Unavailable(failure) => {
                 failure
             }
-            CommandError::NoScript => Self::transient("the server forgot a script that it had just been sent"),
-            CommandError::Moved(_) | CommandError::Ask(_) => Self::permanent(
-                "this is a node of a Redis Cluster, which is reached by redis+cluster://host:port,host:port",
-            ),
+            CommandError::NoScript => Self::transient("the server does not know a script that was just sent to it"),
+            CommandError::Moved(_) | CommandError::Ask(_) => {
+                Self::permanent("this is a node of a Redis Cluster; connect with redis+cluster://host:port,host:port")
+            }
         }
     }
 }

@@ -1,15 +1,10 @@
-//! The connections to one server: one on the background runtime, and one on each tokio runtime that acquires locks.
+//! The connections to one server: one on the background runtime, and one on each tokio runtime that sends requests.
 //!
-//! A request over the background runtime costs two changes of threads in each direction, about as much time as the request
-//! itself. A connection that runs on the caller's runtime costs none. No caller waits for such a connection to open: until
-//! it is there, and whenever it breaks, requests use the one on the background runtime.
+//! A request through the background runtime costs two thread switches in each direction, which take about as long as the request itself. A connection on the caller's runtime avoids them. Callers never wait for such a connection: until it is open, and whenever it breaks, requests use the background connection.
 //!
-//! A connection without replies is dead, or its server is slow. A new connection tells which: if that one gets a reply first, the requests
-//! on the old one fail, and their callers repeat them. Otherwise the old one stays.
+//! When replies stop, either the connection is dead or the server is slow. A second connection tells the two cases apart. If the second connection gets a reply first, the requests on the stalled connection fail and their callers retry. Otherwise the stalled connection is kept.
 //!
-//! The `ConnectionManager` of the `redis` crate is not used: it does not reconnect after timeouts, and while a server
-//! is down its commands wait up to 9.4 s for a new connection, whatever response timeout is set (measured with redis
-//! 1.8.1).
+//! The `redis` crate's `ConnectionManager` is not used: it does not reconnect after timeouts, and while a server is down, its commands wait up to 9.4 s for a new connection regardless of the response timeout (measured with redis 1.8.1).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -38,12 +33,11 @@ use crate::mutex::Mutex;
 
 /// The timeout for the first requests on a new connection.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
-/// A connection that is younger is not replaced when its server is unavailable: a new one would lead to the same
-/// server.
+/// A connection younger than this is not replaced when its server is unavailable, because a new connection would reach the same server.
 const MIN_CONNECTION_AGE: Duration = Duration::from_millis(250);
-/// How long a runtime gets no new connection after one could not be opened or did not reply. Its thread may be blocked.
+/// The delay before a caller's runtime gets a new connection after one failed to open or stopped replying. The runtime's thread may be blocked.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// When so many runtimes are known, those without a connection are forgotten: they may have ended.
+/// Once this many runtimes are tracked, those without an open connection are removed, because they may have shut down.
 const SWEEP_THRESHOLD: usize = 64;
 
 #[derive(Clone)]
@@ -51,42 +45,35 @@ pub(crate) struct Connections(Arc<ConnectionsShared>);
 
 pub(crate) struct ConnectionsShared {
     locator: Arc<dyn ServerLocator>,
-    /// Counts failovers. `None`: the server cannot change.
+    /// Counts failovers. `None` if the server cannot change.
     failover_epoch: Option<watch::Receiver<u64>>,
-    /// Incremented when a connection replaces another one: the server may have lost its data in between.
+    /// Incremented on each reconnect, because the server may have lost its data in the meantime.
     data_loss_epoch: Arc<watch::Sender<u64>>,
     background: RuntimeRef,
-    /// The connection on the background runtime. A std mutex, held for a clone.
+    /// The connection on the background runtime.
     current: Mutex<Option<Connection>>,
     /// Notified when a stalled connection gets a reply.
     pub(crate) recovered: Notify,
-    /// True after the first connection.
     was_connected: AtomicBool,
-    /// Locked while connecting, so that many callers open one connection. A tokio mutex, because it is held across
-    /// awaits.
+    /// Held while connecting, so that concurrent callers open only one connection. It is a tokio mutex because it is held across awaits.
     connecting: Arc<tokio::sync::Mutex<()>>,
-    /// Why the last attempt to connect failed. A caller that times out while connecting reports it. A std mutex, held
-    /// for a copy.
+    /// The error of the last connection attempt, reported to callers that time out while connecting.
     last_error: Mutex<Option<String>>,
-    /// The other runtimes that have sent a request. `None`: they get no connections of their own. A std mutex, held for a map
-    /// operation.
+    /// The callers' runtimes that have sent a request. `None` if per-runtime connections are disabled.
     callers: Mutex<Option<HashMap<runtime::Id, CallerRuntime>>>,
 }
 
-/// A tokio runtime that has sent a request.
 struct CallerRuntime {
     connection: Option<Connection>,
-    /// True after the first connection.
     was_connected: bool,
-    /// The number of requests that open no connection: a runtime may make only one call, which takes up to four.
+    /// The number of further requests before a connection is opened. A runtime may exist for a single library call, which sends up to four requests.
     first_requests: u8,
-    /// The next connection is opened at the first request after this time. `NEVER`: one is being opened, or the runtime has
-    /// no I/O.
+    /// The first request after this time opens a connection. It is `NEVER` while a connection is being opened, or if the runtime has no I/O driver.
     open_after: BootInstant,
 }
 
 impl Connections {
-    /// Opens nothing yet. `per_runtime`: callers' runtimes get connections of their own.
+    /// Does not connect yet. If `per_runtime` is true, each caller's runtime gets its own connection.
     pub(crate) fn new(
         locator: Arc<dyn ServerLocator>,
         data_loss_epoch: Arc<watch::Sender<u64>>,
@@ -107,8 +94,7 @@ impl Connections {
         }))
     }
 
-    /// Returns the connection of the current runtime, or else the one on the background runtime, which is opened if there
-    /// is none. Waits for that only briefly, because the caller may find another server.
+    /// Returns the current runtime's connection, or else the background connection, which is opened if necessary. The wait for it is short, because the caller may be able to use another server.
     ///
     /// Cancel safe: a connection that is being opened is kept for the next caller.
     pub(crate) async fn get(&self, deadline: &Deadline) -> BackendResult<Connection> {
@@ -129,7 +115,7 @@ impl Connections {
         }
     }
 
-    /// The connection of the current runtime. If there is none, the fifth request of a runtime opens one for later requests.
+    /// Returns the current runtime's connection, if it has one. A runtime's fifth request opens a connection for later requests.
     fn of_caller(&self, background: &BackgroundRuntime) -> Option<Connection> {
         let caller = Handle::try_current().ok()?;
         if caller.id() == background.handle().id() {
@@ -140,7 +126,7 @@ impl Connections {
         let now = || background.clock.now();
         let Some(runtime) = callers.get_mut(&caller.id()) else {
             if callers.len() >= SWEEP_THRESHOLD {
-                // There is no message when a runtime ends. One that still runs is recorded again.
+                // Tokio does not signal when a runtime shuts down. A removed runtime that is still running is added again on its next request.
                 callers.retain(|_, runtime| runtime.connection.as_ref().is_some_and(Connection::is_open));
             }
             let runtime = CallerRuntime {
@@ -177,7 +163,7 @@ impl Connections {
 }
 
 impl ConnectionsShared {
-    /// The connection on the background runtime, unless it is stalled, or there was a failover since it was opened.
+    /// Returns the background connection, unless it is stalled or was opened before the last failover.
     fn current_connection(&self) -> Option<Connection> {
         let connection = self.current.lock().clone()?;
         (connection.state.failover_epoch == self.epoch() && !connection.is_stalled()).then_some(connection)
@@ -201,7 +187,7 @@ impl ConnectionsShared {
     }
 
     async fn connect_and_keep(self: Arc<Self>, _connecting: OwnedMutexGuard<()>) -> BackendResult<Connection> {
-        // Read before the endpoint, so that a failover in between is noticed.
+        // Read the epoch before the endpoint, so that a failover in between is detected.
         let failover_epoch = self.epoch();
         let open = async {
             let endpoint = self.locator.endpoint().await.map_err(url::explain_missing_server)?;
@@ -232,7 +218,7 @@ impl ConnectionsShared {
         Ok(connection)
     }
 
-    /// Waits until `check` returns something. It is called again whenever a stalled connection gets a reply. Cancel safe.
+    /// Waits until `check` returns `Some`, calling it again whenever a stalled connection gets a reply. Cancel safe.
     async fn after_recovery<T>(&self, check: impl Fn() -> Option<T>) -> T {
         loop {
             let recovered = self.recovered.notified();
@@ -243,8 +229,7 @@ impl ConnectionsShared {
         }
     }
 
-    /// Ends the requests of a stalled connection, and replaces it, unless it gets a reply first.
-    /// Boxed, because its request on another connection may call it again.
+    /// Fails the requests of a stalled connection and replaces the connection, unless it gets a reply first. The future is boxed because it is recursive: its probe on another connection may stall too.
     pub(crate) fn replace_unless_slow(self: Arc<Self>, stalled: Connection) -> BoxFuture<'static, ()> {
         let progress = stalled.progress();
         Box::pin(async move {
@@ -260,7 +245,7 @@ impl ConnectionsShared {
                 () = self.after_recovery(|| (!stalled.is_stalled()).then_some(())) => return,
                 () = failed_over => {}
                 () = self.until_another_replies(&stalled) => {
-                    // The server still works on requests that have timed out. A new connection would lose the releases among them.
+                    // The server is still processing requests that have timed out. Replacing the connection would lose the cleanup commands among them.
                     if stalled.progress() != progress {
                         return stalled.recover();
                     }
@@ -271,7 +256,7 @@ impl ConnectionsShared {
         })
     }
 
-    /// Also ends when no request waits on the stalled connection any more.
+    /// Also returns once the stalled connection has no requests in flight.
     async fn until_another_replies(self: &Arc<Self>, stalled: &Connection) {
         let stalled_at = self.now();
         while stalled.has_requests() {
@@ -279,7 +264,7 @@ impl ConnectionsShared {
                 let connection = Self::connect(self).await.ok()?;
                 if connection.state.opened_at < stalled_at {
                     let deadline = Deadline::after(&self.background.get()?, REPLY_TIMEOUT);
-                    // Every user may send HELLO, and the error of an old server is a reply, too.
+                    // HELLO requires no permissions, and an old server's error also counts as a reply.
                     drop(connection.run(Operation::Command(cmd("HELLO")), &deadline).await.ok()?);
                 }
                 Some(())
@@ -321,10 +306,10 @@ impl ConnectionsShared {
 
     async fn open_on(self: &Arc<Self>, caller: &Handle, failover_epoch: u64) -> Result<Connection, OpenError> {
         let endpoint = self.locator.endpoint().await.map_err(|_| OpenError::Failed)?;
-        // Not on the caller's runtime, because the user's function may need another one.
+        // Fetch the login here, because the `credentials` callback may not work on the caller's runtime.
         let login = endpoint.login().await.map_err(|_| OpenError::Failed)?;
         let opening = endpoint.clone();
-        // Has no timeout of its own. The handle ends the task when this future is dropped.
+        // The task has no timeout of its own. The handle aborts it when this future is dropped.
         let connecting =
             AbortOnDropHandle::new(caller.spawn(async move { opening.open_multiplexed(&login, None).await }));
         let opened = match connecting.await {
@@ -336,7 +321,7 @@ impl ConnectionsShared {
                 );
                 return Err(OpenError::Failed);
             }
-            // Tokio panicked in the task.
+            // Tokio panics if the runtime has no I/O driver.
             Err(error) if error.is_panic() => return Err(OpenError::NoIo),
             Err(_) => return Err(OpenError::Failed),
         };
@@ -344,7 +329,7 @@ impl ConnectionsShared {
         checked.map_err(|_| OpenError::Failed)
     }
 
-    /// Checks the server of a new connection, and asks which commands it has, in one round trip.
+    /// Checks the server of a new connection and detects its commands, in one round trip.
     async fn check_server(
         self: &Arc<Self>,
         endpoint: &Endpoint,
@@ -358,7 +343,7 @@ impl ConnectionsShared {
         )
         .await;
         match checked {
-            // Without a reply, scripts do what the plain commands do.
+            // If HELLO timed out, fall back to scripts.
             Ok(Ok(())) => Ok(Connection::new(
                 opened,
                 plain_commands.unwrap_or_default(),
@@ -380,8 +365,7 @@ impl ConnectionsShared {
             .map_or(BootInstant::NEVER, |background| background.clock.now())
     }
 
-    /// Replaces a connection that is broken or does not reply. `same_server`: a new one would most probably lead to the same
-    /// server, and not help yet.
+    /// Replaces a connection that is broken or stalled. Set `same_server` if reconnecting now would most likely reach the same server, and so would not help.
     pub(crate) fn discard(&self, connection: &Connection, same_server: bool) {
         let now = self.now();
         let mut current = self.current.lock();
@@ -400,7 +384,7 @@ impl ConnectionsShared {
             runtime.connection.take()
         });
         drop(guard);
-        // Without the mutex: the drop of a connection wakes its task.
+        // Drop the connection outside the mutex, because dropping it wakes its task.
         drop(previous);
     }
 }

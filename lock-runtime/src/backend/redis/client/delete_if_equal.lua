@@ -1,5 +1,5 @@
--- Deletes each of at most 32 keys if it has its value, for servers without such a command.
--- Returns a number with a bit for each key that was deleted; the lowest one is that of the first key.
+-- Deletes up to 32 keys, each only if it has the given value. For servers without such a command.
+-- Returns a bit mask of the deleted keys. The lowest bit stands for the first key.
 local keys, values = KEYS, ARGV
 
 local deleted, bits = {}, 0

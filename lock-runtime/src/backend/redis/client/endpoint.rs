@@ -1,4 +1,4 @@
-//! The endpoint of a server: address, credentials, TLS. Opens connections to it.
+//! Opens connections to a server, given its address, credentials and TLS settings.
 
 use std::error::Error;
 use std::future::Future;
@@ -22,33 +22,29 @@ use crate::backend::net::tls::{self, TlsClient};
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture};
 use crate::background::runtime::boxed;
 
-/// The timeout for opening a connection, with its handshake. An operation with a shorter timeout gives up earlier; the
-/// next one uses the connection.
+/// The timeout for opening a connection, including the handshake. An operation with a shorter timeout fails earlier, but the connection is still opened for the next operation.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The first delay before the credentials are fetched again after the server refused them; doubled each time. A new
-/// password may be valid on the server a moment before `credentials` returns it.
+/// The initial backoff before the credentials are fetched again after the server rejected them. It doubles on each retry. The server may switch to a new password shortly before `credentials` returns it.
 const CREDENTIALS_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// A new connection for commands. It is closed when all of this is dropped.
+/// A new connection for commands. It closes once all of these fields are dropped.
 pub(crate) struct Opened {
     pub(crate) connection: MultiplexedConnection,
     pub(crate) batcher: Batcher,
-    /// Gone when the task has ended that reads and writes the socket.
+    /// Expires when the task that drives the socket has ended.
     pub(crate) driver: Weak<()>,
 }
 
-/// Opens connections to one address.
 #[derive(Clone)]
 pub(crate) struct Endpoint {
     address: Address,
     named_by: NamedBy,
-    /// `None`: the connection is not encrypted.
     tls: Option<TlsClient>,
     /// Database, protocol, and the user and password of the URL.
     login: RedisConnectionInfo,
-    /// Called for user and password at each new connection.
+    /// Provides the user and password for each new connection.
     credentials: Option<Credentials>,
-    /// `None`: the network of the operating system.
+    /// `None` uses the operating system's network.
     network: Option<Arc<dyn Network>>,
 }
 
@@ -62,7 +58,7 @@ pub(crate) enum Address {
     Unix(PathBuf),
 }
 
-/// The source of an address. An error names it, because the address must be corrected there.
+/// Where an address came from. Errors mention this so that the user knows where to correct the address.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum NamedBy {
     Url,
@@ -73,14 +69,14 @@ pub(crate) enum NamedBy {
 fn connection_config() -> AsyncConnectionConfig {
     AsyncConnectionConfig::new()
         .set_connection_timeout(None)
-        // Every caller has a timeout. The library's own one costs 3 % (measured).
+        // Every caller has its own timeout, and the `redis` crate's timeout adds a measured 3 % overhead.
         .set_response_timeout(None)
-        // Requests keep the order of their first polls only while this buffer has room.
+        // Requests are sent in the order in which they were first polled, but only while this buffer has room.
         .set_pipeline_buffer_size(1 << 16)
 }
 
 impl Endpoint {
-    /// An endpoint with an address of the URL.
+    /// Creates an endpoint for an address from the URL.
     pub(crate) fn new(
         address: Address,
         tls: Option<TlsClient>,
@@ -98,7 +94,6 @@ impl Endpoint {
         }
     }
 
-    /// The same settings and credentials, for another server.
     pub(crate) fn with_address(&self, host: &str, port: u16, named_by: NamedBy) -> Self {
         let host = host.to_owned();
         Self {
@@ -108,7 +103,6 @@ impl Endpoint {
         }
     }
 
-    /// The same address, with another login.
     pub(crate) fn with_login(&self, login: RedisConnectionInfo) -> Self {
         Self {
             login,
@@ -131,8 +125,7 @@ impl Endpoint {
         self.address.to_string()
     }
 
-    /// A hint for a connection that failed at its first use, perhaps because the URL has the wrong scheme. A server
-    /// with TLS closes a plain connection; a server without TLS does not reply to a handshake.
+    /// Returns a hint if a connection may have failed on first use because the URL has the wrong scheme. A TLS server closes a plaintext connection, and a plaintext server does not reply to a TLS handshake.
     pub(crate) fn scheme_hint(&self, failure: &BackendError) -> &'static str {
         let error = failure.source.as_ref().and_then(|error| error.downcast_ref());
         let is_closed = error.is_some_and(|error: &RedisError| error.is_connection_dropped());
@@ -147,7 +140,7 @@ impl Endpoint {
         }
     }
 
-    /// The user of the URL, and true if the URL has a password. `None`: the login comes from `credentials`.
+    /// Returns the URL's user and whether the URL has a password, or `None` if the login comes from `credentials`.
     pub(crate) fn url_login(&self) -> Option<(&str, bool)> {
         let user = self.login.username().unwrap_or("default");
         self.credentials
@@ -190,7 +183,7 @@ impl Endpoint {
             .map_err(|error| self.login_failure(error))
     }
 
-    /// The login for a connection that the caller opens.
+    /// Returns the login to pass to [`Self::open_multiplexed`].
     pub(crate) async fn login(&self) -> BackendResult<RedisConnectionInfo> {
         self.login_with_timeout(CONNECT_TIMEOUT).await
     }
@@ -204,7 +197,7 @@ impl Endpoint {
             .await
             .map_err(|error| self.connect_failure("", "there are no credentials", error))?;
         let login = self.login.clone().set_password(password);
-        // No user means the default user, as in a URL.
+        // An empty user name means the default user, as in a URL.
         Ok(if user.is_empty() {
             login
         } else {
@@ -212,7 +205,7 @@ impl Endpoint {
         })
     }
 
-    /// Opens a connection that runs on the current tokio runtime. `deadline`: `None` on a runtime that may have no timer.
+    /// Opens a connection that runs on the current tokio runtime. Pass no `deadline` if that runtime may have no timer.
     pub(crate) async fn open_multiplexed(
         &self,
         login: &RedisConnectionInfo,
@@ -230,12 +223,12 @@ impl Endpoint {
             batcher,
             driver: Arc::downgrade(&is_running),
         };
-        // It ends when the last clone of the connection is dropped.
+        // The driver ends when the last clone of the connection is dropped.
         let driver = async move {
             driver.await;
             drop(is_running);
         };
-        // One task, so that a batch is written without a change of threads.
+        // Run both in one task, so that writing a batch needs no thread switch.
         tokio::spawn(boxed(async move {
             join(batches, driver).await;
         }));
@@ -247,7 +240,7 @@ impl Endpoint {
         let (Some(tls), Address::Tcp { host, .. }) = (&self.tls, &self.address) else {
             return Ok(stream);
         };
-        // For an address of the URL, `advice` says what to correct.
+        // If the address came from the URL, `advice` already says what to correct.
         let origin = match self.named_by {
             NamedBy::Url => "",
             NamedBy::Sentinels | NamedBy::Cluster => self.origin(),
@@ -291,7 +284,7 @@ impl Endpoint {
         }
     }
 
-    /// Says where to correct the address if no server is there.
+    /// Tells the user where to correct the address if the server is unreachable.
     fn origin(&self) -> &'static str {
         match (self.named_by, &self.address) {
             (NamedBy::Url, Address::Unix(_)) => " (path of the URL)",
@@ -315,12 +308,11 @@ impl Endpoint {
         }
     }
 
-    /// The failure of a connection whose login the server refused.
     fn login_failure(&self, error: RedisError) -> BackendError {
         let failure = classify(error);
         let may_recover = self.credentials.is_some() && is_login_refused(&failure);
         BackendError {
-            // `credentials` may return valid ones next time.
+            // `credentials` may return a valid login next time.
             kind: if may_recover {
                 BackendErrorKind::Transient
             } else {
@@ -353,7 +345,6 @@ impl Endpoint {
     }
 }
 
-/// Says what to check if a socket cannot be opened.
 fn socket_advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => "nothing listens there; is it running?",
@@ -386,7 +377,6 @@ impl fmt::Display for Address {
 
 /// Finds the server of a connection: a fixed address, or the current master.
 pub(crate) trait ServerLocator: Send + Sync + 'static {
-    /// The endpoint of the current server.
     fn endpoint(&self) -> BackendFuture<'_, Endpoint>;
 
     /// Checks the server of a new connection, before the first operation.
@@ -398,12 +388,12 @@ pub(crate) trait ServerLocator: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Resolves when another server has taken the place of the current one. Polled only while that one does not reply.
+    /// Resolves when another server has replaced the current server. It is polled only while the current server is not replying.
     fn superseded(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }
 
-    /// Counts failovers. A connection from an earlier epoch leads to an old master. `None`: the server cannot change.
+    /// Counts failovers. A connection from an earlier epoch points to an old master. Returns `None` if the server cannot change.
     fn failover_epoch(&self) -> Option<watch::Receiver<u64>> {
         None
     }

@@ -8,7 +8,7 @@ use redis::{ErrorKind, RedisError};
 use crate::backend::{Applied, BackendError, BackendErrorKind};
 
 /// All permissions that a user may need. `guide/servers.md` lists them for each topology.
-const PERMISSIONS: &str = "the Redis user lacks a permission; it needs EVAL, EVALSHA, GET, SET, DEL, PTTL, PEXPIRE, XADD, PUBLISH, SUBSCRIBE, UNSUBSCRIBE; for the queue of waiters TIME, EXISTS, RPUSH, LPOP, LINDEX, LRANGE, LSET, LREM; for `shared`, `permits` and several keys also LPUSH, LINSERT, ZADD, ZREM, ZSCORE, ZCARD, ZRANGE, ZRANGEBYSCORE, ZREVRANGE, ZREMRANGEBYSCORE; to save time DELIFEQ (Valkey 9.0) or DELEX (Redis 8.4); for a database other than 0 SELECT; with `min_replicas` WAIT; behind sentinels ROLE; in a cluster CLUSTER|SLOTS, ASKING; on independent servers (redlock) INFO, TIME, PUBSUB|NUMSUB; for stored calls (`on_conflict = \"queue\"`) HGET, HSET, HDEL, HLEN, HSCAN, ZSCAN, ZADD, ZREM, ZSCORE, ZCARD, ZCOUNT, ZRANGE, ZRANGEBYSCORE; to list locks SCAN, GETRANGE; all on the keys and channels of its namespace, `lock:*` unless set";
+const PERMISSIONS: &str = "the Redis user lacks a permission; it needs EVAL, EVALSHA, GET, SET, DEL, PTTL, PEXPIRE, XADD, PUBLISH, SUBSCRIBE, UNSUBSCRIBE; for the wait queue TIME, EXISTS, RPUSH, LPOP, LINDEX, LRANGE, LSET, LREM; for `shared`, `permits` and several keys also LPUSH, LINSERT, ZADD, ZREM, ZSCORE, ZCARD, ZRANGE, ZRANGEBYSCORE, ZREVRANGE, ZREMRANGEBYSCORE; for faster releases DELIFEQ (Valkey 9.0) or DELEX (Redis 8.4); for a database other than 0 SELECT; with `min_replicas` WAIT; behind sentinels ROLE; in a cluster CLUSTER|SLOTS, ASKING; with Redlock INFO, TIME, PUBSUB|NUMSUB; for jobs (`on_conflict = \"queue\"`) HGET, HSET, HDEL, HLEN, HSCAN, ZSCAN, ZADD, ZREM, ZSCORE, ZCARD, ZCOUNT, ZRANGE, ZRANGEBYSCORE; to list locks SCAN, GETRANGE; all on the keys and channels of its namespace, `lock:*` unless set";
 
 pub(crate) fn classify(error: RedisError) -> BackendError {
     let (kind, applied, advice) = classify_parts(&error);
@@ -21,10 +21,9 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
     }
 }
 
-/// Advice for a TLS error. A server that refuses the client's certificate reports it after the handshake, at the first
-/// read.
+/// Returns advice for a TLS error. A server that rejects the client's certificate reports this only after the handshake, on the first read.
 fn tls_advice(error: &RedisError) -> Option<&'static str> {
-    // The `redis` crate stores an error of the stream in this type.
+    // The `redis` crate wraps stream errors in this type.
     let inner = error.source()?.downcast_ref::<Arc<dyn Error + Send + Sync>>()?;
     crate::backend::net::tls::advice(&**inner)
 }
@@ -40,13 +39,12 @@ pub(crate) fn is_login_refused(failure: &BackendError) -> bool {
     })
 }
 
-/// Returns true if the script may succeed without the queue. The user may lack a permission for the queue only. In a
-/// cluster, the keys of a moving slot are on two nodes.
+/// Returns true if the server permanently rejected the request without applying it, for example because of a missing permission. A request that needs fewer keys or commands may still succeed.
 pub(crate) fn is_forbidden(failure: &BackendError) -> bool {
     failure.kind == BackendErrorKind::Permanent && failure.applied == Applied::No
 }
 
-/// Adds the server's address to the text, unless it is there.
+/// Adds the server's address to the message, unless the message already contains it.
 pub(crate) fn add_address(reason: String, address: &str) -> String {
     if reason.contains(address) {
         reason
@@ -55,7 +53,7 @@ pub(crate) fn add_address(reason: String, address: &str) -> String {
     }
 }
 
-/// The failure of an operation that timed out. `doing`: the step that took too long, for the text.
+/// Builds the error for an operation that timed out. `doing` names the step that took too long.
 pub(crate) fn no_reply(doing: &str, applied: Applied) -> BackendError {
     BackendError::new(
         BackendErrorKind::Transient,
@@ -81,8 +79,8 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
     let Some(code) = code(error) else {
         return match error.kind() {
             ErrorKind::AuthenticationFailed => (Permanent, No, "the Redis server refused the user or the password"),
-            ErrorKind::InvalidClientConfig => (Permanent, No, "the connection's settings cannot work"),
-            // The error is the same whether the command was sent or not (`closed_connection_error`).
+            ErrorKind::InvalidClientConfig => (Permanent, No, "the connection settings are invalid"),
+            // The `redis` crate returns the same error (`closed_connection_error`) whether or not the command was sent.
             _ => (Transient, Unknown, "the connection to the Redis server broke"),
         };
     };
@@ -99,7 +97,7 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
         "MOVED" | "ASK" | "CROSSSLOT" => (
             Permanent,
             No,
-            "this is a node of a Redis Cluster, which is reached by redis+cluster://host:port,host:port",
+            "this is a node of a Redis Cluster; connect with redis+cluster://host:port,host:port",
         ),
         "CLUSTERDOWN" => (
             Transient,
@@ -129,15 +127,14 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
         _ => (
             Transient,
             applied_of_unknown(error),
-            "the Redis server, or a proxy before it, refused the command",
+            "the Redis server, or a proxy in front of it, refused the command",
         ),
     }
 }
 
-/// The code of an error reply. `None`: the error is no reply.
+/// Returns the code of an error reply, or `None` if the error is not a reply from the server.
 ///
-/// An error inside a script has another format: Redis 6.2 puts the line number before the code (`@user_script: 1:
-/// -READONLY You …`). A missing permission has no code, and its text depends on the server.
+/// Errors raised inside a script have a different format: Redis 6.2 puts the line number before the code (`@user_script: 1: -READONLY You …`). A permission error has no code, and its text depends on the server.
 pub(crate) fn code(error: &RedisError) -> Option<&str> {
     let code = error.code()?;
     if detail_contains(error, "user executing the script can't") || detail_contains(error, "ACL failure in script") {
@@ -157,14 +154,13 @@ fn unknown_command(error: &RedisError) -> &'static str {
     if detail_contains(error, "SENTINEL") {
         "this is a Redis server, not a sentinel; sentinels usually listen on port 26379"
     } else if detail_contains(error, "EVAL") {
-        "the server has no scripts; if it is a sentinel, connect by redis+sentinel://host:port,host:port/service"
+        "the server does not support scripts; if it is a sentinel, connect with redis+sentinel://host:port,host:port/service"
     } else {
         "the Redis server is too old, or a command that this library needs is renamed or disabled"
     }
 }
 
-/// For an error with an unknown code. If the error comes from inside a script, nothing was applied. A proxy may report
-/// an error after the server has applied the command.
+/// Decides whether a command that failed with an unknown code was applied. An error from inside a script means that it was not, but a proxy may report an error after the server has applied the command.
 fn applied_of_unknown(error: &RedisError) -> Applied {
     if error.code() == Some(SCRIPT_ERROR) || detail_contains(error, "script") {
         Applied::No

@@ -28,8 +28,7 @@ fn tag(key: &[u8]) -> Option<&[u8]> {
 
 /// Returns a hash tag for `slot`: six octal digits.
 ///
-/// A CRC is linear: for texts of the same length, the XOR of their CRCs is the CRC of their XOR. So each bit of the
-/// slot number has a pattern of digits that flips only this bit.
+/// A CRC is linear: for inputs of the same length, the XOR of their CRCs is the CRC of their XOR. So for each bit of the slot number, there is a digit pattern that flips only that bit.
 pub(crate) fn tag_of(slot: u16) -> String {
     /// The slot of `000000`.
     const OF_ZEROS: u16 = 14_824;

@@ -6,9 +6,9 @@ use crate::backend::invalid;
 use crate::backend::net::url::parse;
 use crate::error::LockError;
 
-/// A URL with several `host:port`. The standard for URLs does not allow that, so it is split here.
+/// A URL with several `host:port` entries. The URL standard does not allow that, so it is split manually.
 pub(crate) struct HostList<'a> {
-    /// The scheme of the URL for one host.
+    /// The scheme of the per-host URLs.
     scheme: &'static str,
     /// `user:password@`, or empty.
     credentials: &'a str,
@@ -32,7 +32,7 @@ impl<'a> HostList<'a> {
         if credentials.trim_end_matches('@').contains('@') {
             return Err(invalid(
                 "user and password",
-                "they stand once, before the first host, for all of them; in a password write `%40` for `@`",
+                "write them only once, before the first host, and they apply to all hosts; in a password write `%40` for `@`",
             ));
         }
         let hosts: Vec<&str> = hosts.split(',').map(str::trim).collect();
@@ -63,12 +63,11 @@ impl<'a> HostList<'a> {
         }
         let service = percent_encoding::percent_decode_str(service)
             .decode_utf8()
-            .map_err(|_| invalid("service", "it is no text"))?
+            .map_err(|_| invalid("service", "it is not valid UTF-8"))?
             .into_owned();
         Ok((Self { path, ..self }, service))
     }
 
-    /// One URL for each host.
     pub(crate) fn urls(&self) -> Result<Vec<Url>, LockError> {
         let Self {
             scheme,

@@ -1,4 +1,4 @@
-//! One server with its replicas. An acquire can wait until replicas confirm the lease (`min_replicas`).
+//! One server and its replicas. A script call can wait until the replicas confirm its writes (`min_replicas`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,28 +16,25 @@ use crate::backend::{Applied, BackendError, BackendErrorKind};
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::mutex::Mutex;
 
-/// The longest timeout of WAIT.
 const MAX_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How many acquires may wait for replicas at the same time.
+/// The maximum number of calls that can wait for replicas concurrently.
 const MAX_WAIT_CONNECTIONS: usize = 16;
 
-/// Opens its connections at the first request.
+/// Connects lazily, on the first request.
 #[derive(Clone)]
 pub(crate) struct ReplicatedServer {
     pub(crate) connections: Connections,
     replica_waits: Arc<ReplicaWaits>,
 }
 
-/// The connections of acquires that wait for replicas.
+/// The connection pool for calls that wait for replicas.
 ///
-/// WAIT blocks its connection, and counts only the writes of that connection. So each of these acquires uses a
-/// connection of its own, and delays no other request.
+/// WAIT blocks its connection and counts only that connection's writes. Each such call therefore uses a dedicated connection, and delays no other request.
 struct ReplicaWaits {
     locator: Arc<dyn ServerLocator>,
     data_loss_epoch: Arc<watch::Sender<u64>>,
     background: RuntimeRef,
     permits: Semaphore,
-    /// The unused connections. A std mutex, held for one push or pop.
     idle: Mutex<Vec<Connections>>,
 }
 
@@ -55,18 +52,18 @@ impl ReplicaWaits {
     }
 }
 
-/// The condition under which an acquire with `min_replicas` succeeds.
+/// The replication that a script call needs in order to succeed (`min_replicas`).
 pub(crate) struct ReplicaConfirmation {
-    /// How many replicas must have the lease.
+    /// The number of replicas that must confirm the write.
     pub(crate) replicas: usize,
-    /// Returns true if the script has written something, judging by its reply.
+    /// Returns true if the script's reply shows that it wrote something.
     pub(crate) has_written: fn(&Value) -> bool,
-    /// Releases the lock if too few replicas have it.
+    /// Reverts the write if too few replicas confirm it.
     pub(crate) undo: ScriptCall,
 }
 
 impl ReplicatedServer {
-    /// `per_runtime`: callers' runtimes get connections of their own.
+    /// If `per_runtime` is true, each caller's runtime gets its own connection.
     pub(crate) fn new(
         locator: Arc<dyn ServerLocator>,
         data_loss_epoch: &Arc<watch::Sender<u64>>,
@@ -90,8 +87,7 @@ impl ReplicatedServer {
         self.connections.get(deadline).await.map_err(CommandError::Unavailable)
     }
 
-    /// Runs a script. With a confirmation it acquires on a connection of its own, and waits for the replicas if the lock was
-    /// granted. `with_asking`: the slot is moving to this node.
+    /// Runs a script. With a `confirmation`, the script runs on a dedicated connection, and the call waits for the replicas if the script wrote something. Set `with_asking` if the slot is migrating to this node.
     pub(crate) async fn run_script(
         &self,
         call: &ScriptCall,
@@ -101,7 +97,7 @@ impl ReplicatedServer {
     ) -> Result<Value, CommandError> {
         match confirmation {
             None => run(&self.connection(deadline).await?, call, with_asking, deadline).await,
-            // Boxed, because a waiting call would otherwise have the memory for this, too.
+            // Boxed to keep the future small for calls that need no confirmation.
             Some(confirmation) => Box::pin(self.run_confirmed(call, with_asking, confirmation, deadline)).await,
         }
     }
@@ -125,7 +121,7 @@ impl ReplicatedServer {
         } else {
             Ok(reply)
         };
-        // After a failure, a request may still be in flight on the connection. Then it is dropped.
+        // After a failure the connection is not reused, because a request may still be in flight on it.
         if result.is_ok() {
             self.replica_waits.idle.lock().push(connections);
         }
@@ -142,7 +138,7 @@ async fn run(
     if !with_asking {
         return connection.run_script(call, deadline).await;
     }
-    // With the source, because a NOSCRIPT error would use up the ASKING.
+    // Send the script's source, because a NOSCRIPT error would consume the ASKING.
     let commands = Operation::Commands(vec![cmd("ASKING"), call.with_source()]);
     let reply = Box::pin(connection.run(commands, deadline)).await?.nth(1);
     reply.unwrap_or_else(|| Err(reply::unexpected(&Value::Nil).into()))
@@ -166,7 +162,7 @@ async fn wait_for_replicas(
         Ok(other) => reply::unexpected(&other),
         Err(failure) => failure,
     };
-    // On the same connection, so that it arrives after the acquire.
+    // Use the same connection, so that the undo arrives after the write.
     let applied = match connection.run_script(&confirmation.undo, deadline).await {
         Ok(_) => Applied::No,
         Err(_) => Applied::Unknown,
@@ -174,20 +170,21 @@ async fn wait_for_replicas(
     Err(BackendError { applied, ..failure }.into())
 }
 
-/// Probably the replicas do not reply.
 fn too_many_waits() -> BackendError {
     BackendError::new(
         BackendErrorKind::Transient,
         Applied::NotSent,
-        format!("{MAX_WAIT_CONNECTIONS} acquires wait for replicas (min_replicas) already; do the replicas reply?"),
+        format!(
+            "{MAX_WAIT_CONNECTIONS} requests are already waiting for replicas (min_replicas); check that the replicas are reachable"
+        ),
     )
 }
 
-/// Uses half of the remaining time. The other half is for the release if the replicas do not confirm.
+/// WAIT gets half of the remaining time. The other half is reserved for the undo, in case the replicas do not confirm.
 fn wait_command(replicas: usize, deadline: &Deadline) -> Cmd {
     let time = (deadline.left() / 2).min(MAX_WAIT_TIMEOUT);
     let mut wait = cmd("WAIT");
-    // At least 1: a timeout of 0 waits for ever.
+    // At least 1 ms, because a timeout of 0 waits forever.
     wait.arg(replicas).arg(time.as_millis().max(1).to_string());
     wait
 }

@@ -1,11 +1,10 @@
-//! Reads replies whose form does not depend on a script.
+//! Parses replies whose format does not depend on a particular script.
 
 use redis::Value;
 
 use crate::backend::{Applied, BackendError, BackendErrorKind};
 
-/// Replaces the id that XADD has returned by its fence, as `lua/lib/fences.lua` makes it. Nil if a script must draw the fence: the id's second part has
-/// more than three digits. Other replies stay as they are.
+/// Converts a stream id from XADD into a number, in the same way as `redis/lua/lib/fences.lua`. If the id's sequence part has more than three digits, the reply becomes nil, and a script must generate the number. Other replies are left unchanged.
 pub(crate) fn id_to_number(reply: &mut Value) {
     if let Value::BulkString(id) = reply
         && let Some((ms, number)) = str::from_utf8(id).ok().and_then(|id| id.split_once('-'))
@@ -18,7 +17,6 @@ pub(crate) fn id_to_number(reply: &mut Value) {
     }
 }
 
-/// The text of a reply, if it is one.
 pub(crate) fn text(reply: &Value) -> Option<String> {
     match reply {
         Value::BulkString(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
@@ -27,7 +25,7 @@ pub(crate) fn text(reply: &Value) -> Option<String> {
     }
 }
 
-/// The failure for a reply in an unknown format. Nothing is known about the lock then.
+/// Builds the error for a reply in an unknown format. Whether the command was applied is then unknown.
 pub(crate) fn unexpected(reply: &Value) -> BackendError {
     BackendError::new(
         BackendErrorKind::Permanent,

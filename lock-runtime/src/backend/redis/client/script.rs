@@ -1,4 +1,4 @@
-//! Calls of Lua scripts. A call sends a script's hash, and its source if the server does not know it.
+//! Lua script calls. A call sends the script's hash, and falls back to the source if the server does not know the script.
 
 use std::sync::OnceLock;
 
@@ -9,13 +9,12 @@ use crate::backend::backlog::Sheddable;
 pub(crate) static COMMAND: LuaScript = LuaScript::new(include_str!("command.lua"));
 pub(crate) static DELETE_IF_EQUAL: LuaScript = LuaScript::new(include_str!("delete_if_equal.lua"));
 
-/// The source of a script, and its hash, which is computed at the first call.
+/// A script's source and its hash, which is computed on first use.
 pub(crate) struct LuaScript {
     text: &'static str,
     script: OnceLock<Script>,
 }
 
-/// A call of a script, with its keys and arguments.
 pub(crate) struct ScriptCall {
     script: &'static LuaScript,
     by_hash: Cmd,
@@ -23,12 +22,12 @@ pub(crate) struct ScriptCall {
     merge: Option<Merge>,
 }
 
-/// Makes one call from the calls of a script in a batch. Its reply is an array with an element for each of them.
+/// How the calls of one script in a batch are merged into a single call. The merged call's reply is an array with one element per original call.
 #[derive(Clone, Copy)]
 pub(crate) enum Merge {
     /// All calls are merged, and go to the front of the pipeline.
     First(MergeFn),
-    /// Calls that follow each other are merged.
+    /// Consecutive calls are merged.
     InOrder(MergeFn),
 }
 
@@ -42,9 +41,9 @@ impl LuaScript {
         }
     }
 
-    /// Starts a call with `count` keys. The keys follow as the first arguments.
+    /// Starts a call with `count` keys. Pass the keys as the first arguments.
     pub(crate) fn keys(&'static self, count: usize) -> ScriptCall {
-        // Room for common lengths.
+        // Preallocate for typical argument sizes.
         let mut by_hash = Cmd::with_capacity(2 * count + 8, 128 * count + 256);
         by_hash.arg((
             "EVALSHA",
@@ -85,7 +84,7 @@ impl ScriptCall {
         self.sheddable
     }
 
-    /// Lets the call be merged with others of its batch. All their keys must be on one server. Only one script may use each kind of merge.
+    /// Allows the call to be merged with other calls in its batch. All their keys must be on one server. Each kind of merge may be used by only one script.
     pub(crate) fn with_merge(self, merge: Option<Merge>) -> Self {
         Self { merge, ..self }
     }
@@ -98,7 +97,7 @@ impl ScriptCall {
         &self.by_hash
     }
 
-    /// Sends the source at once, which saves a round trip if the server does not know the script.
+    /// Sends the source on the first attempt, which saves a round trip if the server does not know the script.
     pub(crate) fn always_with_source(self) -> Self {
         Self {
             by_hash: self.with_source(),
@@ -110,8 +109,7 @@ impl ScriptCall {
         self.by_hash
     }
 
-    /// The same call with the script's source. The server stores the script. Not SCRIPT LOAD, which a cluster client
-    /// sends to all nodes: one that hangs would fail the call.
+    /// Returns the same call as EVAL with the script's source, which the server then caches. SCRIPT LOAD is not used because a cluster client sends it to all nodes, so one hanging node would fail the call.
     pub(crate) fn with_source(&self) -> Cmd {
         let mut full = cmd("EVAL");
         full.arg(self.script.text);

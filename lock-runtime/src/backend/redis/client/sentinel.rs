@@ -1,7 +1,6 @@
-//! Finds the master that sentinels name, for each new connection, and checks that it is one.
+//! Redis Sentinel: looks up the master for each new connection, and verifies that it really is a master.
 //!
-//! The sentinel client of the `redis` crate is not used: it stays with the old master after a failover (redis#1438),
-//! and writes to it when it comes back (measured: 40 writes in 10 s).
+//! The `redis` crate's sentinel client is not used: it keeps using the old master after a failover (redis#1438), and writes to that server when it comes back (measured: 40 writes in 10 s).
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,23 +25,22 @@ use crate::background::runtime::boxed;
 use crate::error::LockError;
 use crate::mutex::Mutex;
 
-/// How long the other sentinels have to name the master after the first one.
+/// How long to wait for the other sentinels after the first reply.
 const LATE_VOTE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the first sentinel has. `connect` must have time left to report that none replied.
+/// How long to wait for the first reply. It must leave `connect` enough time to report that no sentinel replied.
 const FIRST_VOTE_TIMEOUT: Duration = Duration::from_millis(3_500);
-/// The delay before the next subscription to a sentinel after one broke.
+/// The delay before resubscribing to a sentinel after a subscription breaks.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 struct Sentinels {
     service: String,
     sentinels: Vec<Sentinel>,
-    /// The settings and credentials for the master. Its address is replaced.
+    /// The settings and credentials for the master. Its address is replaced by the one that the sentinels report.
     master: Endpoint,
-    /// Incremented by each failover.
     failover_epoch: Arc<watch::Sender<u64>>,
-    /// Incremented, too: the new master may lack the last writes.
+    /// Incremented on each failover, because the new master may lack the latest writes.
     data_loss_epoch: Arc<watch::Sender<u64>>,
-    /// The master of the last connection. A std mutex, held for a comparison.
+    /// The master that the most recent connection used.
     current: Mutex<Option<(String, u16)>>,
     is_watching: AtomicBool,
 }
@@ -76,7 +74,7 @@ impl SentinelLocator {
 }
 
 impl Sentinels {
-    /// Returns the master that most sentinels name, so that a stale sentinel or one that hangs does not decide alone.
+    /// Returns the master that most sentinels report, so that one stale or hanging sentinel cannot decide the result.
     async fn master(&self) -> BackendResult<(String, u16)> {
         let mut deadline = Instant::now() + FIRST_VOTE_TIMEOUT;
         let mut replies: FuturesUnordered<_> = self
@@ -133,7 +131,7 @@ impl Sentinels {
         addresses.join(", ")
     }
 
-    /// Subscribes to every sentinel, at the first call.
+    /// Subscribes to every sentinel. Only the first call has an effect.
     fn watch_failovers(self: &Arc<Self>) {
         if !self.is_watching.swap(true, Ordering::Relaxed) {
             for sentinel in &self.sentinels {
@@ -142,7 +140,7 @@ impl Sentinels {
         }
     }
 
-    /// Records a failover if the sentinels name another master now.
+    /// Records a failover if the sentinels now report a different master.
     async fn check_master(&self) {
         match self.master().await {
             Ok(master) if self.current.lock().as_ref() != Some(&master) => self.record_failover(),
@@ -152,7 +150,7 @@ impl Sentinels {
     }
 
     fn record_failover(&self) {
-        // In this order: the renewals after a data loss must go to the new master.
+        // The order matters: requests triggered by the data loss must go to the new master.
         self.failover_epoch.send_modify(|count| *count += 1);
         self.data_loss_epoch.send_modify(|count| *count += 1);
     }
@@ -174,7 +172,7 @@ impl ServerLocator for SentinelLocator {
             let endpoint = self.0.master.with_address(&host, port, NamedBy::Sentinels);
             let before = self.0.current.lock().replace((host.clone(), port));
             if before.is_some_and(|before| before != (host, port)) {
-                // Other connections still lead to the old master.
+                // Other connections still point to the old master.
                 self.0.record_failover();
             }
             Ok(endpoint)
@@ -209,12 +207,12 @@ impl ServerLocator for SentinelLocator {
     }
 }
 
-/// Asks one sentinel for the address of the master. `None`: it does not know the service.
+/// Queries one sentinel for the master's address. Returns `None` if the sentinel does not know the service.
 async fn query_master(sentinel: &Sentinel, service: &str) -> BackendResult<Option<(String, u16)>> {
     let mut last = BackendError::transient("");
     for endpoint in sentinel.endpoints() {
         match query_endpoint(endpoint, service).await {
-            // The sentinel wants a login. The next endpoint has that of the master.
+            // The sentinel requires a login. The next endpoint uses the master's login.
             Err(failure) if failure.kind == BackendErrorKind::Permanent => last = failure,
             reply => return reply,
         }
@@ -248,8 +246,7 @@ async fn watch_sentinel(sentinel: Sentinel, sentinels: Weak<Sentinels>) {
             {
                 let mut messages = connection.on_message();
                 loop {
-                    // Also before the first message: there may have been a failover before the subscription. A failover
-                    // of another service does no harm.
+                    // Check before the first message too, because a failover may have happened before the subscription. A message about another service only causes a harmless extra check.
                     match sentinels.upgrade() {
                         Some(sentinels) => sentinels.check_master().await,
                         None => return,

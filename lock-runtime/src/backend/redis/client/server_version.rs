@@ -1,27 +1,27 @@
-//! The commands of newer servers that replace scripts, known from the server's reply to HELLO.
+//! Detects from the HELLO reply which native commands a server offers in place of scripts.
 
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Value, cmd};
 
 use super::reply::text;
 
-/// A server with `SET … NX GET` (Redis 7.0). `None` for older ones, and for proxies that do not know HELLO.
+/// The commands of a server that supports `SET … NX GET` (Redis 7.0). Older servers, and proxies that do not support HELLO, have no such value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PlainCommands {
-    /// `None`: a script deletes a key with a certain value.
+    /// `None` if a conditional delete needs a script.
     conditional_delete: Option<ConditionalDelete>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ConditionalDelete {
-    /// `DELIFEQ key value`, from Valkey 9.0 on.
+    /// `DELIFEQ key value`, since Valkey 9.0.
     DelIfEq,
-    /// `DELEX key IFEQ value`, from Redis 8.4 on.
+    /// `DELEX key IFEQ value`, since Redis 8.4.
     DelEx,
 }
 
 impl PlainCommands {
-    /// Asks the server of a new connection. Every user may do that, whatever permissions it has.
+    /// Queries the server of a new connection. HELLO requires no permissions.
     pub(crate) async fn of(connection: &mut MultiplexedConnection) -> Option<Self> {
         let reply = connection.send_packed_command(&cmd("HELLO")).await.ok()?;
         let fields: Vec<Value> = match reply {
@@ -42,14 +42,14 @@ impl PlainCommands {
         let conditional_delete = match server {
             "valkey" if version >= (9, 0) => Some(ConditionalDelete::DelIfEq),
             "redis" if version >= (8, 4) => Some(ConditionalDelete::DelEx),
-            // Other servers that are compatible may have other commands.
+            // Other Redis-compatible servers may support different commands.
             "valkey" | "redis" => None,
             _ => return None,
         };
         (version >= (7, 0)).then_some(Self { conditional_delete })
     }
 
-    /// The command that deletes `key` if it has this value. `None`: the server has none.
+    /// Returns the command that deletes `key` if it has this value, or `None` if the server has no such command.
     pub(crate) fn delete_if_equal(self, key: &str, value: &str) -> Option<Cmd> {
         let mut delete = Cmd::with_capacity(4, 256);
         match self.conditional_delete? {

@@ -1,4 +1,4 @@
-//! Sends each operation to the right server: the only one, or a node of a cluster.
+//! Routes each operation to the single server, or to the right node of a cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,7 @@ use crate::background::runtime::Deadline;
 pub(crate) enum Topology {
     Single {
         node: ReplicatedServer,
-        /// True if the server refuses a script with keys of several slots: then several servers are behind one address.
+        /// True if the server rejects scripts whose keys span several slots, which means that several servers share one address.
         is_sharded: Arc<AtomicBool>,
     },
     Cluster(Cluster),
@@ -39,7 +39,7 @@ impl Topology {
         matches!(self, Self::Cluster(_))
     }
 
-    /// A connection to the server that has `key`. In a cluster, the slot may move at any time.
+    /// Returns a connection to the server that owns `key`. In a cluster, the slot may move at any time.
     pub(crate) async fn connection(&self, key: &str, deadline: &Deadline) -> BackendResult<Connection> {
         Ok(match self {
             Self::Single { node, .. } => node.connection(deadline).await?,
@@ -54,7 +54,7 @@ impl Topology {
         }
     }
 
-    /// Runs a script on the server that has `key`. All keys of the script must be in its slot.
+    /// Runs a script on the server that owns `key`. All keys of the script must be in the same slot as `key`.
     pub(crate) async fn run(
         &self,
         key: &str,
@@ -65,7 +65,7 @@ impl Topology {
         Ok(self.send(key, call, confirmation, deadline).await?)
     }
 
-    /// Runs a command whose first argument is its only key, in the slot of `key`. It follows the redirects of a cluster.
+    /// Runs a command in the slot of `key`, following cluster redirects. The command's first argument must be its only key.
     pub(crate) async fn run_command(&self, key: &str, command: &Cmd, deadline: &Deadline) -> BackendResult<Value> {
         if !self.is_cluster() {
             return Ok(self
@@ -93,7 +93,7 @@ impl Topology {
         }
     }
 
-    /// Like [`run`](Self::run). `None`: the script's keys are on several nodes, and nothing was done.
+    /// Like [`run`](Self::run), but returns `None` if the script did not run because its keys are on several nodes.
     pub(crate) async fn run_unsplit(
         &self,
         key: &str,
@@ -105,7 +105,7 @@ impl Topology {
     }
 }
 
-/// `None`: the keys of the script are on several nodes, and nothing was done.
+/// Returns `None` if the script did not run because its keys are on several nodes.
 pub(crate) fn unsplit(reply: Result<Value, CommandError>) -> BackendResult<Option<Value>> {
     match reply {
         Ok(reply) => Ok(Some(reply)),

@@ -1,4 +1,4 @@
-//! Creates an endpoint from a URL, and finds the part of the URL that caused a failure to connect.
+//! Creates an endpoint from a URL, and identifies the part of the URL that caused a connection failure.
 
 use std::borrow::Cow;
 
@@ -12,14 +12,13 @@ use crate::backend::settings::BackendSettings;
 use crate::backend::{Applied, BackendError, BackendErrorKind, invalid};
 use crate::error::LockError;
 
-/// The default of Redis.
 const DEFAULT_PORT: u16 = 6379;
 
-/// Checks each part of the URL, and creates the endpoint.
+/// Validates each part of the URL and creates the endpoint.
 ///
 /// # Errors
 ///
-/// [`LockError::InvalidUrl`] with the part that is wrong, [`LockError::InvalidOption`] for certificates and credentials.
+/// [`LockError::InvalidUrl`] names the invalid part of the URL. [`LockError::InvalidOption`] reports invalid certificates or credentials.
 pub(crate) fn endpoint(url: &Url, settings: &BackendSettings) -> Result<Endpoint, LockError> {
     let (address, login) = if url.scheme() == "unix" {
         unix(url)?
@@ -36,7 +35,7 @@ pub(crate) fn endpoint(url: &Url, settings: &BackendSettings) -> Result<Endpoint
         return Err(LockError::invalid_option(
             None,
             "credentials",
-            "the URL has a user or a password as well; leave them out there",
+            "the URL also has a user or a password; remove them from the URL",
         ));
     }
     let tls = if url.scheme() == "rediss" {
@@ -57,7 +56,7 @@ pub(crate) fn endpoint(url: &Url, settings: &BackendSettings) -> Result<Endpoint
 fn tcp_address(url: &Url) -> Result<Address, LockError> {
     let host = match url.host() {
         Some(Host::Domain(host)) if !host.is_empty() => host.to_owned(),
-        // Without the brackets of a URL.
+        // Omits the brackets that surround an IPv6 address in a URL.
         Some(Host::Ipv6(address)) => address.to_string(),
         Some(Host::Ipv4(address)) => address.to_string(),
         _ => {
@@ -88,7 +87,13 @@ fn tcp_login(url: &Url) -> Result<RedisConnectionInfo, LockError> {
     for (name, value) in query(url)? {
         match &*name {
             "protocol" => login = login.set_protocol(protocol(&value)?),
-            name => return Err(unknown_parameter(url, name, "there is `protocol`")),
+            name => {
+                return Err(unknown_parameter(
+                    url,
+                    name,
+                    "the only supported parameter is `protocol`",
+                ));
+            }
         }
     }
     Ok(login)
@@ -117,7 +122,7 @@ fn unix(url: &Url) -> Result<(Address, RedisConnectionInfo), LockError> {
                 return Err(unknown_parameter(
                     url,
                     name,
-                    "there are `db`, `user`, `pass` and `protocol`",
+                    "the supported parameters are `db`, `user`, `pass` and `protocol`",
                 ));
             }
         };
@@ -137,12 +142,12 @@ fn without_login() -> RedisConnectionInfo {
     RedisConnectionInfo::default().set_skip_set_lib_name()
 }
 
-/// The endpoints of one sentinel. It may want a login of its own, or that of the master.
+/// The endpoints of one sentinel, which may require either its own login or the master's.
 #[derive(Clone)]
 pub(crate) struct Sentinel {
-    /// With its own user and password, or without any.
+    /// Uses the sentinel's own user and password, if any.
     pub(crate) with_own_login: Endpoint,
-    /// With the login of the master. `None`: the sentinel has its own, or the master has no password.
+    /// Uses the master's login. `None` if the sentinel has its own password, or the master has none.
     pub(crate) with_master_login: Option<Endpoint>,
 }
 
@@ -164,7 +169,7 @@ pub(crate) fn sentinel(url: &Url, settings: &BackendSettings) -> Result<(Sentine
                 master_url.set_query(Some(&format!("protocol={value}")));
             }
             name => {
-                let known_names = "there are `sentinel_user`, `sentinel_password` and `protocol`";
+                let known_names = "the supported parameters are `sentinel_user`, `sentinel_password` and `protocol`";
                 return Err(unknown_parameter(url, name, known_names));
             }
         }
@@ -178,8 +183,7 @@ pub(crate) fn sentinel(url: &Url, settings: &BackendSettings) -> Result<(Sentine
     Ok((sentinel, master))
 }
 
-/// The names and values of the query. A `+` stays a `+`, because in a password that is more probable than a space
-/// (`%20`).
+/// Parses the query into names and values. A `+` is not decoded, because in a password it is more likely a literal `+` than a space (`%20`).
 fn query(url: &Url) -> Result<Vec<(Cow<'_, str>, String)>, LockError> {
     let pairs = url
         .query()
@@ -201,8 +205,7 @@ fn decoded(part: &'static str, text: &str) -> Result<String, LockError> {
         .map_err(|_| invalid(part, "it is not UTF-8 after `%…` is decoded; write `%25` for `%`"))
 }
 
-/// The error for an unknown name in the query. Does not show the name if it may be a part of a password that contains a
-/// `?`.
+/// Builds the error for an unknown query parameter. The name is hidden if it could be part of a password that contains a `?`.
 fn unknown_parameter(url: &Url, name: &str, known_names: &str) -> LockError {
     let reason = if url.query().is_some_and(|query| query.contains('@')) {
         format!("it has an unknown name ({known_names}); in a user or a password write `%3F` for `?`")
@@ -216,7 +219,7 @@ fn protocol(name: &str) -> Result<ProtocolVersion, LockError> {
     match name {
         "2" | "resp2" => Ok(ProtocolVersion::RESP2),
         "3" | "resp3" => Ok(ProtocolVersion::RESP3),
-        _ => Err(invalid("query", "`protocol` is `resp2` or `resp3`")),
+        _ => Err(invalid("query", "`protocol` must be `resp2` or `resp3`")),
     }
 }
 
@@ -232,7 +235,7 @@ fn database(number: &str) -> Result<i64, LockError> {
     })
 }
 
-/// The error of `connect` for a failed connection.
+/// Converts a connection failure into the error that `connect` returns.
 pub(crate) fn into_connect_error(failure: BackendError) -> LockError {
     let unavailable = |source| LockError::backend(None, failure.reason, source);
     match failure.source.map(|source| source.downcast::<LockError>()) {
@@ -242,7 +245,6 @@ pub(crate) fn into_connect_error(failure: BackendError) -> LockError {
     }
 }
 
-/// The failure of an operation that needed the connection.
 fn to_failure(kind: BackendErrorKind, error: LockError) -> BackendError {
     let (reason, source) = match error {
         LockError::Unavailable { reason, source, .. } => (reason, source),
@@ -256,7 +258,7 @@ fn to_failure(kind: BackendErrorKind, error: LockError) -> BackendError {
     }
 }
 
-/// The failure of an operation for which no server was found.
+/// Builds the error for an operation whose server could not be located.
 pub(crate) fn explain_missing_server(failure: BackendError) -> BackendError {
     let kind = failure.kind;
     if kind == BackendErrorKind::Permanent && failure.reason.contains("know no master") {
@@ -268,7 +270,7 @@ pub(crate) fn explain_missing_server(failure: BackendError) -> BackendError {
     }
 }
 
-/// The failure of an operation whose connection failed. Names the part of the URL that caused it.
+/// Builds the error for an operation that failed to connect, naming the part of the URL that caused the failure.
 pub(crate) fn explain_connect_failure(failure: BackendError, endpoint: &Endpoint) -> BackendError {
     to_failure(failure.kind, name_url_part(failure, endpoint))
 }

@@ -1,4 +1,4 @@
--- ARGV: duration, then id and token of each lease. Returns for each 1 if it was extended, 0 if it is not valid.
+-- ARGV: duration, then the id and token of each job lease. Returns, per lease, 1 if it was extended or 0 if it is invalid.
 local lease = tonumber(ARGV[3])
 local refusal = begin()
 if refusal then

@@ -1,2 +1,2 @@
--- ARGV: group. Returns the id of its last job, or nothing.
+-- ARGV: group. Returns the id of the group's last job, or nil.
 return redis.pcall('HGET', GROUPS, ARGV[3])

@@ -1,10 +1,20 @@
--- ARGV: lease duration, longest retry delay, owner label; number and kind ('soonest', 'latest') of the upcoming jobs to
--- return; least number of attempts of a job whose worker stopped; worker id, position of the last unsupported job it has
--- checked, number of unsupported jobs to return, longest time for which a job may be unsupported, beginning of its error
--- then; largest number of stalls; number of the unsupported jobs that the worker can run, their ids; tokens.
--- Returns {leased, upcoming, dead, unsupported, ms until there may be another job or -1}. leased: {id, token, group,
--- payload, tried, attempts, delay, early, age}; upcoming: {id, group}; unsupported: {id, position, payload}. After a repair
--- (repair.lua), the number of lost jobs follows.
+-- Leases due jobs to a worker. ARGV, after the two common arguments:
+--   3      job lease duration
+--   4      maximum retry delay
+--   5      owner label
+--   6, 7   number and kind ('soonest', 'latest') of upcoming jobs to return
+--   8      minimum number of attempts for a job whose worker died
+--   9      worker id
+--   10     position of the last unsupported job that the worker has checked
+--   11     number of unsupported jobs to return
+--   12, 13 how long a job may stay unsupported, and the prefix of its error after that
+--   14     maximum number of stalls
+--   15...  number of unsupported jobs that the worker can run, their ids, then the lease tokens
+--
+-- Returns {leased, upcoming, dead, unsupported, ms until the next job may be ready or -1}. After a repair (repair.lua), the number of lost jobs follows. The list elements are:
+--   leased       {id, token, group, payload, tried, attempts, delay, early, age}
+--   upcoming     {id, group}
+--   unsupported  {id, position, payload}
 local lease, max_delay, worker, upcoming = tonumber(ARGV[3]), tonumber(ARGV[4]), ARGV[5], tonumber(ARGV[6])
 local is_latest, min_attempts = ARGV[7] == 'latest', tonumber(ARGV[8])
 local worker_id, last_checked, check_limit = ARGV[9], ARGV[10], tonumber(ARGV[11])
@@ -12,14 +22,14 @@ local max_unsupported, error_prefix = tonumber(ARGV[12]), ARGV[13]
 local max_stalls = tonumber(ARGV[14])
 local SUPPORTED = 16
 local TOKENS = SUPPORTED + tonumber(ARGV[15])
--- A worker without a request for so long is taken for dead.
+-- A worker that sends no request for this many ms is considered dead.
 local WORKER_MEMORY = 60000
 local refusal = begin()
 if refusal then
   return refusal
 end
 
--- End expired leases. Only 32 at a time, because the server does nothing else meanwhile.
+-- End at most 32 expired job leases per call, because the script blocks the server.
 local dead = {}
 local must_notify = false
 for _, id in ipairs(redis.call('ZRANGEBYSCORE', RUNNING, '-inf', now, 'LIMIT', 0, 32)) do
@@ -53,7 +63,7 @@ local function add_leased(id, record)
   }
 end
 
--- First the jobs that an earlier request with the same tokens leased; then new ones.
+-- A retried request first gets back the jobs already leased with its tokens. Unused tokens lease new jobs.
 local free_tokens = {}
 for i = TOKENS, #ARGV do
   local id = redis.call('HGET', LEASES, ARGV[i])
@@ -87,12 +97,11 @@ for _, id in ipairs(redis.call('ZRANGEBYSCORE', HEADS, '-inf', now, 'LIMIT', 0, 
   lease_job(id)
 end
 
--- A job that is unsupported for too long dies, but only when every worker has checked it: a worker that can run it may have
--- had no room.
+-- A job that stays unsupported for too long becomes a dead letter, but only after every worker has checked it: a worker that can run it may have been at capacity.
 local unsupported = {}
 local oldest = redis.call('ZRANGE', UNSUPPORTED, 0, 0, 'WITHSCORES')[2]
 if oldest then
-  -- `remember` first: it removes dead workers.
+  -- Call `remember` first, because it removes dead workers.
   remember('w:' .. worker_id, WORKER_MEMORY)
   redis.call('ZADD', WORKERS, last_checked, worker_id)
   local over = (now_exactly - max_unsupported) * 1000
@@ -124,7 +133,7 @@ end
 
 local waiting = {}
 if upcoming > 0 and #leased <= #ARGV - TOKENS then
-  -- By rank: the jobs that are not due come last.
+  -- Select by rank. Jobs that are not due yet sort last.
   local count = redis.call('ZCARD', HEADS)
   local from = redis.call('ZCOUNT', HEADS, '-inf', now)
   local to = math.min(count, from + upcoming) - 1

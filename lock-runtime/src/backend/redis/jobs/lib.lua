@@ -1,4 +1,4 @@
--- The beginning of every script of the job store: keys, clock, shared functions.
+-- The prelude of every job store script: keys, clock and common functions.
 --
 -- KEYS, all in one slot:
 --   calls        hash  id -> record (JSON): group, stored, due, delay, attempts, tried, for_lock (1: waits for its lock),
@@ -15,35 +15,32 @@
 --                      of repair.lua
 --   dead         zset  id -> time of death, with fractions: unique within a group
 --   ended        zset  'd:' done id, 'c:' cancelled id, 't:' lease token, 's:' retry request, 'w:' worker id -> time at which
---                      the entry is forgotten
+--                      the entry expires
 --   unsupported  zset  id -> position: time of the first report in microseconds, unique
 --   workers      zset  worker id -> position of the last unsupported job that it has checked
--- ARGV[1]: the channel for the workers; with ':' .. id the channel for the end of a job. ARGV[2]: ms for which an end is
--- remembered. Times are ms since 1970. cjson writes numbers of up to 14 digits exactly.
+-- ARGV[1] is the workers' channel. With ':' .. id appended, it is the channel that announces the end of that job. ARGV[2] is how many ms an ended job stays in `ended`. Times are ms since 1970. cjson writes numbers of up to 14 digits exactly.
 --
--- Each script first reads, and then writes all or nothing: only its first write can fail, and the script returns that error.
--- redis.pcall, because redis.call loses the error code before Redis 7.0.
+-- Each script reads first and then writes all or nothing: only its first write can fail, and the script returns that error. That write uses redis.pcall, because redis.call loses the error code before Redis 7.0.
 local CALLS, PAYLOADS, GROUPS, NEXTS, PENDING = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local HEADS, RUNNING, LEASES, DEAD, ENDED = KEYS[6], KEYS[7], KEYS[8], KEYS[9], KEYS[10]
 local UNSUPPORTED, WORKERS = KEYS[11], KEYS[12]
 local CHANNEL, ENDED_MEMORY = ARGV[1], tonumber(ARGV[2])
--- Repeated requests get the same reply for so long.
+-- For this many ms, a retried request gets the same reply.
 local LEASE_MEMORY = 60000
--- A reply ends with the payload that exceeds this size.
+-- A reply stops growing once its payloads reach this size.
 local MAX_REPLY_BYTES = 8 * 1024 * 1024
 
 local clock = redis.call('TIME')
 local now_exactly = clock[1] * 1000 + clock[2] / 1000
 local now = math.floor(now_exactly)
 
--- Runs a first write. Returns its error, if there is one.
+-- Runs a command and returns its error, if any. Use it for the first write of a script.
 local function refused(...)
   local reply = redis.pcall(...)
   return type(reply) == 'table' and reply.err and reply
 end
 
--- Changes nothing and needs no memory. After it, a server that is out of memory allows the other writes of the script. Only
--- `enqueue.lua` may fail for lack of memory.
+-- A no-op write that needs no memory. Once a script has written, a server that is out of memory accepts its remaining writes. Only `enqueue.lua` may fail for lack of memory.
 local function begin()
   return refused('HDEL', LEASES, '')
 end
@@ -57,7 +54,7 @@ local function write(id, record)
   redis.call('HSET', CALLS, id, cjson.encode(record))
 end
 
--- pcall: the user may have no permission for the channel. Workers then poll at intervals.
+-- Uses pcall because the user may lack permission for the channel. Workers then poll.
 local function notify()
   redis.pcall('PUBLISH', CHANNEL, '')
 end
@@ -104,7 +101,7 @@ local function is_remembered(member)
   return over and tonumber(over) > now
 end
 
--- Also deletes up to 16 expired entries, so that there are always more deleted than added.
+-- Adds `member` to ENDED for `span` ms. Also deletes up to 16 expired entries, so that cleanup outpaces insertion.
 local function remember(member, span)
   local over = redis.call('ZRANGEBYSCORE', ENDED, '-inf', now, 'LIMIT', 0, 16)
   for _, old in ipairs(over) do
@@ -119,7 +116,6 @@ local function remember(member, span)
   redis.call('ZADD', ENDED, now + span, member)
 end
 
--- Adds a job to the waiting ones.
 local function wait(id, record, is_first)
   write(id, record)
   redis.call('ZADD', PENDING, record.due, id)
@@ -128,8 +124,7 @@ local function wait(id, record, is_first)
   end
 end
 
--- Ends a lease. Its result is remembered: a repeated request gets the same reply, and a late lease request gets no other
--- job.
+-- Ends a job lease and records its result, so that a retried request gets the same reply and a late lease request does not get a different job.
 local function end_lease(id, record, how)
   redis.call('ZREM', RUNNING, id)
   redis.call('HSET', LEASES, record.token, '=' .. how)
@@ -137,9 +132,9 @@ local function end_lease(id, record, how)
   record.token, record.worker, record.leased, record.lease, record.started = nil, nil, nil, nil, nil
 end
 
--- Removes a job from its state and its group. Returns true if there may be another job to lease: the next one of the group,
--- whose lock was probably released just now. That one is planned for its delay from now, so that the first try does not
--- wait for the lock.
+-- Removes a job from its state and its group. Returns true if the group's next job may now be leasable.
+--
+-- If the next job waits for its lock, that lock was probably just released, so the job is leasable immediately. Its due time moves to at least its delay from now, so that the first attempt does not wait for the lock.
 local function leave(id, record, how)
   if record.cause then
     redis.call('ZREM', DEAD, id)
@@ -178,14 +173,14 @@ local function finish(id, record, kind, how)
   return has_due
 end
 
--- The record has the time as a text, because cjson would round it.
+-- The time is stored as a string, because cjson would round a number.
 local function add_dead(id, record, time)
   record.died = string.format('%.3f', time)
   write(id, record)
   redis.call('ZADD', DEAD, record.died, id)
 end
 
--- Makes a job dead. Returns the same as `leave`.
+-- Makes a job a dead letter. Returns the same as `leave`.
 local function dead_letter(id, record, cause, error, how)
   local has_due = leave(id, record, how)
   record.cause, record.error, record.unsupported = cause, error, nil

@@ -1,4 +1,4 @@
--- ARGV: state, offset, limit. Returns {id, time, record, payload} for each job. By rank, so that a late page costs no more.
+-- ARGV: state, offset, limit. Returns {id, time, record, payload} for each job. Selects by rank, so later pages cost no more than the first.
 local state, offset, limit = ARGV[3], tonumber(ARGV[4]), tonumber(ARGV[5])
 local key, from, to = PENDING, offset, offset + limit - 1
 local is_backwards = false
@@ -12,7 +12,7 @@ elseif state == 'running' then
 elseif state == 'unsupported' then
   key = UNSUPPORTED
 else
-  -- The latest first.
+  -- Newest first.
   key, is_backwards = DEAD, true
   local count = redis.call('ZCARD', DEAD)
   from, to = math.max(0, count - 1 - to), count - 1 - from

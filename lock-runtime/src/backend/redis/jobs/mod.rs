@@ -1,7 +1,6 @@
 //! The job store on Redis.
 //!
-//! Every operation is one script. `lib.lua` describes the keys. All keys of a namespace have the same hash tag, so that they are
-//! on one node of a cluster. All times are by the clock of the server.
+//! Every operation is one script, and `lib.lua` describes the keys. All keys of a namespace share a hash tag, so they are on one cluster node. All times come from the server's clock.
 
 mod repair;
 mod reply;
@@ -46,21 +45,20 @@ const KEYS: [&str; 12] = [
     "unsupported",
     "workers",
 ];
-/// Lua's numbers are exact up to here.
+/// The largest integer up to which Lua numbers are exact.
 const MAX_COUNT: u64 = 1 << 53;
-/// A hundred years. Added to the present time, it has 13 digits: cjson writes at most 14 exactly.
+/// A hundred years. Added to the current time it has 13 digits, and cjson writes at most 14 exactly.
 const MAX_DURATION_MS: u64 = 100 * 365 * 24 * 60 * 60 * 1_000;
-/// The server does nothing else while it runs a script, so each script handles a limited number of jobs.
+/// A script blocks the server, so each one handles a limited number of jobs.
 const MAX_LISTED: u32 = 1_000;
 const MAX_SWEPT: u32 = 200;
 const MAX_LEASED: usize = 100;
 
-/// The jobs of one namespace.
 pub(super) struct RedisJobStore {
     servers: Arc<Topology>,
     background: RuntimeRef,
     keys: [String; KEYS.len()],
-    /// The channel for "there may be jobs to lease". Also the prefix of all keys.
+    /// The channel that wakes workers when there may be jobs to lease. It is also the prefix of all keys.
     channel: String,
     repair: Repair,
 }
@@ -86,7 +84,7 @@ impl RedisJobStore {
         call.arg(&self.channel).arg(millis(ENDED_JOB_MEMORY))
     }
 
-    /// Runs a script on the node that has the keys. One key is enough to find it. After an eviction, it waits for the repair.
+    /// Runs a script on the node that has the keys. If keys were evicted, waits for the repair and retries.
     async fn run(&self, call: &ScriptCall, timeout: Duration) -> BackendResult<Value> {
         let deadline = crate::backend::deadline(&self.background, timeout)?;
         loop {
@@ -118,7 +116,7 @@ fn millis(duration: Duration) -> u64 {
         .min(MAX_DURATION_MS)
 }
 
-/// At least one millisecond: a lease of zero would expire at once.
+/// At least one millisecond, because a zero-length lease would expire immediately.
 fn lease_millis(lease: Duration) -> u64 {
     millis(lease).max(1)
 }
@@ -151,7 +149,7 @@ impl JobStore for RedisJobStore {
             let last_job = match self.servers.run_unsplit(calls, &script, None, &deadline).await? {
                 Some(reply) if reply::repair_status(&reply).is_some() => self.run(&script, deadline.left()).await?,
                 Some(reply) => reply,
-                // The slot is moving. Direct calls go on, because a command with one key finds it.
+                // The slot is migrating. A single-key command still works, so direct calls can continue.
                 None => {
                     self.servers
                         .run_command(groups, redis::cmd("HGET").arg((groups, group)), &deadline)

@@ -1,18 +1,16 @@
--- With `maxmemory-policy allkeys-*` the server evicts single keys of the queue. The records have all that the other keys index,
--- so these are built again. A job without its record or its payload becomes a dead letter.
+-- Repairs the job queue after an eviction. With `maxmemory-policy allkeys-*`, the server can evict individual keys of the queue. The job records contain everything needed to rebuild the index keys. A job that lost its record or its payload becomes a dead letter.
 --
--- The server does nothing else while it runs a script, so a script visits only STEP entries. The operation that finds the damage
--- makes the first step, and one client makes all others: a step for each caller of a crowd would block the locks for seconds.
+-- A script blocks the server, so each step visits only STEP entries. The operation that detects the damage runs the first step, and a single client runs the rest: one step per concurrent caller would block lock requests for seconds.
 local STEP = 1000
--- Another client takes over from one that has made no step for this many ms.
+-- Another client takes over if the repairing client runs no step for this many ms.
 local TAKEOVER = 1000
 
--- The field of LEASES that has the number of lost jobs, until a worker has read it.
+-- The LEASES field that holds the number of lost jobs until a worker reads it.
 local LOST = 'lost'
--- The field of LEASES that has the progress of a repair.
+-- The LEASES field that holds the progress of a repair.
 local PROGRESS = 'repair'
 
--- Returns false without the permission, and for a key of another type. Then the operation goes on, or reports it.
+-- Returns false if the permission is missing or the key has another type. The operation then continues, or reports the error itself.
 local function size(command, key)
   local reply = redis.pcall(command, key)
   return type(reply) == 'number' and reply
@@ -30,7 +28,7 @@ local function is_damaged()
     or nexts ~= unfinished - groups or (running > 0 and size('HLEN', LEASES) == 0)
 end
 
--- Returns the size of all keys. Between two steps of a repair, only an eviction changes it.
+-- Returns the total number of entries in all keys. Between repair steps, only an eviction changes it.
 local function total_size()
   local total = 0
   for _, key in ipairs(KEYS) do
@@ -39,10 +37,9 @@ local function total_size()
   return total
 end
 
--- Returns the phases of a repair. One scans a key, and calls `visit` with each field and value, or member and score; twice must
--- do no harm. `visit` can return the arguments for one more call. A function, because only few requests need all these closures.
+-- Returns the phases of a repair. Each phase scans a key and calls `visit` with every field and value, or member and score. `visit` must be idempotent, and may return the arguments for a follow-up call. The closures are built in a function because few requests need them.
 local function phases(progress)
-  -- Returns the record of a job. Makes a dead letter of one that has none, in little memory: the server would evict more.
+  -- Returns a job's record. If it is missing, creates a minimal dead letter: a larger one would cause more evictions.
   local function record_of(id)
     local record = read(id)
     if not record then
@@ -73,7 +70,7 @@ local function phases(progress)
     end
   end
 
-  -- From the last job to the first. The times of death keep the order in which the jobs are sent back.
+  -- Walks the group from its last job to its first. The assigned times of death preserve the order for when the jobs are retried.
   local function bury_group(group, id, behind)
     local record = record_of(id)
     if record.cause then
@@ -85,7 +82,7 @@ local function phases(progress)
     end
   end
 
-  -- Deletes the tokens of lost jobs, and the results that ENDED would never delete.
+  -- Deletes the tokens of lost jobs, and lease results that have no ENDED entry to expire them.
   local function check_lease(token, id)
     local is_valid = token == LOST or token == PROGRESS or is_remembered('t:' .. token) or (read(id) or {}).token == token
     if not is_valid then
@@ -126,13 +123,13 @@ local function phases(progress)
       redis.call('HSET', PAYLOADS, id, '')
       local record = read(id)
       if not record.cause then
-        dead_letter(id, record, 'unreadable', 'the Redis server has evicted the arguments of this call', 'ended')
+        dead_letter(id, record, 'unreadable', 'the Redis server has evicted the arguments of this job', 'ended')
         progress.lost = progress.lost + 1
       end
     end
   end
 
-  -- No worker could extend a lease during the repair.
+  -- Restarts the job lease, because workers could not extend it during the repair.
   local function extend(id)
     redis.call('ZADD', RUNNING, now + read(id).lease, id)
   end
@@ -170,7 +167,7 @@ local function repair_step(progress)
         table.insert(progress.entries, {found[i], phase.needs_values and found[i + 1] or nil})
       end
     else
-      -- DEL blocks the server while it frees the memory, but not every user has the permission for UNLINK.
+      -- Prefer UNLINK, because DEL blocks the server while it frees memory. Not every user has permission for UNLINK.
       if phase.then_delete and refused('UNLINK', unpack(phase.then_delete)) then
         redis.call('DEL', unpack(phase.then_delete))
       end
@@ -180,8 +177,7 @@ local function repair_step(progress)
   return false
 end
 
--- Makes a step, if one is needed and it is the turn of `client`, which an operation leaves out. Returns nothing if the queue is
--- intact, else the script's reply: an error, REPAIRING if the client is to go on, or BUSY if another one does.
+-- Runs one repair step if the queue is damaged and no other client is repairing it. Ordinary operations pass no `client`. Returns nil if the queue is intact. Otherwise returns the script's reply: an error, REPAIRING if this client should continue, or BUSY if the repair is left to another request.
 local function repair(client)
   local progress = redis.pcall('HGET', LEASES, PROGRESS)
   progress = type(progress) == 'string' and cjson.decode(progress)

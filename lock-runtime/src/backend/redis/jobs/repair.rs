@@ -13,28 +13,27 @@ use crate::backend::redis::client::topology::Topology;
 use crate::backend::{BackendError, BackendResult};
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 
-/// So that a distant server idles less. A request for a lock waits behind at most this many.
+/// Steps are pipelined so that a distant server idles less. A lock request waits behind at most this many steps.
 const STEPS_PER_ROUND_TRIP: usize = 4;
-/// Leaves a caller the time for a new connection.
+/// Short enough that a caller still has time to reconnect.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
-/// While another client repairs.
+/// How often to poll while another client is repairing.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a script did not run its operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RepairStatus {
-    /// It made a step, and more are needed.
+    /// The script ran a repair step, and more are needed.
     Advanced,
-    /// It did nothing: the steps are left to another request.
+    /// The script did nothing, and leaves the repair to another request.
     Busy,
 }
 
-/// One task repairs for all callers of a store, and goes on after their timeouts.
+/// One task runs the repair for all callers of a store, and continues after they time out.
 pub(super) struct Repair {
-    /// Identifies this store to the server, which lets one client repair at a time. A new task keeps it, so that it need not wait for
-    /// the turn of the old one to expire.
+    /// Identifies this store to the server, which lets one client repair at a time. A new task reuses the id, so it need not wait for the previous task's turn to expire.
     client: Uuid,
-    /// The task holds the mutex while it runs. It leaves a failure there that no retry changes.
+    /// The task holds the mutex while it runs, and stores any non-retryable error in it.
     failure: Arc<Mutex<Option<BackendError>>>,
 }
 
@@ -46,8 +45,7 @@ impl Repair {
         }
     }
 
-    /// Waits until the repair has ended, or has failed for the moment; then the caller retries its operation. If no task repairs yet,
-    /// starts one that sends `step` to the server of `key`. Cancel safe.
+    /// Waits until the repair completes or fails transiently, after which the caller retries its operation. If no repair task is running, starts one that sends `step` to the server that has `key`. Cancel safe.
     pub(super) async fn wait(
         &self,
         servers: &Arc<Topology>,
@@ -66,7 +64,7 @@ impl Repair {
         match deadline.limit(self.failure.lock()).await {
             Ok(failure) => failure.as_ref().map_or(Ok(()), |failure| Err(failure.without_source())),
             Err(_) => Err(BackendError::transient(
-                "Redis has evicted a part of the queue, and its repair is not complete yet; try again, and set \
+                "Redis has evicted part of the job queue, and the repair is still running; retry later, and set \
                  `maxmemory-policy noeviction`",
             )),
         }

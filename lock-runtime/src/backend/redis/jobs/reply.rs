@@ -1,4 +1,4 @@
-//! Converts the replies of the scripts. `None` means that no script sends such a reply.
+//! Parses the replies of the scripts. `None` means that the reply is unexpected.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ pub(super) fn unexpected(script: &str) -> BackendError {
     )
 }
 
-/// `None`: the queue is intact, and `reply` is that of the operation.
+/// Returns `None` if the queue is intact, in which case `reply` is the operation's own reply.
 pub(super) fn repair_status(reply: &Value) -> Option<RepairStatus> {
     match reply {
         Value::SimpleString(status) if status == "REPAIRING" => Some(RepairStatus::Advanced),
@@ -93,7 +93,6 @@ fn leased_job(reply: &Value) -> Option<LeasedJob> {
     })
 }
 
-/// `count`: the number of leases in the request.
 pub(super) fn extended(reply: &Value, count: usize) -> Option<Vec<bool>> {
     list(reply, flag).filter(|kept| kept.len() == count)
 }
@@ -169,7 +168,6 @@ pub(super) fn number(reply: &Value) -> Option<u64> {
     }
 }
 
-/// Returns the name of the state in the scripts.
 pub(super) fn state_name(state: JobState) -> &'static str {
     match state {
         JobState::Due => "due",
@@ -192,7 +190,7 @@ fn state(name: &str) -> Option<JobState> {
     .find(|state| self::state_name(*state) == name)
 }
 
-/// Converts a stored job. `record` is JSON; the payload is stored apart from it.
+/// Parses a job. `record` is JSON, and the payload is stored separately.
 fn record(id: Uuid, state: JobState, at: &Value, record: &Value, payload: &Value) -> Option<JobRecord> {
     let Value::BulkString(record) = record else {
         return None;
@@ -248,7 +246,6 @@ fn duration(reply: &Value) -> Option<Duration> {
     number(reply).map(Duration::from_millis)
 }
 
-/// A negative number stands for `None`.
 fn duration_or_none(reply: &Value) -> Option<Option<Duration>> {
     match reply {
         Value::Int(ms) => Some(u64::try_from(*ms).ok().map(Duration::from_millis)),

@@ -1,4 +1,4 @@
-//! The scripts of the job store. Each has the texts of `lib.lua` and `repair.lua` in front.
+//! The scripts of the job store. Each is prefixed with `lib.lua` and `repair.lua`.
 
 use crate::backend::redis::client::script::LuaScript;
 

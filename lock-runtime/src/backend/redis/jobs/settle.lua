@@ -1,7 +1,8 @@
--- ARGV: id, token, 1 to notify the workers, result. After 'dead' and 'unsupported': cause, error. After 'retry': delay, 1
--- if the job waits for its lock, error, cause of death if this was the last attempt. After 'postponed': the first three
--- of these.
--- Returns 1 settled, 2 dead because no attempt is left, 0 not leased.
+-- ARGV: id, token, 1 to notify the workers, result. The remaining arguments depend on the result:
+--   'dead', 'unsupported'  cause, error
+--   'postponed'            delay, 1 if the job waits for its lock, error
+--   'retry'                as for 'postponed', then the cause to record if this was the last attempt
+-- Returns 1 (settled), 2 (dead, no attempts left) or 0 (not leased).
 local id, token, must_notify, result = ARGV[3], ARGV[4], ARGV[5] == '1', ARGV[6]
 local record = read(id)
 
@@ -10,13 +11,13 @@ if result == 'done' then
     return is_remembered('d:' .. id) and 1 or 0
   end
 elseif not record or record.token ~= token then
-  -- A repeated request gets the same reply.
+  -- A retried request gets the same reply.
   local ended = redis.call('HGET', LEASES, token)
   if ended == '=exhausted' and result == 'retry' then
     return 2
   end
   if ended == '=expired' and result == 'postponed' and record and not record.cause then
-    -- The expiry has counted as an attempt, and now its worker says that the body did not begin.
+    -- The lease expiry was counted as an attempt, but the worker now reports that the body never started.
     local refusal = begin()
     if refusal then
       return refusal
@@ -44,7 +45,7 @@ elseif result == 'unsupported' then
   end_lease(id, record, 'unsupported')
   record.unsupported, record.error = ARGV[7], ARGV[8]
   write(id, record)
-  -- A position is always larger than the last one, even if the clock was set back.
+  -- Positions always increase, even if the clock was set back.
   local position = clock[1] * 1000000 + clock[2]
   for _, key in ipairs({UNSUPPORTED, WORKERS}) do
     local last = redis.call('ZRANGE', key, -1, -1, 'WITHSCORES')[2]

@@ -1,4 +1,4 @@
--- ARGV: id, token, lease duration. Returns 1 if the lease was extended and the body may begin, 0 if it is not valid.
+-- ARGV: id, token, lease duration. Returns 1 if the job lease was extended and the body may start, or 0 if the lease is invalid.
 local id = ARGV[3]
 local record = read(id)
 if not record or record.token ~= ARGV[4] then

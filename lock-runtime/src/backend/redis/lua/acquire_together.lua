@@ -1,15 +1,15 @@
--- Acquires a lock that others may hold, too, or several locks in one step.
--- KEYS: for each lock: lock, stream of fences, queue, set of holders. ARGV: value, `ttl_ms`, `fences`, `waited_ms`.
--- Returns the first fence, or for a claim with permits {first fence, number of free permits}. Or returns {0, pttl, value} of somebody who
--- holds one of the locks, and the index of that lock unless it is 0. The claim joins the queue of that lock, and gets none of the others.
+-- Acquires a shared lock, a semaphore permit, or several locks atomically.
 --
--- Several claims that do not wait can be one call. Its ARGV is `merged`, and for each claim the number of its keys and its arguments.
--- It returns an array of their replies and errors.
+-- KEYS, per lock: lock, fencing token stream, wait queue, holder set. ARGV: value, `ttl_ms`, `fences`, `waited_ms`.
+--
+-- On success, returns the first fencing token, or {first token, number of free permits} for a semaphore. If a lock is unavailable, returns {0, pttl, value} of its holder, followed by the lock's index unless that is 0. The claim then gets none of the locks and, if it waits, joins that lock's wait queue.
+--
+-- Several non-waiting claims can be merged into one call. ARGV is then `merged`, followed by each claim's key count and arguments, and the reply is an array with a reply or error per claim.
 
--- The claims of one call share these. Nobody else runs between them, and only the first claim for a lock can find it unused.
+-- Merged claims share these values. That is safe because the script is atomic, and only the first claim for a lock can find it unused.
 local time, unused_fence
 
--- Mostly nobody holds the locks or waits for them.
+-- Fast path: the locks have no holders and no waiters.
 local function take_unused(keys, value, ttl_ms, fences, mode)
   if mode then
     time = time or server_ms()
@@ -23,7 +23,7 @@ local function take_unused(keys, value, ttl_ms, fences, mode)
   end
   unused_fence = fence
   for i = 1, #keys, 4 do
-    -- The set first: if the user lacks a permission for it, nothing is locked.
+    -- Write the holder set first, so that nothing is locked if the user lacks permission for it.
     if mode then
       redis.call('ZADD', keys[i + 3], time + ttl_ms, value)
       redis.call('PEXPIRE', keys[i + 3], ttl_ms)
@@ -34,7 +34,7 @@ local function take_unused(keys, value, ttl_ms, fences, mode)
   return permits and {fence, permits - 1} or fence
 end
 
--- Or one more reader joins, and nobody waits. Returns nil if that is not the case.
+-- Fast path: a reader joins other readers and nobody is waiting. Returns nil if that does not apply.
 local function join_readers(keys, value, ttl_ms, fences, now)
   local lock, stream, queue, holders = unpack(keys)
   local held = redis.pcall('GET', lock)
@@ -43,7 +43,7 @@ local function join_readers(keys, value, ttl_ms, fences, now)
   if last_end and last_end > now and last_end <= now + ttl_ms then
     local fence, refused = draw_fences(stream, fences)
     if fence then
-      -- Now and then, because a dead reader leaves its entry.
+      -- Occasionally remove the entries that dead readers left behind.
       if now % 16 == 0 then
         redis.call('ZREMRANGEBYSCORE', holders, '-inf', now)
       end
@@ -58,7 +58,7 @@ end
 local function take_or_wait(keys, args, mode, now)
   local stream, permits = keys[2], mode and tonumber(mode)
   local value, ttl_ms, fences, waited_ms = unpack(args, 1, 4)
-  -- Only a claim that waits has these. After them, each lock has the channel of those who watch it outside the queue.
+  -- Only a waiting claim has these arguments. They are followed by one release channel per lock, for watchers outside the wait queue.
   local waiter = args[5] and {keep_ms = args[5], valid_ms = args[6], channel = args[7], request_number = args[8], calls = args[9], fences = 0}
   local FIRST_CHANNEL = 10
   local queues = wait_queues(value, now)
@@ -67,18 +67,16 @@ local function take_or_wait(keys, args, mode, now)
     locks[#locks + 1] = {name = keys[i], stream = stream, queue = keys[i + 2], holders = keys[i + 3]}
   end
   local is_repeated = waiter and waiter.request_number ~= '1'
-  -- A new call passes nobody, also if the server's clock was set back.
+  -- A new call never overtakes a waiter, even if the server's clock was set back.
   local has_waited = waited_ms ~= '0' or is_repeated
-  -- The time since which the claim waits. It decides about its place in a queue, also if it waited for another lock before. Otherwise
-  -- claims for several locks could refuse each other for ever.
+  -- When the claim started waiting, possibly for another of its locks. This determines its position in every wait queue; otherwise multi-lock claims could block each other forever.
   local since = now - waited_ms
   for i = 1, is_repeated and #locks or 0 do
     local text = queues.own_position(locks[i])
     since = math.min(since, text and queues.parse(text).since or since)
   end
 
-  -- Returns the value in the lock, or false. An error is a table. If the lock is free without a release, the first waiter gets it,
-  -- if a release could grant it to that one.
+  -- Returns the lock's value, false if it is free, or an error table. If the lock became free without a release, first grants it to the first waiter, provided that waiter accepts direct grants.
   local function read_lock(lock)
     local held = redis.pcall('GET', lock.name)
     if held and not (type(held) == 'string' and queues.is_reserved(held)) then
@@ -99,8 +97,7 @@ local function take_or_wait(keys, args, mode, now)
     return false
   end
 
-  -- Returns true if this claim can have the lock now. If not, returns false, the waiter that is in its way, and the position that will be
-  -- behind the claim in the queue. Those before the claim get the lock first.
+  -- Returns true if this claim can acquire the lock now. Otherwise returns false, the waiter that blocks it, and the wait queue entry to insert it before. Waiters ahead of the claim get the lock first.
   local function can_take(lock)
     if not mode and queues.is_own(lock.held) then
       return true
@@ -138,7 +135,7 @@ local function take_or_wait(keys, args, mode, now)
     if lock.held then
       local ends, can_share = redis.call('PTTL', lock.name), queues.is_compatible(mode, mode_of(lock.held))
       local first = can_share and redis.call('ZRANGE', lock.holders, '0', '0', 'WITHSCORES')[2]
-      -- A permit is free when the first of them ends.
+      -- A permit becomes free when the earliest lease expires.
       ends = math.min(ends, first and first - now or ends)
       holder, left = oldest_holder(lock.held, lock.holders, now), math.min(can_share and left or ends, ends)
     end
@@ -171,9 +168,9 @@ local function take_or_wait(keys, args, mode, now)
     return refused
   end
   local free_permits = permits
-  -- From here on, the server allows all writes, because the fence was one.
+  -- Drawing the fencing token was a write, so the server accepts all further writes even if it is out of memory.
   for _, lock in ipairs(locks) do
-    -- Without holders, a release in steps is about to delete the lock with its old value (moving_slot.rs).
+    -- If there are no holders, a stepwise release is about to delete the lock by its old value (moving_slot.rs), so write a new value.
     local is_new = not mode or lock.has_holders == false
     if is_new then
       redis.call('DEL', lock.holders)
@@ -193,7 +190,7 @@ local function take_or_wait(keys, args, mode, now)
     if not lock.is_queue_empty then
       queues.leave(lock)
       if not mode then
-        -- The claim may have passed later waiters.
+        -- The claim may have overtaken waiters that arrived later.
         queues.mark(lock, redis.pcall('LINDEX', lock.queue, '0') and value or '')
       elseif is_new then
         queues.notify_sharing(lock, 1, mode)
@@ -205,7 +202,7 @@ end
 
 local function acquire(keys, args)
   local value, ttl_ms, fences = args[1], args[2], args[3]
-  -- The suffix first, because the pattern takes as long as a command.
+  -- Check the suffix first, because the pattern match costs as much as a command.
   local mode = string.sub(value, -7) == '\tshared' and 'shared' or mode_of(value)
   local is_unused = true
   for i = 1, #keys, 4 do
@@ -214,7 +211,7 @@ local function acquire(keys, args)
   if is_unused then
     return take_unused(keys, value, ttl_ms, fences, mode)
   end
-  -- A later claim for an unused lock draws anew, so its fence is above all that are given out here.
+  -- Make the next claim for an unused lock draw a new fencing token, larger than any issued here.
   time, unused_fence = server_ms(), nil
   return mode == 'shared' and #keys == 4 and join_readers(keys, value, ttl_ms, fences, time) or take_or_wait(keys, args, mode, time)
 end
@@ -226,7 +223,7 @@ local replies, last_key = {}, 0
 for i = 2, #ARGV, 5 do
   local keys = {unpack(KEYS, last_key + 1, last_key + ARGV[i])}
   last_key = last_key + #keys
-  -- An error of one claim must not fail the others. Since Redis 7.0, it may be a table.
+  -- One claim's error must not fail the others. Since Redis 7.0, the error may be a table.
   local has_ended, reply = pcall(acquire, keys, {unpack(ARGV, i + 1, i + 4)})
   replies[#replies + 1] = (has_ended or type(reply) == 'table') and reply or {err = tostring(reply)}
 end

@@ -1,10 +1,10 @@
--- Like acquire.lua, on one of several independent servers.
--- KEYS: lock, fence counter, longest ttl. ARGV: value, ttl in ms, proposed fence.
--- Returns the server's time in microseconds if the counter was below the proposal, which it has now; {counter, time} if
--- it was not; {0, pttl, value} of another holder.
--- A proposal counts only up to 10 ms ahead of the server's time, or 1000 above the counter. So if the counter is lost,
--- the time is above every proposal that counted.
--- An error undoes all writes (see acquire.lua).
+-- Like acquire.lua, for one Redlock server. KEYS: lock, fencing token counter, longest ttl. ARGV: value, ttl in ms, proposed fencing token.
+--
+-- Returns the server's time in microseconds if the proposal was accepted and is now the counter, {counter, time} if it was rejected, or {0, pttl, value} if the lock has another holder.
+--
+-- A proposal must exceed the counter, and be at most 10 ms ahead of the server's time or at most 1000 above the counter. So if the counter is lost, the time is above every accepted proposal.
+--
+-- On an error, all writes are undone (see acquire.lua).
 local set = redis.pcall('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
 if not set or set.err then
   local held = redis.pcall('GET', KEYS[1])

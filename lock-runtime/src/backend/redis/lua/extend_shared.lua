@@ -1,5 +1,4 @@
--- Extends a lock with several holders without touching their set, which may be on another node (moving_slot.rs).
--- KEYS: lock. ARGV: ms for which it lasts at least. Returns a digit, as renew.lua does.
+-- Extends a lock with several holders without touching its holder set, which may be on another node (moving_slot.rs). KEYS: lock. ARGV: minimum remaining ttl in ms. Returns a digit, as renew.lua does.
 local lock, ms = KEYS[1], ARGV[1]
 local held = redis.pcall('GET', lock)
 if type(held) ~= 'string' or not mode_of(held) then

@@ -1,6 +1,6 @@
--- Reads a lock. `queue`, `holders` and `max_bytes` are optional. The value is cut off after `max_bytes`, because a long one would block
--- the server. Returns {value of the oldest holder, pttl, number of holders}, and then the number of calls and the value of each waiting
--- process. Or nothing if the lock is free.
+-- Reads a lock. `queue`, `holders` and `max_bytes` are optional. The value is truncated to `max_bytes`, because a long one would block the server.
+--
+-- Returns nil if the lock is free. Otherwise returns {oldest holder's value, pttl, number of holders}, followed by the call count and value of each waiting process.
 local lock, queue, holders = KEYS[1], KEYS[2], KEYS[3]
 local max_bytes = ARGV[1]
 
@@ -19,7 +19,7 @@ end
 local positions = queue and redis.pcall('LRANGE', queue, 0, 999) or {}
 local now, count = 0, 1
 if #positions > 0 or mode_of(held) then
-  -- Without the permission for it, all positions and all holders count as valid.
+  -- Without permission for TIME, all wait queue entries and holders count as valid.
   local time = redis.pcall('TIME')
   now = time.err and 0 or time[1] * 1000 + time[2] / 1000
 end

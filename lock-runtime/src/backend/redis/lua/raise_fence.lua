@@ -1,5 +1,4 @@
--- KEYS: counter; optional: lock. ARGV: the counter's new minimum; the value that the lock must have.
--- Returns 0; the counter if it was that high already; or -1 if the lock has another value.
+-- KEYS: counter, and optionally the lock. ARGV: the counter's new minimum, the lock's expected value. Returns 0 if the counter was raised, the counter if it was already high enough, or -1 if the lock has a different value.
 if KEYS[2] and redis.pcall('GET', KEYS[2]) ~= ARGV[2] then
   return -1
 end

@@ -1,6 +1,6 @@
--- As release.lua, for claims that may be one of several holders.
--- KEYS: for each claim: lock, stream of fences, queue, set of holders. ARGV: for each claim: value, `stay_ms`, `channel`.
--- With several claims, returns an array of their replies and errors.
+-- Like release.lua, for claims that may be one of several holders.
+--
+-- KEYS, per claim: lock, fencing token stream, wait queue, holder set. ARGV, per claim: value, `stay_ms`, `channel`. With several claims, returns an array with a reply or error per claim.
 local keys, args = KEYS, ARGV
 
 local queues = {}
@@ -8,7 +8,7 @@ for i = 3, #keys, 4 do
   queues[#queues + 1] = keys[i]
 end
 local has_no_waiters = redis.pcall('EXISTS', unpack(queues)) == 0
--- One command deletes them at the end.
+-- Keys to delete with a single DEL at the end.
 local unused = {}
 
 local function release(index)
@@ -17,7 +17,7 @@ local function release(index)
   local held = redis.pcall('GET', name)
   if type(held) == 'string' and stay_ms == '0' and (has_no_waiters or not redis.pcall('LINDEX', queue, '0')) then
     local last = redis.pcall('ZREVRANGE', holders, '0', '1')
-    -- It is the only holder, or another one lets the lock last.
+    -- Fast paths: the claim is the only holder, or another holder's lease ends later.
     if held == value and last[1] == value and not last[2] then
       unused[#unused + 1], unused[#unused + 2] = name, holders
       redis.pcall('PUBLISH', channel, '')
@@ -38,7 +38,7 @@ if #queues == 1 then
   replies = release(1)
 else
   for index = 1, #queues do
-    -- An error of one lock must not fail the others. Since Redis 7.0, it may be a table.
+    -- One lock's error must not fail the others. Since Redis 7.0, the error may be a table.
     local has_ended, reply = pcall(release, index)
     replies[index] = (has_ended or type(reply) == 'table') and reply or {err = tostring(reply)}
   end

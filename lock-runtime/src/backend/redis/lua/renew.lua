@@ -1,7 +1,6 @@
--- KEYS: locks. ARGV: their values, then their ttls in ms, or one ttl for all.
--- Returns a digit for each: 1 extended, 0 gone, 2 another value.
--- PEXPIRE works if the server has no memory, and never creates a key.
--- pcall: a key of another type must not stop the rest.
+-- KEYS: locks. ARGV: their values, then their ttls in ms, or one ttl for all. Returns one digit per lock: 1 (extended), 0 (missing) or 2 (held by another claim).
+--
+-- PEXPIRE works when the server is out of memory, and never creates a key. pcall keeps a key of the wrong type from failing the other renewals.
 local count = #KEYS
 local replies = {}
 for i = 1, count do

@@ -9,7 +9,7 @@ for i = 1, #ARGV / 2 do
   local is_together = type(held) == 'string' and mode_of(held)
   local valid_until = is_together and redis.pcall('ZSCORE', holders, value)
   if type(valid_until) == 'string' and tonumber(valid_until) > now then
-    -- PEXPIRE first: after it, a server without memory allows ZADD.
+    -- PEXPIRE comes first, so that a server that is out of memory accepts ZADD.
     redis.call('PEXPIRE', holders, ttl)
     redis.call('ZADD', holders, now + ttl, value)
     end_with_last(lock, holders, now)

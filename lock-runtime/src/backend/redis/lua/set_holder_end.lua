@@ -1,10 +1,10 @@
--- Sets the end of one holder without touching its lock, which may be on another node (moving_slot.rs).
--- KEYS: set of holders (see lib/holders.lua). ARGV: value, ms from now on; 0 removes the holder.
--- Returns {1 if the claim was a holder or else 0, ms until the last holder ends or 0}.
+-- Sets one holder's expiry without touching the lock, which may be on another node (moving_slot.rs).
+--
+-- KEYS: holder set (see lib/holders.lua). ARGV: value, ttl in ms (0 removes the holder). Returns {1 if the claim was a holder or else 0, ms until the last holder expires or 0}.
 local holders, value, ms = KEYS[1], ARGV[1], tonumber(ARGV[2])
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
--- By its token, because a claim that gives up may be there with the value of an earlier request.
+-- Match by owner token, because a cancelled claim may be stored with the value from an earlier request.
 local token, own, last = string.match(value, '^%S*'), {}, now
 local live = redis.call('ZRANGEBYSCORE', holders, now + 1, '+inf', 'WITHSCORES')
 for i = 1, #live, 2 do
@@ -16,11 +16,11 @@ for i = 1, #live, 2 do
   end
 end
 if last == now then
-  -- The last command: a node refuses all commands for a key that is missing from a slot that moves.
+  -- This must be the last command, because a node rejects all commands for a missing key in a migrating slot.
   redis.call('DEL', holders)
   return {math.min(#own, 1), 0}
 end
--- A write that needs no memory: after it, a server without memory allows ZADD.
+-- This write needs no memory, and makes a server that is out of memory accept ZADD.
 redis.call('PEXPIRE', holders, last - now)
 for _, holder in ipairs(own) do
   if ms > 0 then

@@ -1,4 +1,4 @@
-//! Acquires a lock: collects votes, and chooses the fence.
+//! Acquires a lock: collects the votes and chooses the fencing token.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,15 +18,14 @@ use crate::backend::redis::release::Wake;
 use crate::backend::{Acquired, AfterRelease, Applied, BackendError, BackendErrorKind, BackendResult, Claim, Fences};
 use crate::fence::Fence;
 
-/// The bounds of the time that the other servers have for their votes when a majority has replied. Between them it is a tenth of the
-/// ttl, so that a server that hangs costs little of the lease.
+/// The minimum and maximum time to wait for the remaining votes once a majority has replied. Within these bounds the wait is a tenth of the ttl, so that a hanging server uses up little of the lease.
 const VOTE_TIMEOUT: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 fn vote_timeout(ttl: Duration) -> Duration {
     (ttl / 10).clamp(VOTE_TIMEOUT.0, VOTE_TIMEOUT.1)
 }
 
-/// Asks one server for its vote. After a drop, the release of the claim deals with a vote that arrives late.
+/// Requests one server's vote. If this future is dropped, releasing the claim cleans up a vote that arrives late.
 pub(super) async fn request_vote(
     pending_claim: Arc<PendingClaim>,
     server: usize,
@@ -37,7 +36,6 @@ pub(super) async fn request_vote(
     let may_send = |connection: &Connection| pending_claim.begin_vote(server, connection);
     let vote = member.vote(&request, timeout, may_send).await;
     match &vote {
-        // Not sent.
         Err(_) if matches!(pending_claim.vote(server), VoteRequest::NotSent) => {}
         Err(failure) if failure.applied == Applied::Unknown => pending_claim.set_vote(server, VoteRequest::Lost),
         Ok(_) | Err(_) => pending_claim.set_vote(server, VoteRequest::Answered),
@@ -45,7 +43,7 @@ pub(super) async fn request_vote(
     vote
 }
 
-/// A claim without a majority yet. Its drop releases the claim on all servers.
+/// A claim that has no majority yet. Dropping it releases the claim on all servers.
 struct UnfinishedClaim<'a> {
     servers: &'a Arc<QuorumServers>,
     claim: &'a Claim,
@@ -64,7 +62,7 @@ impl Drop for UnfinishedClaim<'_> {
 }
 
 impl QuorumServers {
-    /// Asks all servers for their votes. If there is no majority, releases the lock on all servers.
+    /// Requests votes from all servers. Without a majority, the claim is released on all servers.
     pub(super) async fn acquire(
         self: &Arc<Self>,
         claim: &Claim,
@@ -94,7 +92,7 @@ impl QuorumServers {
             self.releases.tasks(),
         );
         let mut count = VoteCount::new(self.members.len(), self.quorum(), proposal);
-        // Each vote has a timeout, so only the wait for the last ones needs a limit.
+        // Each vote has its own timeout, so a limit is needed only for the votes that remain after a majority has replied.
         let (mut replies, mut limit) = (0, None);
         let result = loop {
             let vote = match limit {
@@ -134,8 +132,7 @@ impl QuorumServers {
         Ok(Acquired::granted(Fences::one(fence)))
     }
 
-    /// Returns the claim's fence, and true if a majority stores it already. `is_in_time`: false after [`vote_timeout`].
-    /// Then a second request must check that a majority still has the lock.
+    /// Returns the claim's fencing token, and whether a majority already stores it. `is_in_time` is false once [`vote_timeout`] has elapsed. In that case a second request must confirm that the claim still holds the lock on a majority.
     fn fence(&self, grants: &GrantedVotes, proposal: u64, is_in_time: bool) -> (Fence, bool) {
         self.observe_votes(grants);
         if grants.is_counted && is_in_time {
@@ -145,7 +142,7 @@ impl QuorumServers {
         }
     }
 
-    /// Passes the servers' time and counters on to the next proposals.
+    /// Feeds the servers' time and counters into future proposals.
     fn observe_votes(&self, grants: &GrantedVotes) {
         if grants.is_too_high && !grants.is_counted {
             self.proposals.reset(grants.time, grants.highest_fence);
@@ -155,8 +152,7 @@ impl QuorumServers {
         }
     }
 
-    /// Sends the second request: each server that has the claim's lock raises its counter to `fence`. A majority must
-    /// do so.
+    /// Sends the second request: each server on which the claim holds the lock raises its counter to `fence`. This must succeed on a majority.
     async fn raise_fence(&self, claim: &Claim, fence: Fence, timeout: Duration) -> BackendResult<()> {
         self.proposals.observe_fence(fence.get());
         let request = QuorumRequest::raise_fence(claim, fence);
@@ -173,7 +169,7 @@ impl QuorumServers {
                 return Ok(());
             }
         }
-        Err(no_majority(failures, "stored the fence"))
+        Err(no_majority(failures, "stored the fencing token"))
     }
 }
 
@@ -182,20 +178,19 @@ fn above(fence: Fence) -> Fence {
 }
 
 fn late_vote() -> BackendError {
-    BackendError::unknown("a server gave no reply in time; it hangs, is overloaded, or the network is down")
+    BackendError::unknown("a server timed out; it hangs, is overloaded, or the network is down")
 }
 
-/// The failure of a server on which the claim does not hold the lock.
 fn lock_lost() -> BackendError {
     BackendError::unknown("a server does not have the lock for this claim")
 }
 
-/// The failure if no claim has a majority. The caller tries again after a random delay, with another token.
+/// The error when no claim has a majority. The caller retries after a random delay, with a new owner token.
 fn split_vote() -> BackendError {
     BackendError::new(
         BackendErrorKind::Split,
         Applied::Unknown,
-        "the votes of the independent servers were split between several callers; try again",
+        "the votes of the Redlock servers were split between several callers; retry the acquire",
     )
 }
 

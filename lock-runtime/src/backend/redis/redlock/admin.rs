@@ -23,9 +23,9 @@ use crate::background::join::join_all;
 use crate::background::runtime::Deadline;
 use crate::holder::{HeldLock, WaitingProcess};
 
-/// How long to wait for the other servers when a majority has replied, but the others could change the result.
+/// How long to wait for the remaining servers when a majority has replied but the result could still change.
 const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
-/// The timeout for the number of waiting processes.
+/// The timeout for counting the waiting processes.
 const WAITING_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Admin for RedlockBackend {
@@ -69,7 +69,6 @@ impl Admin for RedlockBackend {
     }
 }
 
-/// The held locks whose names begin with `prefix`.
 fn list(servers: &Arc<QuorumServers>, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>> {
     let scans = servers.members.iter().map(|member| member.scan(prefix)).collect();
     let names = merged(servers, scans);
@@ -80,14 +79,13 @@ fn list(servers: &Arc<QuorumServers>, prefix: &str) -> BoxStream<'static, Backen
     }))
 }
 
-/// The names from the scans of all servers. Ends when enough servers have ended theirs: a majority that holds a lock has a server in
-/// common with these.
+/// Merges the names from all servers' scans. The stream ends once enough scans have finished that every majority includes one of their servers, so no held lock is missed.
 fn merged(
     servers: &QuorumServers,
     scans: Vec<BoxStream<'static, BackendResult<Vec<String>>>>,
 ) -> BoxStream<'static, BackendResult<Vec<String>>> {
     let scans = scans.into_iter().map(|scan| {
-        // An empty page ends the scan of a server.
+        // An empty page marks the end of a server's scan.
         let end = stream::iter([Ok(Vec::new())]);
         scan.try_filter(|page| ready(!page.is_empty())).chain(end)
     });
@@ -98,7 +96,7 @@ fn merged(
         ready(match page {
             Ok(_) if ended > count - quorum + failures.len() => Some(None),
             Ok(names) => Some(Some(Ok(names))),
-            // The end of this scan follows.
+            // The failed scan's end marker still follows.
             Err(failure) => {
                 failures.push(failure);
                 let too_many = failures.len() >= quorum;
@@ -129,7 +127,7 @@ impl AllNamespaces for RedlockBackend {
 }
 
 impl QuorumServers {
-    /// The same servers for another namespace, over the same connections.
+    /// Returns the same servers for another namespace, sharing the connections.
     #[cfg(feature = "cli-core")]
     fn in_namespace(&self, namespace: &str) -> Self {
         Self {
@@ -155,7 +153,7 @@ impl QuorumServers {
             let next = if replies.len() < self.quorum() {
                 requests.next().await
             } else {
-                // A server that is away would delay each page.
+                // Without this limit, an unreachable server would delay every page.
                 let deadline = Deadline::after(&self.background()?, LATE_REPLY_TIMEOUT);
                 deadline.limit(requests.next()).await.unwrap_or_default()
             };
@@ -175,7 +173,7 @@ impl QuorumServers {
         }
         drop(requests);
         if replies.len() < self.quorum() {
-            return Err(no_majority(failures, "answered"));
+            return Err(no_majority(failures, "replied"));
         }
         let mut replies: Vec<_> = replies.into_iter().map(Vec::into_iter).collect();
         let mut held = Vec::new();
@@ -187,7 +185,7 @@ impl QuorumServers {
         Ok(held)
     }
 
-    /// Adds the processes that wait: each has a subscription on every server. Their labels are not known.
+    /// Adds the waiting processes, which are counted by their subscriptions on each server. Their owner labels are unknown.
     async fn add_waiting(&self, held: &mut [HeldLock]) {
         let names: Vec<&str> = held.iter().map(|held| &*held.name).collect();
         let members = self.members.iter();

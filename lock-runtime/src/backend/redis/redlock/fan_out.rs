@@ -1,5 +1,4 @@
-//! Sends one request to all servers. The caller polls all requests itself, without a task for each. When it is dropped, the
-//! unfinished requests go on.
+//! Sends one request to all servers. The caller polls the requests itself, so no task is spawned per request. If the `FanOut` is dropped, the unfinished requests continue in the background.
 
 use std::sync::Arc;
 
@@ -33,7 +32,7 @@ impl<T: Send + 'static> FanOut<T> {
         }
     }
 
-    /// Returns the next reply. `None`: all servers have replied. Cancel safe.
+    /// Returns the next reply, or `None` once all servers have replied. Cancel safe.
     pub(super) async fn next(&mut self) -> Option<T> {
         self.in_flight.next().await
     }
@@ -48,8 +47,7 @@ impl<T: Send + 'static> Drop for FanOut<T> {
         let rest = self
             .tasks
             .track_future(async move { while rest.next().await.is_some() {} });
-        // On the caller's runtime, because a change of threads costs more than the rest of a request. If that runtime ends, a
-        // release goes on in the background, and the release of a claim deals with its votes.
+        // Prefer the caller's runtime, because a thread switch costs more than finishing a request. It is safe for that runtime to shut down: releases continue on the background runtime, and releasing a claim cleans up its votes.
         match Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn(boxed(rest))),
             Err(_) => drop(self.background.spawn(rest)),

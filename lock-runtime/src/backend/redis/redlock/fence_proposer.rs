@@ -1,10 +1,6 @@
-//! Proposes fences for new claims: the servers' time, as far as this manager knows it. Each proposal is above the one
-//! before.
+//! Proposes fencing tokens for new claims, based on this manager's estimate of the servers' time. Each proposal is larger than the previous one.
 //!
-//! Every number is correct: if it is too low, it does not count, and the claim sends a second request. The time is a
-//! good choice, because all managers propose it, so it is usually above the servers' counters. It comes from the
-//! servers, because a client's clock may be wrong: it would push the counters ahead, or propose too low fences for
-//! ever.
+//! Any proposal is safe: if it is too low, it does not count, and the claim sends a second request. The time is a good choice because all managers propose it, so it is usually above the servers' counters. It is taken from the servers because a client's clock may be wrong: a fast clock would push the counters ahead, and a slow clock would always propose too low.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,9 +9,9 @@ use crate::background::clock::{BootInstant, Clock};
 pub(super) struct FenceProposals {
     clock: Clock,
     origin: BootInstant,
-    /// The servers' time at `origin`, in microseconds since 1970. 0: not known yet.
+    /// The servers' time at `origin`, in microseconds since 1970, or 0 if it is not known yet.
     time: AtomicU64,
-    /// The largest fence that was proposed here, or that a server replied.
+    /// The largest fencing token that this manager has proposed or a server has reported.
     highest: AtomicU64,
 }
 
@@ -39,14 +35,12 @@ impl FenceProposals {
         time.max(before.unwrap_or_else(|highest| highest).saturating_add(1))
     }
 
-    /// Records the time of a reply, in microseconds since 1970. A late reply has an old time, so the latest time is the
-    /// best.
+    /// Records the server time from a reply, in microseconds since 1970. A delayed reply carries an old time, so the maximum is the best estimate.
     pub(super) fn observe_time(&self, time: u64) {
         self.time
             .fetch_max(time.saturating_sub(self.elapsed_micros()), Ordering::Relaxed);
     }
 
-    /// Records the fence counter of a reply.
     pub(super) fn observe_fence(&self, counter: u64) {
         self.highest.fetch_max(counter, Ordering::Relaxed);
     }
@@ -58,7 +52,6 @@ impl FenceProposals {
         self.highest.store(counter, Ordering::Relaxed);
     }
 
-    /// The time since `origin`.
     fn elapsed_micros(&self) -> u64 {
         u64::try_from(self.clock.now().since(self.origin).as_micros()).unwrap_or(u64::MAX)
     }

@@ -1,4 +1,4 @@
-//! The requests to one of several independent servers (redlock).
+//! The requests to a single Redlock server.
 
 use std::time::Duration;
 
@@ -17,14 +17,14 @@ use crate::fence::Fence;
 /// One server's reply to a claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Vote {
-    /// Granted. The proposed fence was above the server's counter, which has that value now.
+    /// Granted. The proposed fencing token was above the server's counter, which is now set to the proposal.
     Counted {
         /// The server's time, in microseconds.
         time: u64,
     },
-    /// Granted, but the proposed fence does not count.
+    /// Granted, but the server did not accept the proposed fencing token.
     Ahead {
-        /// The server's fence counter.
+        /// The server's fencing token counter.
         counter: u64,
         time: u64,
     },
@@ -68,7 +68,7 @@ fn parse_raised(reply: &Value) -> BackendResult<bool> {
 pub(super) struct QuorumRequest(ScriptCall);
 
 impl QuorumRequest {
-    /// Asks for a vote. `proposal` is the fence that the claim proposes.
+    /// Builds a vote request. `proposal` is the fencing token that the claim proposes.
     pub(super) fn vote(claim: &Claim, ttl: Duration, proposal: u64) -> Self {
         let names = KeyNames::new(claim.key().namespace());
         let keys = (claim.name(), names.fence_counter(), names.longest_ttl());
@@ -80,14 +80,13 @@ impl QuorumRequest {
         )
     }
 
-    /// Raises the fence counter to the claim's fence, if the claim holds the lock there.
+    /// Builds a request that raises a server's counter to `fence`, if the claim holds the lock on that server.
     pub(super) fn raise_fence(claim: &Claim, fence: Fence) -> Self {
         let counter = KeyNames::new(claim.key().namespace()).fence_counter();
         let options = (fence.get(), claim.value.text());
         Self(RAISE_FENCE.keys(2).arg((counter, claim.name())).arg(options))
     }
 
-    /// Releases the lock.
     pub(super) fn release(claim: &Claim, leave: AfterRelease, wake: Wake) -> Self {
         let (names, value) = (KeyNames::new(claim.key().namespace()), claim.value.text());
         Self(release_script(names, claim.name(), value.as_bytes(), leave, wake))
@@ -95,8 +94,7 @@ impl QuorumRequest {
 }
 
 impl RedisBackend {
-    /// Asks this server for its vote. The server also records the longest ttl. `may_send` gets the connection
-    /// right before a request is sent, and can prevent that.
+    /// Requests this server's vote. The server also records the longest ttl. `may_send` is called with the connection just before each send, and returns false to prevent it.
     pub(super) async fn vote(
         &self,
         request: &QuorumRequest,
@@ -119,21 +117,20 @@ impl RedisBackend {
         parse_vote(&reply?)
     }
 
-    /// Raises the server's fence counter, so that its later fences are larger. Returns false if the claim does not hold
-    /// the lock there.
+    /// Raises the server's counter, so that later fencing tokens are larger. Returns false if the claim does not hold the lock on this server.
     pub(super) async fn raise_fence(&self, request: &QuorumRequest, timeout: Duration) -> BackendResult<bool> {
         let deadline = self.deadline(timeout)?;
         parse_raised(&self.0.topology.run("", &request.0, None, &deadline).await?)
     }
 
-    /// Records that a lock may stay taken for this long.
+    /// Records that a lock may stay held for this long.
     pub(super) async fn record_ttl(&self, ttl: Duration, timeout: Duration) -> BackendResult<()> {
         let call = RAISE_FENCE.keys(1).arg(self.names().longest_ttl()).arg(millis(ttl));
         let deadline = self.deadline(timeout)?;
         self.0.topology.run("", &call, None, &deadline).await.map(drop)
     }
 
-    /// Returns how many managers have subscribed to the release of each of these locks. Empty if the server does not tell.
+    /// Returns the number of managers subscribed to the release of each lock. The result is empty if the request fails.
     pub(super) async fn count_subscribers(&self, names: &[&str], timeout: Duration) -> Vec<usize> {
         let mut command = cmd("PUBSUB");
         command.arg("NUMSUB");
@@ -143,14 +140,14 @@ impl RedisBackend {
         let reply = match self.run_beside_lock("", &command, timeout).await {
             Ok(reply) => reply,
             Err(failure) => {
-                tracing::debug!(reason = failure.reason, "the waiters of a lock are not known");
+                tracing::debug!(reason = failure.reason, "could not count the waiters of a lock");
                 return Vec::new();
             }
         };
         reply::subscriber_counts(reply)
     }
 
-    /// Releases the lock. `behind`: the connection of an earlier request, after which the release must arrive.
+    /// Releases the lock. If `behind` is set, the release uses that connection, so that it arrives after an earlier request on it.
     pub(super) async fn release_vote(
         &self,
         request: &QuorumRequest,

@@ -1,44 +1,27 @@
-//! Locks on a majority of independent servers: the Redlock algorithm (Redis documentation, "Distributed locks with
-//! Redis").
+//! The Redlock algorithm: a lock is held on a majority of Redis servers (see "Distributed locks with Redis" in the Redis documentation).
 //!
-//! A request goes to all servers at the same time, each with a short timeout. The caller gets the result as soon as a
-//! majority decides it; the other replies are handled in the background. If a request may still arrive at a server
-//! after the release, the lock is released there again.
+//! A request goes to all servers concurrently, each with a short timeout. The caller gets the result as soon as a majority decides it, and the other replies are handled in the background. If a vote request could reach a server after the release, the lock is released on that server again.
 //!
-//! # Fences
+//! # Fencing tokens
 //!
-//! Each server has a fence counter. A claim proposes a fence with its request for votes: the servers' time, as far as
-//! the manager knows it (`fence_proposer.rs`). A server that grants the lock compares the proposal with its counter.
-//! If the counter is smaller, the server sets it to the proposal, and the vote *counts*. Otherwise the reply contains
-//! the counter.
+//! Each server has a fencing token counter. With its vote request, a claim proposes a token: the manager's estimate of the servers' time (`fence_proposer.rs`). A server that grants the lock compares the proposal with its counter. If the counter is smaller, the server sets it to the proposal, and the vote *counts*. Otherwise the server replies with its counter.
 //!
-//! *One request* is enough if the votes of a majority count: then the proposal is the fence. Otherwise the claim
-//! chooses a fence above all counters of the replies, and sends a *second request* (`raise_fence`). Each server raises
-//! its counter to that fence if the claim still holds the lock there. A majority must do so.
+//! *One request* is enough if a majority's votes count, and the proposal then becomes the token. Otherwise the claim chooses a token above all counters in the replies, and sends a *second request* (`raise_fence`). Each server on which the claim still holds the lock raises its counter to that token. This must succeed on a majority.
 //!
-//! Fences grow, for this reason. Let A hold the lock first, and B after it. A majority stored A's fence, and a majority
-//! granted B the lock. At least one server did both. It granted A before B: if it had granted B first, B's lock would
-//! have ended there before A's began, by its ttl or by B's release, and B would not have become the holder after that.
-//! So there are these cases:
+//! To see why tokens always increase, let A hold the lock first, and B after it. A majority stored A's token, and a majority granted B the lock, so at least one server did both. This common server granted A before B: had it granted B first, B's lock would have ended there (by its ttl or by B's release) before A's began, and B could not have become the holder afterwards. The cases are:
 //!
-//! - A sent one request: the common server stored A's fence in the same step in which it granted A, so before it
+//! - A sent one request: the common server stored A's token in the same step in which it granted A, so before it
 //!   granted B.
-//! - A sent two requests: the common server stored A's fence while A held the lock there, so before it granted B. This
+//! - A sent two requests: the common server stored A's token while A held the lock there, so before it granted B. This
 //!   is why the second request checks the holder: another server may have granted B already.
 //! - B sent one request: the common server is one whose vote for B counts. So B's proposal was above its counter, and
-//!   that was not below A's fence.
-//! - B sent two requests: the common server replied with its counter, which was not below A's fence, or its vote
-//!   counted. B's fence is above both.
+//!   that was not below A's token.
+//! - B sent two requests: the common server replied with its counter, which was not below A's token, or its vote
+//!   counted. B's token is above both.
 //!
-//! This needs one condition: while B is being granted, B's lock ends on the common server only by its ttl, and not
-//! because the server's clock jumps or somebody deletes the key. The condition must hold for a tenth of the ttl (50 ms
-//! to 1 s). After that time B sends the second request, which finds out whether a majority still has its lock. If a
-//! server restarts without its data in that time, it does not vote for A before the longest ttl is over
-//! (`redis/redlock/restart_guard.rs`).
+//! The argument relies on one assumption: while B is being granted, B's lock on the common server ends only by its ttl, and not because the server's clock jumps or someone deletes the key. This must hold for a tenth of the ttl (50 ms to 1 s). After that time B sends the second request, which checks that B still holds the lock on a majority. A server that restarts without its data during that time does not vote for A until the longest ttl has elapsed (`redis/redlock/restart_guard.rs`).
 //!
-//! A server that lost its counter gets it from the other servers before it votes again. If too few of them reply, or
-//! the counter was deleted, the server's time plus 10 ms replaces it. Proposals that are further ahead do not count, so
-//! this value is above all proposals that counted (`redis/lua/acquire_vote.lua`).
+//! A server that lost its counter restores it from the other servers before it votes again. If too few of them reply, or the counter was deleted, the server's time plus 10 ms is used instead. Proposals that are further ahead do not count, so this value is above every proposal that counted (`redis/lua/acquire_vote.lua`).
 
 mod acquire;
 mod admin;
@@ -84,13 +67,13 @@ impl RedlockBackend {
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidUrl`] with the part that is wrong, [`LockError::InvalidOption`].
+    /// [`LockError::InvalidUrl`] names the invalid part of the URL. [`LockError::InvalidOption`] reports an invalid setting.
     pub(crate) fn new(urls: &[Url], settings: &BackendSettings) -> Result<Self, LockError> {
         if settings.min_replicas > 0 {
             return Err(LockError::invalid_option(
                 None,
                 "min_replicas",
-                "independent servers (redlock) confirm a lease by majority, so their replicas do not matter; leave it out",
+                "Redlock servers confirm a lease by majority, so their replicas do not matter; remove this option",
             ));
         }
         let endpoints = urls
@@ -100,7 +83,7 @@ impl RedlockBackend {
         if endpoints.len() < 2 {
             return Err(invalid(
                 "host",
-                "a majority needs several independent servers; name three or five, or use `redis://` for one",
+                "Redlock needs several servers for a majority; list three or five, or use `redis://` for a single server",
             ));
         }
         let mut addresses: Vec<String> = endpoints.iter().map(Endpoint::address).collect();
@@ -116,7 +99,7 @@ impl RedlockBackend {
         let background = RuntimeRef::default();
         let member = |locator| RedisBackend::at(locator, Arc::clone(&data_loss_epoch), background.clone(), settings);
         let members = restart_guard.locators().map(member).collect();
-        // In production, the clock of the caller's runtime may be paused by a test. A simulation has no other clock.
+        // In production, use the real clock, because a user's test may pause the clock of the caller's runtime. A simulation has only the paused clock.
         let clock = if settings.network.is_some() {
             Clock::Paused
         } else {
@@ -135,7 +118,7 @@ impl RedlockBackend {
 }
 
 impl Backend for RedlockBackend {
-    /// Redlock servers can neither count holders together, nor agree on a result or on an order of jobs.
+    /// Redlock servers cannot keep a common count of holders, or agree on a cached result or on the order of jobs.
     fn capabilities(self: Arc<Self>, _namespace: &str) -> Capabilities {
         Capabilities {
             releases: self.0.releases.clone(),
@@ -150,7 +133,7 @@ impl Backend for RedlockBackend {
             if count.is_multiple_of(2) {
                 tracing::warn!(
                     servers = count,
-                    "an even number of independent servers survives no more failures than one server fewer"
+                    "an even number of Redlock servers tolerates no more failures than one server fewer; use an odd number"
                 );
             }
             let replies = join_all(self.0.members.iter().map(|member| member.check(timeout))).await;
@@ -159,18 +142,18 @@ impl Backend for RedlockBackend {
             for error in replies.into_iter().filter_map(Result::err) {
                 match error {
                     LockError::Unavailable { reason, .. } => reasons.push(reason),
-                    // An error in the settings, which no majority corrects.
+                    // A configuration error is fatal even if a majority is usable.
                     error => return Err(error),
                 }
             }
             if usable + self.0.restart_guard.suspended_count() >= self.0.quorum() {
                 for reason in reasons {
-                    tracing::warn!(reason, "one of the independent servers cannot be used at present");
+                    tracing::warn!(reason, "one of the Redlock servers is unavailable");
                 }
                 return Ok(());
             }
             Err(LockError::unavailable(format!(
-                "{usable} of {count} independent servers can be used, but a majority is needed: {}",
+                "{usable} of {count} Redlock servers can be used, but a majority is needed: {}",
                 reasons.join("; ")
             )))
         })
@@ -221,7 +204,7 @@ impl Backend for RedlockBackend {
     }
 }
 
-/// The failure of an operation for which too few servers replied.
+/// Builds the error for an operation that too few servers replied to.
 fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
     let reasons: Vec<String> = failures.iter().map(|failure| failure.reason.clone()).collect();
     let kind = match failures
@@ -232,7 +215,7 @@ fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
         Some(kind) => kind,
         None => BackendErrorKind::Transient,
     };
-    // Otherwise a server may have granted the lock. The backend releases it there.
+    // Unless every failure is known to be unapplied, a server may have granted the lock. The backend then releases it there.
     let applied = if failures.iter().all(|failure| failure.applied == Applied::No) && !failures.is_empty() {
         Applied::No
     } else {
@@ -241,7 +224,7 @@ fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
     BackendError {
         kind,
         applied,
-        reason: format!("no majority of the independent servers {doing}: {}", reasons.join("; ")),
+        reason: format!("no majority of the Redlock servers {doing}: {}", reasons.join("; ")),
         source: failures.into_iter().find_map(|failure| failure.source),
     }
 }

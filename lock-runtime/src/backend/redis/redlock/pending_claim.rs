@@ -1,26 +1,25 @@
-//! What each server may know of one claim.
+//! Tracks the state of one claim's vote request on each server.
 
 use crate::backend::redis::client::connection::Connection;
 use crate::mutex::Mutex;
 
 pub(super) struct PendingClaim {
-    /// A std mutex, held for a move.
     votes: Mutex<Votes>,
 }
 
 struct Votes {
-    /// The last request for the vote of each server.
+    /// The latest vote request to each server.
     requests: Vec<VoteRequest>,
-    /// The claim was released, so no server must get another request.
+    /// Once the claim is released, no further vote requests may be sent.
     is_released: bool,
 }
 
 #[derive(Clone, Default)]
 pub(super) enum VoteRequest {
-    /// The server has never got a request of this claim.
+    /// No request for this claim was ever sent to the server.
     #[default]
     NotSent,
-    /// There is no reply yet on this connection. A release that uses it arrives after the request.
+    /// The request awaits its reply on this connection. A release sent on the same connection arrives after the request.
     InFlight(Connection),
     /// The reply was lost. The request may arrive after a release.
     Lost,
@@ -38,7 +37,7 @@ impl PendingClaim {
         }
     }
 
-    /// Records that a request will be sent on this connection. Returns false if it must not be sent any more.
+    /// Records that a request is about to be sent on this connection. Returns false if the claim was released, in which case the request must not be sent.
     pub(super) fn begin_vote(&self, server: usize, connection: &Connection) -> bool {
         let mut votes = self.votes.lock();
         if !votes.is_released {
@@ -47,7 +46,7 @@ impl PendingClaim {
         !votes.is_released
     }
 
-    /// Forbids all requests from now on. Returns true if this server has never got one.
+    /// Blocks all further vote requests. Returns true if no request was ever sent to this server.
     pub(super) fn release(&self, server: usize) -> bool {
         let mut votes = self.votes.lock();
         votes.is_released = true;
@@ -59,7 +58,7 @@ impl PendingClaim {
     }
 
     pub(super) fn set_vote(&self, server: usize, request: VoteRequest) {
-        // Dropped without the mutex: the drop of a connection wakes its task.
+        // Drop the old value outside the mutex, because dropping a connection wakes its task.
         let _former = std::mem::replace(&mut self.votes.lock().requests[server], request);
     }
 }

@@ -1,4 +1,4 @@
-//! Counts the replies of several servers, and finds the result of the majority.
+//! Counts the servers' replies and determines the majority's result.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::holder::{HeldLock, StoredLock};
 pub(super) enum VoteResult {
     /// A majority granted the lock.
     Granted(GrantedVotes),
-    /// Another claim has a majority, or may have one. Its remaining time ends when too few of its votes are left.
+    /// Another claim has, or may have, a majority. The remaining time is the time until enough of its votes have expired.
     Held(Option<StoredLock>),
     /// No claim can have a majority.
     Split,
@@ -21,14 +21,14 @@ pub(super) enum VoteResult {
     Undecided,
 }
 
-/// The other data of the votes that granted the lock.
+/// What the servers that granted the lock reported with their votes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct GrantedVotes {
-    /// True if the proposal counts on a majority.
+    /// True if a majority accepted the proposed fencing token.
     pub(super) is_counted: bool,
     /// True if a server refused the proposal because it is ahead of the server's time.
     pub(super) is_too_high: bool,
-    /// The largest fence that these servers store.
+    /// The largest fencing token that these servers store.
     pub(super) highest_fence: u64,
     /// The earliest time of these servers, in microseconds since 1970.
     pub(super) time: u64,
@@ -38,13 +38,13 @@ pub(super) struct GrantedVotes {
 pub(super) struct VoteCount {
     servers: usize,
     quorum: usize,
-    /// The fence that the claim proposes.
+    /// The fencing token that the claim proposes.
     proposal: u64,
     granted: usize,
     counted: usize,
     grants: GrantedVotes,
     busy_votes: Vec<(Option<Duration>, Vec<u8>)>,
-    /// Servers that still store a claim which this manager has released.
+    /// The number of servers that still store a claim that this manager has released.
     released: usize,
     pub(super) failures: Vec<BackendError>,
 }
@@ -84,8 +84,7 @@ impl VoteCount {
         }
     }
 
-    /// Counts a server that still stores a claim which this manager has released: the release is on its way there, so nobody holds
-    /// the lock with this vote.
+    /// Counts a server that still stores a claim that this manager has released. The release is in flight, so this vote belongs to no holder.
     pub(super) fn add_released(&mut self) {
         self.released += 1;
     }
@@ -98,7 +97,7 @@ impl VoteCount {
         grants.time = grants.time.min(time);
     }
 
-    /// The result, if no other vote can change it.
+    /// Returns the result once no outstanding vote can change it.
     pub(super) fn result(&self) -> Option<VoteResult> {
         if self.granted >= self.quorum {
             return Some(VoteResult::Granted(self.grants));
@@ -109,7 +108,7 @@ impl VoteCount {
         (counted == self.servers || most >= self.quorum).then(|| self.final_result())
     }
 
-    /// The result without the missing votes.
+    /// Returns the result without waiting for the outstanding votes.
     pub(super) fn final_result(&self) -> VoteResult {
         let answered = self.answered();
         if self.granted >= self.quorum {
@@ -127,17 +126,15 @@ impl VoteCount {
         }
     }
 
-    /// The number of servers that have voted.
     fn answered(&self) -> usize {
         self.granted + self.busy_votes.len() + self.released
     }
 
-    /// The number of votes in [`rival_votes`](Self::rival_votes).
     fn most_rival_votes(&self) -> usize {
         self.rival_votes().map_or(0, |(_, votes)| votes)
     }
 
-    /// The other claim with the most votes, and their number.
+    /// Returns the rival claim with the most votes, and its vote count.
     fn rival_votes(&self) -> Option<(&[u8], usize)> {
         if self.busy_votes.is_empty() {
             return None;
@@ -149,7 +146,7 @@ impl VoteCount {
         counts.into_iter().max_by_key(|&(holder, votes)| (votes, holder))
     }
 
-    /// The time until so many votes of others have expired that this claim can get a majority.
+    /// Returns the time until enough rival votes have expired for this claim to win a majority.
     fn time_until_majority_free(&self) -> Option<Duration> {
         let mut remaining: Vec<Duration> = self
             .busy_votes
@@ -195,7 +192,7 @@ impl RenewalCount {
         }
     }
 
-    /// The result, if no other reply can change it.
+    /// Returns the result once no outstanding reply can change it.
     pub(super) fn result(&self) -> Option<Renewed> {
         let against = self.taken + self.missing_on.len();
         if self.extended >= self.quorum {
@@ -241,13 +238,13 @@ impl ReleaseCount {
         }
     }
 
-    /// The result, if no other reply can change it.
+    /// Returns the result once no outstanding reply can change it.
     pub(super) fn result(&self) -> Option<Released> {
         let certain = self.done >= self.quorum || self.missing + self.taken > self.servers - self.quorum;
         certain.then(|| self.final_result()).flatten()
     }
 
-    /// The result without the missing replies. `None`: too few servers replied.
+    /// Returns the result without waiting for the outstanding replies, or `None` if too few servers replied.
     pub(super) fn final_result(&self) -> Option<Released> {
         if self.done + self.missing + self.taken < self.quorum {
             None
@@ -269,7 +266,7 @@ pub(super) fn held_by_majority(
 ) -> BackendResult<Option<HeldLock>> {
     let (replies, failures) = split_failures(replies);
     if replies.len() < quorum {
-        return Err(no_majority(failures, "answered"));
+        return Err(no_majority(failures, "replied"));
     }
     let mut holders: HashMap<String, Vec<HeldLock>> = HashMap::new();
     for held in replies.into_iter().flatten() {
@@ -277,14 +274,14 @@ pub(super) fn held_by_majority(
     }
     let votes = holders.into_values().find(|votes| votes.len() >= quorum);
     Ok(votes.and_then(|mut votes| {
-        // The lock is held until its votes are no majority. `None` (no ttl) is the last one.
+        // The lock is held until its unexpired votes no longer form a majority. A vote without a ttl (`None`) sorts last.
         votes.sort_by_key(|held| held.lock.remaining.unwrap_or(Duration::MAX));
         let over = votes.len() - quorum;
         votes.into_iter().nth(over)
     }))
 }
 
-/// Returns true if `missing` further replies cannot change which value a majority stores. `votes`: the lock as each server stores it.
+/// Returns true if the `missing` outstanding replies cannot change which value a majority stores. `votes` holds the lock as each server stores it.
 pub(super) fn is_decided(votes: &[&HeldLock], missing: usize, quorum: usize) -> bool {
     let same = |value: &str| votes.iter().filter(|vote| vote.lock.value == value).count();
     let most = votes
@@ -299,7 +296,7 @@ pub(super) fn is_decided(votes: &[&HeldLock], missing: usize, quorum: usize) -> 
 pub(super) fn any_deleted(replies: Vec<BackendResult<bool>>, quorum: usize) -> BackendResult<bool> {
     let (replies, failures) = split_failures(replies);
     if replies.len() < quorum {
-        return Err(no_majority(failures, "answered"));
+        return Err(no_majority(failures, "replied"));
     }
     Ok(replies.contains(&true))
 }
@@ -328,7 +325,7 @@ mod tests {
         BackendError::new(BackendErrorKind::Transient, Applied::Unknown, "no answer")
     }
 
-    /// The fence that the claims of these tests propose.
+    /// The fencing token that the claims in these tests propose.
     const PROPOSAL: u64 = 5;
 
     /// Granted by a server whose counter refuses the proposal.

@@ -1,4 +1,4 @@
-//! Releases a lock on all servers, also on those that did not grant it as far as we know.
+//! Releases a lock on all servers, including those that are not known to have granted it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::backend::{AfterRelease, Applied, BackendError, BackendResult, Claim, 
 use crate::background::runtime::RunToEnd;
 
 impl QuorumServers {
-    /// Returns the result of the majority. The other releases go on.
+    /// Returns as soon as a majority decides the result. The remaining releases continue in the background.
     pub(super) async fn release(
         self: &Arc<Self>,
         claim: &Claim,
@@ -39,7 +39,7 @@ impl QuorumServers {
         })
     }
 
-    /// Returns the result of each server that may have the claim. Each release runs to its end, also after a drop.
+    /// Releases the claim on every server that may store it, and yields each server's result. Each release runs to completion, even if the returned value is dropped.
     pub(super) fn release_all(
         self: &Arc<Self>,
         claim: &Claim,
@@ -85,14 +85,14 @@ struct ServerRelease {
     member: RedisBackend,
     claim: Claim,
     ttl: Duration,
-    /// `None`: it was released before.
+    /// `None` if the claim was already released.
     pending_claim: Option<Arc<PendingClaim>>,
     wake: Wake,
     servers: Arc<QuorumServers>,
 }
 
 impl ServerRelease {
-    /// Returns true if the server has never got a request of the claim. Mostly it cannot be reached.
+    /// Returns true if no request for the claim was ever sent to the server, usually because the server is unreachable.
     fn is_needless(&self) -> bool {
         self.pending_claim
             .as_ref()
@@ -112,10 +112,7 @@ impl ServerRelease {
             && let Err(failure) = self.member.record_ttl(remaining, timeout).await
         {
             // The release itself reports the failure.
-            tracing::debug!(
-                reason = failure.reason,
-                "the time for which a lock stays taken could not be recorded"
-            );
+            tracing::debug!(reason = failure.reason, "could not record how long a lock stays held");
         }
         let Some(pending_claim) = &self.pending_claim else {
             return self.member.release_vote(&request, timeout, None).await;

@@ -50,17 +50,16 @@ impl QuorumServers {
         Ok(results.collect())
     }
 
-    /// Restores the lock on servers that lost it, while a majority still has it. Otherwise the next loss could end the
-    /// lease (redsync#149). A server that may not vote yet does not reply.
+    /// Restores the lock on servers that lost it, while a majority still has it. Otherwise the next data loss could end the lease (redsync#149). A server that may not vote yet does not reply.
     fn restore_lost(&self, claim: &Claim, ttl: Duration, members: &[usize]) {
-        // Proposes no fence, because the claim has one.
+        // Propose no fencing token, because the claim already has one.
         let request = Arc::new(QuorumRequest::vote(claim, ttl, 0));
         for &server in members {
             let pending_claim = self.claims().get(&claim.value.token).cloned();
-            // Without one, the claim was released in the meantime.
+            // If there is no pending claim, it was released in the meantime.
             if let (Some(pending_claim), Ok(background)) = (pending_claim, self.background()) {
                 let (member, request) = (self.members[server].clone(), Arc::clone(&request));
-                // The next renewal shows the result.
+                // The result is ignored, because the next renewal reveals it.
                 background.spawn(request_vote(
                     pending_claim,
                     server,

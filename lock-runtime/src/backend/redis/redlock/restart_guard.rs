@@ -1,13 +1,8 @@
-//! Decides which of several independent servers may vote. A server that lost its locks in a restart must wait first,
-//! and no server may vote twice.
+//! Decides which Redlock servers may vote. A server that lost its locks in a restart must wait first, and no server may vote twice.
 //!
-//! A server that restarted without its data would grant locks that others still hold. So it must not vote until the
-//! longest ttl in use is over (Redis documentation of distributed locks, "delayed restarts"). Each server stores that
-//! longest ttl, and a marker: the run id of the server process that may vote. A server without a valid marker waits. It
-//! need not wait if enough other servers reply and none of them knows any ttl: then no lock was ever granted.
+//! A server that restarted without its data would grant locks that others still hold. It therefore must not vote until the longest ttl in use has elapsed (see "delayed restarts" in the Redis documentation on distributed locks). Each server stores that longest ttl and a marker, which is the run id of the server process that may vote. A server without a valid marker waits. The wait is skipped if enough other servers reply and none of them has recorded a ttl, because then no lock was ever granted.
 //!
-//! Each namespace has its own marker and its own longest ttl, so that a manager with short leases does not wait for the
-//! long leases of another one. Never use one lock through two namespaces: neither of them knows the ttl of the other.
+//! Each namespace has its own marker and longest ttl, so that a manager with short leases does not wait for another manager's long leases. Never use one lock through two namespaces, because neither namespace knows the other's ttl.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,26 +25,22 @@ use crate::mutex::Mutex;
 
 /// How far a fence counter may be ahead of its server's time, in microseconds (see `acquire_vote.lua`).
 const FENCE_LEAD: u64 = 10_000;
-/// The timeout for the query to another server.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest delay before a suspended server is checked again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The independent servers of one manager.
 pub(super) struct RestartGuard {
-    /// The prefix of the locks.
     namespace: String,
     endpoints: Vec<Endpoint>,
-    /// The run id of each server, once it is known. A std mutex, held for a comparison.
+    /// The run id of each server, once it is known.
     run_ids: Mutex<Vec<Option<String>>>,
-    /// For each server that may not vote: when it is checked again, and why it waits. A std mutex, held for a copy.
+    /// For each server that may not vote: the time of its next check, and the reason.
     suspended: Mutex<Vec<Option<(Instant, String)>>>,
-    /// Used if nobody knows the longest ttl.
+    /// The fallback for when the longest ttl cannot be determined.
     default_ttl: Duration,
-    /// True if the manager acquires no locks: then nobody votes.
+    /// True if the manager acquires no locks, so that it never needs votes.
     is_operator: bool,
-    /// The longest ttl of this manager's requests, in milliseconds. 0: there was none. The servers may have forgotten
-    /// it.
+    /// The longest ttl that this manager has requested, in milliseconds, or 0 before the first request. It is kept here because the servers may lose it.
     longest_ttl: AtomicU64,
 }
 
@@ -70,7 +61,6 @@ impl RestartGuard {
         KeyNames::new(&self.namespace)
     }
 
-    /// Records the ttl of a request.
     pub(super) fn record_ttl(&self, ttl: Duration) {
         self.longest_ttl.fetch_max(millis(ttl), Ordering::Relaxed);
     }
@@ -80,7 +70,6 @@ impl RestartGuard {
         (reply > 0).then(|| Duration::from_millis(reply))
     }
 
-    /// One locator for each server.
     pub(super) fn locators(self: &Arc<Self>) -> impl Iterator<Item = Arc<dyn ServerLocator>> {
         (0..self.endpoints.len()).map(|index| {
             let guard = Arc::clone(self);
@@ -88,17 +77,14 @@ impl RestartGuard {
         })
     }
 
-    /// How many servers reply but may not vote yet.
+    /// Returns the number of servers that are reachable but may not vote yet.
     pub(super) fn suspended_count(&self) -> usize {
         self.suspended.lock().iter().flatten().count()
     }
 
-    /// How long a server without a valid marker must have been up before it may vote. `None`: it may vote at once.
-    /// `others`: the servers that replied. `longest`: the longest ttl that any server or this manager knows.
+    /// Returns the uptime that a server without a valid marker needs before it may vote, or `None` if it may vote immediately. `others` holds the servers that replied, and `longest` is the longest ttl known to any server or to this manager.
     ///
-    /// A majority granted each lock. Some servers of that majority may not reply now, and a minority may have lost
-    /// their data. If at least one of them must still be among `others`, then `longest` is right for all locks.
-    /// Otherwise there may be a longer ttl that nobody knows.
+    /// Each lock was granted by a majority. Some servers of that majority may be unreachable now, and a minority may have lost their data. If `others` is still guaranteed to include one of them with its data intact, `longest` covers all locks. Otherwise a lock with a longer, unknown ttl may exist.
     fn required_uptime(&self, longest: Option<Duration>, others: &[ServerMemory]) -> Option<Duration> {
         let servers = self.endpoints.len();
         let quorum = servers / 2 + 1;
@@ -109,7 +95,7 @@ impl RestartGuard {
         } else {
             longest.unwrap_or_default().max(self.default_ttl)
         };
-        // With the drift that a lease allows between two clocks.
+        // Add the clock drift that a lease allows for.
         Some(longest + longest / 100 + Duration::from_millis(2))
     }
 
@@ -117,7 +103,7 @@ impl RestartGuard {
         self.suspended.lock()[index] = Some((Instant::now() + time, reason));
     }
 
-    /// Records the run id of a server. Returns the address of another one with the same run id, if there is one.
+    /// Records a server's run id. If another server has the same run id, returns that server's address.
     fn record_run_id(&self, index: usize, run_id: &str) -> Option<String> {
         let mut run_ids = self.run_ids.lock();
         let duplicate = run_ids
@@ -150,8 +136,7 @@ impl RestartGuard {
 struct ServerMemory {
     /// The server's time, in microseconds since 1970.
     time: u64,
-    /// True if the marker names this server process: then it has lost no lock since it may vote. A server that
-    /// restarted with an old snapshot has a marker, but of an earlier process.
+    /// True if the marker names this server process, which means that the server has lost no lock since it was allowed to vote. A server that restarted from an old snapshot has the marker of an earlier process.
     has_valid_marker: bool,
     longest_ttl: Option<Duration>,
     fence: Option<u64>,
@@ -202,7 +187,7 @@ async fn server_run(connection: &mut MultiplexedConnection) -> BackendResult<Ser
     match (info.get("run_id"), up) {
         (Some(run_id), Some(seconds)) => Ok(ServerRun {
             run_id: run_id.to_owned(),
-            // Both times of the difference lack their fractions, so it may be almost a second too long.
+            // The server subtracts two times that are truncated to whole seconds, so the uptime may be almost a second too long.
             up: Duration::from_secs(seconds).saturating_sub(Duration::from_secs(1)),
         }),
         _ => Err(BackendError::permanent(
@@ -248,8 +233,7 @@ impl GuardedServer {
                 .suspend(self.index, remaining.min(RETRY_DELAY), reason.clone());
             return Err(BackendError::transient(reason));
         }
-        // Before the marker: a server with a marker must have a valid counter. The server's time is at least above
-        // every proposal that was counted here (see `acquire_vote.lua`), if too few other servers replied.
+        // Restore the counter before writing the marker, because a server with a marker must have a valid counter. Even if too few other servers replied, this server's time plus `FENCE_LEAD` is above every proposal that it has counted (see `acquire_vote.lua`).
         let fences = others.iter().filter_map(|memory| memory.fence);
         let fence = fences
             .max()
@@ -257,7 +241,7 @@ impl GuardedServer {
             .max(own.time.saturating_add(FENCE_LEAD));
         let raise = RAISE_FENCE.keys(1).arg(names.fence_counter()).arg(fence).with_source();
         store(connection, &raise).await?;
-        // Before the marker, too: other servers rely on the longest ttl of a server with a marker.
+        // This must also precede the marker, because other servers trust the longest ttl of a server that has a marker.
         if let Some(longest) = longest {
             store(connection, cmd("SET").arg(names.longest_ttl()).arg(millis(longest))).await?;
         }
@@ -291,7 +275,7 @@ impl ServerLocator for GuardedServer {
 
 #[cfg(test)]
 mod tests {
-    //! The decisions that need no server.
+    //! Tests of the decisions that need no server.
 
     use tokio::time::advance;
 
@@ -308,7 +292,7 @@ mod tests {
         RestartGuard::new((0..servers).map(endpoint).collect(), &BackendSettings::default())
     }
 
-    /// The memory of `remember` servers with a valid marker and `forgot` servers without one.
+    /// Returns the stored data of `remember` servers with a valid marker and `forgot` servers without one.
     fn memories(remember: usize, forgot: usize) -> Vec<ServerMemory> {
         let known = |has_valid_marker| ServerMemory {
             time: 0,
@@ -320,7 +304,6 @@ mod tests {
         remember.chain((0..forgot).map(|_| known(false))).collect()
     }
 
-    /// The ttl with its drift.
     fn with_drift(ttl: Duration) -> Option<Duration> {
         Some(ttl + ttl / 100 + Duration::from_millis(2))
     }

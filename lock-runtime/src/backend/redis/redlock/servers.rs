@@ -1,4 +1,4 @@
-//! The independent servers of one manager, and the claims on them.
+//! The Redlock servers of one manager, and the claims on them.
 
 use std::collections::HashMap;
 use std::sync::{Arc, MutexGuard};
@@ -24,14 +24,14 @@ pub(super) struct QuorumServers {
     /// Counts the reconnections of all servers.
     pub(super) data_loss_epoch: Arc<watch::Sender<u64>>,
     pub(super) background: RuntimeRef,
-    /// The claims that are requested or held, by their tokens. A std mutex, held for a map operation.
+    /// The claims that are being acquired or are held, by owner token.
     pub(super) claims: Mutex<HashMap<Uuid, Arc<PendingClaim>>>,
     pub(super) releases: ReleaseRetries,
     pub(super) proposals: FenceProposals,
 }
 
 impl QuorumServers {
-    /// How many servers are a majority.
+    /// Returns the number of servers that form a majority.
     pub(super) fn quorum(&self) -> usize {
         self.members.len() / 2 + 1
     }
@@ -50,7 +50,7 @@ impl QuorumServers {
         self.claims.lock()
     }
 
-    /// Adds a vote to the count. A claim that this manager has released is no rival, though a server that is late still stores it.
+    /// Adds a vote to the count. A claim that this manager has released is not a rival, even if a slow server still stores it.
     pub(super) fn count_vote(&self, count: &mut VoteCount, vote: BackendResult<Vote>) {
         match &vote {
             Ok(Vote::Busy { holder, .. }) if self.releases.is_released(holder) => count.add_released(),

@@ -115,7 +115,7 @@ async fn blocks_of_fences_never_overlap() {
     .await;
     let plain = fence(&plain.unwrap());
     assert!(plain.get() >= second.get() + request.fences);
-    // More blocks than fit into one millisecond of the server's clock.
+    // Draw more token blocks than fit into one millisecond of the server's clock.
     let mut last = plain.get();
     for _ in 0..50 {
         let first = fence(&third.acquire_with(request).await).get();
@@ -184,7 +184,7 @@ async fn many_processes_exclude_each_other_and_no_grant_is_lost() {
                 let mut process = Process::with(backend.clone()).await;
                 let fence = match process.acquire().await {
                     Acquired::Granted { fences, .. } => fences.first,
-                    // Sends no other acquire: a lost grant would stay unnoticed.
+                    // Do not send another acquire, which would hide a lost grant.
                     Acquired::Busy(_) | Acquired::Queued(_) => process.granted().await,
                 };
                 assert!(!taken.swap(true, Ordering::SeqCst), "two hold the lock");

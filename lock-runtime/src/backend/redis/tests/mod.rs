@@ -1,4 +1,4 @@
-//! The queue of waiters and the connection, on a real server. The tests use the backend directly.
+//! Tests of the wait queue and the connection that call the backend directly, against a real server.
 
 mod connection;
 mod grants;

@@ -1,4 +1,4 @@
-//! Queue positions: when they end, and what is left on the server.
+//! When wait queue entries expire, and what they leave on the server.
 
 use super::*;
 
@@ -37,7 +37,7 @@ async fn a_repeated_release_wakes_the_next_waiter() {
     let (holder, mut next) = (Process::new(&server).await, Process::new(&server).await);
     holder.acquire().await;
     next.join_queue().await;
-    // The first release got as far as this, and its reply was lost.
+    // Simulate a release that deleted the lock but whose reply was lost.
     let deleted: u64 = server.run(&["DEL", NAME]);
     assert_eq!(deleted, 1);
     assert_eq!(holder.release().await, Released::Missing);
@@ -66,7 +66,7 @@ async fn a_dead_waiter_delays_the_next_one_by_its_grant_ttl() {
         crate::backend::redis::tests::holder(&server).is_none()
     })
     .await;
-    // Its acquire grants the lock to the first waiter.
+    // A newcomer's acquire grants the lock to the first waiter.
     let late = Process::new(&server).await;
     late.join_queue().await;
     next.granted().await;
@@ -111,7 +111,7 @@ async fn a_claim_that_gives_up_leaves_the_queue_and_releases_its_grant() {
     holder.release().await;
     next.granted().await;
     next.release().await;
-    // It joined the queue again after `next`, gets the lock all the same, and gives it up.
+    // `gone` rejoined the wait queue behind `next`, so it still gets the lock.
     assert!(gone.holds(&server));
     assert_eq!(gone.release().await, Released::Done);
     assert_eq!(gone.release().await, Released::Missing);
@@ -132,7 +132,7 @@ async fn the_queue_is_deleted_when_no_waiter_is_left() {
     .await;
     assert_eq!(queue_keys(&server), [QUEUE_KEY]);
     until("the end of the queue", || queue_keys(&server).is_empty()).await;
-    // The longest `position_ttl` counts, also if a shorter one follows.
+    // The longest `position_ttl` applies, even if a shorter one follows.
     dead.join_queue_with(QueueRequest {
         position_ttl: LONG,
         ..REQUEST

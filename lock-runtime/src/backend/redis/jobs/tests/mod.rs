@@ -1,4 +1,4 @@
-//! The tests for all job stores, and tests for Redis alone.
+//! The job store conformance tests, and Redis-specific tests.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -66,13 +66,12 @@ fn again(delay: Duration) -> JobResult {
     }
 }
 
-/// Starts a server, and returns its job store.
 fn calls() -> (Arc<dyn JobStore>, Server) {
     let server = Server::start();
     (job_store(Arc::new(backend(&server.url())), "shop:"), server)
 }
 
-/// Stores a call and leases it. Returns its id and token.
+/// Returns the job's id and lease token.
 async fn enqueue_and_lease(store: &dyn JobStore, group: &str) -> (Uuid, Uuid) {
     let new = call(group);
     store.enqueue(&new, TIMEOUT).await.unwrap();
@@ -124,7 +123,7 @@ async fn a_worker_that_was_away_for_long_still_checks_unsupported_calls() {
     let unsupported = store.lease(&request, TIMEOUT).await.unwrap().unsupported;
     request.last_checked = unsupported[0].position;
     request.max_unsupported_time = Duration::ZERO;
-    // The server's memory of the worker expired in 1970.
+    // Make the worker's entry expire in 1970.
     let member = format!("w:{}", request.worker_id);
     let _: u8 = server.run(&["ZADD", "distributed-lock:{queue:shop:}:ended", "1", &member]);
     let leases = store.lease(&request, TIMEOUT).await.unwrap();
@@ -270,7 +269,7 @@ async fn a_reply_has_little_more_than_eight_megabytes() {
     let tokens: Vec<Uuid> = (0..12).map(|_| Uuid::new_v4()).collect();
     let leases = store.lease(&request(&tokens), TIMEOUT).await.unwrap();
     assert_eq!(leases.leased.len(), 8);
-    // Zero: there are more jobs now.
+    // Zero means that more jobs are ready.
     assert_eq!(leases.next, Some(Duration::ZERO));
     let leases = store.lease(&request(&tokens[8..]), TIMEOUT).await.unwrap();
     assert_eq!(leases.leased.len(), 4);
@@ -290,7 +289,7 @@ const COMMANDS: [&str; 10] = [
     "ZSCORE",
 ];
 
-/// Uses every operation of the store, as a user who may not run the command `missing`.
+/// Runs every operation of the store as a user without permission for the command `missing`.
 async fn use_every_operation(missing: Option<&str>) -> BackendResult<()> {
     let server = Server::start();
     let mut rules = vec![
@@ -319,7 +318,7 @@ async fn use_every_operation(missing: Option<&str>) -> BackendResult<()> {
     let new = call("a");
     let stored = store.enqueue(&new, TIMEOUT).await;
     if let Err(failure) = stored {
-        // The store refused the call before it wrote a part of it.
+        // The store must have rejected the job without writing any part of it.
         let _: String = server.run(&["ACL", "SETUSER", "locker", "allcommands"]);
         assert_eq!(
             store.find(new.id, TIMEOUT).await.unwrap(),
@@ -361,7 +360,7 @@ async fn the_documented_permissions_are_all_needed_and_sufficient() {
     }
 }
 
-/// Stores jobs in two groups, too many for one step of a repair. Returns their ids.
+/// Enqueues more jobs, in two groups, than one repair step can handle. Returns their ids.
 async fn many_jobs(store: &dyn JobStore) -> Vec<Uuid> {
     let jobs: Vec<_> = (0..1_200)
         .map(|n| NewJob {
@@ -375,7 +374,6 @@ async fn many_jobs(store: &dyn JobStore) -> Vec<Uuid> {
     jobs.iter().map(|job| job.id).collect()
 }
 
-/// Runs `script` once.
 fn repair_status(server: &Server, script: &ScriptCall) -> Option<RepairStatus> {
     let command = script.with_source();
     let words = command.args_iter().map(|word| match word {
@@ -390,7 +388,7 @@ fn script_call(script: &'static LuaScript) -> ScriptCall {
     script.keys(keys.len()).args(keys.iter()).arg(("channel", 600_000))
 }
 
-/// Makes a step of a repair. Returns true if more are needed.
+/// Runs one repair step. Returns true if more are needed.
 fn is_repair_step(server: &Server) -> bool {
     repair_status(server, &script_call(&REPAIR).arg("test")) == Some(RepairStatus::Advanced)
 }
@@ -399,7 +397,7 @@ fn queue_key(name: &str) -> String {
     format!("shop:distributed-lock:{{queue:shop:}}:{name}")
 }
 
-/// Leases and ends all jobs. Returns the ids of the group `long`, then those of the other.
+/// Leases and completes all jobs. Returns their ids, with the group `long` first.
 async fn drain(store: &dyn JobStore) -> Vec<Uuid> {
     let mut ran = Vec::new();
     loop {
@@ -471,10 +469,10 @@ async fn a_crowd_makes_no_steps_of_a_repair_and_waits_for_the_one_client_that_do
     let began = std::time::Instant::now();
     assert!(is_repair_step(&server));
     let other = repair_status(&server, &script_call(&REPAIR).arg("other"));
-    // On a busy machine, the time for a takeover can pass.
+    // On a busy machine, the takeover timeout may elapse.
     assert!(other == Some(RepairStatus::Busy) || began.elapsed() > Duration::from_millis(990));
 
-    // That client makes no more steps, so the store takes over, also without the permission for UNLINK.
+    // The test client runs no more steps, so the store takes over, even without permission for UNLINK.
     server.run::<()>(&["ACL", "SETUSER", "default", "-unlink"]);
     let crowd = (0..200).map(|_| store.has_unfinished("long", LONG));
     let replies = futures_util::future::try_join_all(crowd).await.unwrap();
@@ -506,7 +504,7 @@ async fn the_task_of_a_repair_does_not_keep_the_runtime_of_its_manager() {
     let second = RedisBackend::single(&Url::parse(&server.url()).unwrap(), &BackendSettings::default()).unwrap();
     second.releases().start(&background);
     let store = job_store(Arc::new(second), "shop:");
-    // This test keeps the turn, and never completes the repair: each change of a size makes it begin again.
+    // The test remains the repairing client but never finishes, because each size change restarts the repair.
     let repair_until = async |is_over: &dyn Fn() -> bool| {
         while !is_over() {
             server.run::<()>(&["ZADD", &queue_key("workers"), "0", &Uuid::new_v4().to_string()]);
@@ -520,5 +518,5 @@ async fn the_task_of_a_repair_does_not_keep_the_runtime_of_its_manager() {
     let weak = Arc::downgrade(&background);
     drop(background);
     let ended = tokio::time::timeout(TIMEOUT, repair_until(&|| weak.strong_count() == 0)).await;
-    assert!(ended.is_ok(), "the runtime lives on");
+    assert!(ended.is_ok(), "the runtime was not dropped");
 }

@@ -1,16 +1,16 @@
--- Makes fences from the ids of a stream. The server makes an id from its clock, and above the last id if the clock went back. So fences
--- grow also after a restart without data, a failover or FLUSHALL.
--- A fence is an id as one number: the milliseconds since 1970, then three digits for the id's second part.
+-- Generates fencing tokens from stream entry ids. The server derives an id from its clock, and keeps it above the last id if the clock went back. Tokens therefore keep increasing even after a restart without data, a failover or FLUSHALL.
+--
+-- A token is an id written as one number: the milliseconds since 1970, then three digits for the id's sequence number.
 
--- Returns the first of `count` new fences, at most 1000. Or returns nil and the error.
+-- Draws `count` (at most 1000) new fencing tokens. Returns the first one, or nil and the error.
 local function draw_fences(stream, count)
-  -- The entries that a stream keeps cost memory, but save time. So the streams of slots, whose names end with a hash tag, keep none.
+  -- Keeping entries saves time but costs memory, so per-slot streams, whose names end with a hash tag, keep none.
   local kept = string.sub(stream, -1) == '}' and '0' or '1'
   local id = redis.pcall('XADD', stream, 'NOMKSTREAM', 'MAXLEN', '~', kept, '*', 'f', '')
   local ms, number, is_new
-  -- There is no stream, or the server is older than 6.2, or it refuses.
+  -- The stream does not exist, the server is older than 6.2, or it rejected the command.
   if type(id) ~= 'string' then
-    -- The user may lack the permission for TIME. Then the stream starts with an id that the server makes.
+    -- Without permission for TIME, the stream starts with a server-generated id.
     local time = redis.pcall('EXISTS', stream) == 0 and redis.pcall('TIME')
     is_new = time and not time.err
     if is_new then

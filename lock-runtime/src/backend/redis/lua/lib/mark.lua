@@ -1,8 +1,7 @@
--- A waiter appends this to the value of an exclusive lock. The holder's conditional delete then fails, and its release takes the script
--- that passes the lock on in one step. `reply.rs` has the same text.
+-- A waiter appends this mark to the value of an exclusive lock. The holder's conditional delete then fails, so it runs the release script, which hands off the lock atomically. Keep in sync with `reply.rs`.
 local MARK = '\t-waited'
 
--- Returns true if `held`, the reply to a GET of a lock, is this value of a claim.
+-- Returns true if `held`, the lock's stored value, equals `value` with or without the mark.
 local function is_held_by(held, value)
   return held == value or held == value .. MARK
 end

@@ -1,29 +1,28 @@
--- The queues of waiters. Needs the other three libraries.
+-- Wait queues. Requires the other three libraries in this folder.
 --
--- A queue is a list with one position for each waiter, in their order. It expires with its last position. A position has these fields:
---   the time until which it is valid (ms since 1970)
---   for how many ms a release keeps the lock for the waiter
---   how many fences a release grants to it. 0: it wants to share the lock, or wants several, or needs replicas. Then a release only
---     reserves the lock, and the waiter sends another acquire.
---   the time since which it waits
---   how many calls wait in its process
---   its channel, the number of its last request, its value
--- A message consists of the first fence of a grant (0: the waiter should send another acquire), the request number and the value.
+-- A wait queue is a list with one entry (a `position`) per waiter, in order. It expires with its last entry. An entry has these fields:
+--   its expiry time (ms since 1970)
+--   how many ms a release keeps the lock for the waiter
+--   how many fencing tokens a release grants to the waiter. 0 for a non-exclusive or multi-lock claim, or one that needs
+--     replicas: a release then only reserves the lock, and the waiter sends another acquire.
+--   when the waiter started waiting
+--   how many calls are waiting in its process
+--   its channel, the number of its last request, and its value
 --
--- A list, because a release is a fifth slower with a sorted set and a hash (measured). The search for a position takes 0.2 us for each
--- waiting process. The user may lack the permission for a queue, or another client may use its name. Then it counts as empty.
+-- A message contains the first fencing token of a grant (0 means "send another acquire"), the request number and the value.
+--
+-- A list is used because a sorted set plus a hash makes a release a fifth slower (measured). Finding an entry takes 0.2 us per waiting process. A wait queue counts as empty if the user lacks permission for it, or if another client uses its key.
 
--- Returns the functions for the claim with this value, at the time `now`. Their `lock` is a table of keys: {name, stream, queue, holders}.
--- They are made here, because that takes as long as a command, and a script needs none of them if nobody waits.
+-- Returns the wait queue functions for the claim `value` at time `now`. Their `lock` argument is a table of keys: {name, stream, queue, holders}. The closures are created on demand, because that costs as much as a command and they are not needed if nobody is waiting.
 local function wait_queues(value, now)
   local queues = {}
-  -- A call skips at most so many invalid positions, because it blocks the server.
+  -- Limits the number of expired entries skipped per call, because the script blocks the server.
   local MAX_SKIPPED = 1000
-  -- The end of the value of a lock that has no holder, and is kept for a waiter that was notified.
+  -- The suffix of a lock's value while it has no holder and is reserved for a notified waiter.
   local RESERVED = '\t-next'
-  -- Others wait so long for a notified waiter, beyond its reservation.
+  -- How long others wait for a notified waiter after its reservation expires.
   local NOTIFIED_MS = 1300
-  -- Each request of a waiter has a new value, with the time of the request. The token, its first word, is the same.
+  -- Each request from a waiter has a new value that includes the request time. Only the first word, the owner token, stays the same.
   local token = string.match(value, '^%S*')
 
   local function is_own(other)
@@ -41,7 +40,7 @@ local function wait_queues(value, now)
   end
   queues.is_compatible = is_compatible
 
-  -- A namespace, and so the channel, may have a space.
+  -- The namespace, and therefore the channel, may contain spaces.
   local function parse(text)
     local valid_until, keep_ms, fences, since, channel, ending, claim =
       string.match(text, '^(%d+) (%d+) (%d+) (%d+) %d+ (.-:granted:%S+) (%d+ (.*))$')
@@ -53,7 +52,7 @@ local function wait_queues(value, now)
   end
   queues.parse = parse
 
-  -- A gap keeps the lock free, and all waiters behind it.
+  -- A gap is an entry that keeps the lock free and holds back the waiters behind it.
   local function is_gap(position)
     return position.keep_ms == '0'
   end
@@ -63,23 +62,21 @@ local function wait_queues(value, now)
     redis.pcall('PUBLISH', position.channel, (fence or '0') .. ' ' .. position.ending)
   end
 
-  -- Returns the index of this claim's position in `texts`.
   local function find_own(texts)
     for i = 1, #texts do
-      -- Most positions are not parsed, which takes longer.
+      -- The plain search avoids parsing most entries, which is slower.
       if string.find(texts[i], token, 1, true) and is_own(parse(texts[i]).value) then
         return i
       end
     end
   end
 
-  -- Returns the text of this claim's position.
   function queues.own_position(lock)
     local texts = redis.pcall('LRANGE', lock.queue, '0', '-1')
     return texts[find_own(texts) or 0]
   end
 
-  -- Returns true if the claim had a position.
+  -- Returns true if the claim was in the wait queue.
   function queues.leave(lock)
     local text = queues.own_position(lock)
     if text then
@@ -88,20 +85,20 @@ local function wait_queues(value, now)
     return text ~= nil
   end
 
-  -- Lets the queue live at least so long. Twice the time, so that not every request must set it.
+  -- Ensures that the wait queue lives for at least `ms`. Doubles the ttl so that not every request has to set it.
   local function keep_queue(lock, ms)
     if redis.call('PTTL', lock.queue) < ms then
       redis.call('PEXPIRE', lock.queue, 2 * ms)
     end
   end
 
-  -- Marks the lock if an exclusive claim of this library holds it. `held`: its value.
+  -- Marks the lock if it is held by an exclusive claim from this library. `held` is the lock's value.
   function queues.mark(lock, held)
     if not string.match(held, '^%x+%-%x+%-%x+%-%x+%-%x+ [^\t]*\t[^\t]*\t%d+$') then
       return
     end
     if redis.pcall('SET', lock.name, held .. MARK, 'KEEPTTL').err then
-      -- Redis 5 has no KEEPTTL. One more, because PTTL rounds down.
+      -- Redis 5 has no KEEPTTL. Add 1 ms, because PTTL rounds down.
       local left = redis.call('PTTL', lock.name)
       if left >= 0 then
         redis.pcall('SET', lock.name, held .. MARK, 'PX', left + 1)
@@ -109,8 +106,7 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Stores the position of this claim, or replaces it. `waiter` has its fields, and `valid_ms`. A new position goes before the first
-  -- one for which `is_behind` returns true.
+  -- Inserts or replaces this claim's entry. `waiter` has the entry's fields and `valid_ms`. A new entry goes before the first one for which `is_behind` returns true.
   function queues.join(lock, waiter, is_behind)
     local texts = redis.pcall('LRANGE', lock.queue, '0', '-1')
     local own, since = find_own(texts), waiter.since
@@ -157,7 +153,7 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Notifies the waiters at the front of the queue that can take the lock now. It is free, or it has `count` holders with this mode.
+  -- Notifies the waiters at the front of the wait queue that can acquire the lock now. The lock is either free or has `count` holders in mode `last`.
   function queues.notify_sharing(lock, count, last)
     local texts = redis.pcall('LRANGE', lock.queue, '0', MAX_SKIPPED - 1)
     for i = 1, #texts do
@@ -176,9 +172,9 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Grants the lock to the first waiter with a valid position, or reserves it, and notifies it and the next one. Returns its value. If it
-  -- is this claim, only removes its position. During a gap, returns nil and the ms that are left of it.
-  -- LPOP or PEXPIRE comes first: after it, a server without memory allows the other writes.
+  -- Grants or reserves the lock for the first waiter with a valid entry, notifies that waiter and the next one, and returns its value. If that waiter is this claim, only removes its entry. During a gap, returns nil and the gap's remaining ms.
+  --
+  -- LPOP or PEXPIRE must be the first write, so that a server that is out of memory accepts the others.
   function queues.grant_next(lock)
     for _ = 1, MAX_SKIPPED do
       local text = redis.pcall('LINDEX', lock.queue, '0')
@@ -194,7 +190,7 @@ local function wait_queues(value, now)
         return position.value
       end
       if stays then
-        -- The waiter may be dead. A living one makes its position valid again.
+        -- Shorten the entry's validity in case the waiter is dead. A live waiter refreshes it.
         local valid_until = math.min(position.valid_until, now + position.keep_ms + NOTIFIED_MS)
         redis.call('PEXPIRE', lock.queue, math.max(redis.call('PTTL', lock.queue), valid_until - now + 1))
         redis.pcall('LSET', lock.queue, '0', (string.gsub(text, '^%d+', string.format('%.0f', valid_until))))
@@ -218,7 +214,7 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Gives a lock without a holder to the next waiter, or else deletes it. `channel`: that of those who watch outside the queue.
+  -- Hands off a lock without a holder to the next waiter, or deletes it. `channel` notifies watchers outside the wait queue.
   function queues.pass_on(lock, channel)
     local next, gap_ms = queues.grant_next(lock)
     if is_own(next) then
@@ -233,8 +229,7 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Puts a gap before the waiters if one is due: clients of other libraries poll, and would never find the lock free otherwise. The key
-  -- `next_gap` has the time at which the next one is due. redis-py polls every 100 ms.
+  -- Inserts a gap at the front of the wait queue if one is due. Clients of other libraries poll (redis-py every 100 ms) and would otherwise never find the lock free. The key `next_gap` stores when the next gap is due.
   function queues.open_gap_if_due(lock, next_gap)
     local GAP_MS, PERIOD_MS = 110, 1600
     local due = tonumber(redis.pcall('GET', next_gap))
@@ -247,8 +242,7 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Ends the claim's exclusive hold, or its position. `held`: the reply to a GET of the lock. `stay_ms`: for how long it stays taken.
-  -- Returns 1 released, 0 gone, 2 another value.
+  -- Releases the claim's exclusive lock, or removes its wait queue entry. `held` is the lock's stored value, and `stay_ms` is how long the lock remains held. Returns 1 (released), 0 (missing) or 2 (held by another claim).
   function queues.release(lock, held, stay_ms, channel)
     if is_own(held) and stay_ms > 0 then
       redis.call('PEXPIRE', lock.name, stay_ms)
@@ -275,7 +269,7 @@ local function wait_queues(value, now)
     return 2
   end
 
-  -- The same for a claim that may be one of several holders.
+  -- Like `release`, for a claim that may be one of several holders.
   function queues.release_holder(lock, held, stay_ms, channel)
     local was_waiting = queues.leave(lock)
     if type(held) == 'table' then
@@ -294,7 +288,7 @@ local function wait_queues(value, now)
       local last_end = end_with_last(lock.name, lock.holders, now)
       if last_end then
         if (own_end or was_waiting) and redis.pcall('LINDEX', lock.queue, '0') then
-          -- Not by PTTL: up to Redis 7.0, time goes on inside a script.
+          -- Compare scores rather than PTTL, because up to Redis 7.0 time advances during a script.
           if own_end and tonumber(last_end) < own_end then
             queues.notify_first(lock)
           end
