@@ -143,9 +143,11 @@ pub enum LockError {
         /// The maximum size, in bytes.
         limit: usize,
     },
-    /// The job was not enqueued, because an argument does not survive serialization and deserialization unchanged. The body did not run. The message does not include the cause; get it from [`source()`](std::error::Error::source).
+    /// The job was not enqueued, because an argument does not survive serialization and deserialization unchanged. The body did not run.
     #[cfg(feature = "queue")]
-    #[error("the job for lock `{key}` was not enqueued: its argument `{argument}` cannot be serialized and read back")]
+    #[error(
+        "the job for lock `{key}` was not enqueued: its argument `{argument}` cannot be serialized and read back: {source}"
+    )]
     #[non_exhaustive]
     Unstorable {
         /// The requested lock.
@@ -153,7 +155,8 @@ pub enum LockError {
         /// The name of the parameter.
         argument: &'static str,
         /// The error of its `Serialize` or `Deserialize` implementation.
-        source: Box<dyn Error + Send + Sync>,
+        // A raw identifier, so that `Error::source` does not return what the message prints.
+        r#source: Box<dyn Error + Send + Sync>,
     },
     /// The backend does not support this option. No request was sent, and a retry cannot succeed.
     #[error("the lock backend does not support {option}{}; use {backends}", for_key(.key.as_ref()))]
@@ -176,17 +179,18 @@ pub enum LockError {
         /// What differs, and what to do.
         reason: String,
     },
-    /// An earlier call succeeded, but its cached result cannot be read: it has a different type, or could not be serialized. The body did not run. The message does not include the cause; get it from [`source()`](std::error::Error::source).
+    /// An earlier call succeeded, but its cached result cannot be read: it has a different type, or could not be serialized. The body did not run.
     #[cfg(feature = "once")]
     #[error(
-        "the cached result of lock `{key}` cannot be read as the type that this function returns; if the body may run again, remove it with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key"
+        "the cached result of lock `{key}` cannot be read as the type that this function returns: {source}; if the body may run again, remove it with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key"
     )]
     #[non_exhaustive]
     UnreadableResult {
         /// The requested lock.
         key: Key,
         /// The deserialization error, or the reason why the value could not be stored.
-        source: Box<dyn Error + Send + Sync>,
+        // A raw identifier, so that `Error::source` does not return what the message prints.
+        r#source: Box<dyn Error + Send + Sync>,
     },
     /// The settings of a worker are wrong.
     #[cfg(feature = "queue")]
@@ -233,18 +237,18 @@ impl LockError {
         Self::backend(None, reason, None)
     }
 
-    /// Creates an [`Unavailable`](Self::Unavailable). Removes the source's message from `reason`: log lines need it there, but an error report that prints the source chain would show it twice.
+    /// Creates an [`Unavailable`](Self::Unavailable) that either prints its cause or returns it as its source, so that a report shows it once. A cause in parentheses is a detail for log lines, and is removed from `reason`. After a colon it is part of the explanation, and stays.
     pub(crate) fn backend(
         key: Option<Key>,
         reason: impl Into<String>,
         source: Option<Box<dyn Error + Send + Sync>>,
     ) -> Self {
-        let mut reason = reason.into();
-        if let Some(source) = &source {
-            reason = reason
-                .replace(&format!(" ({source})"), "")
-                .replace(&format!(": {source}"), "");
-        }
+        let (reason, cause) = (
+            reason.into(),
+            source.as_ref().map(ToString::to_string).unwrap_or_default(),
+        );
+        let reason = reason.replace(&format!(" ({cause})"), "");
+        let source = source.filter(|_| !reason.contains(&cause));
         Self::Unavailable { key, reason, source }
     }
 

@@ -98,6 +98,14 @@ pub(crate) enum Applied {
     Unknown,
 }
 
+/// Formats a cause for the end of a reason. The text of an operating system's error is only a detail; see [`LockError::backend`].
+pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
+    match error.downcast_ref().and_then(std::io::Error::raw_os_error) {
+        Some(_) => format!(" ({error})"),
+        None => format!(": {error}"),
+    }
+}
+
 pub(crate) fn runtime_ended() -> BackendError {
     BackendError::permanent("the manager has ended")
 }

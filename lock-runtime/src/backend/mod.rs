@@ -39,7 +39,7 @@ pub(crate) use self::admin::Admin;
 pub(crate) use self::admin::{AllNamespaces, Search, SearchPage};
 pub(crate) use self::capabilities::Capabilities;
 pub(crate) use self::claim::{Claim, OwnerToken};
-pub(crate) use self::error::{Applied, BackendError, BackendErrorKind, BackendResult, invalid, runtime_ended};
+pub(crate) use self::error::{Applied, BackendError, BackendErrorKind, BackendResult, cause, invalid, runtime_ended};
 #[cfg(feature = "once")]
 pub(crate) use self::result_store::ResultStore;
 pub(crate) use self::subscription::{AnyOf, Notification, SubscribeTo, Subscription};

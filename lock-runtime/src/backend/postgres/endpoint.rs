@@ -14,7 +14,7 @@ use crate::backend::net::socket::{self, TcpError};
 use crate::backend::net::stream::Stream;
 use crate::backend::net::tls::{self, TlsClient};
 use crate::backend::settings::BackendSettings;
-use crate::backend::{BackendError, BackendResult, invalid};
+use crate::backend::{BackendError, BackendResult, cause, invalid};
 use crate::error::LockError;
 
 const DEFAULT_PORT: u16 = 5432;
@@ -112,8 +112,9 @@ impl Endpoint {
     fn unreachable(&self, host: &str, error: io::Error) -> BackendError {
         let advice = tls::advice(&error).unwrap_or("check the server, and the host and port in the URL");
         let failure = BackendError::transient(format!(
-            "cannot connect to PostgreSQL at {host}:{} ({error}); {advice}",
-            self.port
+            "cannot connect to PostgreSQL at {host}:{}{}; {advice}",
+            self.port,
+            cause(&error)
         ));
         BackendError {
             source: Some(error.into()),

@@ -19,7 +19,7 @@ use crate::backend::net::credentials::Credentials;
 use crate::backend::net::socket::{self, TcpError};
 use crate::backend::net::stream::{Network, Stream};
 use crate::backend::net::tls::{self, TlsClient};
-use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture};
+use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, cause};
 use crate::background::runtime::boxed;
 
 /// The timeout for opening a connection, including the handshake. An operation with a shorter timeout fails earlier, but the connection is still opened for the next operation.
@@ -303,7 +303,7 @@ impl Endpoint {
             kind: BackendErrorKind::Transient,
             // No operation was sent on this connection yet.
             applied: Applied::No,
-            reason: format!("cannot connect to {}{origin}: {what} ({error})", self.address),
+            reason: format!("cannot connect to {}{origin}: {what}{}", self.address, cause(&error)),
             source: Some(Box::new(error)),
         }
     }

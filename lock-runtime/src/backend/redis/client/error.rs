@@ -9,14 +9,20 @@ use crate::backend::{Applied, BackendError, BackendErrorKind};
 
 /// All permissions that a user may need. `guide/servers.md` lists them for each topology.
 const PERMISSIONS: &str = "the Redis user lacks a permission; it needs EVAL, EVALSHA, GET, SET, DEL, PTTL, PEXPIRE, XADD, PUBLISH, SUBSCRIBE, UNSUBSCRIBE; for the wait queue TIME, EXISTS, RPUSH, LPOP, LINDEX, LRANGE, LSET, LREM; for `shared`, `permits` and several keys also LPUSH, LINSERT, ZADD, ZREM, ZSCORE, ZCARD, ZRANGE, ZRANGEBYSCORE, ZREVRANGE, ZREMRANGEBYSCORE; for faster releases DELIFEQ (Valkey 9.0) or DELEX (Redis 8.4); for a database other than 0 SELECT; with `min_replicas` WAIT; behind sentinels ROLE; in a cluster CLUSTER|SLOTS, ASKING; with Redlock INFO, TIME, PUBSUB|NUMSUB; for jobs (`on_conflict = \"queue\"`) HGET, HSET, HDEL, HLEN, HSCAN, ZSCAN, ZADD, ZREM, ZSCORE, ZCARD, ZCOUNT, ZRANGE, ZRANGEBYSCORE; to list locks SCAN, GETRANGE; all on the keys and channels of its namespace, `lock:*` unless set";
+const REFUSED: &str = "the Redis server, or a proxy in front of it, refused the command";
 
 pub(crate) fn classify(error: RedisError) -> BackendError {
     let (kind, applied, advice) = classify_parts(&error);
-    let advice = tls_advice(&error).unwrap_or(advice);
+    let reason = match tls_advice(&error) {
+        // The advice alone does not say what went wrong.
+        Some(advice) => format!("{advice}: {error}"),
+        None if [PERMISSIONS, REFUSED].contains(&advice) => format!("{advice}: {error}"),
+        None => format!("{advice} ({error})"),
+    };
     BackendError {
         kind,
         applied,
-        reason: format!("{advice} ({error})"),
+        reason,
         source: Some(Box::new(error)),
     }
 }
@@ -124,11 +130,7 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
             "the Redis server cannot write to its disk and refuses writes",
         ),
         "BUSY" => (Transient, No, "the Redis server is busy with a script"),
-        _ => (
-            Transient,
-            applied_of_unknown(error),
-            "the Redis server, or a proxy in front of it, refused the command",
-        ),
+        _ => (Transient, applied_of_unknown(error), REFUSED),
     }
 }
 
