@@ -134,7 +134,7 @@ impl Drop for AcquireTask {
         let abandoned = self.with_queue(|queue| queue.task_ended(&self.changed).then(|| queue.remove_if(|_| true)));
         for waiter in abandoned.unwrap_or_default() {
             let reason = "the wait was interrupted: the background runtime has shut down, or the acquire task panicked";
-            waiter.finish(Err(backend_away_error(waiter.key(), reason.to_owned())));
+            waiter.finish(Err(LockError::backend(Some(waiter.key().clone()), reason, None)));
         }
     }
 }
@@ -493,12 +493,9 @@ fn error_for(waiter: &Waiter, not_granted: &NotGranted, now: BootInstant) -> Loc
 }
 
 pub(crate) fn no_reply_error(key: &Key) -> LockError {
-    backend_away_error(
-        key,
-        "the backend did not reply before the wait ended; it hangs, is overloaded, or the network is down".to_owned(),
+    LockError::backend(
+        Some(key.clone()),
+        "the backend did not reply before the wait ended; it hangs, is overloaded, or the network is down",
+        None,
     )
-}
-
-pub(crate) fn backend_away_error(key: &Key, reason: String) -> LockError {
-    LockError::backend(Some(key.clone()), reason, None)
 }

@@ -105,7 +105,7 @@ impl<'a> WaitEntry<'a> {
             if let Some((_, reason)) = missing_reply
                 && now >= backend_deadline
             {
-                return Err(task::backend_away_error(waiter.key(), reason));
+                return Err(LockError::backend(Some(waiter.key().clone()), reason, None));
             }
             next = deadline.min(backend_deadline);
         }

@@ -3,7 +3,7 @@
 //! Each backend has one instance, and each release targets one server. With Redlock, each server has its own instance.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
@@ -235,7 +235,7 @@ impl ReleaseRetries {
 
     /// Records that this claim is released, although a server may still store it.
     pub(super) fn record_released(&self, token: Uuid) {
-        let mut released = self.released_tokens();
+        let mut released = self.0.released_tokens.lock();
         released.truncate(MAX_RELEASED_TOKENS - 1);
         released.push_front(token);
     }
@@ -243,11 +243,7 @@ impl ReleaseRetries {
     /// Returns true if this process has released the claim `holder`, so its release is in flight. `holder` is the stored value: the owner token, a space, and the owner label.
     pub(super) fn is_released(&self, holder: &[u8]) -> bool {
         let token = holder.split(|byte| *byte == b' ').next().unwrap_or_default();
-        Uuid::try_parse_ascii(token).is_ok_and(|token| self.released_tokens().contains(&token))
-    }
-
-    fn released_tokens(&self) -> MutexGuard<'_, VecDeque<Uuid>> {
-        self.0.released_tokens.lock()
+        Uuid::try_parse_ascii(token).is_ok_and(|token| self.0.released_tokens.lock().contains(&token))
     }
 
     /// Waits for all background releases. When `last_call` is cancelled, each is sent one last time. Cancel safe.
@@ -462,6 +458,6 @@ mod tests {
         assert!(retries.is_released(&holder) && !retries.is_released(b"a foreign value"));
         (0..MAX_RELEASED_TOKENS).for_each(|_| retries.record_released(Uuid::new_v4()));
         assert!(!retries.is_released(&holder));
-        assert_eq!(retries.released_tokens().len(), MAX_RELEASED_TOKENS);
+        assert_eq!(retries.0.released_tokens.lock().len(), MAX_RELEASED_TOKENS);
     }
 }

@@ -1,8 +1,8 @@
 //! The job lease: a worker's right to run one job. It is extended while the job runs, and ends when the result is stored.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
@@ -105,7 +105,7 @@ impl JobLeases {
     }
 
     pub(super) async fn extend_all(&self) {
-        let all: Vec<(Uuid, Uuid)> = self.held().iter().map(|(id, token)| (*id, *token)).collect();
+        let all: Vec<(Uuid, Uuid)> = self.held.lock().iter().map(|(id, token)| (*id, *token)).collect();
         // Concurrently, so that a slow reply does not delay the other requests.
         join_all(all.chunks(LEASES_PER_REQUEST).map(|batch| async move {
             if let Err(failure) = self.extend(batch.to_vec()).await {
@@ -143,14 +143,10 @@ impl JobLeases {
 
     /// Removes the lease, unless the job has a newer one.
     fn forget(&self, id: Uuid, token: Uuid) {
-        let mut held = self.held();
+        let mut held = self.held.lock();
         if held.get(&id) == Some(&token) {
             held.remove(&id);
         }
-    }
-
-    fn held(&self) -> MutexGuard<'_, BTreeMap<Uuid, Uuid>> {
-        self.held.lock()
     }
 
     /// Stores the result of a job, and retries indefinitely, because the job would run again without a result. The lease is extended meanwhile, so that no other worker starts the job.
@@ -204,7 +200,7 @@ impl JobLease {
     /// Adds the lease to those that are extended.
     pub(super) fn new(leases: &Arc<JobLeases>, job: &LeasedJob) -> Self {
         let token = job.token;
-        leases.held().insert(job.id, token);
+        leases.held.lock().insert(job.id, token);
         Self {
             leases: Arc::clone(leases),
             id: job.id,

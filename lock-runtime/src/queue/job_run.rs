@@ -1,7 +1,7 @@
 //! One run of a job: its input, and its result.
 //!
 //! A worker calls the annotated function itself, so that other attributes around it apply. The function's
-//! [`JobCall`](super::job_call::JobCall) learns from a thread-local that a worker called it. This is safe because an annotated function
+//! [`JobCall`](super::job_call::JobCall) learns from a task-local that a worker called it. This is safe because an annotated function
 //! creates its `JobCall` in its first poll, before any user code runs.
 
 use std::any::Any;
@@ -9,8 +9,8 @@ use std::cell::RefCell;
 use std::fmt::{Debug, Display};
 use std::future::{Future, poll_fn};
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, MutexGuard};
 
 use super::Ticket;
 use super::arguments::{Stored, Unreadable};
@@ -21,9 +21,9 @@ use crate::error::{LockError, LostReason};
 use crate::manager::LockManager;
 use crate::mutex::Mutex;
 
-thread_local! {
+tokio::task_local! {
     /// The run whose function is currently being polled for the first time.
-    static STARTING: RefCell<Option<JobRun>> = const { RefCell::new(None) };
+    static STARTING: RefCell<Option<JobRun>>;
 }
 
 /// One run of a job by a worker. Clones share it.
@@ -98,11 +98,12 @@ impl JobRun {
             let Some(run) = pending_run.take() else {
                 return call.as_mut().poll(context);
             };
-            let starting = CurrentRunGuard::new(run);
-            let polled = call.as_mut().poll(context);
-            // If a wrapper around the function has not called it yet, the next poll sets the thread-local again.
-            pending_run = starting.end();
-            polled
+            STARTING.sync_scope(RefCell::new(Some(run)), || {
+                let polled = call.as_mut().poll(context);
+                // If a wrapper around the function has not called it yet, the next poll offers the run again.
+                pending_run = STARTING.with(RefCell::take);
+                polled
+            })
         })
         .await
     }
@@ -130,8 +131,12 @@ impl JobRun {
 
     /// Returns the run if the caller of `function` is a worker.
     pub(super) fn starting(function: &'static Function) -> Option<Self> {
-        let run =
-            STARTING.with_borrow_mut(|starting| starting.take_if(|run| std::ptr::eq(run.0.function, function)))?;
+        let take = |starting: &RefCell<Option<Self>>| {
+            starting
+                .borrow_mut()
+                .take_if(|run| std::ptr::eq(run.0.function, function))
+        };
+        let run = STARTING.try_with(take).ok()??;
         run.0.started.store(true, Ordering::Release);
         Some(run)
     }
@@ -150,44 +155,11 @@ impl JobRun {
 
     /// Sets the result, unless there is one already.
     pub(super) fn set_report(&self, report: RunReport) {
-        self.lock_report().get_or_insert(report);
+        self.0.report.lock().get_or_insert(report);
     }
 
     pub(super) fn take_report(&self) -> Option<RunReport> {
-        self.lock_report().take()
-    }
-
-    fn lock_report(&self) -> MutexGuard<'_, Option<RunReport>> {
-        self.0.report.lock()
-    }
-}
-
-/// Sets the thread-local for one poll, and restores it even if the poll panics.
-struct CurrentRunGuard {
-    before: Option<JobRun>,
-    ended: bool,
-}
-
-impl CurrentRunGuard {
-    fn new(run: JobRun) -> Self {
-        Self {
-            before: STARTING.replace(Some(run)),
-            ended: false,
-        }
-    }
-
-    /// Restores the thread-local. Returns the run if no function took it.
-    fn end(mut self) -> Option<JobRun> {
-        self.ended = true;
-        STARTING.replace(self.before.take())
-    }
-}
-
-impl Drop for CurrentRunGuard {
-    fn drop(&mut self) {
-        if !self.ended {
-            STARTING.set(self.before.take());
-        }
+        self.0.report.lock().take()
     }
 }
 

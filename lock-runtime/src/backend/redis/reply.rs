@@ -167,12 +167,9 @@ pub(super) fn scanned(reply: &Value) -> BackendResult<(String, Vec<String>)> {
 }
 
 pub(super) fn stored(reply: &Value) -> BackendResult<Option<StoredLock>> {
-    match reply {
-        Value::Nil => Ok(None),
-        Value::Array(parts) => match parts.as_slice() {
-            [Value::BulkString(value), Value::Int(pttl), ..] => Ok(Some(stored_lock(value, *pttl))),
-            _ => Err(unexpected(reply)),
-        },
+    match (raw_value(reply)?, reply.as_sequence()) {
+        (None, _) => Ok(None),
+        (Some(value), Some([_, Value::Int(pttl), ..])) => Ok(Some(stored_lock(value, *pttl))),
         _ => Err(unexpected(reply)),
     }
 }

@@ -1,8 +1,8 @@
 //! Watches the locks of waiting jobs. When a lock is released or expires, its job becomes due immediately.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tokio::task::AbortHandle;
@@ -46,7 +46,7 @@ impl LockWatches {
     /// runtime.
     pub(super) fn watch(&self, id: Uuid, group: &str, delay: Duration) {
         {
-            let mut tasks = self.0.tasks();
+            let mut tasks = self.0.tasks.lock();
             let closed = self.0.closed.load(Ordering::Acquire);
             if closed || tasks.len() >= self.0.max_watches || tasks.contains_key(&id) {
                 return;
@@ -74,7 +74,7 @@ impl LockWatches {
                 sleep(delays.next().unwrap_or(REPLY_TIMEOUT)).await;
             }
         }));
-        match self.0.tasks().get_mut(&id) {
+        match self.0.tasks.lock().get_mut(&id) {
             Some(task) => *task = Some(watching.abort_handle()),
             // The watch has ended already, or all watches were ended.
             None => watching.abort(),
@@ -93,7 +93,7 @@ impl Drop for EndAllWatches {
     fn drop(&mut self) {
         let watches = &self.0.0;
         watches.closed.store(true, Ordering::Release);
-        let tasks: Vec<_> = watches.tasks().drain().collect();
+        let tasks: Vec<_> = watches.tasks.lock().drain().collect();
         for (_, task) in tasks {
             if let Some(task) = task {
                 task.abort();
@@ -102,11 +102,7 @@ impl Drop for EndAllWatches {
     }
 }
 
-impl LockWatchesShared {
-    fn tasks(&self) -> MutexGuard<'_, HashMap<Uuid, Option<AbortHandle>>> {
-        self.tasks.lock()
-    }
-}
+impl LockWatchesShared {}
 
 /// Removes the watch when its task ends.
 struct WatchedLock {
@@ -116,7 +112,7 @@ struct WatchedLock {
 
 impl Drop for WatchedLock {
     fn drop(&mut self) {
-        self.watches.tasks().remove(&self.id);
+        self.watches.tasks.lock().remove(&self.id);
     }
 }
 

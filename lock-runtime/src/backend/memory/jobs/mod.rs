@@ -8,7 +8,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use uuid::Uuid;
@@ -67,7 +67,7 @@ impl MemoryJobStore {
     /// Runs one operation at the current time and sends its notifications.
     fn step<T>(&self, step: impl FnOnce(&mut JobTable, u64, &mut Notifications) -> T) -> T {
         let mut notifications = Notifications::default();
-        let reply = step(&mut self.table(), self.now(), &mut notifications);
+        let reply = step(&mut self.jobs.table.lock(), self.now(), &mut notifications);
         if notifications.jobs_changed {
             self.locks.notify(&self.channel);
         }
@@ -83,10 +83,6 @@ impl MemoryJobStore {
         let now = Clock::for_caller().now();
         // The current time can be before the origin, because a test can pause its clock.
         (wall + millis(now.since(moment))).saturating_sub(millis(moment.since(now)))
-    }
-
-    fn table(&self) -> MutexGuard<'_, JobTable> {
-        self.jobs.table.lock()
     }
 }
 
@@ -110,7 +106,13 @@ impl JobStore for MemoryJobStore {
     }
 
     fn has_unfinished<'a>(&'a self, group: &'a str, _timeout: Duration) -> BackendFuture<'a, bool> {
-        ready(Ok(self.table().groups.get(group).is_some_and(|jobs| !jobs.is_empty())))
+        ready(Ok(self
+            .jobs
+            .table
+            .lock()
+            .groups
+            .get(group)
+            .is_some_and(|jobs| !jobs.is_empty())))
     }
 
     fn lease<'a>(&'a self, request: &'a LeaseJobsRequest, _timeout: Duration) -> BackendFuture<'a, LeasedJobs> {

@@ -52,7 +52,6 @@ mod tests {
         assert_eq!(crc16(b"123456789"), 0x31C3);
         assert_eq!(slot("foo"), 12_182);
         assert_eq!(slot("a{foo}b{bar}"), slot("foo"));
-        assert_eq!(slot("foo{}{bar}"), slot("foo{}{bar}"));
         assert_ne!(slot("foo{}{bar}"), slot("bar"));
         assert_eq!(slot("foo{{bar}}zap"), slot("{bar"));
     }

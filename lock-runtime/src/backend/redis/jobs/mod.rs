@@ -121,10 +121,6 @@ fn lease_millis(lease: Duration) -> u64 {
     millis(lease).max(1)
 }
 
-fn flag(is_so: bool) -> u8 {
-    u8::from(is_so)
-}
-
 impl JobStore for RedisJobStore {
     fn channel(&self) -> &str {
         &self.channel
@@ -211,7 +207,7 @@ impl JobStore for RedisJobStore {
     ) -> BackendFuture<'a, SettleReply> {
         let script = self
             .call(&SETTLE)
-            .arg((id.to_string(), token.to_string(), flag(notify)));
+            .arg((id.to_string(), token.to_string(), u8::from(notify)));
         let script = match result {
             JobResult::Done => script.arg("done"),
             JobResult::Dead { cause, error } => script.arg("dead").arg(cause).arg(error),
@@ -220,9 +216,9 @@ impl JobStore for RedisJobStore {
                 for_lock,
                 cause,
                 error,
-            } => script.arg(("retry", millis(*delay), flag(*for_lock), error, cause)),
+            } => script.arg(("retry", millis(*delay), u8::from(*for_lock), error, cause)),
             JobResult::Postponed { delay, for_lock, error } => {
-                script.arg(("postponed", millis(*delay), flag(*for_lock), error))
+                script.arg(("postponed", millis(*delay), u8::from(*for_lock), error))
             }
             JobResult::Unsupported { cause, error } => script.arg("unsupported").arg(cause).arg(error),
             JobResult::HandedBack => script.arg("handed_back"),
@@ -263,12 +259,12 @@ impl JobStore for RedisJobStore {
     }
 
     fn cancel(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, Cancellation> {
-        let script = self.call(&CANCEL).arg(id.to_string()).arg(flag(false));
+        let script = self.call(&CANCEL).arg(id.to_string()).arg(u8::from(false));
         Box::pin(self.request("cancel", script, timeout, reply::cancelled))
     }
 
     fn withdraw(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()> {
-        let script = self.call(&CANCEL).arg(id.to_string()).arg(flag(true));
+        let script = self.call(&CANCEL).arg(id.to_string()).arg(u8::from(true));
         Box::pin(self.request("cancel", script, timeout, |reply| reply::cancelled(reply).map(drop)))
     }
 
@@ -281,7 +277,7 @@ impl JobStore for RedisJobStore {
         let options = (
             until.min(MAX_COUNT),
             limit.min(MAX_SWEPT),
-            flag(action == DeadJobAction::Retry),
+            u8::from(action == DeadJobAction::Retry),
         );
         let script = self.call(&SWEEP_DEAD).arg(options);
         Box::pin(self.request("sweep_dead", script, timeout, reply::number))
