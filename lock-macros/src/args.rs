@@ -514,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn a_result_is_remembered_for_a_duration_above_zero() {
+    fn a_result_is_cached_for_a_duration_above_zero() {
         says(quote!(once), "`once = \"24h\"`");
         says(quote!(once = true), "`once = \"24h\"`");
         says(quote!(once = "0s"), "is zero");

@@ -297,7 +297,7 @@ impl LockManagerBuilder {
         };
         let (backend, clock_source) = url::open(&address, &self.settings)?;
         // Registered here because the manager is usually created on the main thread, while the first call may come from another thread.
-        crate::background::exit::wait_at_thread_exit();
+        crate::background::thread_exit::wait_at_thread_exit();
         let mut context = ManagerContext::new(
             backend,
             self.settings.namespace,

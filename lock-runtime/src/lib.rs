@@ -103,7 +103,7 @@ pub use lease::reentrancy::current;
 #[cfg(feature = "macros")]
 pub use lock_macros::distributed_lock;
 pub use manager::LockManager;
-pub use manager::holders::Holders;
+pub use manager::holder_stream::Holders;
 #[cfg(feature = "queue")]
 pub use queue::{
     Cancellation, FailureReason, InvalidTicket, Job, JobOutcome, JobState, Outcome, Queue, QueueCounts, Queued, Ticket,
@@ -137,7 +137,7 @@ pub mod __private {
         returns_by, returns_or_skips, returns_or_skips_by,
     };
     #[cfg(feature = "once")]
-    pub use crate::manager::results::ResultCodec;
+    pub use crate::manager::run_once::ResultCodec;
     pub use crate::options::CallOptions;
     #[cfg(feature = "queue")]
     pub use crate::queue::private as queue;

@@ -61,7 +61,7 @@ fn expect(what: &str, request: TcpStream, text: &str) {
 }
 
 #[test]
-fn a_replica_that_stood_still_does_not_spend_the_money_again() {
+fn a_replica_that_was_paused_does_not_spend_the_money_again() {
     let server = PostgresServer::start();
     let [mut a, b, c] = [(); 3].map(|()| Replica::start(&server.url()));
     let late = a.post("/transfer/1/2/100");

@@ -1,6 +1,6 @@
 //! Startup and shutdown of the `orders` example. The shutdown order is the interesting part: a deploy fails no requests and leaves no locks behind.
 
-mod answers;
+mod error_response;
 mod metrics;
 mod routes;
 
@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-pub use crate::answers::ShopFailure;
+pub use crate::error_response::ShopFailure;
 pub use crate::routes::routes;
 
 /// How long a load balancer may keep sending requests after the service was told to stop. Allow a few seconds more in Kubernetes.

@@ -99,16 +99,16 @@ fn several_keys() {
 }
 
 #[test]
-fn a_result_that_is_remembered() {
+fn a_cached_result() {
     let item = quote! {
         async fn report(day: Date) -> Result<String, E> {
             Ok(text)
         }
     };
     let text = expanded(quote!(key = "report:<day>", once = "24h"), item.clone());
-    expect_file!["snapshots/a_result_that_is_remembered.txt"].assert_eq(&text);
+    expect_file!["snapshots/a_cached_result.txt"].assert_eq(&text);
     let expression = expanded(quote!(key = "report:<day>", once = day.length()), item);
-    expect_file!["snapshots/a_result_that_is_remembered_for_an_expression.txt"].assert_eq(&expression);
+    expect_file!["snapshots/a_result_cached_for_an_expression.txt"].assert_eq(&expression);
 }
 
 #[test]
@@ -174,7 +174,7 @@ fn a_shape_of_async_trait_that_is_not_known() {
 }
 
 #[test]
-fn a_call_that_is_stored() {
+fn a_queued_job() {
     let item = quote! {
         /// Ships.
         pub async fn ship(
@@ -191,18 +191,18 @@ fn a_call_that_is_stored() {
         key = "order:<id>", on_conflict = "queue", delay = "250ms", attempts = 3, manager = db.locks,
         compensate = undo(note, &reason), crate = crate::locks,
     };
-    expect_file!["snapshots/a_call_that_is_stored.txt"].assert_eq(&expanded(options, item));
+    expect_file!["snapshots/a_queued_job.txt"].assert_eq(&expanded(options, item));
 }
 
 #[test]
-fn a_call_with_nothing_to_store() {
+fn a_job_without_arguments() {
     let item = quote!(
         async fn ship() -> Result<(), E> {
             Ok(())
         }
     );
     let options = quote!(key = "order", on_conflict = "queue");
-    expect_file!["snapshots/a_call_with_nothing_to_store.txt"].assert_eq(&expanded(options, item));
+    expect_file!["snapshots/a_job_without_arguments.txt"].assert_eq(&expanded(options, item));
 }
 
 /// The compiler does not know these attributes on parameters, and would report a second error.

@@ -1,15 +1,15 @@
-//! Acquires a lease, either immediately or as a [waiter](waiters) until the lock is free or the wait times out.
+//! Acquires a lease, either immediately or as a [waiter](wait_queues) until the lock is free or the wait times out.
 
 pub(crate) mod attempt;
-pub(crate) mod limits;
+pub(crate) mod first_request_limits;
 mod multi_key;
 mod reservation;
 pub(crate) mod task;
 mod turns;
 pub(crate) mod wait_entry;
 mod wait_queue;
+pub(crate) mod wait_queues;
 pub(crate) mod waiter;
-pub(crate) mod waiters;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::acquire::attempt::{Attempt, NotGranted, new_claim};
-use crate::acquire::limits::{Limit, Permit};
+use crate::acquire::first_request_limits::{Limit, Permit};
 use crate::acquire::wait_entry::{REPLY_GRACE, WaitEntry};
+use crate::acquire::wait_queues::WaitQueues;
 use crate::acquire::waiter::Waiter;
-use crate::acquire::waiters::Waiters;
 use crate::backend::{AcquireRequest, BackendErrorKind, BoxFuture};
 use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::{BootInstant, Clock};
@@ -47,12 +47,12 @@ pub(crate) type PendingAcquire = BoxFuture<'static, Result<LeaseHandle, LockErro
 #[derive(Clone)]
 pub(crate) struct Acquirer {
     pub(crate) active_leases: Arc<ActiveLeases>,
-    pub(crate) waiters: Arc<Waiters>,
+    pub(crate) waiters: Arc<WaitQueues>,
 }
 
 impl Acquirer {
     pub(crate) fn new(context: Arc<ManagerContext>, background: Arc<BackgroundRuntime>) -> Self {
-        let waiters = Arc::<Waiters>::default();
+        let waiters = Arc::<WaitQueues>::default();
         context.capabilities.releases.start(&background);
         let next_holder = Arc::clone(&waiters) as Arc<dyn HandOff>;
         Self {
@@ -90,7 +90,7 @@ impl Acquirer {
             keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
         let (_permit, entered) = if may_skip {
             (
-                Box::pin(self.enter_crowd(keys, options, started)).await?,
+                Box::pin(self.wait_for_entry(keys, options, started)).await?,
                 self.clock().now(),
             )
         } else {
@@ -154,7 +154,7 @@ impl Acquirer {
     }
 
     /// Waits while too many calls of this process wait for one of `keys`. Keep the permit for the rest of the wait.
-    async fn enter_crowd(
+    async fn wait_for_entry(
         &self,
         keys: &Keys,
         options: &ResolvedOptions,

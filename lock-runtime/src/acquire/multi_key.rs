@@ -6,7 +6,7 @@ use crate::acquire::Acquirer;
 use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, BackendError, BackendResult, Claim, Fences, QueueRequest,
 };
-use crate::background::join::join_all;
+use crate::background::join_all::join_all;
 use crate::fence::Fence;
 use crate::lease::release::release_each;
 

@@ -1,6 +1,6 @@
 //! The task that acquires a contended lock for all waiters of this process.
 //!
-//! The task runs on the background runtime and has its own claim. Each grant goes to the first of the [waiters](crate::acquire::waiters). If the backend has a wait queue, the tasks of all processes have positions in it.
+//! The task runs on the background runtime and has its own claim. Each grant goes to the first of the [waiters](crate::acquire::wait_queues). If the backend has a wait queue, the tasks of all processes have positions in it.
 
 mod admission;
 
@@ -15,8 +15,8 @@ use crate::acquire::attempt::{Attempt, Granted, NotGranted, new_claim, wall_time
 use crate::acquire::reservation::Reservation;
 use crate::acquire::turns::{Permission, Turn, turn_name};
 use crate::acquire::wait_queue::{NextStep, WaitQueue};
+use crate::acquire::wait_queues::FENCES_PER_GRANT;
 use crate::acquire::waiter::Waiter;
-use crate::acquire::waiters::FENCES_PER_GRANT;
 use crate::acquire::{Acquirer, FAILURE_BACKOFF};
 use crate::backend::{
     AcquireRequest, BackendErrorKind, Claim, Fences, Notification, QueueRequest, SubscribeTo, Subscription,
@@ -244,7 +244,7 @@ impl<'a> Acquisition<'a> {
             return Break(());
         };
         if self.reservation.end_if_over(task.now()) {
-            self.renew_claim();
+            self.replace_claim();
         }
         let permission = self
             .turn
@@ -255,7 +255,7 @@ impl<'a> Acquisition<'a> {
             Permission::Queue { calls_behind } => Some(self.queue_request(calls + calls_behind, check_delay)),
             Permission::TryOnce | Permission::Wait => {
                 // A wait queue position would block the task whose turn it is.
-                self.renew_claim();
+                self.replace_claim();
                 None
             }
         };
@@ -299,10 +299,10 @@ impl<'a> Acquisition<'a> {
         }
         #[cfg(feature = "once")]
         if notification.is_some() {
-            self.look_for_result().await;
+            self.load_result().await;
         }
         if !self.claim.is_stored {
-            self.renew_claim();
+            self.replace_claim();
         } else if self.reservation.until().is_none() {
             // A later grant must show when the lock was acquired, not when its holder began to wait.
             self.claim.claim.value.since = wall_time();
@@ -311,7 +311,7 @@ impl<'a> Acquisition<'a> {
     }
 
     /// Releases the claim and replaces it with a new one.
-    fn renew_claim(&mut self) {
+    fn replace_claim(&mut self) {
         if self.claim.requests > 0 {
             // Subscribed before the old subscription ends, so that no notification is missed.
             self.claim = TaskClaim::new(&self.task.acquirer, &self.waiter, self.claim.ttl);
@@ -457,7 +457,7 @@ impl<'a> Acquisition<'a> {
 
     /// Reads the cached result for the waiting `once` calls. If it exists, they do not need the lock.
     #[cfg(feature = "once")]
-    async fn look_for_result(&mut self) {
+    async fn load_result(&mut self) {
         let (task, context) = (self.task, self.task.acquirer.context());
         // An overdue waiter has time for one more request only, and reads the result itself after a conflict.
         if !task.any(|waiter| waiter.options.awaits_result) || task.any(Waiter::is_overdue) {

@@ -286,8 +286,8 @@ async fn readers(manager: &Arc<ManagerInner>, count: usize) -> Vec<Result<(), Lo
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crowd_of_readers_sends_its_first_requests_in_waves_and_delays_no_other_key() {
-    const CROWD: usize = 3 * limits::MAX_READER_REQUESTS;
+async fn a_burst_of_readers_sends_its_first_requests_in_waves_and_delays_no_other_key() {
+    const CROWD: usize = 3 * first_request_limits::MAX_READER_REQUESTS;
     let replies = (0..=CROWD).map(|_| (ms(100), Ok(granted())));
     let (backend, manager) = MockBackend::default().acquires(replies).manager();
     let began = Instant::now();
@@ -307,17 +307,20 @@ async fn a_crowd_of_readers_sends_its_first_requests_in_waves_and_delays_no_othe
     assert!(results.iter().all(Result::is_ok));
     assert_eq!(other, ms(150));
     let at_once = backend.acquired(began).into_iter().filter(|sent| *sent == 0).count();
-    assert_eq!(at_once, 2 * limits::MAX_READER_REQUESTS);
+    assert_eq!(at_once, 2 * first_request_limits::MAX_READER_REQUESTS);
 }
 
 #[tokio::test(start_paused = true)]
 async fn readers_behind_a_full_limit_notice_a_hanging_backend_in_time() {
     let (backend, manager) = MockBackend::default().manager();
     let began = Instant::now();
-    let results = readers(&manager, 2 * limits::MAX_READER_REQUESTS + 10).await;
+    let results = readers(&manager, 2 * first_request_limits::MAX_READER_REQUESTS + 10).await;
     assert!(results.into_iter().all(|result| result.unwrap_err().is_unavailable()));
     assert_eq!(began.elapsed(), NO_WAIT_TIMEOUT);
-    assert_eq!(backend.acquired(began).len(), 2 * limits::MAX_READER_REQUESTS + 10);
+    assert_eq!(
+        backend.acquired(began).len(),
+        2 * first_request_limits::MAX_READER_REQUESTS + 10
+    );
 }
 
 /// Starts the given number of concurrent `once` calls. Returns each result and when it arrived.
@@ -337,13 +340,13 @@ async fn once_calls(manager: Arc<ManagerInner>, count: usize) -> Vec<(Result<u8,
 
 #[cfg(feature = "once")]
 #[tokio::test(start_paused = true)]
-async fn a_crowd_of_calls_with_once_reads_its_results_in_waves() {
-    const CROWD: usize = 3 * limits::MAX_RESULT_READS;
+async fn a_burst_of_calls_with_once_reads_its_results_in_waves() {
+    const CROWD: usize = 3 * first_request_limits::MAX_RESULT_READS;
     let (backend, manager) = MockBackend::default().manager();
     let cached = (0..CROWD).map(|_| (ms(150), Ok(Some(r#"{"value":7}"#.to_owned()))));
     backend.results.lock().unwrap().extend(cached);
     for (index, (output, took)) in once_calls(manager, CROWD).await.into_iter().enumerate() {
-        let wave = 1 + index / limits::MAX_RESULT_READS;
+        let wave = 1 + index / first_request_limits::MAX_RESULT_READS;
         assert_eq!((output.unwrap(), took), (7, ms(150 * wave as u64)));
     }
     assert_eq!(backend.requests(), []);
@@ -353,9 +356,9 @@ async fn a_crowd_of_calls_with_once_reads_its_results_in_waves() {
 #[tokio::test(start_paused = true)]
 async fn the_time_behind_the_limit_on_reads_counts_towards_the_timeout_of_a_call() {
     let (backend, manager) = MockBackend::default().manager();
-    let slow = (0..10 * limits::MAX_RESULT_READS).map(|_| (ms(400), Ok(None)));
+    let slow = (0..10 * first_request_limits::MAX_RESULT_READS).map(|_| (ms(400), Ok(None)));
     backend.results.lock().unwrap().extend(slow);
-    for (output, took) in once_calls(manager, 10 * limits::MAX_RESULT_READS).await {
+    for (output, took) in once_calls(manager, 10 * first_request_limits::MAX_RESULT_READS).await {
         assert!(output.unwrap_err().is_unavailable());
         assert!((ms(3_000)..ms(4_000)).contains(&took), "{took:?}");
     }
@@ -363,8 +366,8 @@ async fn the_time_behind_the_limit_on_reads_counts_towards_the_timeout_of_a_call
 
 #[cfg(feature = "once")]
 #[tokio::test(start_paused = true)]
-async fn neither_a_crowd_on_one_key_nor_calls_that_are_not_polled_block_a_call_with_once() {
-    const CROWD: usize = 3 * limits::MAX_RESULT_READS;
+async fn neither_a_burst_on_one_key_nor_calls_that_are_not_polled_block_a_call_with_once() {
+    const CROWD: usize = 3 * first_request_limits::MAX_RESULT_READS;
     for (keys, expected) in [(1, ms(10)), (CROWD, ms(510))] {
         let (backend, manager) = MockBackend::default().manager();
         let cached = (0..=CROWD).map(|_| (ms(10), Ok(Some(r#"{"value":7}"#.to_owned()))));

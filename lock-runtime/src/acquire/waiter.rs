@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::oneshot;
 
-use crate::acquire::waiters::queue_name;
+use crate::acquire::wait_queues::queue_name;
 use crate::background::clock::BootInstant;
 use crate::error::LockError;
 use crate::holder::StoredLock;

@@ -16,8 +16,8 @@ use super::{
     runtime_ended,
 };
 use crate::background::backoff::doubling_delays;
-use crate::background::exit;
 use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
+use crate::background::thread_exit;
 use crate::mutex::Mutex;
 
 /// How long a caller waits for the result of its release, unless the server is known to be slower.
@@ -165,7 +165,7 @@ impl ReleaseRetries {
             }
             LateRequest::Before(first) => first,
         };
-        let (retries, background, in_progress) = (self.clone(), Arc::clone(&runtime), exit::begin_release());
+        let (retries, background, in_progress) = (self.clone(), Arc::clone(&runtime), thread_exit::begin_release());
         let task = async move {
             if first.await.is_err() {
                 retries.repeat(
@@ -194,7 +194,7 @@ impl ReleaseRetries {
     ) {
         let (retries, background) = (self.clone(), Arc::clone(runtime));
         // Makes the calling thread wait for the first reply before it exits.
-        let mut in_progress = Some(exit::begin_release());
+        let mut in_progress = Some(thread_exit::begin_release());
         let task = async move {
             let (clock, started) = (background.clock, background.clock.now());
             let (mut deadline, mut has_reply) = (started.plus(ttl), false);
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_released_claims_are_remembered() {
+    fn the_last_released_claims_are_cached() {
         let (retries, ours) = (ReleaseRetries::default(), Uuid::new_v4());
         let holder = format!("{ours} owner").into_bytes();
         assert!(!retries.is_released(&holder));

@@ -3,7 +3,7 @@
 use futures_util::future::select_all;
 
 use super::{BoxFuture, Claim};
-use crate::background::join::join_all;
+use crate::background::join_all::join_all;
 use crate::fence::Fence;
 
 #[derive(Debug, Clone, Copy)]

@@ -2,9 +2,9 @@
 
 pub(crate) mod backoff;
 pub(crate) mod clock;
-pub(crate) mod exit;
-pub(crate) mod join;
+pub(crate) mod join_all;
 pub(crate) mod latency;
 pub(crate) mod runtime;
 pub(crate) mod thread;
+pub(crate) mod thread_exit;
 pub(crate) mod timer;

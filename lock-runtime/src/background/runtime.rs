@@ -14,9 +14,9 @@ use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
 use crate::background::clock::{BootInstant, Clock};
-use crate::background::exit;
 use crate::background::latency::Latency;
 use crate::background::thread::BackgroundThread;
+use crate::background::thread_exit;
 use crate::background::timer::{DriverGuard, Timer, TimerKey};
 
 // Each call changes the reference count, which must not share a cache line with fields that other threads read.
@@ -291,7 +291,7 @@ impl<T: Send + 'static> Drop for RunToEnd<T> {
     fn drop(&mut self) {
         if let Some(future) = self.future.take() {
             // If the current thread is about to exit, it waits for this future first.
-            let (in_progress, background) = (exit::begin_release(), Arc::clone(&self.background));
+            let (in_progress, background) = (thread_exit::begin_release(), Arc::clone(&self.background));
             let task = async move {
                 drop(future.await);
                 drop((in_progress, background));

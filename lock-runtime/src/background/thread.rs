@@ -10,7 +10,7 @@ use std::{io, thread};
 use tokio::runtime::{Builder, Handle};
 use tokio_util::sync::CancellationToken;
 
-use crate::background::exit;
+use crate::background::thread_exit;
 
 /// Stops the thread when dropped, which happens once the last manager, guard, lease and running release are gone.
 pub(crate) struct BackgroundThread {
@@ -38,7 +38,7 @@ impl BackgroundThread {
                 runtime.block_on(stopped.cancelled());
             }
         };
-        exit::wait_at_thread_exit();
+        thread_exit::wait_at_thread_exit();
         thread::Builder::new().name("distributed-lock".to_owned()).spawn(run)?;
         let handle = started.recv().map_err(io::Error::other)??;
         Ok((handle, Self { stop }))

@@ -12,7 +12,7 @@ use crate::cached_result::{Fingerprint, Function, ResultSpec};
 use crate::call::annotated::{BodyOutcome, Call};
 use crate::call::return_type::Fallible;
 use crate::encoding::{self, EncodingError, Value};
-use crate::manager::results::ResultCodec;
+use crate::manager::run_once::ResultCodec;
 
 /// A value that can be cached. Every type with `Serialize` and `DeserializeOwned` implements this; the trait exists for its error message.
 #[diagnostic::on_unimplemented(

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::task::unconstrained;
 
 use crate::backend::{AfterRelease, BackendError, BackendFuture, Claim, Released};
-use crate::background::join::join_all;
+use crate::background::join_all::join_all;
 use crate::background::latency::STALL_TIMEOUT;
 use crate::background::runtime::{BackgroundRuntime, RunToEnd};
 use crate::context::ManagerContext;

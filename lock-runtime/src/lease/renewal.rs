@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn leases_granted_together_are_not_renewed_together_for_ever() {
+    async fn leases_granted_together_are_not_renewed_together_forever() {
         let (backend, manager) = MockBackend::default().manager();
         let (began, period) = (Instant::now(), SECOND);
         let options = CallOptions::fail().ttl(period * 3).renew_every(period);

@@ -1,10 +1,10 @@
 //! `LockManager`: acquires and inspects the locks in one backend, and shuts down.
 
-pub(crate) mod holders;
+pub(crate) mod holder_stream;
 #[cfg(test)]
 pub(crate) mod mock_backend;
 #[cfg(feature = "once")]
-pub(crate) mod results;
+pub(crate) mod run_once;
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -32,7 +32,7 @@ use crate::holder::Holder;
 use crate::key::{Key, Keys};
 use crate::lease::handle::LeaseHandle;
 use crate::lease::reentrancy::{self, SurroundingLease};
-use crate::manager::holders::Holders;
+use crate::manager::holder_stream::Holders;
 use crate::mutex::Mutex;
 use crate::options::{CallOptions, Caller, DEFAULT_TTL};
 use crate::shield::scope;

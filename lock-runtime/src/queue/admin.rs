@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::Ticket;
-use super::status::{FailureReason, Job, JobOutcome};
+use super::job::{FailureReason, Job, JobOutcome};
 use super::store_client::{JobStoreClient, RetryLimits, StoreRequest};
 use crate::backend::SubscribeTo;
 use crate::backend::job_store::{Cancellation, DeadJobAction, FindReply, JobState, QueueCounts};

@@ -4,8 +4,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
-use super::function::{Input, StateType, missing_state_text};
-use super::status::FailureReason;
+use super::job::FailureReason;
+use super::registry::{Input, StateType, missing_state_text};
 use crate::encoding::{self, EncodingError, Fields};
 
 /// A parameter type that can be stored in a job. Equivalent to `Serialize + DeserializeOwned`; the trait exists for its compile error.

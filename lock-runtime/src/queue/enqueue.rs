@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio_util::task::TaskTracker;
 
 use super::arguments::{Arguments, Stored, Unstorable};
-use super::function::Function;
 use super::payload::Payload;
+use super::registry::Function;
 use super::store_client::{JobStoreClient, RetryLimits};
 use super::{Ticket, telemetry};
 use crate::backend::Applied;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use super::arguments::Arguments;
 use super::enqueue;
-use super::function::Function;
 use super::job_run::{JobRun, RunReport};
 #[cfg(feature = "postgres")]
 use super::prepared_job::{self, PreparedJob};
+use super::registry::Function;
 use super::return_type::QueueReturns;
 use crate::call::annotated::{BodyOutcome, Call};
 use crate::call::key_template::ManagerRef;

@@ -11,11 +11,11 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use uuid::Uuid;
 
 use super::Ticket;
-use super::status::FailureReason;
+use super::job::FailureReason;
 use super::store_client::{JobStoreClient, RetryLimits};
 use crate::backend::job_store::{JobResult, LeasedJob, SettleReply, retry_delay};
 use crate::backend::{BackendError, BackendResult};
-use crate::background::join::join_all;
+use crate::background::join_all::join_all;
 use crate::error::LockError;
 use crate::mutex::Mutex;
 

@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::Ticket;
 use super::arguments::{Stored, Unreadable};
-use super::function::Function;
 use super::job_lease::JobLease;
+use super::registry::Function;
 use super::worker_state::WorkerState;
 use crate::error::{LockError, LostReason};
 use crate::manager::LockManager;

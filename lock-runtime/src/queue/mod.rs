@@ -5,15 +5,15 @@
 mod admin;
 mod arguments;
 mod enqueue;
-mod function;
+mod job;
 mod job_call;
 mod job_lease;
 mod job_run;
 mod payload;
 #[cfg(feature = "postgres")]
 pub(crate) mod prepared_job;
+mod registry;
 mod return_type;
-mod status;
 mod store_client;
 mod telemetry;
 mod ticket;
@@ -26,7 +26,7 @@ mod tests;
 pub use self::admin::Queue;
 pub use self::return_type::{Outcome, Queued};
 
-pub use self::status::{FailureReason, Job, JobOutcome};
+pub use self::job::{FailureReason, Job, JobOutcome};
 pub use self::ticket::{InvalidTicket, Ticket};
 pub use self::worker::Worker;
 pub use crate::backend::job_store::{Cancellation, JobState, QueueCounts};
@@ -37,11 +37,11 @@ pub mod private {
     pub use linkme;
 
     pub use super::arguments::{Argument, Arguments, Parameter, Stored, Unreadable, parameter};
-    pub use super::function::{
-        DISTRIBUTED_LOCK_FUNCTIONS, Function, Input, Registered, Running, State, StateType, run_by_worker, state,
-    };
     pub use super::job_call::{Entered, JobCall};
     pub use super::job_run::{JobRun, Shown, ShownByDebug, ShownByDisplay, ShownByType, ShownOtherwise};
+    pub use super::registry::{
+        DISTRIBUTED_LOCK_FUNCTIONS, Function, Input, Registered, Running, State, StateType, run_by_worker, state,
+    };
     pub use super::return_type::{FallibleOrQueued, QueueReturns, Queueable, returns_or_queues, returns_or_queues_by};
     pub use crate::__submit as submit;
 }

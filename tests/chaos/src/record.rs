@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_that_a_client_stood_still_is_no_part_of_its_reaction() {
+    fn the_time_that_a_client_was_paused_is_no_part_of_its_reaction() {
         let mut record = Record::default();
         let lost = Line::Lost {
             id: 1,

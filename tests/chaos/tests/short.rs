@@ -88,7 +88,7 @@ fn nothing_is_lost_in_a_cluster() {
 }
 
 #[test]
-fn nothing_is_lost_with_independent_servers() {
+fn nothing_is_lost_with_redlock_servers() {
     table_of("redlock", 1872).shows_that_nothing_was_lost_in_spite_of(&["restart", "kill"]);
 }
 

@@ -147,7 +147,7 @@ fn waiters_sleep_on_if_only_a_free_lock_is_announced() {
 }
 
 #[test]
-fn three_claims_that_lose_their_place_refuse_each_other_for_ever() {
+fn three_claims_that_lose_their_place_refuse_each_other_forever() {
     it_takes(TWO_KEYS, Safeguard::OldestFirst, GOES_ON);
 }
 
@@ -157,6 +157,6 @@ fn a_first_key_that_is_not_given_back_is_held_by_a_waiter() {
 }
 
 #[test]
-fn claims_that_take_their_keys_in_any_order_refuse_each_other_for_ever() {
+fn claims_that_take_their_keys_in_any_order_refuse_each_other_forever() {
     it_takes(TWO_NODES, Safeguard::KeysHaveOneOrder, GOES_ON);
 }

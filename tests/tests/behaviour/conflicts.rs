@@ -54,7 +54,7 @@ async fn a_conflict_names_the_holder_and_its_remaining_time() {
 }
 
 #[tokio::test]
-async fn a_conflict_on_independent_servers_names_the_holder_of_the_majority() {
+async fn a_conflict_on_redlock_servers_names_the_holder_of_the_majority() {
     let group = RedlockGroup::start(3);
     let connect = async |owner: &str| {
         let builder = LockManager::builder().url(group.url()).owner(owner);

@@ -96,7 +96,7 @@ async fn no_order_of_the_keys_makes_two_calls_wait_for_each_other() {
 }
 
 #[tokio::test]
-async fn three_calls_for_pairs_of_locks_do_not_refuse_each_other_for_ever() {
+async fn three_calls_for_pairs_of_locks_do_not_refuse_each_other_forever() {
     each_backend(async |fixture: Fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         for _ in 0..20 {

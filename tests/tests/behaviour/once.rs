@@ -35,7 +35,7 @@ async fn after_a_success_every_call_gets_its_result_and_does_not_run() {
 }
 
 #[tokio::test]
-async fn an_error_a_panic_and_a_dropped_call_are_not_remembered() {
+async fn an_error_a_panic_and_a_dropped_call_are_not_cached() {
     each_backend(async |fixture: Fixture| {
         for how in [End::Fails, End::Panics, End::Cancelled] {
             let (locks, gate) = (fixture.manager().clone(), Gate::default());
@@ -62,7 +62,7 @@ async fn an_error_a_panic_and_a_dropped_call_are_not_remembered() {
 }
 
 #[tokio::test]
-async fn a_result_after_a_lost_lease_is_not_remembered() {
+async fn a_result_after_a_lost_lease_is_not_cached() {
     each_backend(async |fixture: Fixture| {
         let (one, two) = (fixture.manager(), fixture.another_manager());
         let body = async {
@@ -174,7 +174,7 @@ async fn a_result_of_another_type_is_an_error_and_the_body_does_not_run() {
 }
 
 #[tokio::test]
-async fn options_that_contradict_a_remembered_result_are_errors() {
+async fn options_that_contradict_a_cached_result_are_errors() {
     each_backend(async |fixture: Fixture| {
         let locks = fixture.manager();
         for (option, request) in [

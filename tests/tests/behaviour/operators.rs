@@ -180,7 +180,7 @@ async fn inspect_and_force_release_keep_to_their_namespace() {
 }
 
 #[tokio::test]
-async fn a_key_without_a_ttl_is_held_for_ever() {
+async fn a_key_without_a_ttl_is_held_forever() {
     let fixture = Fixture::redis().await;
     fixture.server().unwrap().cli(&["SET", "lock:job", "theirs"]);
     let holder = fixture.manager().inspect("job").await.unwrap().unwrap();

@@ -337,7 +337,7 @@ async fn a_nested_guard_cannot_join_a_hold_that_is_lost() {
 }
 
 #[tokio::test]
-async fn a_nested_guard_that_outlives_the_body_does_not_keep_the_lock_for_ever() {
+async fn a_nested_guard_that_outlives_the_body_does_not_keep_the_lock_forever() {
     each_backend(async |fixture: Fixture| {
         let (locks, others) = (fixture.manager(), fixture.another_manager());
         let body = async { locks.clone().lock("job").reentrant().acquire().await.unwrap() };

@@ -168,7 +168,7 @@ async fn stored_for(#[state] locks: &LockManager, hours: u64) -> Result<Outcome<
 }
 
 #[tokio::test]
-async fn a_stored_call_is_tried_again_after_its_delay() {
+async fn a_job_is_tried_again_after_its_delay() {
     let locks = LockManager::in_memory();
     let _guard = locks.lock("stored").acquire().await.unwrap();
     let ticket = stored_for(&locks, 5).await.unwrap().ticket().unwrap();
@@ -202,7 +202,7 @@ async fn with_setting(#[state] replica: &Replica) -> Result<Outcome<()>, LockErr
 }
 
 #[tokio::test]
-async fn a_stored_call_outlives_a_worker_whose_setting_cannot_work() {
+async fn a_job_outlives_a_worker_whose_setting_cannot_work() {
     let locks = LockManager::in_memory();
     let replica = |ttl| Replica {
         locks: locks.clone(),

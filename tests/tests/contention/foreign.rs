@@ -176,7 +176,7 @@ async fn foreign_clients_and_ours_exclude_each_other_and_both_go_on() {
 }
 
 #[tokio::test]
-async fn a_key_of_another_type_is_an_error_for_every_caller_and_is_left_alone() {
+async fn a_key_of_another_type_is_an_error_forevery_caller_and_is_left_alone() {
     let server = RedisServer::start();
     let locks = connect(&server).await;
     server.cli(&["RPUSH", "lock:job", "a"]);

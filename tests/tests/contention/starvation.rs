@@ -193,7 +193,7 @@ async fn the_process_that_opens_a_gap_does_not_take_the_lock_in_it() {
 }
 
 #[tokio::test]
-async fn calls_with_hold_at_least_do_not_pass_a_distant_waiter_for_ever() {
+async fn calls_with_hold_at_least_do_not_pass_a_distant_waiter_forever() {
     let server = RedisServer::start();
     let proxy = Proxy::with_rtt(server.port(), ms(40));
     let far = LockManager::connect(&proxy.url()).await.unwrap();

@@ -101,7 +101,7 @@ async fn a_release_while_a_subscription_is_new_wakes_within_the_re_check() {
 }
 
 #[tokio::test]
-async fn a_release_while_the_network_stands_still_wakes_when_it_goes_on() {
+async fn a_release_while_the_network_is_paused_wakes_when_it_goes_on() {
     let scene = scene().await;
     scene.proxy.freeze();
     let Scene {

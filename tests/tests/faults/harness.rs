@@ -169,7 +169,7 @@ async fn a_call_is_dropped_at_the_beginning_and_at_the_end_of_each_await() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn in_a_crowd_a_call_is_dropped_at_its_own_wake_up() {
+async fn in_a_burst_a_call_is_dropped_at_its_own_wake_up() {
     let calls = at_rate(100, 10, |_| drop_at(DropPoint::Woken(1), tokio::time::sleep(LATE))).await;
     assert!(
         calls.iter().all(|call| call.output.is_none() && call.latency == LATE),

@@ -78,7 +78,7 @@ async fn a_call_that_skips_waits_for_a_server_that_restarts() {
 }
 
 #[tokio::test]
-async fn a_call_that_waits_for_ever_waits_for_a_server_that_is_away_and_logs_it() {
+async fn a_call_that_waits_forever_waits_for_a_server_that_is_away_and_logs_it() {
     Traces::of_process();
     let (mut server, manager) = redis().await;
     server.kill();

@@ -104,7 +104,7 @@ async fn a_server_that_hung_works_again_when_it_wakes() {
 }
 
 #[tokio::test]
-async fn a_connection_that_hangs_for_ever_is_replaced() {
+async fn a_connection_that_hangs_forever_is_replaced() {
     let server = RedisServer::start();
     let proxy = Proxy::to(&server);
     let manager = LockManager::connect(&proxy.url()).await.unwrap();

@@ -91,7 +91,7 @@ fn one_command_is_enough_in_a_cluster() {
 }
 
 #[test]
-fn one_command_is_enough_on_independent_servers() {
+fn one_command_is_enough_on_redlock_servers() {
     one_command_shows_who_holds_what_and_who_waits(&RedlockGroup::start(3).url());
 }
 
@@ -137,7 +137,7 @@ async fn all_namespaces_are_found_unless_one_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_majority_of_independent_servers_is_enough() {
+async fn a_majority_of_redlock_servers_is_enough() {
     let mut group = RedlockGroup::start(3);
     let url = group.url();
     let locks = LockManager::builder()

@@ -90,7 +90,7 @@ async fn a_tied_transaction_keeps_the_lock_taken_however_the_lease_ends() {
 }
 
 #[tokio::test]
-async fn a_tied_transaction_that_stands_still_is_ended_after_one_ttl() {
+async fn a_tied_transaction_that_is_paused_is_ended_after_one_ttl() {
     each_way(async |fixture| {
         let transaction = session(fixture.url(), "BEGIN").await;
         let old = fixture

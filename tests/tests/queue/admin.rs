@@ -104,7 +104,7 @@ async fn a_dead_letter_that_is_cancelled_is_forgotten() {
 }
 
 #[tokio::test]
-async fn a_dead_letter_that_is_sent_back_runs_again_after_the_calls_of_its_key() {
+async fn a_dead_letter_that_is_retried_runs_again_after_the_calls_of_its_key() {
     each_backend(async |fixture: Fixture| {
         let shop = Shop::on(fixture.manager());
         let queue = fixture.manager().queue();
@@ -132,7 +132,7 @@ async fn a_dead_letter_that_is_sent_back_runs_again_after_the_calls_of_its_key()
 }
 
 #[tokio::test]
-async fn a_call_that_is_sent_back_runs_soon_where_its_lock_is_free() {
+async fn a_call_that_is_retried_runs_soon_where_its_lock_is_free() {
     each_backend(async |fixture: Fixture| {
         let shop = Shop::on(fixture.manager());
         let worker = shop.work(fixture.manager());
@@ -148,7 +148,7 @@ async fn a_call_that_is_sent_back_runs_soon_where_its_lock_is_free() {
 }
 
 #[tokio::test]
-async fn a_call_that_is_sent_back_has_all_its_attempts_again() {
+async fn a_call_that_is_retried_has_all_its_attempts_again() {
     each_backend(async |fixture: Fixture| {
         let shop = Shop::on(fixture.manager());
         let guard = hold_key(fixture.another_manager(), "hasty:7").await;
@@ -172,7 +172,7 @@ async fn a_call_that_is_sent_back_has_all_its_attempts_again() {
 }
 
 #[tokio::test]
-async fn only_dead_letters_are_sent_back() {
+async fn only_dead_letters_are_retried() {
     each_backend(async |fixture: Fixture| {
         let shop = Shop::on(fixture.manager());
         let queue = fixture.manager().queue();
@@ -211,7 +211,7 @@ async fn dead_letters(fixture: &Fixture, shop: &Shop, count: u64) -> Vec<Ticket>
 }
 
 #[tokio::test]
-async fn all_dead_letters_are_sent_back_at_once() {
+async fn all_dead_letters_are_retried_at_once() {
     each_backend(async |fixture: Fixture| {
         let shop = Shop::on(fixture.manager());
         let tickets = dead_letters(&fixture, &shop, 12).await;

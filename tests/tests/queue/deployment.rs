@@ -172,7 +172,7 @@ async fn a_payload_that_is_no_json_is_a_dead_letter_that_can_be_looked_at() {
 }
 
 #[tokio::test]
-async fn a_dead_letter_that_was_mended_runs_when_it_is_sent_back() {
+async fn a_dead_letter_that_was_mended_runs_when_it_is_retried() {
     let fixture = Fixture::redis().await;
     let shop = Shop::on(fixture.manager());
     let mut mended = Value::Null;

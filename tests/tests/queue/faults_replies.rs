@@ -177,7 +177,7 @@ async fn sending_back_says_what_it_did_when_its_reply_is_lost() {
 }
 
 #[tokio::test]
-async fn a_call_that_has_died_once_more_is_not_sent_back_by_the_same_request() {
+async fn a_call_that_has_died_once_more_is_not_retried_by_the_same_request() {
     let server = RedisServer::start();
     let (ways, shop, tickets) = with_dead_letters(&server).await;
     let worker = shop.work(&ways.direct);

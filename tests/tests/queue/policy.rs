@@ -82,7 +82,7 @@ async fn without_options_a_call_is_tried_twenty_times_and_first_after_a_second()
 }
 
 #[tokio::test]
-async fn a_stored_call_is_an_ok_unit() {
+async fn a_job_is_an_ok_unit() {
     each_backend(async |fixture: Fixture| {
         let shop = Shop::on(fixture.manager());
         let _held = hold(fixture.another_manager(), 7).await;
@@ -94,7 +94,7 @@ async fn a_stored_call_is_an_ok_unit() {
 }
 
 #[tokio::test]
-async fn a_stored_call_is_what_the_users_own_type_says() {
+async fn a_job_is_what_the_users_own_type_says() {
     each_backend(async |fixture: Fixture| {
         let shop = Shop::on(fixture.manager());
         let guard = hold(fixture.another_manager(), 7).await;
@@ -122,7 +122,7 @@ async fn a_holder_in_the_same_manager_is_a_conflict_too() {
 }
 
 #[tokio::test]
-async fn a_stored_call_leaves_the_holder_alone() {
+async fn a_job_leaves_the_holder_alone() {
     each_backend(async |fixture: Fixture| {
         let shop = Shop::on(fixture.manager());
         let guard = hold(fixture.another_manager(), 7).await;

@@ -73,7 +73,7 @@ async fn a_call_that_finds_its_lock_free_asks_the_queue_once_and_writes_nothing_
 }
 
 #[tokio::test]
-async fn a_queue_that_is_empty_again_leaves_few_keys_behind_for_ever() {
+async fn a_queue_that_is_empty_again_leaves_few_keys_behind_forever() {
     let server = RedisServer::start();
     let locks = LockManager::connect(&server.url()).await.unwrap();
     let shop = Shop::on(&locks);

@@ -69,7 +69,7 @@ async fn a_run_has_a_span_with_its_key_ticket_function_and_attempt_around_the_bo
 }
 
 #[tokio::test]
-async fn a_body_that_runs_at_once_is_in_no_span_of_a_stored_call() {
+async fn a_body_that_runs_at_once_is_in_no_span_of_a_job() {
     Traces::of_process();
     each_backend(async |fixture: Fixture| {
         let name = format!("direct-{}", fixture.name());

@@ -241,7 +241,7 @@ async fn a_worker_goes_on_when_the_server_was_away() {
 }
 
 #[tokio::test]
-async fn a_stored_call_waits_for_its_lock_however_many_workers_look_at_it() {
+async fn a_job_waits_for_its_lock_however_many_workers_look_at_it() {
     each_backend(async |fixture: Fixture| {
         let shop = Shop::on(fixture.manager());
         let guard = hold(fixture.another_manager(), 7).await;

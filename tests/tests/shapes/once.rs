@@ -48,7 +48,7 @@ impl From<LockError> for JobError {
 }
 
 #[test]
-fn an_error_is_not_remembered() {
+fn an_error_is_not_cached() {
     #[distributed_lock(key = "once:error", on_conflict = "retry", once = "1h")]
     async fn job(ran: &Ran) -> Result<u32, JobError> {
         match ran.add() {
@@ -112,7 +112,7 @@ fn every_other_option_works_beside_it() {
 }
 
 #[test]
-fn after_a_lost_lease_the_compensation_runs_and_nothing_is_remembered() {
+fn after_a_lost_lease_the_compensation_runs_and_nothing_is_cached() {
     #[distributed_lock(key = "once:lost", renew = "30ms", once = "1h", compensate = undo(&reason))]
     async fn job(ran: &Ran) -> Result<String, LockError> {
         if ran.add() == 1 {

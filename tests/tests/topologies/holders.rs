@@ -58,7 +58,7 @@ async fn an_operator_finds_holder_and_waiters_in_a_cluster() {
 }
 
 #[tokio::test]
-async fn an_operator_finds_holder_and_waiters_on_independent_servers() {
+async fn an_operator_finds_holder_and_waiters_on_redlock_servers() {
     let group = RedlockGroup::start(3);
     an_operator_finds_holder_and_waiters(&group.url()).await;
 }
@@ -80,7 +80,7 @@ async fn locks_of_all_nodes_of_a_cluster_are_listed() {
 }
 
 #[tokio::test]
-async fn a_minority_of_independent_servers_may_be_away_and_holds_no_lock() {
+async fn a_minority_of_redlock_servers_may_be_away_and_holds_no_lock() {
     let mut group = RedlockGroup::start(3);
     let locks = manager(&group.url(), "one").await;
     let _guard = locks.lock("job").acquire().await.unwrap();

@@ -58,7 +58,7 @@ async fn a_lock_that_comes_free_in_silence_is_found_in_a_cluster() {
 }
 
 #[tokio::test]
-async fn a_lock_that_comes_free_in_silence_is_found_on_independent_servers() {
+async fn a_lock_that_comes_free_in_silence_is_found_on_redlock_servers() {
     let group = RedlockGroup::start(3);
     let members: Vec<_> = group.members.iter().collect();
     is_found_free(&group.url(), &members, 3).await;

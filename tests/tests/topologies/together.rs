@@ -115,7 +115,7 @@ async fn with_leases_that_replicas_confirm() {
 }
 
 #[tokio::test]
-async fn on_independent_servers_several_locks_are_taken_and_the_rest_is_refused_with_the_reason() {
+async fn on_redlock_servers_several_locks_are_taken_and_the_rest_is_refused_with_the_reason() {
     let group = RedlockGroup::start(3);
     let managers = two_managers(&group.url()).await;
     several_locks_are_taken_together(&managers).await;

@@ -99,12 +99,12 @@ async fn remembered(day: &str) -> Result<Vec<String>, LockError> {
 }
 
 #[distributed_lock(key = "payment:<id>", once = "24h", fingerprint = amount.to_be_bytes(), formerly = "shop::pay")]
-async fn remembered_with_a_fingerprint(id: u64, amount: u64) -> Result<u64, LockError> {
+async fn cached_with_a_fingerprint(id: u64, amount: u64) -> Result<u64, LockError> {
     Ok(amount)
 }
 
 #[distributed_lock(key = "report:<day>", once = 6 * TTL, permits = 1, on_conflict = "retry")]
-async fn remembered_for_an_expression(day: &str) -> Result<(), LockError> {
+async fn cached_for_an_expression(day: &str) -> Result<(), LockError> {
     Ok(())
 }
 
@@ -205,7 +205,7 @@ fn main() {
         a_shared_manager(Arc::new(locks.clone())),
     );
     let _ = (several_keys(1, 2), permits(), permits_of_a_constant());
-    let _ = (remembered("monday"), remembered_for_an_expression("monday"));
+    let _ = (remembered("monday"), cached_for_an_expression("monday"));
     let _ = (something_with_a_manager(&Locks(locks.clone())), a_new_manager());
     let _ = Shop { id: 1, locks }.the_manager_in_self();
 }

@@ -9,8 +9,8 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::{AcquireTask, Acquisition};
 use crate::acquire::attempt::{Attempt, Granted, NotGranted, new_claim};
+use crate::acquire::wait_queues::{FENCES_PER_GRANT, hand_off_budget};
 use crate::acquire::waiter::Waiter;
-use crate::acquire::waiters::{FENCES_PER_GRANT, hand_off_budget};
 use crate::backend::{AcquireRequest, Claim};
 use crate::background::clock::BootInstant;
 use crate::holder::StoredLock;

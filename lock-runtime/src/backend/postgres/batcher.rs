@@ -14,14 +14,14 @@ use serde_json::Value;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::batch::{Batch, Encoded};
 use super::connection::{Connection, OPEN_TIMEOUT};
 use super::endpoint::Endpoint;
 use super::error::{no_reply, unreadable_reply};
 use super::json;
 use super::protocol::Request;
 use super::schema;
-use super::statement::{Batch, Encoded};
-use super::subscriptions::Topics;
+use super::subscriptions::Subscriptions;
 use crate::backend::backlog::{Backlog, Sheddable, overloaded};
 use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, runtime_ended};
 use crate::background::latency::{Latency, STALL_GRACE, STALL_TIMEOUT};
@@ -48,7 +48,7 @@ pub(super) struct Connector {
     pub(super) endpoints: Vec<Endpoint>,
     /// `None` for an operator's manager, which creates nothing in the database.
     pub(super) namespace: Option<String>,
-    pub(super) topics: Arc<Topics>,
+    pub(super) topics: Arc<Subscriptions>,
     pub(super) background: RuntimeRef,
     /// Counts reconnects, because each may indicate a failover.
     pub(super) data_loss_epoch: watch::Sender<u64>,
@@ -285,7 +285,7 @@ impl RequestQueue {
         self.backlog.pop(|shed| drop(shed.reply.send(Err(overloaded()))))
     }
 
-    async fn next_batch(&mut self, topics: &Topics) -> Vec<Queued> {
+    async fn next_batch(&mut self, topics: &Subscriptions) -> Vec<Queued> {
         let (mut batch, mut names, mut bytes, mut has_woken) = (Vec::<Queued>::new(), 0, 0, false);
         while names < MAX_BATCH_NAMES && batch.len() < MAX_BATCH_REQUESTS && bytes <= MAX_BATCH_BYTES {
             let Some(request) = self.pop() else {
@@ -470,7 +470,7 @@ mod tests {
     use crate::background::runtime::BackgroundRuntime;
 
     #[tokio::test(start_paused = true)]
-    async fn a_release_and_another_key_pass_a_crowd() {
+    async fn a_release_and_another_key_pass_a_burst() {
         let runtime = Arc::new(BackgroundRuntime::on_caller_runtime(tokio::runtime::Handle::current()));
         let deadline = Deadline::after(&runtime, Duration::from_secs(4));
         let (sender, requests) = mpsc::unbounded_channel();
@@ -489,7 +489,7 @@ mod tests {
             next: None,
             backlog: Backlog::default(),
         };
-        let batch = queue.next_batch(&Topics::default()).await;
+        let batch = queue.next_batch(&Subscriptions::default()).await;
         let first: Vec<_> = batch.iter().take(4).map(|queued| &queued.request.names[0]).collect();
         assert_eq!(first, ["release", "crowd", "other", "crowd"]);
         assert_eq!(batch.len(), MAX_BATCH_REQUESTS);

@@ -16,10 +16,10 @@ use tokio_postgres::types::{FromSqlOwned, Type};
 use tokio_postgres::{AsyncMessage, Client, NoTls, Statement};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::batch::{Batch, STATEMENTS};
 use super::endpoint::Endpoint;
 use super::error::{classify, no_reply, unreadable_reply, wrong_part};
-use super::statement::{Batch, STATEMENTS};
-use super::subscriptions::Topics;
+use super::subscriptions::Subscriptions;
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult, REPLY_TIMEOUT};
 
 /// The timeout for connecting, logging in and the first reply. `connect` must return within 5 s.
@@ -55,7 +55,7 @@ pub(super) struct Connection {
     /// The prepared [`STATEMENTS`]. Unset behind a pooler.
     prepared: OnceLock<Vec<Statement>>,
     endpoint: Endpoint,
-    topics: Arc<Topics>,
+    topics: Arc<Subscriptions>,
     /// The server has warned that a commit did not wait for its synchronous standby.
     is_unconfirmed: Arc<AtomicBool>,
     /// Reads and writes the stream. It ends when the connection breaks.
@@ -64,7 +64,11 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Connects to all endpoints, and returns the first one that is a primary.
-    pub(super) async fn open(endpoints: &[Endpoint], topics: &Arc<Topics>, longest: Duration) -> BackendResult<Self> {
+    pub(super) async fn open(
+        endpoints: &[Endpoint],
+        topics: &Arc<Subscriptions>,
+        longest: Duration,
+    ) -> BackendResult<Self> {
         let open = |endpoint| timeout(longest, Self::open_one(endpoint, topics));
         let mut attempts: FuturesUnordered<_> = endpoints.iter().map(open).collect();
         let mut reported = no_reply(Applied::No);
@@ -78,7 +82,7 @@ impl Connection {
         Err(reported)
     }
 
-    async fn open_one(endpoint: &Endpoint, topics: &Arc<Topics>) -> BackendResult<Self> {
+    async fn open_one(endpoint: &Endpoint, topics: &Arc<Subscriptions>) -> BackendResult<Self> {
         let mut config = endpoint.config.clone();
         if let Some(credentials) = &endpoint.credentials {
             let login = credentials.fetch(CREDENTIALS_TIMEOUT).await;

@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::Database;
+use super::batch::Encoded;
 use super::batcher::reply;
 use super::error::unreadable_reply;
 use super::json::millis;
-use super::statement::Encoded;
 use crate::backend::BackendFuture;
 use crate::backend::job_store::{
     Cancellation, DeadJobAction, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState, JobStore,

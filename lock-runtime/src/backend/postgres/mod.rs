@@ -1,5 +1,6 @@
 //! Locks in PostgreSQL (`postgres://`). Each operation is a request to a function in `sql/`.
 
+mod batch;
 mod batcher;
 mod connection;
 mod endpoint;
@@ -10,7 +11,6 @@ pub(crate) mod json;
 mod listener;
 pub(crate) mod protocol;
 pub(crate) mod schema;
-mod statement;
 mod subscriptions;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,10 +24,10 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::batch::Encoded;
 use self::batcher::{Batcher, Connector, PendingReply};
 use self::endpoint::Endpoint;
 use self::protocol::{Acquire, AcquireReply, Lock, Page, Release, Request, Status, StoreResult};
-use self::statement::Encoded;
 use crate::backend::cleanup::{self, AcquireGuard, InFlight, Server};
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;

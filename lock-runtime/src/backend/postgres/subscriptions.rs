@@ -20,14 +20,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_INTERVAL_PER_WATCH: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
-pub(super) struct Topics {
+pub(super) struct Subscriptions {
     /// Subscribers are never woken while this mutex is held.
     by_name: Mutex<HashMap<String, Weak<Notifier>>>,
     /// True while a connection receives the messages of all processes.
     is_listening: AtomicBool,
 }
 
-impl Topics {
+impl Subscriptions {
     pub(super) fn subscribe(self: &Arc<Self>, to: SubscribeTo<'_>, background: &RuntimeRef) -> Box<dyn Subscription> {
         let name = match to {
             SubscribeTo::Grant(claim) => {
@@ -104,7 +104,7 @@ impl Topics {
 struct PollingSubscription {
     messages: NotifierSubscription,
     /// `Some` if this is a worker watching a lock, which only needs to poll while there is no listener.
-    watch: Option<Arc<Topics>>,
+    watch: Option<Arc<Subscriptions>>,
     background: RuntimeRef,
     /// Stored here, so that cancelling a wait does not restart the timer.
     next_poll: Option<BootInstant>,

@@ -11,7 +11,9 @@ use super::client::replication::ReplicaConfirmation;
 use super::client::script::{Merge, ScriptCall};
 use super::client::topology::unsplit;
 use super::release::{Wake, release_script};
-use super::scripts::{ACQUIRE, ACQUIRE_OR_WAIT, ACQUIRE_TOGETHER, NEXT_FENCE, RAISE_STREAM, TokenArg, merge_acquires};
+use super::scripts::{
+    ACQUIRE, ACQUIRE_OR_WAIT, ACQUIRE_SHARED_OR_MULTI, NEXT_FENCE, RAISE_STREAM, TokenArg, merge_acquires,
+};
 use super::{RedisBackend, millis, reply};
 use crate::backend::backlog::Sheddable;
 use crate::backend::cleanup::{self, AcquireGuard};
@@ -57,16 +59,16 @@ impl RedisBackend {
         // The scripts are boxed, because their futures are large and rare.
         if is_step || !claim.is_plain() {
             // This script has no fallback, so it fails while its slot is migrating.
-            return Box::pin(self.acquire_together(claim, *request, deadline, in_flight)).await;
+            return Box::pin(self.acquire_shared_or_multi(claim, *request, deadline, in_flight)).await;
         }
         let mut may_hold_lock = false;
         let decided = match request.queue {
             Some(queue) => Box::pin(self.acquire_or_wait(claim, *request, queue, deadline, in_flight)).await?,
-            None if self.0.queue_hints.remove(claim.name()) => {
-                match Box::pin(self.acquire_together(claim, *request, deadline, in_flight)).await {
+            None if self.0.waiter_hints.remove(claim.name()) => {
+                match Box::pin(self.acquire_shared_or_multi(claim, *request, deadline, in_flight)).await {
                     Err(failure) if failure.applied == Applied::No => None,
                     Ok(busy @ Acquired::Busy(_)) => {
-                        self.0.queue_hints.insert(claim.name());
+                        self.0.waiter_hints.insert(claim.name());
                         Some(busy)
                     }
                     reply => Some(reply?),
@@ -74,7 +76,7 @@ impl RedisBackend {
             }
             None => {
                 let connection = self.connection(claim.name(), deadline).await?;
-                match connection.filter(Connection::has_plain_commands) {
+                match connection.filter(Connection::has_native_commands) {
                     Some(connection) => {
                         *in_flight = InFlight::Request(connection.clone());
                         self.acquire_by_commands(&connection, claim, request.ttl, deadline, &mut may_hold_lock)
@@ -170,7 +172,7 @@ impl RedisBackend {
         deadline: &Deadline,
     ) -> BackendResult<Option<Acquired>> {
         if is_shared(&holder) || reply::without_mark(&holder) != holder {
-            self.0.queue_hints.insert(name);
+            self.0.waiter_hints.insert(name);
         }
         if is_shared(&holder) {
             // The value names the first holder, which may be gone.
@@ -251,7 +253,7 @@ impl RedisBackend {
     }
 
     /// Acquires a shared lock, a semaphore permit, or several locks in one slot.
-    async fn acquire_together(
+    async fn acquire_shared_or_multi(
         &self,
         claim: &Claim,
         request: AcquireRequest,
@@ -260,7 +262,9 @@ impl RedisBackend {
     ) -> BackendResult<Acquired> {
         let keys = claim.keys.all();
         let with_keys = |script, key: &Key| self.with_holders(script, key.name());
-        let script = keys.iter().fold(ACQUIRE_TOGETHER.keys(4 * keys.len()), with_keys);
+        let script = keys
+            .iter()
+            .fold(ACQUIRE_SHARED_OR_MULTI.keys(4 * keys.len()), with_keys);
         let mut script = script.arg(claim_args(claim, request));
         if let Some(queue) = request.queue {
             let channels = keys.iter().map(|key| self.names().free_channel(key.name()));

@@ -12,10 +12,8 @@ pub(super) mod client;
 #[cfg(feature = "queue")]
 mod jobs;
 mod key_names;
-mod moving_slot;
 #[cfg(feature = "cli-core")]
 mod namespaces;
-mod queue_hints;
 pub(super) mod redlock;
 mod release;
 mod renew;
@@ -24,11 +22,13 @@ mod reply;
 mod results;
 mod scripts;
 mod server_check;
+mod slot_migration;
 mod subscriptions;
 #[cfg(test)]
 mod test_server;
 #[cfg(test)]
 mod tests;
+mod waiter_hints;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,10 +46,10 @@ use self::client::sentinel::SentinelLocator;
 use self::client::topology::Topology;
 use self::client::url;
 use self::key_names::KeyNames;
-use self::queue_hints::QueueHints;
 use self::scripts::WATCH;
 use self::server_check::{CheckSettings, HealthChecked};
 use self::subscriptions::{ChannelSubscription, Subscriptions};
+use self::waiter_hints::WaiterHints;
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::retry::retry;
 use crate::backend::settings::BackendSettings;
@@ -77,7 +77,7 @@ struct RedisShared {
     min_replicas: usize,
     /// Whether to leave a contended lock free occasionally, so that polling clients can acquire it.
     turns_for_pollers: bool,
-    queue_hints: QueueHints,
+    waiter_hints: WaiterHints,
     /// The fencing token stream, unless each slot has its own.
     fence_stream: Arc<str>,
     background: RuntimeRef,
@@ -170,7 +170,7 @@ impl RedisBackend {
             data_loss_epoch,
             min_replicas: settings.min_replicas,
             turns_for_pollers: settings.turns_for_pollers.unwrap_or(namespace.is_empty()),
-            queue_hints: QueueHints::new(),
+            waiter_hints: WaiterHints::new(),
             fence_stream: KeyNames::new(&namespace).fences("").into(),
             releases: ReleaseRetries::new(background.clone()),
             background,
@@ -189,7 +189,7 @@ impl RedisBackend {
             data_loss_epoch: Arc::clone(&shared.data_loss_epoch),
             min_replicas: shared.min_replicas,
             turns_for_pollers: shared.turns_for_pollers,
-            queue_hints: QueueHints::new(),
+            waiter_hints: WaiterHints::new(),
             fence_stream: KeyNames::new(namespace).fences("").into(),
             background: shared.background.clone(),
             releases: shared.releases.clone(),

@@ -33,7 +33,7 @@ impl Server for RedisBackend {
     async fn send_release(&self, claim: &Claim, after: AfterRelease, timeout: Duration) -> BackendResult<Released> {
         let (name, deadline) = (claim.name(), self.deadline(timeout)?);
         if after != AfterRelease::Nothing {
-            self.0.queue_hints.insert(name);
+            self.0.waiter_hints.insert(name);
         }
         // The scripts are boxed, because their futures are large and rare.
         if claim.value.mode != LockMode::Exclusive {
@@ -49,7 +49,7 @@ impl Server for RedisBackend {
             return Ok(Released::Done);
         }
         if self.0.turns_for_pollers {
-            self.0.queue_hints.insert(name);
+            self.0.waiter_hints.insert(name);
         }
         Box::pin(self.release_by_script(name, claim.value.text().as_bytes(), after, &deadline)).await
     }

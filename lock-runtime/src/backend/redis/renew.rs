@@ -9,7 +9,7 @@ use super::key_names::KeyNames;
 use super::scripts::{RENEW, RENEW_HOLDERS, TokenArg};
 use super::{RedisBackend, millis, reply};
 use crate::backend::{BackendResult, Claim, Renewed};
-use crate::background::join::join_all;
+use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
 use crate::options::LockMode;
 

@@ -28,13 +28,13 @@ pub(super) static WATCH: LuaScript = script!(with_wait_queues, "watch.lua");
 pub(super) static RENEW: LuaScript = script!("lib/mark.lua", "renew.lua");
 pub(super) static INSPECT: LuaScript = script!("lib/holders.lua", "inspect.lua");
 // For shared locks, semaphores and multi-lock claims.
-pub(super) static ACQUIRE_TOGETHER: LuaScript = script!(with_wait_queues, "acquire_together.lua");
+pub(super) static ACQUIRE_SHARED_OR_MULTI: LuaScript = script!(with_wait_queues, "acquire_shared_or_multi.lua");
 pub(super) static RELEASE_HOLDER: LuaScript = script!(with_wait_queues, "release_holder.lua");
 pub(super) static RAISE_STREAM: LuaScript = script!("raise_stream.lua");
 pub(super) static RENEW_HOLDERS: LuaScript = script!("lib/holders.lua", "renew_holders.lua");
-pub(super) static DELETE_ALL: LuaScript = script!("delete_all.lua");
+pub(super) static DELETE_PROBES: LuaScript = script!("delete_probes.lua");
 // For use during slot migration.
-pub(super) static SET_HOLDER_END: LuaScript = script!("set_holder_end.lua");
+pub(super) static SET_HOLDER_EXPIRY: LuaScript = script!("set_holder_expiry.lua");
 pub(super) static EXTEND_SHARED: LuaScript = script!("lib/holders.lua", "extend_shared.lua");
 // For Redlock.
 pub(super) static ACQUIRE_VOTE: LuaScript = script!("acquire_vote.lua");
@@ -53,11 +53,11 @@ pub(super) fn merge_releases(calls: &[&Cmd]) -> Cmd {
         .into_command()
 }
 
-/// Merges single-claim calls of [`ACQUIRE_TOGETHER`] into one call.
+/// Merges single-claim calls of [`ACQUIRE_SHARED_OR_MULTI`] into one call.
 pub(super) fn merge_acquires(calls: &[&Cmd]) -> Cmd {
     const ARGUMENTS: usize = 4;
     let keys = |call: &&Cmd| call.args_iter().len() - FIRST_KEY - ARGUMENTS;
-    let mut merged = ACQUIRE_TOGETHER.keys(calls.iter().map(keys).sum());
+    let mut merged = ACQUIRE_SHARED_OR_MULTI.keys(calls.iter().map(keys).sum());
     for call in calls {
         merged = merged.args(words(call).skip(FIRST_KEY).take(keys(call)));
     }

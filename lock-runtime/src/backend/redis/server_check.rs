@@ -19,10 +19,10 @@ use super::client::reply::text;
 use super::client::topology::Topology;
 use super::client::url;
 use super::key_names::KeyNames;
-use super::scripts::{DELETE_ALL, RENEW};
+use super::scripts::{DELETE_PROBES, RENEW};
 use crate::backend::settings::BackendSettings;
 use crate::backend::{Applied, BackendError, BackendFuture, BackendResult, BoxFuture};
-use crate::background::join::join_all;
+use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
 use crate::error::LockError;
 
@@ -214,7 +214,7 @@ async fn check_scripts_reach_all_keys(
     for probe in &probes {
         commands.cmd("SET").arg((probe, "", "PX", PROBE_TTL_MS));
     }
-    commands.add_command(DELETE_ALL.keys(PROBES).args(probes.iter()).with_source());
+    commands.add_command(DELETE_PROBES.keys(PROBES).args(probes.iter()).with_source());
     for probe in &probes {
         commands.cmd("DEL").arg(probe);
     }

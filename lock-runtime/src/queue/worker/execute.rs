@@ -8,14 +8,14 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tracing::{Instrument, Span};
 
-use super::super::function::Functions;
+use super::super::job::FailureReason;
 use super::super::job_lease::JobLease;
 use super::super::job_run::{JobRun, RunReport};
 use super::super::payload::{Payload, Undecodable};
-use super::super::status::FailureReason;
+use super::super::registry::Functions;
 use super::super::telemetry;
 use super::WorkerState;
-use super::free_lock_watch::LockWatches;
+use super::lock_watches::LockWatches;
 use crate::backend::job_store::{
     JobResult, LeasedJob, MAX_RETRY_DELAY, MAX_UNSUPPORTED_TIME, SettleReply, retry_delay,
 };

@@ -1,7 +1,7 @@
 //! The worker: runs jobs, each under its lock, until it is stopped.
 
 mod execute;
-mod free_lock_watch;
+mod lock_watches;
 mod poll;
 
 use std::any::Any;
@@ -9,7 +9,7 @@ use std::fmt;
 use std::future::Future;
 use std::time::Duration;
 
-use super::function::Functions;
+use super::registry::Functions;
 use super::store_client::JobStoreClient;
 use super::telemetry;
 use super::worker_state::WorkerState;

@@ -11,13 +11,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use uuid::Uuid;
 
-use super::super::function::Functions;
 use super::super::job_lease::{JobLease, JobLeases};
+use super::super::registry::Functions;
 use super::super::store_client::{JobStoreClient, RetryLimits};
 use super::super::telemetry;
 use super::Worker;
 use super::execute::{WorkerContext, run_job};
-use super::free_lock_watch::LockWatches;
+use super::lock_watches::LockWatches;
 use crate::backend::job_store::{
     LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_UNSUPPORTED_TIME, UnsupportedJob,
 };

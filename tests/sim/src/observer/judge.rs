@@ -182,7 +182,7 @@ impl Observer {
 
     /// Every lock has a time to live, which is not longer than any process has asked for. So has the set of its holders. A lock
     /// that is reserved for a waiter ends soon. What belongs to waiters has some time to live, too.
-    pub fn no_lock_for_ever(&mut self, servers: &[&Server], longest: Duration, now: Duration) {
+    pub fn no_lock_forever(&mut self, servers: &[&Server], longest: Duration, now: Duration) {
         if self.allowance.is_beyond() {
             // If a clock goes back, its keys live longer.
             return;

@@ -114,7 +114,7 @@ impl World {
             let mut observer = lock(&self.observer);
             observer.compare(&servers, now);
             observer.count_fences(&servers, now);
-            observer.no_lock_for_ever(&servers, longest, now);
+            observer.no_lock_forever(&servers, longest, now);
             let over = !running && now > plan.chaos && self.under.is_calm();
             if over {
                 observer.nothing_left(&servers, plan.chaos + SETTLED, now);

@@ -211,7 +211,7 @@ async fn callers_of_once_have_the_result_within_four_round_trips_and_later_ones_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crowd_sends_no_more_first_requests_than_there_are_permits() {
+async fn a_burst_sends_no_more_first_requests_than_there_are_permits() {
     let [locks, other] = managers(RTT).await;
     let _writer = job(&other).acquire().await.unwrap();
     let before = COMMANDS.get();
@@ -285,7 +285,7 @@ async fn calls_with_a_key_in_common_take_one_round_trip_each() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_operator_sees_all_calls_of_a_crowd_that_is_too_large_for_a_task_each() {
+async fn an_operator_sees_all_calls_of_a_burst_that_is_too_large_for_a_task_each() {
     const CALLS: u32 = 1_100;
     let [locks, other] = managers(RTT).await;
     let _holder = job(&other).acquire().await.unwrap();

@@ -211,7 +211,7 @@ fn a_reserved_lock_may_be_left_for_a_moment() {
             let mut world = World::new();
             world.send(&["SET", LOCK, &reserved(mode), "PX", ttl]);
             let servers = [&world.server];
-            world.observer.no_lock_for_ever(&servers, Duration::from_secs(5), NOW);
+            world.observer.no_lock_forever(&servers, Duration::from_secs(5), NOW);
             world.observer.nothing_left(&servers, Duration::ZERO, NOW);
             world.assert_wrong(wrong);
         }
@@ -223,11 +223,11 @@ fn holders_must_have_a_time_to_live_and_must_not_be_left() {
     let second = Duration::from_secs(5);
     let mut world = World::new();
     world.store(0, Mode::Shared, LATER);
-    world.observer.no_lock_for_ever(&[&world.server], second, NOW);
+    world.observer.no_lock_forever(&[&world.server], second, NOW);
     world.assert_wrong(&[]);
     world.send(&["DEL", HOLDERS]);
     world.send(&["ZADD", HOLDERS, LATER, &value(0, Mode::Shared)]);
-    world.observer.no_lock_for_ever(&[&world.server], second, NOW);
+    world.observer.no_lock_forever(&[&world.server], second, NOW);
     world.assert_wrong(&["holders:{0}:k0` on s1 lives for None"]);
 
     // The lock is left, and its holders belong to it.

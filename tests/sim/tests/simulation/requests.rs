@@ -364,13 +364,13 @@ fn what_belongs_to_waiters_must_have_a_time_to_live() {
     world.make_fence();
     world
         .observer
-        .no_lock_for_ever(&[&world.server], Duration::from_secs(5), world.now);
+        .no_lock_forever(&[&world.server], Duration::from_secs(5), world.now);
     world.assert_wrong(&[]);
     world.send(&["SET", gap, "1"]);
     world.send(&["RPUSH", QUEUE, "x"]);
     world
         .observer
-        .no_lock_for_ever(&[&world.server], Duration::from_secs(5), world.now);
+        .no_lock_forever(&[&world.server], Duration::from_secs(5), world.now);
     world.assert_wrong(&["gap", "waiters"]);
 }
 

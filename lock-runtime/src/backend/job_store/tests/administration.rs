@@ -71,7 +71,7 @@ pub(in crate::backend) async fn a_call_whose_lease_has_expired_is_cancelled(fixt
     assert_eq!(fixture.find(id).await, FindReply::Cancelled);
 }
 
-pub(in crate::backend) async fn a_dead_call_that_is_sent_back_is_the_last_of_its_group(fixture: StoreFixture) {
+pub(in crate::backend) async fn a_dead_call_that_is_retried_is_the_last_of_its_group(fixture: StoreFixture) {
     let first = fixture.dead("a").await;
     let second = fixture.due("a").await;
     assert!(fixture.retry(first).await);
@@ -81,7 +81,7 @@ pub(in crate::backend) async fn a_dead_call_that_is_sent_back_is_the_last_of_its
     assert_eq!(fixture.lease_one().await.id, first);
 }
 
-pub(in crate::backend) async fn a_dead_call_that_is_sent_back_has_all_its_attempts(fixture: StoreFixture) {
+pub(in crate::backend) async fn a_dead_call_that_is_retried_has_all_its_attempts(fixture: StoreFixture) {
     let (max_attempts, delay) = (2, Duration::from_millis(1));
     let id = fixture
         .stored(NewJob {
@@ -109,7 +109,7 @@ pub(in crate::backend) async fn a_dead_call_that_is_sent_back_has_all_its_attemp
     assert_eq!(fixture.counts().await, [0, 0, 1, 0]);
 }
 
-pub(in crate::backend) async fn only_a_dead_call_is_sent_back(fixture: StoreFixture) {
+pub(in crate::backend) async fn only_a_dead_call_is_retried(fixture: StoreFixture) {
     let dead = fixture.dead("a").await;
     assert!(fixture.retry(dead).await);
     assert!(!fixture.retry(dead).await, "it waits");
@@ -119,7 +119,7 @@ pub(in crate::backend) async fn only_a_dead_call_is_sent_back(fixture: StoreFixt
     assert_eq!(fixture.counts().await, [0, 0, 1, 0]);
 }
 
-pub(in crate::backend) async fn dead_calls_are_sent_back_in_the_order_in_which_they_died(fixture: StoreFixture) {
+pub(in crate::backend) async fn dead_calls_are_retried_in_the_order_in_which_they_died(fixture: StoreFixture) {
     let mut dead = Vec::new();
     for _ in 0..5 {
         dead.push(fixture.dead("a").await);

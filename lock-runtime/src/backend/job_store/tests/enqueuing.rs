@@ -122,7 +122,7 @@ pub(in crate::backend) async fn a_withdrawn_call_is_not_stored_by_a_late_request
     assert_eq!(fixture.find(late.id).await, FindReply::Cancelled);
 }
 
-pub(in crate::backend) async fn a_stored_call_is_withdrawn_unless_it_runs(fixture: StoreFixture) {
+pub(in crate::backend) async fn a_job_is_withdrawn_unless_it_runs(fixture: StoreFixture) {
     let waiting = fixture.delayed("a").await;
     fixture.store.withdraw(waiting, TIMEOUT).await.unwrap();
     assert_eq!(fixture.find(waiting).await, FindReply::Cancelled);

@@ -37,7 +37,7 @@ pub(in crate::backend) async fn a_call_is_found_in_every_state(fixture: StoreFix
     assert_eq!(fixture.find(Uuid::new_v4()).await, FindReply::Nothing);
 }
 
-pub(in crate::backend) async fn an_end_is_remembered(fixture: StoreFixture) {
+pub(in crate::backend) async fn an_end_is_cached(fixture: StoreFixture) {
     let done = fixture.due("a").await;
     fixture.settle(&fixture.lease_one().await, JobResult::Done).await;
     let cancelled = fixture.due("a").await;

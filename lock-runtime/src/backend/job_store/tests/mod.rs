@@ -282,7 +282,7 @@ macro_rules! conformance {
                 namespaces_have_separate_calls
                 a_payload_of_a_megabyte_is_stored
                 a_withdrawn_call_is_not_stored_by_a_late_request
-                a_stored_call_is_withdrawn_unless_it_runs;
+                a_job_is_withdrawn_unless_it_runs;
             order: calls_of_one_group_run_in_the_order_in_which_they_were_stored
                 only_the_first_call_of_a_group_can_be_leased
                 different_groups_run_at_the_same_time
@@ -343,15 +343,15 @@ macro_rules! conformance {
                 cancelling_an_unknown_call_finds_nothing
                 a_repeated_cancellation_has_the_same_result
                 a_call_whose_lease_has_expired_is_cancelled
-                a_dead_call_that_is_sent_back_is_the_last_of_its_group
-                a_dead_call_that_is_sent_back_has_all_its_attempts
-                only_a_dead_call_is_sent_back
-                dead_calls_are_sent_back_in_the_order_in_which_they_died
+                a_dead_call_that_is_retried_is_the_last_of_its_group
+                a_dead_call_that_is_retried_has_all_its_attempts
+                only_a_dead_call_is_retried
+                dead_calls_are_retried_in_the_order_in_which_they_died
                 dead_calls_are_deleted
                 at_most_the_requested_number_of_dead_calls_is_swept
                 calls_that_died_later_are_not_swept;
             listing: a_call_is_found_in_every_state
-                an_end_is_remembered
+                an_end_is_cached
                 calls_are_counted_by_state
                 the_age_of_the_oldest_due_call_is_returned
                 waiting_calls_are_listed_by_their_time
@@ -360,11 +360,11 @@ macro_rules! conformance {
                 a_page_has_at_most_the_requested_length
                 later_pages_are_as_complete_as_the_first
                 the_page_after_the_last_one_is_empty;
-            notifications: a_stored_call_notifies_the_workers
+            notifications: a_job_notifies_the_workers
                 a_call_that_is_made_due_notifies_the_workers
                 a_result_notifies_the_workers_on_request
                 a_cancellation_notifies_the_workers_of_the_next_call
-                a_call_that_is_sent_back_notifies_the_workers
+                a_call_that_is_retried_notifies_the_workers
                 the_end_of_a_call_is_announced
                 the_death_of_a_call_is_announced
                 a_cancellation_is_announced

@@ -31,7 +31,7 @@ async fn expect_message(mut subscription: Box<dyn Subscription>) {
         .expect("a message arrives");
 }
 
-pub(in crate::backend) async fn a_stored_call_notifies_the_workers(fixture: StoreFixture) {
+pub(in crate::backend) async fn a_job_notifies_the_workers(fixture: StoreFixture) {
     let subscription = fixture.subscribe_jobs().await;
     fixture.due("a").await;
     expect_message(subscription).await;
@@ -74,7 +74,7 @@ pub(in crate::backend) async fn a_cancellation_notifies_the_workers_of_the_next_
     expect_message(subscription).await;
 }
 
-pub(in crate::backend) async fn a_call_that_is_sent_back_notifies_the_workers(fixture: StoreFixture) {
+pub(in crate::backend) async fn a_call_that_is_retried_notifies_the_workers(fixture: StoreFixture) {
     let id = fixture.dead("a").await;
     let subscription = fixture.subscribe_jobs().await;
     assert!(fixture.store.retry(id, Uuid::new_v4(), TIMEOUT).await.unwrap());

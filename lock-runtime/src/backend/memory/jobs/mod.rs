@@ -2,8 +2,8 @@
 //!
 //! The lock table owns the jobs. A named lock table lives as long as it has users or jobs. Times use the caller's clock, which a test can pause.
 
-mod inspect;
 mod leases;
+mod queries;
 mod table;
 #[cfg(test)]
 mod tests;

@@ -11,11 +11,11 @@ use redis::{Cmd, RedisError, Value};
 use tokio_util::sync::CancellationToken;
 
 use super::batch::{Batcher, Operation};
-use super::connections::ConnectionsShared;
+use super::connection_pool::ConnectionsShared;
 use super::endpoint::Opened;
 use super::error::{classify, code, is_forbidden, no_reply};
+use super::native_commands::NativeCommands;
 use super::script::{Merge, ScriptCall};
-use super::server_version::PlainCommands;
 use crate::backend::backlog::{Sheddable, overloaded};
 use crate::backend::{Applied, BackendError};
 use crate::background::clock::BootInstant;
@@ -44,7 +44,7 @@ pub(crate) struct ConnectionState {
     /// Replaces this connection when it is dead.
     connections: Weak<ConnectionsShared>,
     /// The native commands that the server offers in place of scripts.
-    plain_commands: Option<PlainCommands>,
+    native_commands: Option<NativeCommands>,
     in_flight: AtomicUsize,
     /// The number of replies delivered to callers.
     replies: AtomicU64,
@@ -58,7 +58,7 @@ pub(crate) struct ConnectionState {
 impl Connection {
     pub(crate) fn new(
         opened: Opened,
-        plain_commands: Option<PlainCommands>,
+        native_commands: Option<NativeCommands>,
         connections: &Arc<ConnectionsShared>,
         failover_epoch: u64,
     ) -> Self {
@@ -69,7 +69,7 @@ impl Connection {
             failover_epoch,
             opened_at: connections.now(),
             connections: Arc::downgrade(connections),
-            plain_commands,
+            native_commands,
             in_flight: AtomicUsize::new(0),
             replies: AtomicU64::new(0),
             latency: Latency::default(),
@@ -108,14 +108,14 @@ impl Connection {
     }
 
     /// Returns true if the server supports `SET … NX GET`, so that callers can avoid scripts.
-    pub(crate) fn has_plain_commands(&self) -> bool {
-        self.state.plain_commands.is_some()
+    pub(crate) fn has_native_commands(&self) -> bool {
+        self.state.native_commands.is_some()
     }
 
     pub(crate) fn delete_if_equal(&self, key: &str, value: String) -> Operation {
         match self
             .state
-            .plain_commands
+            .native_commands
             .and_then(|plain| plain.delete_if_equal(key, &value))
         {
             Some(command) => Operation::Command(command),

@@ -5,15 +5,15 @@
 pub(crate) mod batch;
 pub(crate) mod cluster;
 pub(crate) mod connection;
-pub(crate) mod connections;
+pub(crate) mod connection_pool;
 pub(crate) mod endpoint;
 pub(crate) mod error;
 pub(crate) mod hash_slot;
 pub(crate) mod host_list;
+pub(crate) mod native_commands;
 pub(crate) mod replication;
 pub(crate) mod reply;
 pub(crate) mod script;
 pub(crate) mod sentinel;
-pub(crate) mod server_version;
 pub(crate) mod topology;
 pub(crate) mod url;

@@ -8,7 +8,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::batch::Operation;
 use super::connection::{CommandError, Connection};
-use super::connections::Connections;
+use super::connection_pool::Connections;
 use super::endpoint::ServerLocator;
 use super::reply;
 use super::script::ScriptCall;

@@ -7,10 +7,10 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use super::fan_out::FanOut;
-use super::member::{QuorumRequest, Vote};
 use super::no_majority;
 use super::pending_claim::{PendingClaim, VoteRequest};
 use super::quorum::{GrantedVotes, VoteCount, VoteResult};
+use super::server_requests::{QuorumRequest, Vote};
 use super::servers::QuorumServers;
 use crate::backend::redis::RedisBackend;
 use crate::backend::redis::client::connection::Connection;

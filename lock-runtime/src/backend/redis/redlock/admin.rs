@@ -19,7 +19,7 @@ use crate::backend::{Admin, BackendFuture, BackendResult, BoxFuture, Claim};
 use crate::backend::{AllNamespaces, Backend, Search, SearchPage};
 #[cfg(feature = "cli-core")]
 use crate::background::clock::Clock;
-use crate::background::join::join_all;
+use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
 use crate::holder::{HeldLock, WaitingProcess};
 

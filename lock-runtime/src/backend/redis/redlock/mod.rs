@@ -27,12 +27,12 @@ mod acquire;
 mod admin;
 mod fan_out;
 mod fence_proposer;
-mod member;
 mod pending_claim;
 mod quorum;
 mod release;
 mod renew;
 mod restart_guard;
+mod server_requests;
 mod servers;
 mod subscription;
 
@@ -56,7 +56,7 @@ use crate::backend::{
     BackendResult, BoxFuture, Capabilities, Claim, Released, Renewed, SubscribeTo, Subscription, invalid,
 };
 use crate::background::clock::Clock;
-use crate::background::join::join_all;
+use crate::background::join_all::join_all;
 use crate::background::runtime::RuntimeRef;
 use crate::error::LockError;
 

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use super::member::Vote;
 use super::no_majority;
+use super::server_requests::Vote;
 use crate::backend::{BackendError, BackendResult, Released, Renewed};
 use crate::holder::{HeldLock, StoredLock};
 

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::fan_out::FanOut;
-use super::member::QuorumRequest;
 use super::no_majority;
 use super::pending_claim::{PendingClaim, VoteRequest};
 use super::quorum::ReleaseCount;
+use super::server_requests::QuorumRequest;
 use super::servers::QuorumServers;
 use crate::backend::redis::RedisBackend;
 use crate::backend::redis::release::Wake;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use super::acquire::request_vote;
 use super::fan_out::FanOut;
-use super::member::QuorumRequest;
 use super::no_majority;
 use super::quorum::RenewalCount;
+use super::server_requests::QuorumRequest;
 use super::servers::QuorumServers;
 use crate::backend::redis::RedisBackend;
 use crate::backend::{Backend, BackendResult, Claim, REPLY_TIMEOUT, Renewed};

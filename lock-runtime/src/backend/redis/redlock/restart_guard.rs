@@ -20,7 +20,7 @@ use crate::backend::redis::scripts::RAISE_FENCE;
 use crate::backend::redis::server_check::ServerInfo;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{BackendError, BackendFuture, BackendResult};
-use crate::background::join::join_all;
+use crate::background::join_all::join_all;
 use crate::mutex::Mutex;
 
 /// How far a fence counter may be ahead of its server's time, in microseconds (see `acquire_vote.lua`).

@@ -7,10 +7,10 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::fence_proposer::FenceProposals;
-use super::member::Vote;
 use super::pending_claim::PendingClaim;
 use super::quorum::VoteCount;
 use super::restart_guard::RestartGuard;
+use super::server_requests::Vote;
 use crate::backend::redis::RedisBackend;
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::{BackendResult, Claim, runtime_ended};

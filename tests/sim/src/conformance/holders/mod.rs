@@ -99,7 +99,7 @@ fn request_after(keys: &[&str], claim: &str, numbers: [&str; 4]) -> Step {
         // A release of one of the locks is published here.
         arguments.extend(vec!["free"; keys.len() / 4]);
     }
-    eval("acquire_together", keys, &arguments)
+    eval("acquire_shared_or_multi", keys, &arguments)
 }
 
 /// A request of a claim that wants the lock alone. A later grant has a ttl of 4 s.

@@ -441,7 +441,7 @@ async fn a_large_queue_is_repaired_in_steps_also_if_more_is_evicted_between_them
 }
 
 #[tokio::test]
-async fn many_jobs_without_a_record_are_sent_back_in_their_order_also_without_the_set_of_the_dead() {
+async fn many_jobs_without_a_record_are_retried_in_their_order_also_without_the_set_of_the_dead() {
     let (store, server) = calls();
     let ids = many_jobs(&*store).await;
     assert_eq!(server.run::<u8>(&["DEL", &queue_key("calls")]), 1);
@@ -458,7 +458,7 @@ async fn many_jobs_without_a_record_are_sent_back_in_their_order_also_without_th
 }
 
 #[tokio::test]
-async fn a_crowd_makes_no_steps_of_a_repair_and_waits_for_the_one_client_that_does() {
+async fn a_burst_makes_no_steps_of_a_repair_and_waits_for_the_one_client_that_does() {
     let (store, server) = calls();
     let ids = many_jobs(&*store).await;
     assert_eq!(server.run::<u8>(&["DEL", &queue_key("heads")]), 1);

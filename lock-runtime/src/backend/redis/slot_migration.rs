@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::key_names::KeyNames;
 use super::release::{Wake, release_script, remaining_ms};
-use super::scripts::{EXTEND_SHARED, SET_HOLDER_END, TokenArg};
+use super::scripts::{EXTEND_SHARED, SET_HOLDER_EXPIRY, TokenArg};
 use super::{RedisBackend, millis, reply};
 use crate::backend::release_retries::LateRequest;
 use crate::backend::{AfterRelease, BackendError, BackendResult, BoxFuture, Claim, Released, Renewed};
@@ -29,7 +29,7 @@ impl RedisBackend {
         if lock != Renewed::Extended {
             return Ok(lock);
         }
-        if !self.set_holder_end(claim, millis(ttl), deadline).await?.was_holder {
+        if !self.set_holder_expiry(claim, millis(ttl), deadline).await?.was_holder {
             return Ok(Renewed::Missing);
         }
         // Extend again, because another holder may have shortened the lock based on the old expiry times in the set.
@@ -45,9 +45,9 @@ impl RedisBackend {
         reply::renewed(reply, 1).pop().unwrap_or(Ok(Renewed::Missing))
     }
 
-    async fn set_holder_end(&self, claim: &Claim, ms: u64, deadline: &Deadline) -> BackendResult<Holders> {
+    async fn set_holder_expiry(&self, claim: &Claim, ms: u64, deadline: &Deadline) -> BackendResult<Holders> {
         let holders = KeyNames::new(claim.key().namespace()).holders(claim.name());
-        let script = SET_HOLDER_END.keys(1).arg((holders, TokenArg(&claim.value), ms));
+        let script = SET_HOLDER_EXPIRY.keys(1).arg((holders, TokenArg(&claim.value), ms));
         let reply = self.0.topology.run(claim.name(), &script, None, deadline).await?;
         match reply.as_sequence() {
             Some([Value::Int(found), Value::Int(left)]) => Ok(Holders {
@@ -59,7 +59,7 @@ impl RedisBackend {
     }
 }
 
-/// The reply of `set_holder_end.lua`.
+/// The reply of `set_holder_expiry.lua`.
 struct Holders {
     was_holder: bool,
     is_empty: bool,
@@ -80,7 +80,7 @@ impl RedisBackend {
             Some(value) if !is_shared(value) => return Ok(Released::Taken),
             Some(value) => value,
         };
-        let holders = self.set_holder_end(claim, stay_ms, deadline).await?;
+        let holders = self.set_holder_expiry(claim, stay_ms, deadline).await?;
         if holders.is_empty {
             let delete = release_script(self.names(), name, value, AfterRelease::Nothing, Wake::Waiters);
             topology

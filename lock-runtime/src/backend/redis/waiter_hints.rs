@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const SLOTS: usize = 256;
 
 /// A direct-mapped cache of lock name hashes. Losing a hint lets one call overtake the waiters.
-pub(super) struct QueueHints([AtomicU64; SLOTS]);
+pub(super) struct WaiterHints([AtomicU64; SLOTS]);
 
-impl QueueHints {
+impl WaiterHints {
     pub(super) fn new() -> Self {
         Self([const { AtomicU64::new(0) }; SLOTS])
     }

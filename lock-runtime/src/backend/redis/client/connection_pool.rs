@@ -23,7 +23,7 @@ use super::batch::Operation;
 use super::connection::Connection;
 use super::endpoint::{Endpoint, Opened, ServerLocator};
 use super::error::no_reply;
-use super::server_version::PlainCommands;
+use super::native_commands::NativeCommands;
 use super::url;
 use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, REPLY_TIMEOUT, runtime_ended};
 use crate::background::clock::BootInstant;
@@ -337,16 +337,16 @@ impl ConnectionsShared {
         failover_epoch: u64,
     ) -> BackendResult<Connection> {
         let (mut one, mut other) = (opened.connection.clone(), opened.connection.clone());
-        let (checked, plain_commands) = join(
+        let (checked, native_commands) = join(
             timeout(CHECK_TIMEOUT, self.locator.check_server(endpoint, &mut one)),
-            timeout(CHECK_TIMEOUT, PlainCommands::of(&mut other)),
+            timeout(CHECK_TIMEOUT, NativeCommands::of(&mut other)),
         )
         .await;
         match checked {
             // If HELLO timed out, fall back to scripts.
             Ok(Ok(())) => Ok(Connection::new(
                 opened,
-                plain_commands.unwrap_or_default(),
+                native_commands.unwrap_or_default(),
                 self,
                 failover_epoch,
             )),

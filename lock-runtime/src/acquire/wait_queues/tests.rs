@@ -269,7 +269,7 @@ async fn a_waiter_gets_its_lease_although_a_subscriber_panics() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crowd_that_is_too_large_for_its_permits_gets_conflicts_although_every_request_is_granted() {
+async fn a_burst_that_is_too_large_for_its_permits_gets_conflicts_although_every_request_is_granted() {
     const CROWD: usize = 100;
     let first_tries = (0..CROWD).map(|_| (ms(1), Ok(BUSY)));
     let with_room = || Acquired::Granted {
@@ -312,7 +312,7 @@ fn crowd_at_a_common_key(count: u64, options: CallOptions) -> (Arc<MockBackend>,
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crowd_at_a_common_key_sends_few_requests_and_has_a_bounded_number_of_tasks() {
+async fn a_burst_at_a_common_key_sends_few_requests_and_has_a_bounded_number_of_tasks() {
     let (backend, calls) = crowd_at_a_common_key(2_000, options());
     let mut calls = Box::pin(calls);
     assert!(timeout(ms(500), &mut calls).await.is_err());

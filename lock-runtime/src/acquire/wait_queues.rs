@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::acquire::limits::FirstRequestLimits;
+use crate::acquire::first_request_limits::FirstRequestLimits;
 use crate::acquire::turns::Turns;
 use crate::acquire::wait_queue::{WaitQueue, Wake};
 use crate::acquire::waiter::Waiter;
@@ -30,7 +30,7 @@ const HAND_OFF_PERIOD: Duration = Duration::from_millis(100);
 const MIN_REMAINING_TTL: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
-pub(crate) struct Waiters {
+pub(crate) struct WaitQueues {
     /// A `BTreeMap` is cheaper than hashing for few entries, and keeps simulated runs deterministic.
     by_name: Mutex<BTreeMap<String, WaitQueue>>,
     pub(super) turns: Turns,
@@ -47,7 +47,7 @@ pub(crate) fn queue_name(keys: &Keys, mode: LockMode) -> Cow<'_, str> {
     Cow::Owned(format!("{}\n{mode:?}", names.join("\n")))
 }
 
-impl Waiters {
+impl WaitQueues {
     /// Calls `change` for the queue `name`, under the mutex. Returns the default if there is none.
     pub(super) fn with<T: Default>(&self, name: &str, change: impl FnOnce(&mut WaitQueue) -> T) -> T {
         let mut by_name = self.by_name.lock();
@@ -129,7 +129,7 @@ fn check_open(waiter: &Waiter, context: &ManagerContext) -> Result<(), LockError
     Ok(())
 }
 
-impl HandOff for Waiters {
+impl HandOff for WaitQueues {
     fn hand_off(&self, lease: &LeaseInner, active_leases: &Arc<ActiveLeases>, loss: Option<LostReason>) -> bool {
         let HandOffBudget { left, until, .. } = lease.hand_offs;
         // Most leases have no waiters, so avoid reading the clock for them.
@@ -192,7 +192,7 @@ fn is_enough_for(lease: &LeaseInner, waiter: &Waiter, now: BootInstant) -> bool 
 }
 
 #[cfg(test)]
-impl Waiters {
+impl WaitQueues {
     pub(super) fn is_empty(&self) -> bool {
         self.by_name.lock().is_empty()
     }

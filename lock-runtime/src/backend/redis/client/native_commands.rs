@@ -7,7 +7,7 @@ use super::reply::text;
 
 /// The commands of a server that supports `SET … NX GET` (Redis 7.0). Older servers, and proxies that do not support HELLO, have no such value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct PlainCommands {
+pub(crate) struct NativeCommands {
     /// `None` if a conditional delete needs a script.
     conditional_delete: Option<ConditionalDelete>,
 }
@@ -20,7 +20,7 @@ enum ConditionalDelete {
     DelEx,
 }
 
-impl PlainCommands {
+impl NativeCommands {
     /// Queries the server of a new connection. HELLO requires no permissions.
     pub(crate) async fn of(connection: &mut MultiplexedConnection) -> Option<Self> {
         let reply = connection.send_packed_command(&cmd("HELLO")).await.ok()?;
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn the_commands_follow_from_the_server_and_its_version() {
-        let with = |conditional_delete| Some(PlainCommands { conditional_delete });
+        let with = |conditional_delete| Some(NativeCommands { conditional_delete });
         for (server, version, expected) in [
             ("redis", "6.2.5", None),
             ("redis", "7.0.15", with(None)),
@@ -79,7 +79,7 @@ mod tests {
             ("redis", "", None),
         ] {
             assert_eq!(
-                PlainCommands::of_version(server, version),
+                NativeCommands::of_version(server, version),
                 expected,
                 "{server} {version}"
             );

@@ -9,7 +9,7 @@ use futures_util::future::OptionFuture;
 use serde_json::value::RawValue;
 use tokio::task::unconstrained;
 
-use crate::acquire::limits::Permit;
+use crate::acquire::first_request_limits::Permit;
 use crate::backend::REPLY_TIMEOUT;
 use crate::backend::retry::retry;
 use crate::background::runtime::{BackgroundRuntime, Deadline};
