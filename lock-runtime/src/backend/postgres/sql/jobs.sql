@@ -1,6 +1,7 @@
 -- Jobs. Requests that modify the jobs of one namespace are serialized.
 
-CREATE OR REPLACE FUNCTION distributed_lock.group_name(namespace text, lock_name text) RETURNS text LANGUAGE sql IMMUTABLE
+CREATE OR REPLACE FUNCTION distributed_lock.group_name(namespace text, lock_name text)
+RETURNS text LANGUAGE sql IMMUTABLE
 AS $$ SELECT length(namespace)::text || ' ' || lock_name $$;
 
 -- Returns the position for a new job. Logical replication does not copy the sequence, and the clock can be set back,
@@ -10,41 +11,52 @@ DECLARE
   counted bigint := nextval('distributed_lock.job_position');
   clock bigint := distributed_lock.epoch_us(clock_timestamp());
 BEGIN
-  RETURN CASE WHEN counted < clock THEN setval('distributed_lock.job_position', clock) ELSE counted END;
+  RETURN CASE WHEN counted < clock THEN setval('distributed_lock.job_position', clock)
+    ELSE counted END;
 END $$;
 
 -- Enqueues a job in the caller's transaction. It locks no other row and sends no notification, so transactions do not
 -- block each other. Workers find the job on their next poll.
-CREATE OR REPLACE FUNCTION distributed_lock.store_call(prepared_job text) RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.store_call(prepared_job text)
+RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
   request jsonb := prepared_job;
   clock timestamptz := clock_timestamp();
   due timestamptz := clock + distributed_lock.from_ms((request->'delay_ms')::bigint);
 BEGIN
-  INSERT INTO distributed_lock.job (id, namespace, key, job_group, position, payload, stored_at, state_at, due_at, delay_ms, attempts)
+  INSERT INTO distributed_lock.job (id, namespace, key, job_group, position, payload, stored_at,
+    state_at, due_at, delay_ms, attempts)
   VALUES ((request->>'id')::uuid, request->>'namespace', request->>'key',
-    distributed_lock.group_name(request->>'namespace', concat(request->>'namespace', request->>'key')),
-    distributed_lock.next_position(), request->>'payload', clock, due, due, (request->'delay_ms')::bigint, (request->'attempts')::bigint);
+    distributed_lock.group_name(request->>'namespace',
+      concat(request->>'namespace', request->>'key')),
+    distributed_lock.next_position(), request->>'payload', clock, due, due,
+    (request->'delay_ms')::bigint, (request->'attempts')::bigint);
   RETURN true;
 END $$;
 
-CREATE OR REPLACE FUNCTION distributed_lock.add_to_count(queue text, change integer) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.add_to_count(queue text, change integer)
+RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  INSERT INTO namespace VALUES (queue, change) ON CONFLICT (name) DO UPDATE SET jobs = namespace.jobs + change;
+  INSERT INTO namespace VALUES (queue, change)
+  ON CONFLICT (name) DO UPDATE SET jobs = namespace.jobs + change;
 END $$;
 
 -- Marks the oldest job of a group as first, unless the group already has a first job. Returns true if it did. With
 -- `try_at`, the job can be leased from that time, which is before it is due, so that try does not wait for the lock.
-CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, try_at timestamptz) RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, try_at timestamptz)
+RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
   UPDATE job SET is_first = true, ready_at = coalesce(try_at, due_at),
-    due_at = greatest(due_at, try_at + from_ms(delay_ms)), state_at = greatest(due_at, try_at + from_ms(delay_ms))
-  WHERE id = (SELECT CASE WHEN NOT is_first THEN id END FROM job WHERE job_group = of_group ORDER BY is_first DESC, position LIMIT 1);
+    due_at = greatest(due_at, try_at + from_ms(delay_ms)),
+    state_at = greatest(due_at, try_at + from_ms(delay_ms))
+  WHERE id = (SELECT CASE WHEN NOT is_first THEN id END FROM job
+    WHERE job_group = of_group ORDER BY is_first DESC, position LIMIT 1);
   RETURN FOUND;
 END $$;
 
 -- Adds a new job to the namespace's count, and promotes it if it is next in its group.
-CREATE OR REPLACE FUNCTION distributed_lock.admit(job_id uuid, try_at timestamptz) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.admit(job_id uuid, try_at timestamptz)
+RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   admitted record;
 BEGIN
@@ -57,22 +69,27 @@ END $$;
 
 -- Ends the job's lease, if any. A memo ensures that a retried request gets the same reply, and that a late request
 -- cannot lease another job with this token.
-CREATE OR REPLACE FUNCTION distributed_lock.end_lease(j distributed_lock.job, result text) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.end_lease(j distributed_lock.job, result text)
+RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   IF j.token IS NOT NULL THEN
     PERFORM set_memo('job lease', j.token::text, result, '1 minute');
   END IF;
   -- Skip the update for a finished job, because its row is about to be deleted.
   IF j.token IS NOT NULL AND result <> 'done' THEN
-    UPDATE job SET token = NULL, worker = NULL, leased_at = NULL, is_started = false, stalls = j.stalls WHERE id = j.id;
+    UPDATE job SET token = NULL, worker = NULL, leased_at = NULL, is_started = false,
+      stalls = j.stalls
+    WHERE id = j.id;
   END IF;
 END $$;
 
 -- Ends a job as 'done', 'cancelled' or 'dead'. Returns true if the next job in its group can run now.
-CREATE OR REPLACE FUNCTION distributed_lock.end_job(j distributed_lock.job, outcome text) RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.end_job(j distributed_lock.job, outcome text)
+RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
   IF outcome = 'dead' THEN
-    UPDATE job SET state = 'dead', state_at = clock_timestamp(), job_group = NULL, is_first = false, is_new = false, ready_at = NULL,
+    UPDATE job SET state = 'dead', state_at = clock_timestamp(), job_group = NULL, is_first = false,
+      is_new = false, ready_at = NULL,
       tried = j.tried, cause = j.cause, error = j.error WHERE id = j.id;
   ELSE
     DELETE FROM job WHERE id = j.id;
@@ -86,49 +103,68 @@ BEGIN
 END $$;
 
 -- Schedules the next attempt of a group's first job.
-CREATE OR REPLACE FUNCTION distributed_lock.reschedule(j distributed_lock.job, due timestamptz) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.reschedule(j distributed_lock.job, due timestamptz)
+RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   UPDATE job SET state = 'waiting', state_at = due, due_at = due, ready_at = due, tried = j.tried,
     waits_for_lock = j.waits_for_lock, error = j.error WHERE id = j.id;
 END $$;
 
 -- Moves a dead job to the end of its group.
-CREATE OR REPLACE FUNCTION distributed_lock.retry(job_id uuid, clock timestamptz) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.retry(job_id uuid, clock timestamptz)
+RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  UPDATE job SET state = 'waiting', state_at = clock, due_at = clock, job_group = group_name(namespace, namespace || key),
-    position = next_position(), tried = 0, stalls = 0, waits_for_lock = true, cause = NULL, error = NULL WHERE id = job_id;
+  UPDATE job SET state = 'waiting', state_at = clock, due_at = clock,
+    job_group = group_name(namespace, namespace || key),
+    position = next_position(), tried = 0, stalls = 0, waits_for_lock = true, cause = NULL,
+    error = NULL
+  WHERE id = job_id;
   PERFORM admit(job_id, NULL);
 END $$;
 
-CREATE OR REPLACE FUNCTION distributed_lock.describe_job(j distributed_lock.job, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.describe_job(j distributed_lock.job, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
-  RETURN jsonb_build_object('id', j.id, 'key', j.key, 'payload', j.payload, 'tried', j.tried, 'attempts', j.attempts,
-    'state', CASE WHEN j.state <> 'waiting' THEN j.state WHEN j.due_at <= clock THEN 'due' ELSE 'delayed' END,
-    'state_us', epoch_us(j.state_at), 'stored_us', epoch_us(j.stored_at), 'delay_ms', j.delay_ms, 'token', j.token,
-    'early_ms', to_ms(j.due_at - j.leased_at), 'age_ms', to_ms(clock - j.stored_at), 'worker', j.worker, 'cause', j.cause, 'error', j.error);
+  RETURN jsonb_build_object('id', j.id, 'key', j.key, 'payload', j.payload, 'tried', j.tried,
+    'attempts', j.attempts,
+    'state', CASE WHEN j.state <> 'waiting' THEN j.state WHEN j.due_at <= clock THEN 'due'
+      ELSE 'delayed' END,
+    'state_us', epoch_us(j.state_at), 'stored_us', epoch_us(j.stored_at), 'delay_ms', j.delay_ms,
+    'token', j.token,
+    'early_ms', to_ms(j.due_at - j.leased_at), 'age_ms', to_ms(clock - j.stored_at),
+    'worker', j.worker, 'cause', j.cause, 'error', j.error);
 END $$;
 
 -- Ends expired leases, and dead-letters jobs that have been unsupported for too long. Returns the jobs that died.
-CREATE OR REPLACE FUNCTION distributed_lock.expire_jobs(request jsonb, queue text, clock timestamptz) RETURNS uuid[] LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.expire_jobs(
+  request jsonb, queue text, clock timestamptz)
+RETURNS uuid[] LANGUAGE plpgsql AS $$
 DECLARE
   j distributed_lock.job;
   dying distributed_lock.job[] := '{}';
   dead uuid[] := '{}';
   checked bigint;
 BEGIN
-  FOR j IN SELECT * FROM job WHERE namespace = queue AND state = 'running' AND state_at <= clock ORDER BY state_at LIMIT 32 LOOP
-    j.error := 'the worker stopped without a result: it was killed, or had no connection for longer than its `job_ttl` ('
+  FOR j IN
+    SELECT * FROM job WHERE namespace = queue AND state = 'running' AND state_at <= clock
+    ORDER BY state_at LIMIT 32
+  LOOP
+    j.error :=
+      'the worker stopped without a result: it was killed, or had no connection for longer than its `job_ttl` ('
       || j.worker || ')';
     IF j.is_started THEN
       j.due_at := clock + from_ms(
-        least(j.delay_ms * 2 ^ least(j.tried, 40), greatest(j.delay_ms, (request->'max_delay_ms')::bigint))::bigint);
+        least(j.delay_ms * 2 ^ least(j.tried, 40),
+          greatest(j.delay_ms, (request->'max_delay_ms')::bigint))::bigint);
       j.tried := j.tried + 1;
       j.waits_for_lock := false;
     ELSE
       j.stalls := j.stalls + 1;
     END IF;
     PERFORM end_lease(j, CASE WHEN j.is_started THEN 'expired' ELSE 'ended' END);
-    IF j.tried >= greatest(j.attempts, (request->'min_attempts')::bigint) OR j.stalls >= (request->'max_stalls')::bigint THEN
+    IF j.tried >= greatest(j.attempts, (request->'min_attempts')::bigint)
+      OR j.stalls >= (request->'max_stalls')::bigint
+    THEN
       j.cause := 'exhausted';
       dying := dying || j;
     ELSE
@@ -137,10 +173,13 @@ BEGIN
   END LOOP;
   IF EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'unsupported') THEN
     -- Every worker must have checked the job, because a worker that can run it may have had no free slot.
-    PERFORM set_memo('worker ' || queue, request->>'worker_id', request->>'last_checked', '1 minute');
-    checked := (SELECT min(value::bigint) FILTER (WHERE until > clock) FROM memo WHERE kind = 'worker ' || queue);
+    PERFORM set_memo('worker ' || queue, request->>'worker_id', request->>'last_checked',
+      '1 minute');
+    checked := (SELECT min(value::bigint) FILTER (WHERE until > clock) FROM memo
+      WHERE kind = 'worker ' || queue);
     FOR j IN SELECT * FROM job WHERE namespace = queue AND state = 'unsupported'
-      AND state_at <= clock - from_ms((request->'max_unsupported_ms')::bigint) ORDER BY state_at LIMIT 32
+      AND state_at <= clock - from_ms((request->'max_unsupported_ms')::bigint)
+      ORDER BY state_at LIMIT 32
     LOOP
       EXIT WHEN epoch_us(j.state_at) > checked;
       CONTINUE WHEN request->'supported' ? j.id::text;
@@ -157,7 +196,8 @@ BEGIN
   RETURN dead;
 END $$;
 
-CREATE OR REPLACE FUNCTION distributed_lock.lease_jobs(request jsonb, queue text, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.lease_jobs(request jsonb, queue text, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   dead uuid[] := expire_jobs(request, queue, clock);
   bytes_left bigint := request->'max_bytes';
@@ -168,7 +208,9 @@ DECLARE
   unsupported jsonb[] := '{}';
   upcoming jsonb[] := '{}';
 BEGIN
-  FOR chosen IN SELECT id FROM job WHERE namespace = queue AND is_new ORDER BY position LIMIT 100 LOOP
+  FOR chosen IN
+    SELECT id FROM job WHERE namespace = queue AND is_new ORDER BY position LIMIT 100
+  LOOP
     PERFORM admit(chosen, clock);
   END LOOP;
   FOR new_token IN SELECT jsonb_array_elements_text(request->'tokens') LOOP
@@ -178,11 +220,14 @@ BEGIN
       chosen := coalesce(
         (SELECT wanted::uuid FROM jsonb_array_elements_text(request->'supported') wanted
           WHERE (SELECT state FROM job WHERE id = wanted::uuid) = 'unsupported' LIMIT 1),
-        (SELECT id FROM job WHERE namespace = queue AND ready_at <= clock ORDER BY ready_at, position LIMIT 1));
+        (SELECT id FROM job WHERE namespace = queue AND ready_at <= clock
+          ORDER BY ready_at, position LIMIT 1));
     END IF;
     CONTINUE WHEN chosen IS NULL;
-    UPDATE job SET state = 'running', state_at = clock + from_ms((request->'lease_ms')::bigint), ready_at = NULL, cause = NULL,
-      token = new_token, worker = request->>'worker', leased_at = coalesce(leased_at, clock) WHERE id = chosen RETURNING * INTO j;
+    UPDATE job SET state = 'running', state_at = clock + from_ms((request->'lease_ms')::bigint),
+      ready_at = NULL, cause = NULL,
+      token = new_token, worker = request->>'worker', leased_at = coalesce(leased_at, clock)
+    WHERE id = chosen RETURNING * INTO j;
     leased := leased || describe_job(j, clock);
     bytes_left := bytes_left - octet_length(j.payload);
   END LOOP;
@@ -196,27 +241,35 @@ BEGIN
   END LOOP;
   IF cardinality(leased) < jsonb_array_length(request->'tokens') THEN
     upcoming := ARRAY(SELECT jsonb_build_array(id, key) FROM (
-      (SELECT * FROM job WHERE namespace = queue AND ready_at > clock ORDER BY ready_at LIMIT (request->'soonest')::bigint)
+      (SELECT * FROM job WHERE namespace = queue AND ready_at > clock
+        ORDER BY ready_at LIMIT (request->'soonest')::bigint)
       UNION ALL
-      (SELECT * FROM job WHERE namespace = queue AND ready_at > clock ORDER BY ready_at DESC LIMIT (request->'latest')::bigint)
+      (SELECT * FROM job WHERE namespace = queue AND ready_at > clock
+        ORDER BY ready_at DESC LIMIT (request->'latest')::bigint)
     ) firsts WHERE waits_for_lock ORDER BY ready_at);
   END IF;
-  RETURN jsonb_build_object('leased', leased, 'upcoming', upcoming, 'dead', dead, 'unsupported', unsupported,
+  RETURN jsonb_build_object('leased', leased, 'upcoming', upcoming, 'dead', dead,
+    'unsupported', unsupported,
     'next_ms', to_ms(least(
       (SELECT clock FROM job WHERE namespace = queue AND is_new ORDER BY position LIMIT 1),
-      (SELECT ready_at FROM job WHERE namespace = queue AND ready_at IS NOT NULL ORDER BY ready_at LIMIT 1),
-      (SELECT state_at FROM job WHERE namespace = queue AND state = 'running' ORDER BY state_at LIMIT 1)) - clock + '999 us'));
+      (SELECT ready_at FROM job WHERE namespace = queue AND ready_at IS NOT NULL
+        ORDER BY ready_at LIMIT 1),
+      (SELECT state_at FROM job WHERE namespace = queue AND state = 'running'
+        ORDER BY state_at LIMIT 1)) - clock + '999 us'));
 END $$;
 
 -- Stores the result of a leased job. Returns 'settled', 'exhausted' or 'not leased'.
-CREATE OR REPLACE FUNCTION distributed_lock.settle(request jsonb, j distributed_lock.job, clock timestamptz) RETURNS text LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.settle(
+  request jsonb, j distributed_lock.job, clock timestamptz)
+RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
   result text := request->>'result';
   earlier text;
   has_ready boolean := true;
 BEGIN
   IF result = 'done' AND j.id IS NULL THEN
-    RETURN CASE get_memo('job end ' || (request->>'namespace'), request->>'id') WHEN 'done' THEN 'settled' ELSE 'not leased' END;
+    RETURN CASE get_memo('job end ' || (request->>'namespace'), request->>'id')
+      WHEN 'done' THEN 'settled' ELSE 'not leased' END;
   -- 'done' counts even if another worker has the lease.
   ELSIF result <> 'done' AND j.token IS DISTINCT FROM (request->>'token')::uuid THEN
     earlier := get_memo('job lease', request->>'token');
@@ -225,7 +278,8 @@ BEGIN
       PERFORM set_memo('job lease', request->>'token', 'ended', '1 minute');
       UPDATE job SET tried = greatest(tried - 1, 0) WHERE id = j.id AND state <> 'dead';
     END IF;
-    RETURN CASE WHEN earlier = result THEN 'settled' WHEN earlier = 'exhausted' AND result = 'retry' THEN earlier ELSE 'not leased' END;
+    RETURN CASE WHEN earlier = result THEN 'settled'
+      WHEN earlier = 'exhausted' AND result = 'retry' THEN earlier ELSE 'not leased' END;
   END IF;
   j.cause := request->>'cause';
   j.error := coalesce(request->>'error', j.error);
@@ -243,9 +297,12 @@ BEGIN
     PERFORM reschedule(j, clock + from_ms((request->'delay_ms')::bigint));
   WHEN 'unsupported' THEN
     -- Workers use this time as a position, so it must grow even if the clock was set back.
-    UPDATE job SET state = 'unsupported', cause = j.cause, error = j.error, state_at = greatest(clock,
-      (SELECT max(state_at) + '1 us' FROM job WHERE namespace = j.namespace AND state = 'unsupported'),
-      (SELECT timestamptz 'epoch' + (max(value::bigint) + 1) * interval '1 us' FROM memo WHERE kind = 'worker ' || j.namespace))
+    UPDATE job SET state = 'unsupported', cause = j.cause, error = j.error,
+      state_at = greatest(clock,
+        (SELECT max(state_at) + '1 us' FROM job
+          WHERE namespace = j.namespace AND state = 'unsupported'),
+        (SELECT timestamptz 'epoch' + (max(value::bigint) + 1) * interval '1 us' FROM memo
+          WHERE kind = 'worker ' || j.namespace))
     WHERE id = j.id;
   END CASE;
   IF has_ready AND (request->'notify')::boolean THEN
@@ -255,26 +312,32 @@ BEGIN
 END $$;
 
 -- Counts the jobs in a state whose `state_at` is in a range, up to `max_count` (NULL for no limit).
-CREATE OR REPLACE FUNCTION distributed_lock.count_state(queue text, wanted text, max_count bigint = NULL,
-  after timestamptz = '-infinity', until timestamptz = 'infinity') RETURNS bigint LANGUAGE plpgsql STABLE AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.count_state(
+  queue text, wanted text, max_count bigint = NULL,
+  after timestamptz = '-infinity', until timestamptz = 'infinity')
+RETURNS bigint LANGUAGE plpgsql STABLE AS $$
 BEGIN
   RETURN (SELECT count(*) FROM (
-    SELECT FROM job WHERE namespace = queue AND state = wanted AND state_at > after AND state_at <= until ORDER BY state_at LIMIT max_count) found);
+    SELECT FROM job WHERE namespace = queue AND state = wanted AND state_at > after
+      AND state_at <= until ORDER BY state_at LIMIT max_count) found);
 END $$;
 
 -- A large backlog is not scanned. Its size is the namespace's total minus the other states. The function is STABLE so
 -- that all queries share one snapshot.
-CREATE OR REPLACE FUNCTION distributed_lock.count_jobs(queue text, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql STABLE AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.count_jobs(queue text, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql STABLE AS $$
 DECLARE
   backlog CONSTANT bigint := 10000;
   due bigint := count_state(queue, 'waiting', backlog, until => clock);
-  delayed bigint := count_state(queue, 'waiting', CASE WHEN due < backlog THEN backlog END, after => clock);
+  delayed bigint :=
+    count_state(queue, 'waiting', CASE WHEN due < backlog THEN backlog END, after => clock);
   running bigint := count_state(queue, 'running');
   unsupported bigint := count_state(queue, 'unsupported');
   waiting bigint;
 BEGIN
   IF due = backlog OR delayed = backlog THEN
-    waiting := (SELECT jobs FROM namespace WHERE name = queue) + (SELECT count(*) FROM job WHERE namespace = queue AND is_new)
+    waiting := (SELECT jobs FROM namespace WHERE name = queue)
+      + (SELECT count(*) FROM job WHERE namespace = queue AND is_new)
       - running - unsupported;
     IF due = backlog THEN
       due := greatest(due, waiting - delayed);
@@ -282,12 +345,15 @@ BEGIN
       delayed := greatest(delayed, waiting - due);
     END IF;
   END IF;
-  RETURN jsonb_build_object('now_us', epoch_us(clock), 'due', due, 'delayed', delayed, 'running', running, 'unsupported', unsupported,
+  RETURN jsonb_build_object('now_us', epoch_us(clock), 'due', due, 'delayed', delayed,
+    'running', running, 'unsupported', unsupported,
     'dead', count_state(queue, 'dead'), 'oldest_due_ms', to_ms(clock - (
-      SELECT state_at FROM job WHERE namespace = queue AND state = 'waiting' AND state_at <= clock ORDER BY state_at LIMIT 1)));
+      SELECT state_at FROM job WHERE namespace = queue AND state = 'waiting' AND state_at <= clock
+      ORDER BY state_at LIMIT 1)));
 END $$;
 
-CREATE OR REPLACE FUNCTION distributed_lock.list_jobs(request jsonb, queue text, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.list_jobs(request jsonb, queue text, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   wanted text := request->>'state';
   bytes_left bigint := request->'max_bytes';
@@ -295,12 +361,14 @@ DECLARE
   page jsonb[] := '{}';
 BEGIN
   FOR j IN
-    (SELECT * FROM job WHERE wanted = 'dead' AND namespace = queue AND state = 'dead' ORDER BY state_at DESC, position DESC)
+    (SELECT * FROM job WHERE wanted = 'dead' AND namespace = queue AND state = 'dead'
+      ORDER BY state_at DESC, position DESC)
     UNION ALL
     (SELECT * FROM job WHERE wanted <> 'dead' AND namespace = queue
       AND state = CASE WHEN wanted IN ('due', 'delayed') THEN 'waiting' ELSE wanted END
       AND state_at > CASE wanted WHEN 'delayed' THEN clock ELSE '-infinity' END
-      AND state_at <= CASE wanted WHEN 'due' THEN clock ELSE 'infinity' END ORDER BY state_at, position)
+      AND state_at <= CASE wanted WHEN 'due' THEN clock ELSE 'infinity' END
+      ORDER BY state_at, position)
     OFFSET (request->'offset')::bigint LIMIT (request->'limit')::bigint
   LOOP
     page := page || describe_job(j, clock);
@@ -310,7 +378,8 @@ BEGIN
   RETURN to_jsonb(page);
 END $$;
 
-CREATE OR REPLACE FUNCTION distributed_lock.apply_to_jobs(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.apply_to_jobs(request jsonb, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   queue text := request->>'namespace';
   -- The job named by the request, or its outcome if it has ended.
@@ -340,11 +409,13 @@ BEGIN
     PERFORM store_call(request::text);
     PERFORM admit((request->>'id')::uuid, NULL);
   WHEN 'has_unfinished' THEN
-    RETURN to_jsonb(EXISTS (SELECT FROM job WHERE job_group = group_name(queue, queue || (request->>'key'))));
+    RETURN to_jsonb(EXISTS (SELECT FROM job
+      WHERE job_group = group_name(queue, queue || (request->>'key'))));
   WHEN 'lease' THEN RETURN lease_jobs(request, queue, clock);
   WHEN 'extend' THEN
     FOR lease_token IN SELECT jsonb_array_elements_text(request->'tokens') LOOP
-      UPDATE job SET state_at = clock + from_ms((request->'lease_ms')::bigint), is_started = is_started OR request ? 'starts'
+      UPDATE job SET state_at = clock + from_ms((request->'lease_ms')::bigint),
+        is_started = is_started OR request ? 'starts'
         WHERE token = lease_token;
       extended := extended || FOUND;
     END LOOP;
@@ -358,7 +429,8 @@ BEGIN
   WHEN 'announce' THEN PERFORM notify('jobs ' || queue, left(request->>'change', 1000));
   WHEN 'count' THEN RETURN count_jobs(queue, clock);
   WHEN 'list_jobs' THEN RETURN list_jobs(request, queue, clock);
-  WHEN 'find' THEN RETURN CASE WHEN j.id IS NULL THEN to_jsonb(outcome) ELSE describe_job(j, clock) END;
+  WHEN 'find' THEN
+    RETURN CASE WHEN j.id IS NULL THEN to_jsonb(outcome) ELSE describe_job(j, clock) END;
   WHEN 'cancel', 'withdraw' THEN
     IF j.state = 'running' THEN
       RETURN '"running"';
@@ -378,7 +450,10 @@ BEGIN
     END IF;
     RETURN to_jsonb(get_memo('job retry', request->>'request') IS NOT NULL);
   WHEN 'sweep_dead' THEN
-    FOR j IN SELECT * FROM job WHERE namespace = queue AND state = 'dead' ORDER BY state_at LIMIT (request->'limit')::bigint LOOP
+    FOR j IN
+      SELECT * FROM job WHERE namespace = queue AND state = 'dead'
+      ORDER BY state_at LIMIT (request->'limit')::bigint
+    LOOP
       EXIT WHEN epoch_us(j.state_at) / 1000 > (request->'until_ms')::numeric;
       IF (request->'send_back')::boolean THEN
         PERFORM retry(j.id, clock);

@@ -1,27 +1,37 @@
 -- See the table `horizon`. The newest row comes first, so the search ends there.
-CREATE OR REPLACE FUNCTION distributed_lock.horizon_of(lock_name text) RETURNS bigint LANGUAGE plpgsql STABLE AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.horizon_of(lock_name text)
+RETURNS bigint LANGUAGE plpgsql STABLE AS $$
 BEGIN
-  RETURN coalesce((SELECT number FROM horizon WHERE name = lock_name ORDER BY number DESC LIMIT 1), 0);
+  RETURN coalesce((SELECT number FROM horizon WHERE name = lock_name ORDER BY number DESC LIMIT 1),
+    0);
 END $$;
 
 -- Matches the holders or waiters of a lock whose number is at least `low`. The planner inlines these functions.
-CREATE OR REPLACE FUNCTION distributed_lock.is_of(name text, number bigint, lock_name text, low bigint) RETURNS boolean LANGUAGE sql IMMUTABLE
+CREATE OR REPLACE FUNCTION distributed_lock.is_of(
+  name text, number bigint, lock_name text, low bigint)
+RETURNS boolean LANGUAGE sql IMMUTABLE
 AS $$ SELECT name || '' = lock_name AND number >= low $$;
 
-CREATE OR REPLACE FUNCTION distributed_lock.holders(lock_name text) RETURNS SETOF distributed_lock.holder LANGUAGE sql STABLE
+CREATE OR REPLACE FUNCTION distributed_lock.holders(lock_name text)
+RETURNS SETOF distributed_lock.holder LANGUAGE sql STABLE
 AS $$ SELECT * FROM distributed_lock.holder WHERE distributed_lock.is_of(name, fence, lock_name,
-  coalesce((SELECT h.number FROM distributed_lock.horizon h WHERE h.name = lock_name ORDER BY h.number DESC LIMIT 1), 0)) $$;
+  coalesce((SELECT h.number FROM distributed_lock.horizon h
+    WHERE h.name = lock_name ORDER BY h.number DESC LIMIT 1), 0)) $$;
 
-CREATE OR REPLACE FUNCTION distributed_lock.waiters(lock_name text) RETURNS SETOF distributed_lock.waiter LANGUAGE sql STABLE
+CREATE OR REPLACE FUNCTION distributed_lock.waiters(lock_name text)
+RETURNS SETOF distributed_lock.waiter LANGUAGE sql STABLE
 AS $$ SELECT * FROM distributed_lock.waiter WHERE distributed_lock.is_of(name, number, lock_name,
-  coalesce((SELECT h.number FROM distributed_lock.horizon h WHERE h.name = lock_name ORDER BY h.number DESC LIMIT 1), 0)) $$;
+  coalesce((SELECT h.number FROM distributed_lock.horizon h
+    WHERE h.name = lock_name ORDER BY h.number DESC LIMIT 1), 0)) $$;
 
 -- Advances a lock's horizon to its oldest row. Returns the process with the oldest snapshot, if the lock already had a
 -- horizon and that snapshot is old.
-CREATE OR REPLACE FUNCTION distributed_lock.move_horizon(lock_name text, clock timestamptz) RETURNS integer LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.move_horizon(lock_name text, clock timestamptz)
+RETURNS integer LANGUAGE plpgsql AS $$
 DECLARE
   low bigint := horizon_of(lock_name);
-  oldest bigint := least(epoch_us(clock), (SELECT min(fence) FROM holders(lock_name)), (SELECT min(number) FROM waiters(lock_name)));
+  oldest bigint := least(epoch_us(clock), (SELECT min(fence) FROM holders(lock_name)),
+    (SELECT min(number) FROM waiters(lock_name)));
 BEGIN
   IF oldest <= low THEN
     RETURN NULL;
@@ -29,15 +39,18 @@ BEGIN
   DELETE FROM horizon WHERE name = lock_name AND number = low;
   INSERT INTO horizon VALUES (lock_name, oldest);
   -- The start of a transaction is hidden from other roles.
-  RETURN (SELECT (array_agg(pid ORDER BY greatest(age(backend_xmin), age(backend_xid)) DESC))[1] FROM pg_stat_activity
-    WHERE low > 0 AND greatest(age(backend_xmin), age(backend_xid)) > 2000 AND (xact_start < clock - interval '1 s') IS NOT FALSE
+  RETURN (SELECT (array_agg(pid ORDER BY greatest(age(backend_xmin), age(backend_xid)) DESC))[1]
+    FROM pg_stat_activity
+    WHERE low > 0 AND greatest(age(backend_xmin), age(backend_xid)) > 2000
+      AND (xact_start < clock - interval '1 s') IS NOT FALSE
       AND (datname = current_database() OR backend_xid IS NOT NULL OR datname IS NULL));
 END $$;
 
 -- Ties the caller's transaction to a lease. Until the transaction ends, nobody can delete the holder's rows and take
 -- over its locks. FOR KEY SHARE does not block renewals. `locks` is {names}, or {names, result, result_ms} to also
 -- cache a result.
-CREATE OR REPLACE FUNCTION distributed_lock.tie(locks text, lease_fence bigint) RETURNS boolean LANGUAGE plpgsql
+CREATE OR REPLACE FUNCTION distributed_lock.tie(locks text, lease_fence bigint)
+RETURNS boolean LANGUAGE plpgsql
 SET enable_seqscan = off AS $$
 DECLARE
   request jsonb := locks;
@@ -52,7 +65,8 @@ BEGIN
   END LOOP;
   IF lease_ms IS NULL THEN
     RAISE 'the lease with fencing token % is lost, so this transaction must not commit; if that happens each time, '
-      'begin the transaction inside the locked body, in the database of the lock URL', lease_fence USING ERRCODE = 'DL001';
+      'begin the transaction inside the locked body, in the database of the lock URL', lease_fence
+        USING ERRCODE = 'DL001';
   END IF;
   IF request ? 'result' THEN
     PERFORM pg_advisory_xact_lock(distributed_lock.result_lock(lock_name));
@@ -63,7 +77,8 @@ BEGIN
   END IF;
   -- Otherwise a paused process would hold the lock forever.
   IF idle_limit = '0' OR idle_limit > distributed_lock.from_ms(lease_ms) THEN
-    PERFORM set_config('idle_in_transaction_session_timeout', least(lease_ms, 2147483647)::text, true);
+    PERFORM set_config('idle_in_transaction_session_timeout', least(lease_ms, 2147483647)::text,
+      true);
   END IF;
   -- The idle timeout does not cover a client that is paused while receiving a large result.
   PERFORM set_config('tcp_user_timeout', least(lease_ms, 2147483647)::text, true);
@@ -72,24 +87,32 @@ END $$;
 
 -- A live waiter polls 500 ms after each reply. A waiter loses its position if it is silent for this long while the lock
 -- is available. The ttl grows with the waiter's latency, in whole seconds so that polling causes no writes.
-CREATE OR REPLACE FUNCTION distributed_lock.position_ttl(request jsonb) RETURNS interval LANGUAGE sql IMMUTABLE
-AS $$ SELECT interval '1500 ms' + interval '1 s' * coalesce((request->'latency_ms')::bigint / 500, 0) $$;
+CREATE OR REPLACE FUNCTION distributed_lock.position_ttl(request jsonb)
+RETURNS interval LANGUAGE sql IMMUTABLE
+AS $$ SELECT interval '1500 ms' + interval '1 s' * coalesce((request->'latency_ms')::bigint / 500,
+  0) $$;
 
 -- Deletes a lock's expired waiters, and its expired holders unless a transaction is tied to them.
-CREATE OR REPLACE FUNCTION distributed_lock.delete_expired(lock_name text, clock timestamptz) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.delete_expired(lock_name text, clock timestamptz)
+RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   expired record;
   low bigint := horizon_of(lock_name);
 BEGIN
-  FOR expired IN SELECT token, until FROM holder WHERE is_of(name, fence, lock_name, low) AND until <= clock FOR UPDATE SKIP LOCKED LOOP
+  FOR expired IN
+    SELECT token, until FROM holder
+    WHERE is_of(name, fence, lock_name, low) AND until <= clock FOR UPDATE SKIP LOCKED
+  LOOP
     DELETE FROM holder WHERE name = lock_name AND token = expired.token;
-    UPDATE waiter SET until = expired.until + ttl WHERE is_of(name, number, lock_name, low) AND until IS NULL;
+    UPDATE waiter SET until = expired.until + ttl
+    WHERE is_of(name, number, lock_name, low) AND until IS NULL;
   END LOOP;
   DELETE FROM waiter WHERE is_of(name, number, lock_name, low) AND until <= clock;
 END $$;
 
 -- Notifies the first waiter, and those who can hold the lock together with it.
-CREATE OR REPLACE FUNCTION distributed_lock.notify_waiters(lock_name text) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.notify_waiters(lock_name text)
+RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   waiting record;
   first_mode text;
@@ -104,7 +127,8 @@ BEGIN
 END $$;
 
 -- Returns NULL if the claim can acquire this lock now. Otherwise returns who blocks it, and for how long.
-CREATE OR REPLACE FUNCTION distributed_lock.conflict(request jsonb, lock_name text, arrival timestamptz, clock timestamptz)
+CREATE OR REPLACE FUNCTION distributed_lock.conflict(request jsonb, lock_name text,
+  arrival timestamptz, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   own uuid := request->>'token';
@@ -114,7 +138,9 @@ DECLARE
 BEGIN
   -- All holders have the same mode, so a shared claim need not read thousands of them.
   IF request->>'mode' = 'shared' THEN
-    IF (SELECT mode FROM holders(lock_name) LIMIT 1) = 'shared' AND NOT EXISTS (SELECT FROM waiters(lock_name)) THEN
+    IF (SELECT mode FROM holders(lock_name) LIMIT 1) = 'shared'
+      AND NOT EXISTS (SELECT FROM waiters(lock_name))
+    THEN
       RETURN NULL;
     END IF;
   END IF;
@@ -123,50 +149,65 @@ BEGIN
     bool_or(mode = 'exclusive') AS is_exclusive, min(until) AS first_end, max(until) AS last_end
   INTO held FROM holders(lock_name);
   -- The claim can overtake earlier waiters only if the lock has room for them too.
-  SELECT count(*), bool_or(mode <> request->>'mode' OR held.count + place > max_holders) AS excludes, min(until) AS first_end,
+  SELECT count(*), bool_or(mode <> request->>'mode'
+    OR held.count + place > max_holders) AS excludes, min(until) AS first_end,
     min(value) FILTER (WHERE place = 1) AS value
   INTO ahead FROM (
-    SELECT *, row_number() OVER (ORDER BY since, token) AS place FROM waiters(lock_name) WHERE (since, token) < (arrival, own)
+    SELECT *, row_number() OVER (ORDER BY since, token) AS place FROM waiters(lock_name)
+    WHERE (since, token) < (arrival, own)
   ) earlier;
-  IF held.is_own OR ((held.excludes OR ahead.excludes) IS NOT TRUE AND held.count + ahead.count < room) THEN
+  IF held.is_own
+    OR ((held.excludes OR ahead.excludes) IS NOT TRUE AND held.count + ahead.count < room)
+  THEN
     RETURN NULL;
   END IF;
   -- Only waiters block the claim. Start their ttl, so that dead waiters expire.
   IF held.excludes IS NOT TRUE AND held.count < room THEN
-    UPDATE waiter SET until = clock + ttl WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL;
+    UPDATE waiter SET until = clock + ttl
+    WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL;
   END IF;
   RETURN jsonb_build_object(
     'name', lock_name,
     'value', coalesce((SELECT value FROM holders(lock_name) ORDER BY fence LIMIT 1), ahead.value),
-    'remaining_ms', remaining_ms(CASE WHEN held.excludes THEN held.last_end ELSE coalesce(held.first_end, ahead.first_end) END, clock),
-    'is_full', held.first_end > clock AND (held.is_exclusive OR (NOT held.excludes AND held.count >= room)));
+    'remaining_ms', remaining_ms(CASE WHEN held.excludes THEN held.last_end
+      ELSE coalesce(held.first_end, ahead.first_end) END, clock),
+    'is_full', held.first_end > clock
+      AND (held.is_exclusive OR (NOT held.excludes AND held.count >= room)));
 END $$;
 
 -- The end of a tied transaction sends no notification, so an expired lock that is held by a tie always reports 50 ms
 -- left.
-CREATE OR REPLACE FUNCTION distributed_lock.remaining_ms(until timestamptz, clock timestamptz) RETURNS bigint LANGUAGE sql IMMUTABLE
+CREATE OR REPLACE FUNCTION distributed_lock.remaining_ms(until timestamptz, clock timestamptz)
+RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT CASE WHEN until > clock THEN distributed_lock.to_ms(until - clock) ELSE 50 END $$;
 
 -- Adds the claim to the waiters of a lock, or keeps its position. It writes only what has changed.
-CREATE OR REPLACE FUNCTION distributed_lock.wait(request jsonb, lock_name text, arrival timestamptz, deadline timestamptz)
+CREATE OR REPLACE FUNCTION distributed_lock.wait(request jsonb, lock_name text, arrival timestamptz,
+  deadline timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   INSERT INTO waiter (name, token, value, mode, max_holders, calls, since, until, ttl, number)
-  SELECT lock_name, (request->>'token')::uuid, request->>'value', request->>'mode', (request->'max_holders')::bigint,
-    (request->'calls')::bigint, arrival, deadline, position_ttl(request), greatest(epoch_us(clock_timestamp()), horizon_of(lock_name))
+  SELECT lock_name, (request->>'token')::uuid, request->>'value', request->>'mode',
+    (request->'max_holders')::bigint,
+    (request->'calls')::bigint, arrival, deadline, position_ttl(request),
+    greatest(epoch_us(clock_timestamp()), horizon_of(lock_name))
   WHERE NOT EXISTS (
     SELECT FROM waiter WHERE name = lock_name AND token = (request->>'token')::uuid
-      AND calls = (request->'calls')::bigint AND until IS NOT DISTINCT FROM deadline AND ttl = position_ttl(request))
-  ON CONFLICT (name, token) DO UPDATE SET calls = excluded.calls, until = excluded.until, ttl = excluded.ttl;
+      AND calls = (request->'calls')::bigint AND until IS NOT DISTINCT FROM deadline
+      AND ttl = position_ttl(request))
+  ON CONFLICT (name, token) DO UPDATE SET calls = excluded.calls, until = excluded.until,
+    ttl = excluded.ttl;
 END $$;
 
 -- Without dead rows, searching for a lock's holders and waiters takes a tenth of this time.
-CREATE OR REPLACE FUNCTION distributed_lock.is_slow_search(started timestamptz) RETURNS boolean LANGUAGE sql
+CREATE OR REPLACE FUNCTION distributed_lock.is_slow_search(started timestamptz)
+RETURNS boolean LANGUAGE sql
 AS $$ SELECT clock_timestamp() > started + interval '300 us' $$;
 
 -- The sequence can go back after a failover to a lagging replica, and the clock can be set back. The larger of the two
 -- still increases.
-CREATE OR REPLACE FUNCTION distributed_lock.next_fence(lowest bigint) RETURNS bigint LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.next_fence(lowest bigint)
+RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
   drawn bigint := nextval('fence');
   least_fence bigint := greatest(epoch_us(clock_timestamp()), lowest);
@@ -176,7 +217,8 @@ END $$;
 
 -- Grants all of the claim's locks, or none. Returns {fence}, plus `free_permits` for a semaphore, or the result of
 -- `conflict`. A grant includes `old_snapshot`, a server process id, if that process's snapshot slows the lock down.
-CREATE OR REPLACE FUNCTION distributed_lock.acquire(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.acquire(request jsonb, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   names jsonb := request->'names';
   own uuid := request->>'token';
@@ -199,7 +241,8 @@ BEGIN
     -- Inlined into one statement, because every acquire runs it.
     SELECT h.number, EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, h.number))
       OR EXISTS (SELECT FROM waiter w WHERE is_of(name, w.number, lock_name, h.number))
-    INTO low, is_used FROM (SELECT coalesce((SELECT number FROM horizon WHERE name = lock_name ORDER BY number DESC LIMIT 1), 0) AS number OFFSET 0) h;
+    INTO low, is_used FROM (SELECT coalesce((SELECT number FROM horizon
+      WHERE name = lock_name ORDER BY number DESC LIMIT 1), 0) AS number OFFSET 0) h;
     highest_horizon := greatest(highest_horizon, low);
     IF is_slow_search(started) THEN
       slow := slow || lock_name;
@@ -219,10 +262,14 @@ BEGIN
     IF refusal IS NOT NULL THEN
       IF request ? 'calls' THEN
         -- A claim waits for one lock at a time.
-        FOR other IN DELETE FROM waiter WHERE name = ANY (used) AND name <> lock_name AND token = own RETURNING name LOOP
+        FOR other IN
+          DELETE FROM waiter WHERE name = ANY (used) AND name <> lock_name AND token = own
+          RETURNING name
+        LOOP
           PERFORM notify_waiters(other);
         END LOOP;
-        PERFORM wait(request, lock_name, arrival, CASE WHEN refusal->'is_full' <> 'true' THEN clock + position_ttl(request) END);
+        PERFORM wait(request, lock_name, arrival,
+          CASE WHEN refusal->'is_full' <> 'true' THEN clock + position_ttl(request) END);
       END IF;
       RETURN refusal;
     END IF;
@@ -231,46 +278,59 @@ BEGIN
   END IF;
   new_fence := next_fence(highest_horizon);
   FOR i IN 0 .. jsonb_array_length(names) - 1 LOOP
-    INSERT INTO holder VALUES (names->>i, own, request->>'value', request->>'mode', new_fence, (request->'ttl_ms')::bigint, false,
+    INSERT INTO holder VALUES (names->>i, own, request->>'value', request->>'mode', new_fence,
+      (request->'ttl_ms')::bigint, false,
       clock + from_ms((request->'ttl_ms')::bigint));
   END LOOP;
   reply := jsonb_build_object('fence', new_fence);
   IF request->>'mode' = 'permits' THEN
-    reply := reply || jsonb_build_object('free_permits', greatest(0, (request->'max_holders')::bigint
-      - (SELECT max((SELECT count(*) FROM holders(each_name))) FROM jsonb_array_elements_text(names) each_name)));
+    reply :=
+      reply || jsonb_build_object('free_permits', greatest(0, (request->'max_holders')::bigint
+      - (SELECT max((SELECT count(*) FROM holders(each_name)))
+        FROM jsonb_array_elements_text(names) each_name)));
   END IF;
   -- Move the horizon only on a grant, because waiting must not write.
   IF slow IS NOT NULL THEN
-    reply := reply || jsonb_build_object('old_snapshot', (SELECT max(move_horizon(each_name, clock)) FROM unnest(slow) each_name));
+    reply := reply || jsonb_build_object('old_snapshot', (SELECT max(move_horizon(each_name, clock))
+      FROM unnest(slow) each_name));
   END IF;
   RETURN reply;
 END $$;
 
 -- The reply for a claim that does not hold this lock.
-CREATE OR REPLACE FUNCTION distributed_lock.loss(lock_name text, clock timestamptz) RETURNS text LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.loss(lock_name text, clock timestamptz)
+RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
-  RETURN CASE WHEN EXISTS (SELECT FROM holders(lock_name) WHERE until > clock) THEN 'taken' ELSE 'missing' END;
+  RETURN CASE WHEN EXISTS (SELECT FROM holders(lock_name) WHERE until > clock) THEN 'taken'
+    ELSE 'missing' END;
 END $$;
 
 -- Each lease is [name, token, ttl in ms]. Locked rows are skipped, so that one lease cannot delay the others.
-CREATE OR REPLACE FUNCTION distributed_lock.renew(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql
+CREATE OR REPLACE FUNCTION distributed_lock.renew(request jsonb, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql
 SET lock_timeout = '100ms' AS $$
 DECLARE
   lease record;
   replies text[] := '{}';
 BEGIN
-  FOR lease IN SELECT l->>0 AS name, (l->>1)::uuid AS token, (l->2)::bigint AS ttl_ms FROM jsonb_array_elements(request->'leases') l LOOP
+  FOR lease IN
+    SELECT l->>0 AS name, (l->>1)::uuid AS token, (l->2)::bigint AS ttl_ms
+    FROM jsonb_array_elements(request->'leases') l
+  LOOP
     -- xmax = 0 means that nobody has locked the row. SKIP LOCKED would write a second WAL record.
     UPDATE holder SET until = clock + from_ms(lease.ttl_ms)
-    WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released AND xmax = 0;
+    WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released
+      AND xmax = 0;
     IF NOT FOUND THEN
       UPDATE holder SET until = clock + from_ms(lease.ttl_ms) WHERE ctid = (
-        SELECT ctid FROM holder WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released
+        SELECT ctid FROM holder
+        WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released
         FOR NO KEY UPDATE SKIP LOCKED);
     END IF;
     IF FOUND THEN
       replies := array_append(replies, 'done');
-    ELSIF EXISTS (SELECT FROM holder WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released) THEN
+    ELSIF EXISTS (SELECT FROM holder
+      WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released) THEN
       replies := array_append(replies, 'locked');
     ELSE
       replies := array_append(replies, loss(lease.name, clock));
@@ -280,11 +340,13 @@ BEGIN
 END $$;
 
 -- Notifies the waiting processes, and the workers with a job for this lock, that a holder has released it.
-CREATE OR REPLACE FUNCTION distributed_lock.announce_release(lock_name text, lock_namespace text, clock timestamptz)
+CREATE OR REPLACE FUNCTION distributed_lock.announce_release(lock_name text, lock_namespace text,
+  clock timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   IF EXISTS (SELECT FROM waiters(lock_name)) THEN
-    UPDATE waiter SET until = clock + ttl WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL;
+    UPDATE waiter SET until = clock + ttl
+    WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL;
     PERFORM notify_waiters(lock_name);
   END IF;
   IF EXISTS (SELECT FROM job WHERE job_group = group_name(lock_namespace, lock_name)) THEN
@@ -293,7 +355,8 @@ BEGIN
 END $$;
 
 -- Releases the claim's lease, or removes the claim from the wait queue.
-CREATE OR REPLACE FUNCTION distributed_lock.release(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.release(request jsonb, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   lock_name text := request->'names'->>0;
   own uuid := request->>'token';
@@ -301,15 +364,19 @@ DECLARE
 BEGIN
   -- A plain DELETE would wait for the holder's own tied transaction, which may wait for this release.
   DELETE FROM holder WHERE keep_ms = 0 AND ctid = (
-    SELECT ctid FROM holder WHERE name = lock_name AND token = own AND until > clock FOR UPDATE SKIP LOCKED);
+    SELECT ctid FROM holder
+    WHERE name = lock_name AND token = own AND until > clock FOR UPDATE SKIP LOCKED);
   IF NOT FOUND THEN
-    UPDATE holder SET until = clock + from_ms(keep_ms), is_released = true WHERE name = lock_name AND token = own AND until > clock;
+    UPDATE holder SET until = clock + from_ms(keep_ms), is_released = true
+    WHERE name = lock_name AND token = own AND until > clock;
     -- If a renewal had locked the row, it can be deleted now. The WHERE clause preserves FOUND.
     PERFORM delete_expired(lock_name, clock) WHERE FOUND;
   END IF;
   IF FOUND THEN
     -- Usually there is nobody to notify.
-    IF EXISTS (SELECT FROM waiters(lock_name) UNION ALL SELECT FROM job WHERE job_group = group_name(request->>'namespace', lock_name)) THEN
+    IF EXISTS (SELECT FROM waiters(lock_name) UNION ALL SELECT FROM job
+      WHERE job_group = group_name(request->>'namespace', lock_name))
+    THEN
       PERFORM announce_release(lock_name, request->>'namespace', clock);
     END IF;
     RETURN '"done"';
@@ -322,7 +389,8 @@ BEGIN
   RETURN to_jsonb(loss(lock_name, clock));
 END $$;
 
-CREATE OR REPLACE FUNCTION distributed_lock.force_release(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.force_release(request jsonb, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   lock_name text := request->'names'->>0;
   oldest text;
@@ -332,15 +400,18 @@ BEGIN
   IF oldest IS NULL OR oldest <> request->>'only' THEN
     RETURN 'false';
   END IF;
-  PERFORM set_memo('released by', token::text, request->>'by', from_ms(ttl_ms) + '1 minute') FROM holders(lock_name);
-  UPDATE holder SET until = clock, is_released = true WHERE is_of(name, fence, lock_name, horizon_of(lock_name));
+  PERFORM set_memo('released by', token::text, request->>'by', from_ms(ttl_ms) + '1 minute')
+  FROM holders(lock_name);
+  UPDATE holder SET until = clock, is_released = true
+  WHERE is_of(name, fence, lock_name, horizon_of(lock_name));
   PERFORM delete_expired(lock_name, clock);
   PERFORM announce_release(lock_name, request->>'namespace', clock);
   RETURN 'true';
 END $$;
 
 -- Returns true if a transaction has locked the row of this holder.
-CREATE OR REPLACE FUNCTION distributed_lock.is_tied(lock_name text, own uuid) RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.is_tied(lock_name text, own uuid)
+RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
   -- Without the advisory lock, an acquire would mistake this check's row lock for a tie. If the advisory lock is held,
   -- the lock is in use.
@@ -352,36 +423,46 @@ BEGIN
 END $$;
 
 -- Returns NULL if the lock is free.
-CREATE OR REPLACE FUNCTION distributed_lock.inspect(lock_name text, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.inspect(lock_name text, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
   RETURN (
-    SELECT jsonb_build_object('name', lock_name, 'holders', count(*), 'value', (array_agg(value ORDER BY fence))[1],
+    SELECT jsonb_build_object('name', lock_name, 'holders', count(*),
+      'value', (array_agg(value ORDER BY fence))[1],
       'remaining_ms', remaining_ms(max(until), clock),
       'waiting', ARRAY(SELECT jsonb_build_array(w.value, calls) FROM waiters(lock_name) w
         WHERE (w.until IS NULL OR w.until > clock) ORDER BY since, w.token))
-    FROM holders(lock_name) WHERE CASE WHEN until > clock THEN true ELSE is_tied(name, token) END HAVING count(*) > 0);
+    FROM holders(lock_name) WHERE CASE WHEN until > clock THEN true ELSE is_tied(name, token) END
+    HAVING count(*) > 0);
 END $$;
 
 -- Returns the next locks whose names begin with a prefix, and the name after which the next page begins.
-CREATE OR REPLACE FUNCTION distributed_lock.list(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.list(request jsonb, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
   RETURN (
-    SELECT jsonb_build_object('last', max(name), 'locks', coalesce(jsonb_agg(inspect(name, clock)), '[]'))
-    FROM (SELECT DISTINCT name FROM holder WHERE name >= request->>'prefix' AND name > request->>'after' ORDER BY name LIMIT 250) page
+    SELECT jsonb_build_object('last', max(name),
+      'locks', coalesce(jsonb_agg(inspect(name, clock)), '[]'))
+    FROM (SELECT DISTINCT name FROM holder
+      WHERE name >= request->>'prefix' AND name > request->>'after' ORDER BY name LIMIT 250) page
     WHERE starts_with(name, request->>'prefix'));
 END $$;
 
 -- The advisory lock that a transaction holds while it caches the result for this name.
-CREATE OR REPLACE FUNCTION distributed_lock.result_lock(lock_name text) RETURNS bigint LANGUAGE sql IMMUTABLE
+CREATE OR REPLACE FUNCTION distributed_lock.result_lock(lock_name text)
+RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT hashtextextended(lock_name, 1819239276) $$;
 
 -- Caches the result of a call. A committed result is never overwritten before it expires. Returns the result that is
 -- now cached.
-CREATE OR REPLACE FUNCTION distributed_lock.store_result(lock_name text, request jsonb) RETURNS text LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.store_result(lock_name text, request jsonb)
+RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
   INSERT INTO distributed_lock.memo
-  VALUES ('result', lock_name, request->>'result', clock_timestamp() + distributed_lock.from_ms((request->'result_ms')::bigint))
-  ON CONFLICT (kind, key) DO UPDATE SET value = excluded.value, until = excluded.until WHERE memo.until <= clock_timestamp();
+  VALUES ('result', lock_name, request->>'result',
+    clock_timestamp() + distributed_lock.from_ms((request->'result_ms')::bigint))
+  ON CONFLICT (kind, key) DO UPDATE SET value = excluded.value, until = excluded.until
+  WHERE memo.until <= clock_timestamp();
   IF FOUND THEN
     RETURN request->>'result';
   END IF;
@@ -390,11 +471,14 @@ END $$;
 
 -- Caches the result of a call, and releases its lock unless `keep_ms` is null. Returns false if the claim does not hold
 -- the lock and no earlier request cached the result.
-CREATE OR REPLACE FUNCTION distributed_lock.release_with_result(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.release_with_result(request jsonb, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   lock_name text := request->'names'->>0;
 BEGIN
-  IF NOT EXISTS (SELECT FROM holder WHERE name = lock_name AND token = (request->>'token')::uuid AND until > clock) THEN
+  IF NOT EXISTS (SELECT FROM holder
+    WHERE name = lock_name AND token = (request->>'token')::uuid AND until > clock)
+  THEN
     RETURN to_jsonb(get_memo('result', lock_name) IS NOT DISTINCT FROM request->>'result');
   END IF;
   -- If a tied transaction with a result is still open, let its commit or rollback decide. Waiting for it would delay
@@ -410,7 +494,8 @@ BEGIN
   RETURN 'true';
 END $$;
 
-CREATE OR REPLACE FUNCTION distributed_lock.forget(request jsonb, clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.forget(request jsonb, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
   -- Skip an expired row, because the open transaction of a new call may have locked it.
   DELETE FROM memo WHERE kind = 'result' AND key = request->'names'->>0 AND until > clock;

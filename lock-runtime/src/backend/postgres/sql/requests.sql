@@ -16,15 +16,19 @@ BEGIN
   COMMIT;
   -- Notify after the commit, because NOTIFY in a writing transaction would serialize commits across the server.
   IF messages <> '' THEN
-    PERFORM pg_notify('distributed_lock', message::text) FROM jsonb_array_elements(('[' || substr(messages, 2) || ']')::jsonb) message;
+    PERFORM pg_notify('distributed_lock', message::text)
+    FROM jsonb_array_elements(('[' || substr(messages, 2) || ']')::jsonb) message;
   END IF;
 END $$;
 
 -- Applies the settings of `apply` to the session or the transaction. A client with a dedicated server process calls it
 -- once.
-CREATE OR REPLACE FUNCTION distributed_lock.configure(is_local boolean) RETURNS text LANGUAGE sql AS $$
-  SELECT concat(set_config('search_path', 'distributed_lock, pg_temp', is_local), set_config('plan_cache_mode', 'force_generic_plan', is_local),
-    set_config('enable_seqscan', 'off', is_local), set_config('enable_bitmapscan', 'off', is_local), set_config('jit', 'off', is_local),
+CREATE OR REPLACE FUNCTION distributed_lock.configure(is_local boolean)
+RETURNS text LANGUAGE sql AS $$
+  SELECT concat(set_config('search_path', 'distributed_lock, pg_temp', is_local),
+    set_config('plan_cache_mode', 'force_generic_plan', is_local),
+    set_config('enable_seqscan', 'off', is_local), set_config('enable_bitmapscan', 'off', is_local),
+    set_config('jit', 'off', is_local),
     set_config('distributed_lock.is_configured', 'on', is_local))
 $$;
 
@@ -32,33 +36,43 @@ $$;
 -- other parameters duplicate the contents of `batch`. It falls back to `run` if there is a waiter, job, tie or other
 -- holder. It uses few expressions, because PL/pgSQL prepares each one again in every transaction.
 CREATE OR REPLACE PROCEDURE distributed_lock.run_one_lock(
-  INOUT batch text, lock_name text, released uuid, lock_namespace text, acquirer uuid, acquirer_value text, lease_ms bigint)
+  INOUT batch text, lock_name text, released uuid, lock_namespace text, acquirer uuid,
+  acquirer_value text, lease_ms bigint)
 LANGUAGE plpgsql AS $$
 DECLARE
   ignored text := concat(
-    CASE WHEN current_setting('distributed_lock.is_configured', true) IS DISTINCT FROM 'on' THEN distributed_lock.configure(true) END,
+    CASE WHEN current_setting('distributed_lock.is_configured', true) IS DISTINCT FROM 'on'
+      THEN distributed_lock.configure(true) END,
     set_config('lock_timeout', '1s', true));
   replies text;
 BEGIN
-  IF (CASE WHEN current_setting('transaction_isolation') = 'read committed' THEN pg_try_advisory_xact_lock(1819239275, hashtext(lock_name)) END) THEN
+  IF (CASE WHEN current_setting('transaction_isolation') = 'read committed'
+    THEN pg_try_advisory_xact_lock(1819239275, hashtext(lock_name)) END)
+  THEN
     IF released IS NOT NULL THEN
       DELETE FROM holder WHERE ctid = (
-        SELECT ctid FROM holder WHERE name = lock_name AND token = released AND until > clock_timestamp() FOR UPDATE SKIP LOCKED)
+        SELECT ctid FROM holder WHERE name = lock_name AND token = released
+          AND until > clock_timestamp() FOR UPDATE SKIP LOCKED)
         AND (acquirer IS NULL OR mode = 'exclusive')
-        AND NOT EXISTS (SELECT FROM waiters(lock_name)) AND NOT EXISTS (SELECT FROM job WHERE job_group = group_name(lock_namespace, lock_name))
-      RETURNING '[["done"]]', CASE WHEN acquirer IS NULL THEN set_config('synchronous_commit', 'off', true) END INTO replies, ignored;
+        AND NOT EXISTS (SELECT FROM waiters(lock_name))
+        AND NOT EXISTS (SELECT FROM job WHERE job_group = group_name(lock_namespace, lock_name))
+      RETURNING '[["done"]]', CASE WHEN acquirer IS NULL
+        THEN set_config('synchronous_commit', 'off', true) END INTO replies, ignored;
     END IF;
     IF acquirer IS NOT NULL AND (released IS NULL OR FOUND) THEN
       INSERT INTO holder
-      SELECT lock_name, acquirer, acquirer_value, 'exclusive', next_fence(low), lease_ms, false, clock_timestamp() + from_ms(lease_ms)
+      SELECT lock_name, acquirer, acquirer_value, 'exclusive', next_fence(low), lease_ms, false,
+        clock_timestamp() + from_ms(lease_ms)
       FROM (SELECT clock_timestamp() AS started,
-        coalesce((SELECT number FROM horizon WHERE name = lock_name ORDER BY number DESC LIMIT 1), 0) AS low OFFSET 0) h
+        coalesce((SELECT number FROM horizon WHERE name = lock_name ORDER BY number DESC LIMIT 1),
+          0) AS low OFFSET 0) h
       WHERE CASE WHEN released IS NOT NULL THEN true
         WHEN EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, low)) THEN false
         WHEN EXISTS (SELECT FROM waiter WHERE is_of(name, number, lock_name, low)) THEN false
         -- After a slow search, `acquire` moves the horizon.
         ELSE NOT is_slow_search(started) END
-      RETURNING CASE WHEN released IS NULL THEN '[[' ELSE '[["done",' END || '{"fence":' || fence || '}]]', flush_commit() INTO replies, ignored;
+      RETURNING CASE WHEN released IS NULL THEN '[[' ELSE '[["done",' END || '{"fence":' || fence
+        || '}]]', flush_commit() INTO replies, ignored;
     END IF;
   END IF;
   IF FOUND THEN
@@ -71,10 +85,12 @@ END $$;
 -- A fast path for the uncontended requests of a large batch: one statement for all releases and two for all acquires.
 -- Returns the replies at their requests' positions. No other request in the batch uses the same locks, so order does
 -- not matter. OFFSET 0 forces an index lookup per request instead of hashing a whole table.
-CREATE OR REPLACE FUNCTION distributed_lock.apply_simple(requests jsonb, clock timestamptz) RETURNS jsonb[] LANGUAGE plpgsql
+CREATE OR REPLACE FUNCTION distributed_lock.apply_simple(requests jsonb, clock timestamptz)
+RETURNS jsonb[] LANGUAGE plpgsql
 SET enable_hashjoin = off SET enable_mergejoin = off AS $$
 DECLARE
-  repeated text[] := ARRAY(SELECT name #>> '{}' FROM jsonb_path_query(requests, '$[*].names[*]') name GROUP BY 1 HAVING count(*) > 1);
+  repeated text[] := ARRAY(SELECT name #>> '{}'
+    FROM jsonb_path_query(requests, '$[*].names[*]') name GROUP BY 1 HAVING count(*) > 1);
   replies jsonb[] := array_fill(NULL::jsonb, ARRAY[jsonb_array_length(requests)]);
   place integer;
   places integer[];
@@ -83,12 +99,15 @@ DECLARE
 BEGIN
   FOR place IN
     DELETE FROM holder USING (
-      SELECT r.place, (SELECT ctid FROM holder WHERE name = lock_name AND token = (request->>'token')::uuid AND until > clock
+      SELECT r.place, (SELECT ctid FROM holder
+        WHERE name = lock_name AND token = (request->>'token')::uuid AND until > clock
         FOR UPDATE SKIP LOCKED) AS held
       FROM (SELECT ordinality AS place, value AS request, value->'names'->>0 AS lock_name
-        FROM jsonb_array_elements(requests) WITH ORDINALITY WHERE value->>'do' = 'release' AND value->'keep_ms' = '0' OFFSET 0) r
+        FROM jsonb_array_elements(requests) WITH ORDINALITY
+        WHERE value->>'do' = 'release' AND value->'keep_ms' = '0' OFFSET 0) r
       WHERE lock_name <> ALL (repeated) AND NOT EXISTS (SELECT FROM waiters(lock_name) OFFSET 0)
-        AND NOT EXISTS (SELECT FROM job WHERE job_group = group_name(request->>'namespace', lock_name) OFFSET 0)
+        AND NOT EXISTS (SELECT FROM job
+          WHERE job_group = group_name(request->>'namespace', lock_name) OFFSET 0)
       OFFSET 0) releases
     WHERE holder.ctid = held RETURNING releases.place
   LOOP
@@ -96,19 +115,24 @@ BEGIN
   END LOOP;
   SELECT array_agg(a.place), max(low) INTO places, highest_horizon
   FROM (SELECT ordinality AS place, value->'names'->>0 AS lock_name, clock_timestamp() AS started,
-      coalesce((SELECT number FROM horizon WHERE name = value->'names'->>0 ORDER BY number DESC LIMIT 1), 0) AS low
+      coalesce((SELECT number FROM horizon
+        WHERE name = value->'names'->>0 ORDER BY number DESC LIMIT 1), 0) AS low
     FROM jsonb_array_elements(requests) WITH ORDINALITY
-    WHERE value->>'do' = 'acquire' AND value->>'mode' <> 'permits' AND value->'names'->1 IS NULL AND value->'names'->>0 <> ALL (repeated)
+    WHERE value->>'do' = 'acquire' AND value->>'mode' <> 'permits' AND value->'names'->1 IS NULL
+      AND value->'names'->>0 <> ALL (repeated)
     OFFSET 0) a
-  WHERE CASE WHEN EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, low) OFFSET 0) THEN false
+  WHERE CASE WHEN EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, low) OFFSET 0)
+    THEN false
     WHEN EXISTS (SELECT FROM waiter WHERE is_of(name, number, lock_name, low) OFFSET 0) THEN false
     ELSE NOT is_slow_search(started) END;
   IF places IS NOT NULL THEN
     new_fence := next_fence(highest_horizon);
     INSERT INTO holder
-    SELECT request->'names'->>0, (request->>'token')::uuid, request->>'value', request->>'mode', new_fence, (request->'ttl_ms')::bigint, false,
+    SELECT request->'names'->>0, (request->>'token')::uuid, request->>'value', request->>'mode',
+      new_fence, (request->'ttl_ms')::bigint, false,
       clock_timestamp() + from_ms((request->'ttl_ms')::bigint)
-    FROM (SELECT requests->(each_place - 1) AS request FROM unnest(places) each_place OFFSET 0) granted;
+    FROM (SELECT requests->(each_place - 1) AS request
+      FROM unnest(places) each_place OFFSET 0) granted;
     FOREACH place IN ARRAY places LOOP
       replies[place] := jsonb_build_object('fence', new_fence);
     END LOOP;
@@ -119,13 +143,15 @@ END $$;
 -- Makes the commit wait for the disk. Also enables warnings, which are the only sign that a commit stopped waiting for
 -- a standby.
 CREATE OR REPLACE FUNCTION distributed_lock.flush_commit() RETURNS text LANGUAGE sql AS $$
-  SELECT concat(CASE WHEN current_setting('synchronous_commit') = 'off' THEN set_config('synchronous_commit', 'on', true) END,
+  SELECT concat(CASE WHEN current_setting('synchronous_commit') = 'off'
+    THEN set_config('synchronous_commit', 'on', true) END,
     set_config('client_min_messages', 'warning', true))
 $$;
 
 -- The tables are often empty when a plan is made, and large a moment later. So all plans must use an index.
 CREATE OR REPLACE FUNCTION distributed_lock.apply(requests jsonb) RETURNS jsonb LANGUAGE plpgsql
-SET search_path = distributed_lock, pg_temp SET lock_timeout = '1s' SET plan_cache_mode = force_generic_plan
+SET search_path = distributed_lock, pg_temp SET lock_timeout = '1s'
+SET plan_cache_mode = force_generic_plan
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off AS $$
 DECLARE
   request jsonb;
@@ -138,11 +164,14 @@ BEGIN
   -- Advisory locks serialize the requests for each name and, unlike row locks, write nothing. They are taken in sorted
   -- order to avoid deadlocks. The first branch saves a query for one request for one lock, or a release followed by an
   -- acquire.
-  IF requests->2 IS NULL AND requests->0->'names'->1 IS NULL AND (requests->1 IS NULL OR requests->1->'names' = requests->0->'names') THEN
+  IF requests->2 IS NULL AND requests->0->'names'->1 IS NULL
+    AND (requests->1 IS NULL OR requests->1->'names' = requests->0->'names')
+  THEN
     ignored := pg_advisory_xact_lock(1819239275, hashtext(requests->0->'names'->>0));
   ELSE
     PERFORM pg_advisory_xact_lock(1819239275, hash)
-    FROM (SELECT hashtext(name #>> '{}') AS hash FROM jsonb_path_query(requests, '$[*].names[*]') name ORDER BY 1) hashes;
+    FROM (SELECT hashtext(name #>> '{}') AS hash
+      FROM jsonb_path_query(requests, '$[*].names[*]') name ORDER BY 1) hashes;
   END IF;
   IF requests->7 IS NOT NULL THEN
     replies := apply_simple(requests, clock_timestamp());
@@ -178,21 +207,25 @@ BEGIN
     END CASE;
     replies[i] := reply;
   END LOOP;
-  ignored := CASE WHEN must_flush THEN flush_commit() ELSE set_config('synchronous_commit', 'off', true) END;
+  ignored :=
+    CASE WHEN must_flush THEN flush_commit() ELSE set_config('synchronous_commit', 'off', true) END;
   RETURN to_jsonb(replies);
 END $$;
 
 -- Adds a message to those that `run` sends after the commit.
-CREATE OR REPLACE FUNCTION distributed_lock.notify(topic text, note text = NULL) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.notify(topic text, note text = NULL)
+RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   PERFORM set_config('distributed_lock.messages',
-    concat(current_setting('distributed_lock.messages', true), ',', jsonb_build_array(topic, note)), true);
+    concat(current_setting('distributed_lock.messages', true), ',', jsonb_build_array(topic, note)),
+    true);
 END $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.from_ms(bigint) RETURNS interval LANGUAGE sql IMMUTABLE
 AS $$ SELECT $1 * interval '1 ms' $$;
 
-CREATE OR REPLACE FUNCTION distributed_lock.to_ms(interval) RETURNS bigint LANGUAGE sql IMMUTABLE STRICT
+CREATE OR REPLACE FUNCTION distributed_lock.to_ms(interval)
+RETURNS bigint LANGUAGE sql IMMUTABLE STRICT
 AS $$ SELECT greatest(0, floor(extract(epoch FROM $1) * 1000))::bigint $$;
 
 CREATE OR REPLACE FUNCTION distributed_lock.epoch_us(timestamptz) RETURNS bigint LANGUAGE sql STABLE
@@ -203,32 +236,37 @@ BEGIN
   RETURN (SELECT value FROM memo WHERE kind = $1 AND key = $2 AND until > clock_timestamp());
 END $$;
 
-CREATE OR REPLACE FUNCTION distributed_lock.set_memo(text, text, text, interval) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.set_memo(text, text, text, interval)
+RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   INSERT INTO memo VALUES ($1, $2, $3, clock_timestamp() + $4)
   ON CONFLICT (kind, key) DO UPDATE SET value = excluded.value, until = excluded.until;
 END $$;
 
 -- Records the namespace of a new connection, if it has one. Returns all namespaces if it has none.
-CREATE OR REPLACE FUNCTION distributed_lock.register(request jsonb) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.register(request jsonb)
+RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
   IF request->>'namespace' IS NULL THEN
     RETURN to_jsonb(ARRAY(SELECT name FROM namespace));
   END IF;
   INSERT INTO namespace SELECT request->>'namespace'
-  WHERE NOT EXISTS (SELECT FROM namespace WHERE name = request->>'namespace') ON CONFLICT DO NOTHING;
+  WHERE NOT EXISTS (SELECT FROM namespace WHERE name = request->>'namespace')
+  ON CONFLICT DO NOTHING;
   RETURN NULL;
 END $$;
 
 -- Deletes expired memos, and rows left by `hold_at_least` and by killed processes. It works in small steps, because
 -- renewals wait behind it. Returns true if there may be more.
-CREATE OR REPLACE FUNCTION distributed_lock.sweep(clock timestamptz) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION distributed_lock.sweep(clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   lock_name text;
   swept integer := 0;
 BEGIN
   LOOP
-    DELETE FROM memo WHERE ctid = ANY (ARRAY(SELECT ctid FROM memo WHERE until < clock ORDER BY until LIMIT 20 FOR UPDATE SKIP LOCKED));
+    DELETE FROM memo WHERE ctid = ANY (ARRAY(SELECT ctid FROM memo
+      WHERE until < clock ORDER BY until LIMIT 20 FOR UPDATE SKIP LOCKED));
     EXIT WHEN NOT FOUND;
     IF clock_timestamp() > clock + '10 ms' THEN
       RETURN 'true';
@@ -236,9 +274,11 @@ BEGIN
   END LOOP;
   -- A lock that still needs its horizon gets a new one after one slow request.
   DELETE FROM horizon WHERE ctid = ANY (ARRAY(
-    SELECT ctid FROM horizon WHERE name >= '' AND number < epoch_us(clock - interval '1 hour') LIMIT 200 FOR UPDATE SKIP LOCKED));
+    SELECT ctid FROM horizon WHERE name >= '' AND number < epoch_us(clock - interval '1 hour')
+    LIMIT 200 FOR UPDATE SKIP LOCKED));
   FOR lock_name IN
-    SELECT name FROM (SELECT name, until FROM holder UNION ALL SELECT name, until FROM waiter) claims
+    SELECT name
+    FROM (SELECT name, until FROM holder UNION ALL SELECT name, until FROM waiter) claims
     WHERE until < clock - interval '1 minute' LIMIT 200
   LOOP
     IF pg_try_advisory_xact_lock(1819239275, hashtext(lock_name)) THEN

@@ -7,7 +7,8 @@ BEGIN
     CREATE SCHEMA distributed_lock;
   END IF;
   -- One row. A client works with this schema if its own version is between `oldest_client` and `version`.
-  CREATE TABLE IF NOT EXISTS distributed_lock.version (version integer PRIMARY KEY, oldest_client integer NOT NULL);
+  CREATE TABLE IF NOT EXISTS distributed_lock.version (version integer PRIMARY KEY,
+    oldest_client integer NOT NULL);
   IF EXISTS (SELECT FROM distributed_lock.version WHERE version > 6) THEN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
@@ -18,7 +19,8 @@ BEGIN
     CREATE SEQUENCE distributed_lock.job_position;
 
     -- `jobs` counts the jobs that are neither new nor dead, to avoid a full scan with count(*).
-    CREATE TABLE distributed_lock.namespace (name text COLLATE "C" PRIMARY KEY, jobs bigint NOT NULL DEFAULT 0);
+    CREATE TABLE distributed_lock.namespace (name text COLLATE "C" PRIMARY KEY,
+      jobs bigint NOT NULL DEFAULT 0);
 
     -- One row per lock holder. The lock is held until the row is deleted, which a tied transaction prevents. `until`
     -- has no index, so that a renewal changes only one page. Truncation is off because VACUUM would lock the whole
@@ -97,17 +99,22 @@ BEGIN
   END IF;
 
   -- ADD COLUMN IF NOT EXISTS would wait for every transaction that has enqueued a job, even if the column exists.
-  IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = 'distributed_lock.job'::regclass AND attname = 'stalls') THEN
+  IF NOT EXISTS (SELECT FROM pg_attribute
+    WHERE attrelid = 'distributed_lock.job'::regclass AND attname = 'stalls')
+  THEN
     -- `stalls` counts the leases that expired before the body was started.
-    ALTER TABLE distributed_lock.job ADD is_started boolean NOT NULL DEFAULT false, ADD stalls bigint NOT NULL DEFAULT 0;
+    ALTER TABLE distributed_lock.job ADD is_started boolean NOT NULL DEFAULT false,
+      ADD stalls bigint NOT NULL DEFAULT 0;
   END IF;
 
   -- While a session holds an old snapshot, deleted rows are not vacuumed, and every search for a lock's holders or
   -- waiters would visit them all. The rows therefore have increasing numbers, and searches start at the lock's
   -- `horizon`, below which there are no live rows.
   IF to_regclass('distributed_lock.horizon') IS NULL THEN
-    CREATE TABLE distributed_lock.horizon (name text COLLATE "C", number bigint, PRIMARY KEY (name, number)) WITH (vacuum_truncate = false);
-    ALTER TABLE distributed_lock.waiter ADD number bigint NOT NULL DEFAULT 0, ADD ttl interval NOT NULL DEFAULT '1500 ms';
+    CREATE TABLE distributed_lock.horizon (name text COLLATE "C", number bigint,
+      PRIMARY KEY (name, number)) WITH (vacuum_truncate = false);
+    ALTER TABLE distributed_lock.waiter ADD number bigint NOT NULL DEFAULT 0,
+      ADD ttl interval NOT NULL DEFAULT '1500 ms';
     -- These are expression indexes, so that the planner cannot confuse them with the primary keys.
     CREATE INDEX ON distributed_lock.holder ((name || ''), fence);
     CREATE INDEX ON distributed_lock.waiter ((name || ''), number);

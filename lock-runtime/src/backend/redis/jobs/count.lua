@@ -5,6 +5,7 @@ if due > 0 then
   oldest = now - tonumber(redis.call('ZRANGE', PENDING, 0, 0, 'WITHSCORES')[2])
 end
 return {
-  due, redis.call('ZCARD', PENDING) - due, redis.call('ZCARD', RUNNING), redis.call('ZCARD', UNSUPPORTED),
+  due, redis.call('ZCARD', PENDING) - due, redis.call('ZCARD', RUNNING),
+  redis.call('ZCARD', UNSUPPORTED),
   redis.call('ZCARD', DEAD), oldest, now,
 }

@@ -3,13 +3,15 @@ local id, group = ARGV[3], ARGV[4]
 if redis.call('HGET', CALLS, id) or is_remembered('d:' .. id) or is_remembered('c:' .. id) then
   return {1}
 end
-local count = redis.call('ZCARD', PENDING) + redis.call('ZCARD', RUNNING) + redis.call('ZCARD', UNSUPPORTED)
+local count =
+  redis.call('ZCARD', PENDING) + redis.call('ZCARD', RUNNING) + redis.call('ZCARD', UNSUPPORTED)
 if count >= tonumber(ARGV[8]) then
   return {0, count}
 end
 -- Only the final HSET changes anything. ZADD fails if the server is out of memory, and the other commands fail if the user lacks a permission that later scripts need.
 local denied = refused('ZADD', RUNNING, 'XX', 0, '') or begin() or refused('ZREM', RUNNING, '')
-  or refused('ZRANGEBYSCORE', RUNNING, 1, 0) or refused('ZRANGE', RUNNING, 1, 0) or refused('ZCOUNT', RUNNING, 1, 0)
+  or refused('ZRANGEBYSCORE', RUNNING, 1, 0) or refused('ZRANGE', RUNNING, 1, 0)
+  or refused('ZCOUNT', RUNNING, 1, 0)
   or refused('HSET', PAYLOADS, id, ARGV[5])
 if denied then
   return denied

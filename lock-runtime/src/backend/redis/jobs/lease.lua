@@ -15,7 +15,8 @@
 --   leased       {id, token, group, payload, tried, attempts, delay, early, age}
 --   upcoming     {id, group}
 --   unsupported  {id, position, payload}
-local lease, max_delay, worker, upcoming = tonumber(ARGV[3]), tonumber(ARGV[4]), ARGV[5], tonumber(ARGV[6])
+local lease, max_delay, worker, upcoming =
+  tonumber(ARGV[3]), tonumber(ARGV[4]), ARGV[5], tonumber(ARGV[6])
 local is_latest, min_attempts = ARGV[7] == 'latest', tonumber(ARGV[8])
 local worker_id, last_checked, check_limit = ARGV[9], ARGV[10], tonumber(ARGV[11])
 local max_unsupported, error_prefix = tonumber(ARGV[12]), ARGV[13]
@@ -34,15 +35,19 @@ local dead = {}
 local must_notify = false
 for _, id in ipairs(redis.call('ZRANGEBYSCORE', RUNNING, '-inf', now, 'LIMIT', 0, 32)) do
   local record = read(id)
-  record.error = 'the worker stopped without a result: it was killed, or had no connection for longer than its `job_ttl` ('
+  record.error =
+    'the worker stopped without a result: it was killed, or had no connection for longer than its `job_ttl` ('
     .. record.worker .. ')'
   if record.started then
-    record.due = now + math.min(record.delay * 2 ^ math.min(record.tried, 40), math.max(record.delay, max_delay))
+    record.due = now + math.min(record.delay * 2 ^ math.min(record.tried, 40),
+      math.max(record.delay, max_delay))
     record.tried, record.for_lock = record.tried + 1, 0
   else
     record.stalls = (record.stalls or 0) + 1
   end
-  if record.tried >= math.max(record.attempts, min_attempts) or (record.stalls or 0) >= max_stalls then
+  if record.tried >= math.max(record.attempts, min_attempts)
+    or (record.stalls or 0) >= max_stalls
+  then
     must_notify = dead_letter(id, record, 'exhausted', record.error, 'ended') or must_notify
     dead[#dead + 1] = id
   else
@@ -77,7 +82,8 @@ local used = 0
 local function lease_job(id)
   local record = read(id)
   used = used + 1
-  record.token, record.worker, record.leased, record.unsupported = free_tokens[used], worker, now, nil
+  record.token, record.worker, record.leased, record.unsupported =
+    free_tokens[used], worker, now, nil
   record.lease = lease
   redis.call('ZREM', HEADS, id)
   redis.call('ZREM', PENDING, id)
@@ -86,11 +92,15 @@ local function lease_job(id)
   add_leased(id, record)
 end
 for i = SUPPORTED, TOKENS - 1 do
-  if used < #free_tokens and bytes < MAX_REPLY_BYTES and redis.call('ZREM', UNSUPPORTED, ARGV[i]) == 1 then
+  if used < #free_tokens and bytes < MAX_REPLY_BYTES
+    and redis.call('ZREM', UNSUPPORTED, ARGV[i]) == 1
+  then
     lease_job(ARGV[i])
   end
 end
-for _, id in ipairs(redis.call('ZRANGEBYSCORE', HEADS, '-inf', now, 'LIMIT', 0, #free_tokens - used)) do
+for _, id in ipairs(redis.call('ZRANGEBYSCORE', HEADS, '-inf', now, 'LIMIT', 0,
+  #free_tokens - used))
+do
   if bytes >= MAX_REPLY_BYTES then
     break
   end
@@ -114,7 +124,8 @@ if oldest then
     over = string.format('%.0f', math.min(over, tonumber(last[2])))
     for _, id in ipairs(redis.call('ZRANGEBYSCORE', UNSUPPORTED, '-inf', over, 'LIMIT', 0, 32)) do
       local record = read(id)
-      must_notify = dead_letter(id, record, record.unsupported, error_prefix .. record.error) or must_notify
+      must_notify = dead_letter(id, record, record.unsupported, error_prefix .. record.error)
+        or must_notify
       dead[#dead + 1] = id
     end
   end

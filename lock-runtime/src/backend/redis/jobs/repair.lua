@@ -17,10 +17,14 @@ local function size(command, key)
 end
 
 local function is_damaged()
-  local calls, payloads, groups, nexts = size('HLEN', CALLS), size('HLEN', PAYLOADS), size('HLEN', GROUPS), size('HLEN', NEXTS)
-  local pending, heads, running = size('ZCARD', PENDING), size('ZCARD', HEADS), size('ZCARD', RUNNING)
+  local calls, payloads, groups, nexts =
+    size('HLEN', CALLS), size('HLEN', PAYLOADS), size('HLEN', GROUPS), size('HLEN', NEXTS)
+  local pending, heads, running =
+    size('ZCARD', PENDING), size('ZCARD', HEADS), size('ZCARD', RUNNING)
   local unsupported, dead = size('ZCARD', UNSUPPORTED), size('ZCARD', DEAD)
-  if not (calls and payloads and groups and nexts and pending and heads and running and unsupported and dead) then
+  if not (calls and payloads and groups and nexts and pending and heads and running and unsupported
+    and dead)
+  then
     return false
   end
   local unfinished = pending + running + unsupported
@@ -44,7 +48,8 @@ local function phases(progress)
     local record = read(id)
     if not record then
       record = {
-        group = '', stored = now, due = now, delay = 1000, attempts = 1, tried = 0, for_lock = 0, cause = 'unreadable',
+        group = '', stored = now, due = now, delay = 1000, attempts = 1, tried = 0, for_lock = 0,
+        cause = 'unreadable',
         error = 'Redis has evicted its record',
       }
       write(id, record)
@@ -84,7 +89,8 @@ local function phases(progress)
 
   -- Deletes the tokens of lost jobs, and lease results that have no ENDED entry to expire them.
   local function check_lease(token, id)
-    local is_valid = token == LOST or token == PROGRESS or is_remembered('t:' .. token) or (read(id) or {}).token == token
+    local is_valid = token == LOST or token == PROGRESS or is_remembered('t:' .. token)
+      or (read(id) or {}).token == token
     if not is_valid then
       redis.call('HDEL', LEASES, token)
     end
@@ -123,7 +129,8 @@ local function phases(progress)
       redis.call('HSET', PAYLOADS, id, '')
       local record = read(id)
       if not record.cause then
-        dead_letter(id, record, 'unreadable', 'the Redis server has evicted the arguments of this job', 'ended')
+        dead_letter(id, record, 'unreadable',
+          'the Redis server has evicted the arguments of this job', 'ended')
         progress.lost = progress.lost + 1
       end
     end
@@ -143,7 +150,10 @@ local function phases(progress)
     {scan = 'ZSCAN', key = RUNNING, visit = bury},
     {scan = 'ZSCAN', key = UNSUPPORTED, visit = bury},
     {scan = 'ZSCAN', key = DEAD, visit = bury},
-    {scan = 'HSCAN', key = LEASES, visit = check_lease, needs_values = true, then_delete = {GROUPS, NEXTS, PENDING, HEADS}},
+    {
+      scan = 'HSCAN', key = LEASES, visit = check_lease, needs_values = true,
+      then_delete = {GROUPS, NEXTS, PENDING, HEADS}
+    },
     {scan = 'HSCAN', key = CALLS, visit = index},
     {scan = 'HSCAN', key = CALLS, visit = index_last},
     {scan = 'HSCAN', key = CALLS, visit = bury_without_payload},
@@ -184,7 +194,8 @@ local function repair(client)
   if not progress and not is_damaged() then
     return
   end
-  local is_taken = progress and progress.client and progress.client ~= client and math.abs(now - progress.at) < TAKEOVER
+  local is_taken = progress and progress.client and progress.client ~= client
+    and math.abs(now - progress.at) < TAKEOVER
   if is_taken or (progress and not client) then
     return {ok = 'BUSY'}
   end

@@ -1,7 +1,10 @@
 -- Acquires an exclusive lock. If it is held, the claim joins the wait queue or keeps its position. If it is free, the first waiter with a valid entry gets it. Returns the same as acquire.lua.
 local lock = {name = KEYS[1], stream = KEYS[2], queue = KEYS[3], holders = KEYS[4]}
 local value, ttl_ms, fences, waited_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
-local waiter = {keep_ms = ARGV[5], valid_ms = ARGV[6], channel = ARGV[7], request_number = ARGV[8], calls = ARGV[9], fences = ARGV[10]}
+local waiter = {
+  keep_ms = ARGV[5], valid_ms = ARGV[6], channel = ARGV[7], request_number = ARGV[8],
+  calls = ARGV[9], fences = ARGV[10]
+}
 
 local now = server_ms()
 local queues = wait_queues(value, now)

@@ -38,7 +38,8 @@ end
 local function join_readers(keys, value, ttl_ms, fences, now)
   local lock, stream, queue, holders = unpack(keys)
   local held = redis.pcall('GET', lock)
-  local last_end = type(held) == 'string' and mode_of(held) == 'shared' and not redis.pcall('LINDEX', queue, '0')
+  local last_end =
+    type(held) == 'string' and mode_of(held) == 'shared' and not redis.pcall('LINDEX', queue, '0')
     and tonumber(redis.call('ZREVRANGE', holders, '0', '0', 'WITHSCORES')[2])
   if last_end and last_end > now and last_end <= now + ttl_ms then
     local fence, refused = draw_fences(stream, fences)
@@ -59,12 +60,17 @@ local function take_or_wait(keys, args, mode, now)
   local stream, permits = keys[2], mode and tonumber(mode)
   local value, ttl_ms, fences, waited_ms = unpack(args, 1, 4)
   -- Only a waiting claim has these arguments. They are followed by one release channel per lock, for watchers outside the wait queue.
-  local waiter = args[5] and {keep_ms = args[5], valid_ms = args[6], channel = args[7], request_number = args[8], calls = args[9], fences = 0}
+  local waiter = args[5] and {
+    keep_ms = args[5], valid_ms = args[6], channel = args[7], request_number = args[8],
+    calls = args[9], fences = 0
+  }
   local FIRST_CHANNEL = 10
   local queues = wait_queues(value, now)
   local locks = {}
   for i = 1, #keys, 4 do
-    locks[#locks + 1] = {name = keys[i], stream = stream, queue = keys[i + 2], holders = keys[i + 3]}
+    locks[#locks + 1] = {
+      name = keys[i], stream = stream, queue = keys[i + 2], holders = keys[i + 3]
+    }
   end
   local is_repeated = waiter and waiter.request_number ~= '1'
   -- A new call never overtakes a waiter, even if the server's clock was set back.
@@ -133,11 +139,13 @@ local function take_or_wait(keys, args, mode, now)
     local lock, left = locks[index], ahead and ahead.valid_until - now
     local holder = ahead and (queues.is_gap(ahead) and '' or ahead.value)
     if lock.held then
-      local ends, can_share = redis.call('PTTL', lock.name), queues.is_compatible(mode, mode_of(lock.held))
+      local ends, can_share =
+        redis.call('PTTL', lock.name), queues.is_compatible(mode, mode_of(lock.held))
       local first = can_share and redis.call('ZRANGE', lock.holders, '0', '0', 'WITHSCORES')[2]
       -- A permit becomes free when the earliest lease expires.
       ends = math.min(ends, first and first - now or ends)
-      holder, left = oldest_holder(lock.held, lock.holders, now), math.min(can_share and left or ends, ends)
+      holder, left =
+        oldest_holder(lock.held, lock.holders, now), math.min(can_share and left or ends, ends)
     end
     if waiter then
       waiter.since = since
@@ -146,7 +154,8 @@ local function take_or_wait(keys, args, mode, now)
     end
     for i = 1, is_repeated and #locks or 0 do
       if i ~= index then
-        queues.release_holder(locks[i], redis.pcall('GET', locks[i].name), 0, args[FIRST_CHANNEL + i - 1])
+        queues.release_holder(locks[i], redis.pcall('GET', locks[i].name), 0,
+          args[FIRST_CHANNEL + i - 1])
       end
     end
     return {0, left, holder, index > 1 and index - 1 or nil}
@@ -213,7 +222,8 @@ local function acquire(keys, args)
   end
   -- Make the next claim for an unused lock draw a new fencing token, larger than any issued here.
   time, unused_fence = server_ms(), nil
-  return mode == 'shared' and #keys == 4 and join_readers(keys, value, ttl_ms, fences, time) or take_or_wait(keys, args, mode, time)
+  return mode == 'shared' and #keys == 4 and join_readers(keys, value, ttl_ms, fences, time)
+    or take_or_wait(keys, args, mode, time)
 end
 
 if ARGV[1] ~= 'merged' then

@@ -29,7 +29,8 @@ if holders and mode_of(held) then
 end
 local reply = {oldest_holder(held, holders, now), redis.call('PTTL', lock), count}
 for i = 1, #positions do
-  local valid_until, calls, claim = string.match(positions[i], '^(%d+) %d+ %d+ %d+ (%d+) .-:granted:%S+ %d+ (.*)$')
+  local valid_until, calls, claim =
+    string.match(positions[i], '^(%d+) %d+ %d+ %d+ (%d+) .-:granted:%S+ %d+ (.*)$')
   -- A gap has no calls.
   if valid_until and tonumber(valid_until) >= now and calls ~= '0' then
     reply[#reply + 1] = calls

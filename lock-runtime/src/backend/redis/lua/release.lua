@@ -6,7 +6,9 @@ local value, stay_ms, channel = ARGV[1], ARGV[2], ARGV[3]
 
 local held = redis.pcall('GET', name)
 -- If the user lacks permission for the wait queue or the channel, waiters fall back to their timers.
-if is_held_by(held, value) and stay_ms == '0' and type(redis.pcall('LINDEX', queue, '0')) ~= 'string' then
+if is_held_by(held, value) and stay_ms == '0'
+  and type(redis.pcall('LINDEX', queue, '0')) ~= 'string'
+then
   redis.call('DEL', name)
   redis.pcall('PUBLISH', channel, '')
   return 1

@@ -15,7 +15,9 @@ local function release(index)
   local name, stream, queue, holders = unpack(keys, 4 * index - 3, 4 * index)
   local value, stay_ms, channel = unpack(args, 3 * index - 2, 3 * index)
   local held = redis.pcall('GET', name)
-  if type(held) == 'string' and stay_ms == '0' and (has_no_waiters or not redis.pcall('LINDEX', queue, '0')) then
+  if type(held) == 'string' and stay_ms == '0'
+    and (has_no_waiters or not redis.pcall('LINDEX', queue, '0'))
+  then
     local last = redis.pcall('ZREVRANGE', holders, '0', '1')
     -- Fast paths: the claim is the only holder, or another holder's lease ends later.
     if held == value and last[1] == value and not last[2] then
@@ -23,7 +25,9 @@ local function release(index)
       redis.pcall('PUBLISH', channel, '')
       return 1
     end
-    if last[1] and last[1] ~= value and mode_of(held) and (tonumber(redis.call('ZSCORE', holders, value)) or 0) > server_ms() then
+    if last[1] and last[1] ~= value and mode_of(held)
+      and (tonumber(redis.call('ZSCORE', holders, value)) or 0) > server_ms()
+    then
       redis.call('ZREM', holders, value)
       redis.pcall('PUBLISH', channel, '')
       return 1

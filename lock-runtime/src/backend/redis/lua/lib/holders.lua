@@ -25,7 +25,9 @@ end
 
 -- `held` is the lock's value.
 local function oldest_holder(held, holders, now)
-  if not holders or not mode_of(held) or (tonumber(redis.pcall('ZSCORE', holders, held)) or 0) > now then
+  if not holders or not mode_of(held)
+    or (tonumber(redis.pcall('ZSCORE', holders, held)) or 0) > now
+  then
     return held
   end
   local values = redis.pcall('ZRANGEBYSCORE', holders, now, '+inf')

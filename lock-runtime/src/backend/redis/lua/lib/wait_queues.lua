@@ -46,7 +46,8 @@ local function wait_queues(value, now)
       string.match(text, '^(%d+) (%d+) (%d+) (%d+) %d+ (.-:granted:%S+) (%d+ (.*))$')
     valid_until = tonumber(valid_until) or 0
     return {
-      is_valid = valid_until >= now, valid_until = valid_until, keep_ms = keep_ms, fences = fences, since = tonumber(since) or 0,
+      is_valid = valid_until >= now, valid_until = valid_until, keep_ms = keep_ms, fences = fences,
+      since = tonumber(since) or 0,
       channel = channel, ending = ending, value = claim,
     }
   end
@@ -113,7 +114,10 @@ local function wait_queues(value, now)
     if own then
       since = math.min(since, parse(texts[own]).since)
     end
-    local fields = {now + waiter.valid_ms, waiter.keep_ms, waiter.fences, since, waiter.calls, waiter.channel, waiter.request_number, value}
+    local fields = {
+      now + waiter.valid_ms, waiter.keep_ms, waiter.fences, since, waiter.calls, waiter.channel,
+      waiter.request_number, value
+    }
     local text, behind, joined = table.concat(fields, ' '), nil, nil
     for i = 1, own and 0 or #texts do
       behind = behind or is_behind(texts[i]) and texts[i]
@@ -160,7 +164,9 @@ local function wait_queues(value, now)
       local position = parse(texts[i])
       if position.is_valid and not is_gap(position) then
         local mode = mode_of(position.value)
-        if position.fences ~= '0' or (last and not is_compatible(last, mode)) or count >= (tonumber(mode) or math.huge) then
+        if position.fences ~= '0' or (last and not is_compatible(last, mode))
+          or count >= (tonumber(mode) or math.huge)
+        then
           return
         end
         notify(position)
@@ -192,8 +198,10 @@ local function wait_queues(value, now)
       if stays then
         -- Shorten the entry's validity in case the waiter is dead. A live waiter refreshes it.
         local valid_until = math.min(position.valid_until, now + position.keep_ms + NOTIFIED_MS)
-        redis.call('PEXPIRE', lock.queue, math.max(redis.call('PTTL', lock.queue), valid_until - now + 1))
-        redis.pcall('LSET', lock.queue, '0', (string.gsub(text, '^%d+', string.format('%.0f', valid_until))))
+        redis.call('PEXPIRE', lock.queue,
+          math.max(redis.call('PTTL', lock.queue), valid_until - now + 1))
+        redis.pcall('LSET', lock.queue,
+          '0', (string.gsub(text, '^%d+', string.format('%.0f', valid_until))))
         if is_gap(position) then
           return nil, valid_until - now
         end
