@@ -235,7 +235,7 @@ impl WaitingProcess {
 
 /// Rounds a measured time down for display, because network latency makes more digits meaningless.
 pub(crate) fn whole_millis(time: Duration) -> Duration {
-    Duration::from_millis(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
+    Duration::from_millis(crate::telemetry::millis(time))
 }
 
 #[cfg(test)]

@@ -303,7 +303,7 @@ impl LockRequest {
         ];
         if let Some((option, _)) = contradicts.into_iter().find(|(_, is_set)| *is_set) {
             return Err(LockError::invalid_option(
-                Some(key).as_ref(),
+                Some(&key),
                 option,
                 format!(
                     "a cached result belongs to a single call and a single key; remove `{option}`, or do not use `run_once`"
@@ -359,10 +359,8 @@ impl LockRequest {
         let options = options.lead(keys.first())?;
         let shutdown = pin!(unconstrained(manager.0.context.closed_to(Caller::Outside)));
         let leading = pin!(async {
-            let (mut refusals, mut delays) = (
-                LogThrottle::default(),
-                JitteredBackoff::new(REFUSED_BACKOFF.0, REFUSED_BACKOFF.1),
-            );
+            let mut refusals = LogThrottle::default();
+            let mut delays = JitteredBackoff::new(REFUSED_BACKOFF.0, REFUSED_BACKOFF.1);
             loop {
                 let handle = match manager.acquire(keys.clone(), &options).await {
                     Ok(handle) => handle,

@@ -92,16 +92,12 @@ fn remaining(holder: &Holder) -> Option<Duration> {
     Some(holder.remaining()).filter(|remaining| *remaining < Duration::MAX)
 }
 
-fn shown_owner(holder: &Holder) -> &str {
-    match holder.owner() {
-        "" => "(another client)",
-        owner => owner,
-    }
-}
-
 /// The oldest holder, and how many others share the lock.
 pub(super) fn owner_and_others(holder: &Holder) -> String {
-    let owner = printable(shown_owner(holder));
+    let owner = match holder.owner() {
+        "" => "(another client)".to_owned(),
+        owner => printable(owner),
+    };
     match holder.shared_by() {
         0 | 1 => owner,
         count => format!("{owner} +{}", count - 1),
@@ -160,12 +156,11 @@ pub(super) async fn list(
 pub(super) async fn show(target: &Target, key: &str, output: &mut Output) -> Result<Outcome, CliError> {
     let held = target.find(key).await?;
     for held in &held {
+        print(std::slice::from_ref(held), output)?;
         if output.json {
-            output.object(&held.json())?;
             continue;
         }
         let holder = &held.holder;
-        print(std::slice::from_ref(held), output)?;
         output.end_table();
         if let Some(since) = holder.since() {
             output.line(&format!("  held since {}", humantime::format_rfc3339_seconds(since)))?;
@@ -177,10 +172,9 @@ pub(super) async fn show(target: &Target, key: &str, output: &mut Output) -> Res
             ))?;
         }
         for process in holder.waiting() {
-            let owner = if process.owner().is_empty() {
-                "a process"
-            } else {
-                process.owner()
+            let owner = match process.owner() {
+                "" => "a process",
+                owner => owner,
             };
             let function = match process.function() {
                 "" => String::new(),
@@ -206,11 +200,8 @@ pub(super) async fn forget(target: &Target, key: &str, output: &mut Output) -> R
     for namespace in target.namespaces().await? {
         if target.in_namespace(&namespace)?.forget(key).await? {
             outcome = Outcome::Done;
-            if output.json {
-                output.object(&json!({"namespace": namespace, "key": key}))?;
-            } else {
-                output.line(&format!("the cached result of {key:?} was deleted; the next call runs"))?;
-            }
+            let line = format!("the cached result of {key:?} was deleted; the next call runs");
+            output.report(&json!({"namespace": namespace, "key": key}), &line)?;
         }
     }
     if outcome == Outcome::Nothing {

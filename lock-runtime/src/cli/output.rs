@@ -27,6 +27,15 @@ impl Output {
         self.line(&object.to_string())
     }
 
+    /// Prints `object` for scripts, or `line` for people.
+    pub(super) fn report(&self, object: &Value, line: &str) -> io::Result<()> {
+        if self.json {
+            self.object(object)
+        } else {
+            self.line(line)
+        }
+    }
+
     /// Prints rows below those of the last call. The first call prints `titles` above them.
     pub(super) fn rows<const N: usize>(&mut self, titles: [&str; N], rows: &[[String; N]]) -> io::Result<()> {
         let mut text = String::new();

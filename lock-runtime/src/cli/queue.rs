@@ -17,8 +17,7 @@ const DEAD_LETTERS: u32 = 100;
 pub(super) async fn show(target: &Target, output: &mut Output) -> Result<Outcome, CliError> {
     let (mut dead, mut has_calls) = (Vec::new(), false);
     for name in target.namespaces().await? {
-        let locks = target.in_namespace(&name)?;
-        let queue = locks.queue();
+        let queue = target.in_namespace(&name)?.queue();
         let counts = queue.counts().await?;
         if is_empty(&counts) {
             continue;
@@ -66,8 +65,7 @@ pub(super) async fn change(target: &Target, change: QueueChange, output: &mut Ou
         QueueChange::Cancel { .. } | QueueChange::Purge { .. } => "deleted",
     };
     for name in target.namespaces().await? {
-        let locks = target.in_namespace(&name)?;
-        let queue = locks.queue();
+        let queue = target.in_namespace(&name)?.queue();
         let changed = match &change {
             QueueChange::Retry {
                 ticket: Some(ticket), ..
@@ -90,11 +88,7 @@ pub(super) async fn change(target: &Target, change: QueueChange, output: &mut Ou
         }
         count += changed;
     }
-    if output.json {
-        output.object(&json!({ "calls": count }))?;
-    } else {
-        output.line(&format!("{count} {done}"))?;
-    }
+    output.report(&json!({ "calls": count }), &format!("{count} {done}"))?;
     Ok(if count == 0 { Outcome::Nothing } else { Outcome::Done })
 }
 

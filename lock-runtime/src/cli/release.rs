@@ -41,15 +41,12 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Outp
         eprintln!("the holder has already released {:?}; nothing was done", key.as_str());
         return Ok(Outcome::Nothing);
     }
-    if output.json {
-        output.object(&held.json())?;
-    } else {
-        let owner = owner_and_others(&held.holder);
-        output.line(&format!(
-            "{:?} is released; {owner} notices that at its next renewal, and may write until then",
-            key.as_str()
-        ))?;
-    }
+    let owner = owner_and_others(&held.holder);
+    let line = format!(
+        "{:?} is released; {owner} notices that at its next renewal, and may write until then",
+        key.as_str()
+    );
+    output.report(&held.json(), &line)?;
     Ok(Outcome::Done)
 }
 

@@ -7,6 +7,7 @@
 //! - A change needs the content type `application/json`. Browsers send it to another site only with that site's permission (CORS),
 //!   which this server never grants.
 
+use std::fmt::Display;
 use std::hash::{BuildHasher, RandomState};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -63,6 +64,9 @@ struct PageState {
     /// No task reads again before this time.
     fresh_until: Instant,
 }
+
+/// The status and the text of an error response.
+type Refusal = (StatusCode, String);
 
 /// Runs until the process exits.
 pub(super) async fn run(
@@ -198,13 +202,12 @@ impl Site {
     }
 
     /// Returns the manager for `namespace`, or an error response if the page is read-only.
-    fn change(&self, namespace: &Value) -> Result<LockManager, Box<Response>> {
+    fn change(&self, namespace: &str) -> Result<LockManager, Refusal> {
         if !self.allow_changes {
             let refused = "this page is read-only; start it with `--allow-changes`\n";
-            return Err(Box::new((StatusCode::FORBIDDEN, refused).into_response()));
+            return Err((StatusCode::FORBIDDEN, refused.to_owned()));
         }
-        let locks = self.target.in_namespace(namespace.as_str().unwrap_or_default());
-        locks.map_err(|error| Box::new(failed(&error)))
+        self.target.in_namespace(namespace).map_err(failed)
     }
 
     fn changed(&self, is_changed: bool) -> Response {
@@ -224,48 +227,32 @@ impl Site {
 }
 
 /// Releases a lock, if it still has the holder that the page has shown.
-async fn release(State(site): State<Arc<Site>>, Json(shown): Json<Value>) -> Response {
-    let locks = match site.change(&shown["namespace"]) {
-        Ok(locks) => locks,
-        Err(refused) => return *refused,
-    };
+async fn release(State(site): State<Arc<Site>>, Json(shown): Json<Value>) -> Result<Response, Refusal> {
+    let namespace = shown["namespace"].as_str().unwrap_or_default();
+    let locks = site.change(namespace)?;
     let key = Key::from(shown["key"].as_str().unwrap_or_default());
-    let released = async {
-        let Some(holder) = locks.inspect(&key).await? else {
-            return Ok(false);
-        };
-        let held = Held::new(shown["namespace"].as_str().unwrap_or_default(), holder);
-        let only = held.holder.token().to_owned();
-        Ok::<_, LockError>(site.shown(&held)["id"] == shown["id"] && locks.force_release_from(key, Some(only)).await?)
+    let Some(holder) = locks.inspect(&key).await.map_err(failed)? else {
+        return Ok(site.changed(false));
     };
-    match released.await {
-        Ok(released) => site.changed(released),
-        Err(error) => failed(&error.into()),
-    }
+    let held = Held::new(namespace, holder);
+    let only = Some(held.holder.token().to_owned());
+    let is_shown = site.shown(&held)["id"] == shown["id"];
+    let released = is_shown && locks.force_release_from(key, only).await.map_err(failed)?;
+    Ok(site.changed(released))
 }
 
-async fn retry(State(site): State<Arc<Site>>, Json(shown): Json<Value>) -> Response {
-    let locks = match site.change(&shown["namespace"]) {
-        Ok(locks) => locks,
-        Err(refused) => return *refused,
-    };
+async fn retry(State(site): State<Arc<Site>>, Json(shown): Json<Value>) -> Result<Response, Refusal> {
+    let queue = site.change(shown["namespace"].as_str().unwrap_or_default())?.queue();
     let Ok(ticket) = shown["ticket"].as_str().unwrap_or_default().parse::<Ticket>() else {
-        return (StatusCode::BAD_REQUEST, "invalid ticket\n").into_response();
+        return Err((StatusCode::BAD_REQUEST, "invalid ticket\n".to_owned()));
     };
-    let queue = locks.queue();
-    let retried = async {
-        let retried = queue.retry(ticket).await?;
-        if retried {
-            queue.announce("1 retried").await?;
-        }
-        Ok::<_, LockError>(retried)
-    };
-    match retried.await {
-        Ok(retried) => site.changed(retried),
-        Err(error) => failed(&error.into()),
+    let retried = queue.retry(ticket).await.map_err(failed)?;
+    if retried {
+        queue.announce("1 retried").await.map_err(failed)?;
     }
+    Ok(site.changed(retried))
 }
 
-fn failed(error: &CliError) -> Response {
-    (StatusCode::BAD_GATEWAY, format!("{error}\n")).into_response()
+fn failed(error: impl Display) -> Refusal {
+    (StatusCode::BAD_GATEWAY, format!("{error}\n"))
 }

@@ -54,25 +54,18 @@ impl LockManager {
     /// Returns the job queue, to which calls are added when their lock is held (`on_conflict = "queue"`).
     #[must_use]
     pub fn queue(&self) -> Queue {
-        Queue::new(self.clone())
+        Queue { manager: self.clone() }
     }
 }
 
 impl Queue {
-    pub(crate) fn new(manager: LockManager) -> Self {
-        Self { manager }
-    }
-
     /// Returns the number of jobs in each state.
     ///
     /// # Errors
     ///
     /// See [`Queue`].
     pub async fn counts(&self) -> Result<QueueCounts, LockError> {
-        let counts = self
-            .request(|store, timeout| Box::pin(async move { store.count(timeout).await }))
-            .await?;
-        Ok(counts.counts)
+        Ok(self.request(|store, timeout| store.count(timeout)).await?.counts)
     }
 
     /// Returns one page of the jobs in `state`. The first `offset` jobs are skipped.
@@ -90,7 +83,7 @@ impl Queue {
     pub async fn list(&self, state: JobState, offset: u64, limit: u32) -> Result<Vec<Job>, LockError> {
         let limit = limit.min(MAX_LISTED);
         let page = self
-            .request(move |store, timeout| Box::pin(async move { store.list(state, offset, limit, timeout).await }))
+            .request(move |store, timeout| store.list(state, offset, limit, timeout))
             .await?;
         Ok(page.into_iter().map(Job::new).collect())
     }
@@ -160,10 +153,8 @@ impl Queue {
     ///
     /// See [`Queue`].
     pub async fn cancel(&self, ticket: Ticket) -> Result<Cancellation, LockError> {
-        let reply = self
-            .request(move |store, timeout| Box::pin(async move { store.cancel(ticket.0, timeout).await }))
-            .await?;
-        Ok(reply)
+        self.request(move |store, timeout| store.cancel(ticket.0, timeout))
+            .await
     }
 
     /// Moves a dead letter back into the queue, so that a worker runs it again. Returns true if there was a dead letter
@@ -176,7 +167,7 @@ impl Queue {
     /// See [`Queue`].
     pub async fn retry(&self, ticket: Ticket) -> Result<bool, LockError> {
         let request = Uuid::new_v4();
-        self.request(move |store, timeout| Box::pin(async move { store.retry(ticket.0, request, timeout).await }))
+        self.request(move |store, timeout| store.retry(ticket.0, request, timeout))
             .await
     }
 
@@ -202,17 +193,12 @@ impl Queue {
     #[cfg(feature = "cli-core")]
     pub(crate) async fn announce(&self, change: &str) -> Result<(), LockError> {
         let change = format!("{}: {change}", self.manager.0.context.owner);
-        self.request(move |store, timeout| {
-            let change = change.clone();
-            Box::pin(async move { store.announce(change, timeout).await })
-        })
-        .await
+        self.request(move |store, timeout| store.announce(change.clone(), timeout))
+            .await
     }
 
     async fn sweep_dead(&self, action: DeadJobAction, age: Duration) -> Result<u64, LockError> {
-        let counts = self
-            .request(|store, timeout| Box::pin(async move { store.count(timeout).await }))
-            .await?;
+        let counts = self.request(|store, timeout| store.count(timeout)).await?;
         let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         // A retried job that fails again dies after `until`, so it is not moved twice.
         let Some(until) = counts.now.checked_sub(age) else {
@@ -221,9 +207,7 @@ impl Queue {
         let mut all = 0;
         loop {
             let swept = self
-                .request(move |store, timeout| {
-                    Box::pin(async move { store.sweep_dead(until, DEAD_JOBS_PER_REQUEST, action, timeout).await })
-                })
+                .request(move |store, timeout| store.sweep_dead(until, DEAD_JOBS_PER_REQUEST, action, timeout))
                 .await?;
             if swept == 0 {
                 return Ok(all);
@@ -233,8 +217,7 @@ impl Queue {
     }
 
     async fn find(&self, ticket: Ticket) -> Result<FindReply, LockError> {
-        self.request(move |store, timeout| Box::pin(async move { store.find(ticket.0, timeout).await }))
-            .await
+        self.request(move |store, timeout| store.find(ticket.0, timeout)).await
     }
 
     async fn request<T: Send + 'static>(&self, request: impl StoreRequest<T>) -> Result<T, LockError> {

@@ -18,7 +18,6 @@ use crate::key::Key;
 use crate::lease::reentrancy::find_held;
 use crate::manager::LockManager;
 use crate::options::CallOptions;
-use crate::queue_settings::QueueSettings;
 
 /// How long to retry withdrawing a job whose caller never received a ticket.
 const WITHDRAWAL_RETRY: RetryLimits = RetryLimits::new(Duration::from_secs(600));
@@ -48,20 +47,15 @@ pub(super) async fn key_with_unfinished_jobs(
         },
         |has_unfinished| has_unfinished,
     );
+    let not_acquired = |outcome| resolved.lease.metrics.not_acquired(outcome, clock.now().since(started));
     match reply.await {
         Ok(false) => Ok(None),
         Ok(true) => {
-            resolved
-                .lease
-                .metrics
-                .not_acquired("queued", clock.now().since(started));
+            not_acquired("queued");
             Ok(Some(key))
         }
         Err(failure) => {
-            resolved
-                .lease
-                .metrics
-                .not_acquired("unavailable", clock.now().since(started));
+            not_acquired("unavailable");
             Err(client.error(Some(key), failure))
         }
     }
@@ -116,36 +110,29 @@ pub(super) fn new_job(
     delay: Option<Duration>,
     arguments: Arguments,
 ) -> Result<NewJob, LockError> {
-    let QueueSettings {
-        max_payload_bytes: longest_payload,
-        max_calls: longest_queue,
-        propagation,
-    } = &manager.0.context.queue;
-    let arguments = match arguments.0 {
-        Ok(arguments) => Stored(arguments),
-        Err(Unstorable { name, error }) => {
-            return Err(LockError::Unstorable {
-                key: key.clone(),
-                argument: name,
-                source: error,
-            });
-        }
-    };
+    let settings = &manager.0.context.queue;
+    let arguments = arguments
+        .0
+        .map_err(|Unstorable { name, error }| LockError::Unstorable {
+            key: key.clone(),
+            argument: name,
+            source: error,
+        })?;
     let mut trace = BTreeMap::new();
-    if let Some(propagation) = propagation {
+    if let Some(propagation) = &settings.propagation {
         propagation.inject(&mut trace);
     }
     let payload = Payload {
         function: function.path.to_owned(),
-        arguments,
+        arguments: Stored(arguments),
         trace,
     };
     let payload = payload.encode();
-    if payload.len() > *longest_payload {
+    if payload.len() > settings.max_payload_bytes {
         return Err(LockError::CallTooLarge {
             key: key.clone(),
             bytes: payload.len(),
-            limit: *longest_payload,
+            limit: settings.max_payload_bytes,
         });
     }
     Ok(NewJob {
@@ -155,7 +142,7 @@ pub(super) fn new_job(
         // Backends count whole milliseconds, and a delay of zero would stay zero when it is doubled.
         delay: delay.unwrap_or(function.delay).max(Duration::from_millis(1)),
         max_attempts: function.attempts,
-        limit: *longest_queue,
+        limit: settings.max_calls,
     })
 }
 
@@ -175,7 +162,7 @@ impl Drop for PendingEnqueue<'_> {
         self.client.request_in_background(
             &TaskTracker::new(),
             WITHDRAWAL_RETRY,
-            move |store, timeout| Box::pin(async move { store.withdraw(id, timeout).await }),
+            move |store, timeout| store.withdraw(id, timeout),
             move |withdrawn| {
                 if let Err(failure) = withdrawn {
                     telemetry::not_withdrawn(Ticket(id), &failure.reason);

@@ -97,20 +97,15 @@ pub struct Job {
 
 impl Job {
     pub(super) fn new(record: JobRecord) -> Self {
-        let key = Key::from(record.group.as_str());
-        match Payload::decode(&record.payload) {
-            Ok(payload) => Self {
-                key,
-                arguments: payload.arguments.to_json(),
-                function: Some(payload.function),
-                record,
-            },
-            Err(_) => Self {
-                key,
-                arguments: record.payload.clone(),
-                function: None,
-                record,
-            },
+        let (arguments, function) = match Payload::decode(&record.payload) {
+            Ok(payload) => (payload.arguments.to_json(), Some(payload.function)),
+            Err(_) => (record.payload.clone(), None),
+        };
+        Self {
+            key: Key::from(record.group.as_str()),
+            record,
+            function,
+            arguments,
         }
     }
 

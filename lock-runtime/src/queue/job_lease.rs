@@ -14,7 +14,7 @@ use super::Ticket;
 use super::job::FailureReason;
 use super::store_client::{JobStoreClient, RetryLimits};
 use crate::backend::job_store::{JobResult, LeasedJob, SettleReply, retry_delay};
-use crate::backend::{BackendError, BackendResult};
+use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult};
 use crate::background::join_all::join_all;
 use crate::error::LockError;
 use crate::mutex::Mutex;
@@ -199,12 +199,11 @@ pub(super) struct JobLease {
 impl JobLease {
     /// Adds the lease to those that are extended.
     pub(super) fn new(leases: &Arc<JobLeases>, job: &LeasedJob) -> Self {
-        let token = job.token;
-        leases.held.lock().insert(job.id, token);
+        leases.held.lock().insert(job.id, job.token);
         Self {
             leases: Arc::clone(leases),
             id: job.id,
-            token,
+            token: job.token,
             delay: job.delay,
             attempts_made: job.attempts_made,
             is_early: !job.early.is_zero(),
@@ -246,8 +245,8 @@ impl JobLease {
         let settled = self.leases.settle(self.id, self.token, result, has_left_slot).await;
         settled.unwrap_or_else(|_| {
             Err(BackendError::new(
-                crate::backend::BackendErrorKind::Permanent,
-                crate::backend::Applied::Unknown,
+                BackendErrorKind::Permanent,
+                Applied::Unknown,
                 "the background thread has ended, because the manager was shut down",
             ))
         })

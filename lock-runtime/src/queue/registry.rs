@@ -1,7 +1,7 @@
 //! The registry of functions with `on_conflict = "queue"`, in which a worker looks up the function of a job.
 
 use std::any::{Any, TypeId, type_name};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::future::Future;
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -205,11 +205,10 @@ impl Functions {
                     return Err(invalid(same_path_text(known, function, other)));
                 }
             }
-            let states: Vec<StateType> = function.states().collect();
-            if let Some(index) = repeated_type(&states) {
+            if let Some(repeated) = repeated_type(function.states()) {
                 return Err(invalid(format!(
                     "`{path}` has two `#[state]` parameters of the type `{}`; a worker has one value of each type: wrap one of them in a type of its own",
-                    (states[index].name)()
+                    (repeated.name)()
                 )));
             }
         }
@@ -249,12 +248,9 @@ fn same_path_text(path: &str, one: &Function, other: &Function) -> String {
     )
 }
 
-fn repeated_type(states: &[StateType]) -> Option<usize> {
-    (1..states.len()).find(|&index| {
-        states[..index]
-            .iter()
-            .any(|before| (before.id)() == (states[index].id)())
-    })
+fn repeated_type(mut states: impl Iterator<Item = StateType>) -> Option<StateType> {
+    let mut seen = HashSet::new();
+    states.find(|state| !seen.insert((state.id)()))
 }
 
 fn invalid(reason: String) -> LockError {

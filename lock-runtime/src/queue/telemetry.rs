@@ -1,7 +1,6 @@
 //! The spans and events of jobs.
 
 use std::any::Any;
-use std::sync::Arc;
 
 use tracing::{Span, debug, error, info_span, warn};
 use uuid::Uuid;
@@ -11,7 +10,6 @@ use super::payload::Payload;
 use crate::backend::job_store::{JobResult, LeasedJob, SettleReply};
 use crate::key::Key;
 use crate::manager::LockManager;
-use crate::queue_settings::TracePropagation;
 use crate::telemetry::{millis, shown};
 
 pub(super) fn stored(key: &Key, redact: bool, function: &str, ticket: Ticket) {
@@ -29,26 +27,27 @@ pub(super) fn run_span(manager: &LockManager, payload: &Payload, job: &LeasedJob
         age_ms = millis(job.age),
         outcome = tracing::field::Empty,
     );
-    let propagation: Option<&Arc<dyn TracePropagation>> = manager.0.context.queue.propagation.as_ref();
-    if let (Some(propagation), false) = (propagation, payload.trace.is_empty()) {
+    if let Some(propagation) = &manager.0.context.queue.propagation
+        && !payload.trace.is_empty()
+    {
         propagation.extract(&payload.trace, &span);
     }
     span
 }
 
 /// Hides an error text when keys are redacted, because it may contain the key.
-fn unless_redacted(error: &str, redact: bool) -> String {
+fn unless_redacted(error: &str, redact: bool) -> &str {
     if redact {
-        "(hidden, because `redact_keys` is on)".to_owned()
+        "(hidden, because `redact_keys` is on)"
     } else {
-        error.to_owned()
+        error
     }
 }
 
 /// Logs the stored result of a job. `run` is `None` if the job could not be decoded.
 pub(super) fn run_settled(run: Option<&Span>, job: &LeasedJob, result: &JobResult, settled: SettleReply, redact: bool) {
     let ticket = job.id;
-    let shown_error = |error: &str| unless_redacted(error, redact);
+    let shown_error = |error| unless_redacted(error, redact);
     let outcome = match (settled, result) {
         (SettleReply::NotLeased, JobResult::Done) => {
             debug!(%ticket, "job done, but it had already ended");

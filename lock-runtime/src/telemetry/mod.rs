@@ -93,10 +93,8 @@ impl Telemetry {
     /// Closes the span: the lease was released or lost. `held` returns how long it was held.
     pub(crate) fn released(&self, key: &Key, held: impl FnOnce() -> Duration, lost: Option<LostReason>) {
         self.emit(|subscriber| {
-            match lost {
-                None => subscriber.span.record("outcome", "released"),
-                Some(_) => subscriber.span.record("outcome", "lost"),
-            };
+            let outcome = if lost.is_some() { "lost" } else { "released" };
+            subscriber.span.record("outcome", outcome);
             let held_ms = millis(held());
             subscriber.span.record("held_ms", held_ms);
             debug!(key = %subscriber.shown(key), held_ms, "lease ended");
@@ -184,10 +182,8 @@ impl CallerSubscriber {
 pub(crate) fn conflict(error: &LockError, redact: bool) {
     if let LockError::Conflict { key, waited, holder } = error {
         let holder = holder.as_deref();
-        let (owner, remaining_ms) = (
-            holder.map(Holder::owner),
-            holder.map(|holder| millis(holder.remaining())),
-        );
+        let owner = holder.map(Holder::owner);
+        let remaining_ms = holder.map(|holder| millis(holder.remaining()));
         let waited_ms = millis(*waited);
         debug!(key = %shown(key, redact), owner, remaining_ms, waited_ms, "the lock is held by another caller");
     }

@@ -276,7 +276,9 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     fn channel(&self) -> &str;
 
     /// The channel that announces when one job ends or dies.
-    fn end_channel(&self, id: Uuid) -> String;
+    fn end_channel(&self, id: Uuid) -> String {
+        format!("{}:{id}", self.channel())
+    }
 
     /// Adds a job to the end of its group.
     fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> BackendFuture<'a, EnqueueReply>;

@@ -252,15 +252,12 @@ impl LockTable {
 
     pub(super) fn force_release(&self, name: &str, by: &str, only: Option<&str>, now: BootInstant) -> bool {
         let mut state = self.state();
-        let holders = state.held_lock(name, now).map(|lock| std::mem::take(&mut lock.holders));
-        let holders = holders.unwrap_or_default();
-        let oldest = holders.first().map(|holder| holder.value.token.to_string());
-        if only.is_some_and(|only| oldest.as_deref() != Some(only)) {
-            if let Some(lock) = state.locks.get_mut(name) {
-                lock.holders = holders;
-            }
+        let lock = state.held_lock(name, now);
+        let oldest = lock.as_ref().and_then(|lock| lock.holders.first());
+        if only.is_some_and(|only| oldest.is_none_or(|holder| holder.value.token.to_string() != only)) {
             return false;
         }
+        let holders = lock.map(|lock| std::mem::take(&mut lock.holders)).unwrap_or_default();
         for holder in &holders {
             state.released_by_force.truncate(MAX_FORCED_RELEASES - 1);
             state.released_by_force.push_front((holder.value.token, by.to_owned()));

@@ -6,7 +6,7 @@ mod locks;
 
 use std::collections::HashMap;
 use std::ops::Bound;
-use std::sync::{Arc, LazyLock, MutexGuard, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream};
@@ -44,10 +44,6 @@ struct NamedStore {
     kept_for_jobs: Option<Arc<LockTable>>,
 }
 
-fn named() -> MutexGuard<'static, NamedStores> {
-    NAMED.lock()
-}
-
 impl MemoryBackend {
     /// A table that no other manager can find.
     pub(crate) fn private() -> Self {
@@ -58,7 +54,7 @@ impl MemoryBackend {
     }
 
     pub(crate) fn named(name: &str) -> Self {
-        let mut names = named();
+        let mut names = NAMED.lock();
         names.stores.retain(|_, named| named.store.strong_count() > 0);
         let fence = names.fence;
         let entry = names.stores.entry(name.to_owned()).or_default();
@@ -79,7 +75,7 @@ impl Drop for MemoryBackend {
         if self.name.is_none() {
             return;
         }
-        let mut names = named();
+        let mut names = NAMED.lock();
         names.fence = names.fence.max(self.store.last_fence());
         #[cfg(feature = "queue")]
         if let Some(named) = self.name.as_ref().and_then(|name| names.stores.get_mut(name)) {

@@ -11,7 +11,6 @@ use super::client::batch::Operation;
 use super::client::error::is_forbidden;
 use super::client::replication::ReplicatedServer;
 use super::client::script::ScriptCall;
-use super::client::topology::Topology;
 use super::scripts::INSPECT;
 use super::{RedisBackend, millis, reply};
 use crate::backend::retry::retry;
@@ -84,11 +83,9 @@ impl Admin for RedisBackend {
             }
             self.record_forced_release(name, &holder, by, &deadline.within(deadline.left() / 2))
                 .await;
-            let after = AfterRelease::Nothing;
-            let release = || self.release_by_script(name, value, after, &deadline);
+            let release = || self.release_by_script(name, value, AfterRelease::Nothing, &deadline);
             // Any successful reply means that the lease has ended.
-            let released = retry(&deadline, release).await;
-            released.map(|_| true)
+            retry(&deadline, release).await.map(|_| true)
         })
     }
 
@@ -239,10 +236,9 @@ impl Scan {
         let deadline = self.backend.deadline(PAGE_TIMEOUT)?;
         let servers = match &mut self.servers {
             Some(servers) => servers,
-            None => self.servers.insert(match &*self.backend.0.topology {
-                Topology::Single { node, .. } => VecDeque::from([node.clone()]),
-                Topology::Cluster(cluster) => cluster.masters(&deadline).await?.into(),
-            }),
+            None => self
+                .servers
+                .insert(self.backend.0.topology.masters(&deadline).await?.into()),
         };
         let Some(server) = servers.front() else {
             return Ok(None);

@@ -6,19 +6,20 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::OptionFuture;
 use redis::aio::MultiplexedConnection;
-use redis::{Cmd, Pipeline, RedisError, Value, cmd};
+use redis::{Cmd, Pipeline, Value, cmd};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::client::connection::{CommandError, parse_error};
 use super::client::endpoint::{Endpoint, ServerLocator};
-use super::client::error::{is_forbidden, no_reply};
+use super::client::error::{is_forbidden, no_reply, redis_error};
 use super::client::hash_slot::SLOTS;
 use super::client::reply::text;
 use super::client::topology::Topology;
 use super::client::url;
 use super::key_names::KeyNames;
+use super::reply::unexpected;
 use super::scripts::{DELETE_PROBES, RENEW};
 use crate::backend::settings::BackendSettings;
 use crate::backend::{Applied, BackendError, BackendFuture, BackendResult, BoxFuture};
@@ -39,16 +40,10 @@ const PROBE_TTL_MS: u32 = 5_000;
 
 /// Connects to every server.
 pub(super) async fn check(topology: &Topology, deadline: &Deadline) -> Result<(), LockError> {
-    let nodes = match topology {
-        Topology::Single { node, .. } => vec![node.clone()],
-        Topology::Cluster(cluster) => cluster.masters(deadline).await.map_err(url::into_connect_error)?,
-    };
+    let nodes = topology.masters(deadline).await.map_err(url::into_connect_error)?;
     let results = nodes.iter().map(|node| async move {
-        node.connections
-            .open(deadline)
-            .await
-            .map(drop)
-            .map_err(url::into_connect_error)
+        let opened = node.connections.open(deadline).await;
+        opened.map(drop).map_err(url::into_connect_error)
     });
     let mut results = join_all(results).await;
     let usable = results.iter().filter(|result| result.is_ok()).count();
@@ -236,11 +231,7 @@ async fn check_scripts_reach_all_keys(
 
 /// Returns true if the connection was closed. A server error has a code, and a timeout has no source.
 fn is_closed(failure: &BackendError) -> bool {
-    let error = failure
-        .source
-        .as_ref()
-        .and_then(|error| error.downcast_ref::<RedisError>());
-    error.is_some_and(|error| error.code().is_none())
+    redis_error(failure).is_some_and(|error| error.code().is_none())
 }
 
 /// Transient, because a server that restarts at this moment looks the same.
@@ -281,9 +272,7 @@ impl ServerInfo {
 
 async fn server_info(connection: &MultiplexedConnection) -> BackendResult<ServerInfo> {
     let reply = send_with_timeout(connection, cmd("INFO")).await?;
-    text(&reply)
-        .map(ServerInfo)
-        .ok_or_else(|| crate::backend::redis::reply::unexpected(&reply))
+    text(&reply).map(ServerInfo).ok_or_else(|| unexpected(&reply))
 }
 
 fn check_server_info(server: &str, info: &ServerInfo) -> BackendResult<()> {

@@ -172,6 +172,11 @@ impl Subscriptions {
         topics.iter().for_each(|topic| topic.notify());
     }
 
+    fn is_confirmed(&self, name: &str) -> bool {
+        let channels = self.channels.lock();
+        channels.by_name.get(name).is_some_and(|channel| channel.is_confirmed)
+    }
+
     fn names(&self) -> BTreeSet<String> {
         self.channels.lock().by_name.keys().cloned().collect()
     }
@@ -287,10 +292,9 @@ async fn update_subscriptions(
     let removed: Vec<String> = subscribed.difference(&names).cloned().collect();
     if !removed.is_empty() {
         subscribed.retain(|name| names.contains(name));
-        match timeout(REPLY_TIMEOUT, sink.unsubscribe(&removed)).await {
-            // The user may have no permission to unsubscribe. Then messages without waiters are ignored.
-            Ok(Ok(()) | Err(_)) => {}
-            Err(_) => return false,
+        // Only a timeout counts, because the user may have no permission to unsubscribe. Then messages without waiters are ignored.
+        if timeout(REPLY_TIMEOUT, sink.unsubscribe(&removed)).await.is_err() {
+            return false;
         }
     }
     let (confirmed, added): (Vec<String>, Vec<String>) = names.into_iter().partition(|name| subscribed.contains(name));
@@ -326,14 +330,7 @@ pub(super) struct ChannelSubscription {
 impl Subscription for ChannelSubscription {
     fn ready(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            loop {
-                let is_confirmed = |channels: &Channels| {
-                    let channel = channels.by_name.get(&self.name);
-                    channel.is_some_and(|channel| channel.is_confirmed)
-                };
-                if is_confirmed(&self.subscriptions.channels.lock()) {
-                    return;
-                }
+            while !self.subscriptions.is_confirmed(&self.name) {
                 self.topic.changed().await;
             }
         })

@@ -48,9 +48,7 @@ impl WorkerContext {
 
     /// Warns only once per function, so that a large backlog does not flood the log.
     fn report_unsupported(&self, function: &str, reason: &str) {
-        let mut reported = self.reported_functions.lock();
-        let is_new = reported.insert(function.to_owned());
-        drop(reported);
+        let is_new = self.reported_functions.lock().insert(function.to_owned());
         if is_new {
             telemetry::unsupported(function, reason, self.manager.0.context.redact_keys);
         }
@@ -72,7 +70,6 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
         }
     };
     let run = telemetry::run_span(&context.manager, &payload, &job);
-    let span = run.clone();
     let work = async {
         let Some(function) = context.functions.get(&payload.function) else {
             let reason = format!(
@@ -92,25 +89,12 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
         );
         let running = AssertUnwindSafe((function.run)(job_run.clone())).catch_unwind();
         let after = match running.await {
-            Ok(()) => match job_run.take_report() {
-                // Reading the arguments failed, but succeeds on a second check. This worker would lease the job again, so the failure must count as an attempt.
-                Some(RunReport::Unreadable(unreadable)) if context.supports(&job.payload) => {
-                    AfterRun::again(&job, &unreadable.reason)
-                }
-                Some(RunReport::Unreadable(unreadable)) => {
-                    context.report_unsupported(&payload.function, &unreadable.reason);
-                    AfterRun::unsupported(unreadable.cause, &unreadable.reason)
-                }
-                report => AfterRun::of(report, &job),
-            },
-            Err(panic) => {
-                let text = telemetry::panic_text(&*panic);
-                AfterRun::again_because(FailureReason::Panicked, &job, &text)
-            }
+            Ok(()) => AfterRun::of(job_run.take_report(), &context, &payload.function, &job),
+            Err(panic) => AfterRun::again(FailureReason::Panicked, &job, &telemetry::panic_text(&*panic)),
         };
         finish(&context, job_run.lease(), &job, Some(&run), after).await;
     };
-    work.instrument(span).await;
+    work.instrument(run.clone()).await;
 }
 
 /// The maximum delay of a job after the backend was unavailable. No lock release wakes such a job, and its own `delay` may be hours.
@@ -145,11 +129,6 @@ impl AfterRun {
         }
     }
 
-    /// For a run whose body did not finish.
-    fn again(job: &LeasedJob, error: &str) -> Self {
-        Self::again_because(FailureReason::Exhausted, job, error)
-    }
-
     /// For a job whose body did not start. This does not count as an attempt.
     fn postponed(job: &LeasedJob, error: &LockError) -> Self {
         let mut delay = retry_delay(job.delay, job.attempts_made);
@@ -172,7 +151,7 @@ impl AfterRun {
     }
 
     /// `cause` is recorded if this was the last attempt.
-    fn again_because(cause: FailureReason, job: &LeasedJob, error: &str) -> Self {
+    fn again(cause: FailureReason, job: &LeasedJob, error: &str) -> Self {
         Self::settled(JobResult::Retry {
             delay: with_jitter(retry_delay(job.delay, job.attempts_made)),
             for_lock: false,
@@ -181,11 +160,18 @@ impl AfterRun {
         })
     }
 
-    fn of(report: Option<RunReport>, job: &LeasedJob) -> Self {
+    fn of(report: Option<RunReport>, context: &WorkerContext, function: &str, job: &LeasedJob) -> Self {
         match report {
             Some(RunReport::Ended(Ok(()))) => Self::settled(JobResult::Done),
-            Some(RunReport::Ended(Err(error))) => Self::again_because(FailureReason::Failed, job, &error),
-            Some(RunReport::Unreadable(unreadable)) => Self::unsupported(unreadable.cause, &unreadable.reason),
+            Some(RunReport::Ended(Err(error))) => Self::again(FailureReason::Failed, job, &error),
+            // Reading the arguments failed, but succeeds on a second check. This worker would lease the job again, so the failure must count as an attempt.
+            Some(RunReport::Unreadable(unreadable)) if context.supports(&job.payload) => {
+                Self::again(FailureReason::Exhausted, job, &unreadable.reason)
+            }
+            Some(RunReport::Unreadable(unreadable)) => {
+                context.report_unsupported(function, &unreadable.reason);
+                Self::unsupported(unreadable.cause, &unreadable.reason)
+            }
             // Another worker has the job now, or has finished it.
             Some(RunReport::Superseded) => Self::settled(JobResult::Postponed {
                 delay: job.delay,
@@ -195,8 +181,10 @@ impl AfterRun {
             Some(RunReport::Refused(error)) => Self::refused(&error, job),
             // A shutdown of the manager is not a failure of the job.
             Some(RunReport::Lost(LostReason::Shutdown)) => Self::settled(JobResult::HandedBack),
-            Some(RunReport::Lost(reason)) => Self::again(job, &format!("the lease was lost: {reason}")),
-            None => Self::again_because(FailureReason::Failed, job, "the function did not return"),
+            Some(RunReport::Lost(reason)) => {
+                Self::again(FailureReason::Exhausted, job, &format!("the lease was lost: {reason}"))
+            }
+            None => Self::again(FailureReason::Failed, job, "the function did not return"),
         }
     }
 
@@ -243,8 +231,7 @@ async fn finish(context: &WorkerContext, lease: &JobLease, job: &LeasedJob, run:
     match lease.settle(result.clone()).await {
         Ok(reply) => {
             telemetry::run_settled(run, job, &result, reply, context.manager.0.context.redact_keys);
-            let waits = matches!(reply, SettleReply::Settled);
-            if let (true, Some(delay)) = (waits, after.watch_after) {
+            if let (SettleReply::Settled, Some(delay)) = (reply, after.watch_after) {
                 context.watches.watch(job.id, &job.group, delay);
             }
         }

@@ -33,10 +33,10 @@ struct LockWatchesShared {
 }
 
 impl LockWatches {
-    pub(super) fn new(client: JobStoreClient, most: usize) -> Self {
+    pub(super) fn new(client: JobStoreClient, max_watches: usize) -> Self {
         Self(Arc::new(LockWatchesShared {
             client,
-            max_watches: most,
+            max_watches,
             closed: AtomicBool::new(false),
             tasks: Mutex::default(),
         }))
@@ -93,16 +93,10 @@ impl Drop for EndAllWatches {
     fn drop(&mut self) {
         let watches = &self.0.0;
         watches.closed.store(true, Ordering::Release);
-        let tasks: Vec<_> = watches.tasks.lock().drain().collect();
-        for (_, task) in tasks {
-            if let Some(task) = task {
-                task.abort();
-            }
-        }
+        let tasks: Vec<_> = watches.tasks.lock().drain().filter_map(|(_, task)| task).collect();
+        tasks.iter().for_each(AbortHandle::abort);
     }
 }
-
-impl LockWatchesShared {}
 
 /// Removes the watch when its task ends.
 struct WatchedLock {
@@ -148,7 +142,7 @@ async fn make_due_when_free(watched: &WatchedLock, name: &str) -> BackendResult<
     client
         .request(
             RetryLimits::FOR_CALLER,
-            move |store, timeout| Box::pin(async move { store.make_due(id, timeout).await }),
+            move |store, timeout| store.make_due(id, timeout),
             |()| (),
         )
         .await
@@ -159,12 +153,9 @@ async fn is_waiting(client: &JobStoreClient, id: Uuid) -> BackendResult<bool> {
     let found = client
         .request(
             RetryLimits::FOR_CALLER,
-            move |store, timeout| Box::pin(async move { store.find(id, timeout).await }),
+            move |store, timeout| store.find(id, timeout),
             |found| found,
         )
         .await?;
-    Ok(match found {
-        FindReply::Job(record) => matches!(record.state, JobState::Due | JobState::Delayed),
-        FindReply::Done | FindReply::Cancelled | FindReply::Nothing => false,
-    })
+    Ok(matches!(found, FindReply::Job(record) if matches!(record.state, JobState::Due | JobState::Delayed)))
 }

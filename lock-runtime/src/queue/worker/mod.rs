@@ -56,21 +56,17 @@ pub struct Worker {
 impl LockManager {
     /// Returns a worker that runs this manager's jobs.
     pub fn worker(&self) -> Worker {
-        Worker::new(self.clone())
-    }
-}
-
-impl Worker {
-    pub(crate) fn new(manager: LockManager) -> Self {
-        Self {
-            manager,
+        Worker {
+            manager: self.clone(),
             state: WorkerState::default(),
             concurrency: DEFAULT_CONCURRENCY,
             lease: DEFAULT_JOB_LEASE,
             grace: DEFAULT_GRACE,
         }
     }
+}
 
+impl Worker {
     /// Sets the value for all `#[state]` parameters of the type `&T`.
     ///
     /// There is one value for each type: a second one replaces the first.

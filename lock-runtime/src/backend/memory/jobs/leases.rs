@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::millis;
-use super::table::{JobPhase, JobTable, Notifications, StoredJob};
+use super::table::{JobPhase, JobTable};
 use crate::backend::job_store::{
     FindReply, JobResult, LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_STALLS, MAX_WORKER_DEATHS,
     SettleReply, UNSUPPORTED_ERROR, UnsupportedJob, UpcomingJob, retry_delay,
 };
+use crate::telemetry::millis;
 
 /// A worker that sends no request for this long is considered dead, and unsupported jobs no longer wait for its check.
 const WORKER_MEMORY_MS: u64 = 60_000;
@@ -19,14 +19,9 @@ const WORKER_STOPPED: &str =
     "the worker stopped without a result: it was killed, or had no connection for longer than its `job_ttl`";
 
 impl JobTable {
-    pub(super) fn lease(
-        &mut self,
-        request: &LeaseJobsRequest,
-        now: u64,
-        notifications: &mut Notifications,
-    ) -> LeasedJobs {
+    pub(super) fn lease(&mut self, request: &LeaseJobsRequest, now: u64) -> LeasedJobs {
         let mut reply = LeasedJobs::default();
-        self.expire_leases(now, &mut reply.dead, notifications);
+        self.expire_leases(now, &mut reply.dead);
         let mut supported = request.supported.iter().copied();
         for &token in &request.tokens {
             if let Some(&id) = self.leases.get(&token) {
@@ -34,14 +29,14 @@ impl JobTable {
                 continue;
             }
             let due = || self.heads.first().filter(|(from, _)| *from <= now);
-            let next = supported.find(|id| self.is_unsupported(*id));
+            let next = supported.find(|id| matches!(self.phase(*id), Some(JobPhase::Unsupported { .. })));
             if let Some(id) = next.or_else(|| due().map(|(_, id)| *id)) {
                 let until = now.saturating_add(millis(request.lease));
                 self.start_lease(id, token, until, &request.worker);
                 reply.leased.extend(self.leased_job(id, token, now));
             }
         }
-        self.check_unsupported(request, &mut reply, now, notifications);
+        self.check_unsupported(request, &mut reply, now);
         if reply.leased.len() < request.tokens.len() {
             reply.upcoming = self.upcoming(request.upcoming, now);
         }
@@ -52,21 +47,10 @@ impl JobTable {
         reply
     }
 
-    fn is_unsupported(&self, id: Uuid) -> bool {
-        let job = self.jobs.get(&id);
-        job.is_some_and(|job| matches!(job.phase, JobPhase::Unsupported { .. }))
-    }
-
     /// Adds the unsupported jobs that the worker has not checked yet to the reply.
     ///
     /// A job that stays unsupported for too long dies, but only after every worker has checked it, because a worker that can run it may have had no free slot.
-    fn check_unsupported(
-        &mut self,
-        request: &LeaseJobsRequest,
-        reply: &mut LeasedJobs,
-        now: u64,
-        notifications: &mut Notifications,
-    ) {
+    fn check_unsupported(&mut self, request: &LeaseJobsRequest, reply: &mut LeasedJobs, now: u64) {
         if self.unsupported.is_empty() {
             self.workers.clear();
             return;
@@ -86,7 +70,7 @@ impl JobTable {
                 let error = job.error.take().unwrap_or_default();
                 job.error = Some(format!("{UNSUPPORTED_ERROR}{error}"));
                 let cause = job.cause.take().unwrap_or_default();
-                self.dead_letter(id, cause, now, notifications);
+                self.dead_letter(id, cause, now);
                 reply.dead.push(id);
             }
         }
@@ -120,7 +104,7 @@ impl JobTable {
     }
 
     /// Ends all expired leases. Their workers have died or lost the connection.
-    fn expire_leases(&mut self, now: u64, dead: &mut Vec<Uuid>, notifications: &mut Notifications) {
+    fn expire_leases(&mut self, now: u64, dead: &mut Vec<Uuid>) {
         while let Some(&(_, id)) = self.running.first().filter(|(until, _)| *until <= now) {
             let Some(job) = self.jobs.get_mut(&id) else {
                 return;
@@ -134,16 +118,16 @@ impl JobTable {
                     cause,
                     error,
                 };
-                self.end_lease(id, &result, MAX_WORKER_DEATHS, now, notifications) == SettleReply::Exhausted
+                self.end_lease(id, &result, MAX_WORKER_DEATHS, now) == SettleReply::Exhausted
             } else {
                 job.stalls += 1;
                 job.error = Some(error);
                 let is_last = job.stalls >= MAX_STALLS;
                 if is_last {
                     self.stop_running(id);
-                    self.dead_letter(id, cause, now, notifications);
+                    self.dead_letter(id, cause, now);
                 } else {
-                    self.end_lease(id, &JobResult::HandedBack, 1, now, notifications);
+                    self.end_lease(id, &JobResult::HandedBack, 1, now);
                 }
                 is_last
             };
@@ -182,11 +166,7 @@ impl JobTable {
     }
 
     pub(super) fn extend(&mut self, id: Uuid, lease_token: Uuid, new_until: u64) -> bool {
-        let Some(StoredJob {
-            phase: JobPhase::Running { token, until, .. },
-            ..
-        }) = self.jobs.get_mut(&id)
-        else {
+        let Some(JobPhase::Running { token, until, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.phase) else {
             return false;
         };
         if *token != lease_token {
@@ -206,25 +186,16 @@ impl JobTable {
         is_valid
     }
 
-    pub(super) fn settle(
-        &mut self,
-        id: Uuid,
-        lease_token: Uuid,
-        result: &JobResult,
-        now: u64,
-        notifications: &mut Notifications,
-    ) -> SettleReply {
+    pub(super) fn settle(&mut self, id: Uuid, lease_token: Uuid, result: &JobResult, now: u64) -> SettleReply {
         let Some(job) = self.jobs.get_mut(&id) else {
             return SettleReply::NotLeased;
         };
         if *result == JobResult::Done {
-            self.remove(id, FindReply::Done, now, notifications);
+            self.remove(id, FindReply::Done, now);
             return SettleReply::Settled;
         }
         match job.phase {
-            JobPhase::Running { token, .. } if token == lease_token => {
-                self.end_lease(id, result, 1, now, notifications)
-            }
+            JobPhase::Running { token, .. } if token == lease_token => self.end_lease(id, result, 1, now),
             JobPhase::Dead { .. } => SettleReply::NotLeased,
             _ => {
                 if matches!(result, JobResult::Postponed { .. }) && job.expired == Some(lease_token) {
@@ -236,14 +207,7 @@ impl JobTable {
     }
 
     /// Ends a lease, after which the job waits again or dies. The job gets at least `min_attempts` before it counts as exhausted.
-    fn end_lease(
-        &mut self,
-        id: Uuid,
-        result: &JobResult,
-        min_attempts: u32,
-        now: u64,
-        notifications: &mut Notifications,
-    ) -> SettleReply {
+    fn end_lease(&mut self, id: Uuid, result: &JobResult, min_attempts: u32, now: u64) -> SettleReply {
         self.stop_running(id);
         let Some(job) = self.jobs.get_mut(&id) else {
             return SettleReply::NotLeased;
@@ -283,25 +247,24 @@ impl JobTable {
                 job.error = Some(error.clone());
                 job.phase = JobPhase::Unsupported { position };
                 self.unsupported.insert(position, id);
-                notifications.jobs_changed = true;
+                self.notifications.jobs_changed = true;
                 return SettleReply::Settled;
             }
             JobResult::Done | JobResult::HandedBack => (None, SettleReply::Settled),
         };
         if let Some(cause) = death_cause {
-            let cause = cause.to_owned();
-            self.dead_letter(id, cause, now, notifications);
+            self.dead_letter(id, cause.to_owned(), now);
         } else {
             let due = job.due;
             job.phase = JobPhase::Waiting { head: None };
             self.delayed.insert((due, id));
             self.make_head(id, due);
-            notifications.jobs_changed = true;
+            self.notifications.jobs_changed = true;
         }
         reply
     }
 
-    fn dead_letter(&mut self, id: Uuid, cause: String, now: u64, notifications: &mut Notifications) {
+    fn dead_letter(&mut self, id: Uuid, cause: String, now: u64) {
         let Some(job) = self.jobs.get_mut(&id) else {
             return;
         };
@@ -310,7 +273,7 @@ impl JobTable {
         job.cause = Some(cause);
         job.phase = JobPhase::Dead { since };
         self.dead.insert(since, id);
-        self.leave_group(id, now, notifications);
-        notifications.ended.push(id);
+        self.leave_group(id, now);
+        self.notifications.ended.push(id);
     }
 }

@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use uuid::Uuid;
 
-use self::table::{JobTable, Notifications};
+use self::table::JobTable;
 use crate::backend::BackendFuture;
 use crate::backend::job_store::{
     Cancellation, DeadJobAction, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState, JobStore,
@@ -24,6 +24,7 @@ use crate::backend::memory::ready;
 use crate::background::clock::{BootInstant, Clock};
 use crate::key::RESERVED_PREFIX;
 use crate::mutex::Mutex;
+use crate::telemetry::millis;
 
 pub(super) struct MemoryJobStore {
     /// Delivers the notifications.
@@ -65,16 +66,18 @@ impl MemoryJobStore {
     }
 
     /// Runs one operation at the current time and sends its notifications.
-    fn step<T>(&self, step: impl FnOnce(&mut JobTable, u64, &mut Notifications) -> T) -> T {
-        let mut notifications = Notifications::default();
-        let reply = step(&mut self.jobs.table.lock(), self.now(), &mut notifications);
+    fn step<'a, T: Send + 'a>(&self, step: impl FnOnce(&mut JobTable, u64) -> T) -> BackendFuture<'a, T> {
+        let mut table = self.jobs.table.lock();
+        let reply = step(&mut table, self.now());
+        let notifications = std::mem::take(&mut table.notifications);
+        drop(table);
         if notifications.jobs_changed {
             self.locks.notify(&self.channel);
         }
         for id in notifications.ended {
             self.locks.notify(&self.end_channel(id));
         }
-        reply
+        ready(Ok(reply))
     }
 
     /// Returns the current time in Unix milliseconds.
@@ -86,39 +89,21 @@ impl MemoryJobStore {
     }
 }
 
-pub(super) fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
 impl JobStore for MemoryJobStore {
     fn channel(&self) -> &str {
         &self.channel
     }
 
-    fn end_channel(&self, id: Uuid) -> String {
-        format!("{}:{id}", self.channel)
-    }
-
     fn enqueue<'a>(&'a self, job: &'a NewJob, _timeout: Duration) -> BackendFuture<'a, EnqueueReply> {
-        ready(Ok(
-            self.step(|table, now, notifications| table.enqueue(job, now, notifications))
-        ))
+        self.step(|table, now| table.enqueue(job, now))
     }
 
     fn has_unfinished<'a>(&'a self, group: &'a str, _timeout: Duration) -> BackendFuture<'a, bool> {
-        ready(Ok(self
-            .jobs
-            .table
-            .lock()
-            .groups
-            .get(group)
-            .is_some_and(|jobs| !jobs.is_empty())))
+        self.step(|table, _| table.groups.get(group).is_some_and(|jobs| !jobs.is_empty()))
     }
 
     fn lease<'a>(&'a self, request: &'a LeaseJobsRequest, _timeout: Duration) -> BackendFuture<'a, LeasedJobs> {
-        ready(Ok(self.step(|table, now, notifications| {
-            table.lease(request, now, notifications)
-        })))
+        self.step(|table, now| table.lease(request, now))
     }
 
     fn extend<'a>(
@@ -127,19 +112,17 @@ impl JobStore for MemoryJobStore {
         lease: Duration,
         _timeout: Duration,
     ) -> BackendFuture<'a, Vec<bool>> {
-        ready(Ok(self.step(|table, now, _| {
+        self.step(|table, now| {
             let until = now.saturating_add(millis(lease));
             leases
                 .iter()
                 .map(|(id, token)| table.extend(*id, *token, until))
                 .collect()
-        })))
+        })
     }
 
     fn start(&self, id: Uuid, token: Uuid, lease: Duration, _timeout: Duration) -> BackendFuture<'_, bool> {
-        ready(Ok(self.step(|table, now, _| {
-            table.start(id, token, now.saturating_add(millis(lease)))
-        })))
+        self.step(|table, now| table.start(id, token, now.saturating_add(millis(lease))))
     }
 
     fn settle<'a>(
@@ -150,57 +133,51 @@ impl JobStore for MemoryJobStore {
         notify: bool,
         _timeout: Duration,
     ) -> BackendFuture<'a, SettleReply> {
-        ready(Ok(self.step(|table, now, notifications| {
-            let settled = table.settle(id, token, result, now, notifications);
-            notifications.jobs_changed &= notify;
+        self.step(|table, now| {
+            let settled = table.settle(id, token, result, now);
+            table.notifications.jobs_changed &= notify;
             settled
-        })))
+        })
     }
 
     fn make_due(&self, id: Uuid, _timeout: Duration) -> BackendFuture<'_, ()> {
-        self.step(|table, now, notifications| table.make_due(id, now, notifications));
-        ready(Ok(()))
+        self.step(|table, now| table.make_due(id, now))
     }
 
     fn count(&self, _timeout: Duration) -> BackendFuture<'_, JobCounts> {
-        ready(Ok(self.step(|table, now, _| table.count(now))))
+        self.step(|table, now| table.count(now))
     }
 
     fn list(&self, state: JobState, offset: u64, limit: u32, _timeout: Duration) -> BackendFuture<'_, Vec<JobRecord>> {
-        ready(Ok(self.step(|table, now, _| table.list(state, offset, limit, now))))
+        self.step(|table, now| table.list(state, offset, limit, now))
     }
 
     fn find(&self, id: Uuid, _timeout: Duration) -> BackendFuture<'_, FindReply> {
-        ready(Ok(self.step(|table, now, _| table.find(id, now))))
+        self.step(|table, now| table.find(id, now))
     }
 
     fn cancel(&self, id: Uuid, _timeout: Duration) -> BackendFuture<'_, Cancellation> {
-        ready(Ok(
-            self.step(|table, now, notifications| table.cancel(id, now, notifications))
-        ))
+        self.step(|table, now| table.cancel(id, now))
     }
 
     fn withdraw(&self, id: Uuid, _timeout: Duration) -> BackendFuture<'_, ()> {
-        self.step(|table, now, notifications| table.withdraw(id, now, notifications));
-        ready(Ok(()))
+        self.step(|table, now| table.withdraw(id, now))
     }
 
     fn retry(&self, id: Uuid, _request: Uuid, _timeout: Duration) -> BackendFuture<'_, bool> {
-        ready(Ok(
-            self.step(|table, now, notifications| table.retry(id, now, notifications))
-        ))
+        self.step(|table, now| table.retry(id, now))
     }
 
     fn sweep_dead(&self, until: u64, limit: u32, action: DeadJobAction, _timeout: Duration) -> BackendFuture<'_, u64> {
-        ready(Ok(self.step(|table, now, notifications| {
+        self.step(|table, now| {
             let swept = table.dead_until(until, limit);
             for id in &swept {
                 match action {
-                    DeadJobAction::Retry => drop(table.retry(*id, now, notifications)),
-                    DeadJobAction::Forget => drop(table.cancel(*id, now, notifications)),
+                    DeadJobAction::Retry => drop(table.retry(*id, now)),
+                    DeadJobAction::Forget => drop(table.cancel(*id, now)),
                 }
             }
             u64::try_from(swept.len()).unwrap_or(u64::MAX)
-        })))
+        })
     }
 }

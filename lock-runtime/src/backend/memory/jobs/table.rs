@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::millis;
 use crate::backend::job_store::{Cancellation, ENDED_JOB_MEMORY, EnqueueReply, FindReply, NewJob};
+use crate::telemetry::millis;
 
 #[derive(Default)]
 pub(super) struct Notifications {
@@ -45,6 +45,8 @@ pub(super) struct JobTable {
     pub(super) ended: HashMap<Uuid, FindReply>,
     pub(super) forget_queue: VecDeque<(u64, Uuid)>,
     pub(super) sequence: u64,
+    /// Collected during an operation and sent after the mutex is released, because wakers run executor code.
+    pub(super) notifications: Notifications,
 }
 
 pub(super) struct StoredJob {
@@ -89,7 +91,11 @@ pub(super) enum JobPhase {
 }
 
 impl JobTable {
-    pub(super) fn enqueue(&mut self, new: &NewJob, now: u64, notifications: &mut Notifications) -> EnqueueReply {
+    pub(super) fn phase(&self, id: Uuid) -> Option<&JobPhase> {
+        self.jobs.get(&id).map(|job| &job.phase)
+    }
+
+    pub(super) fn enqueue(&mut self, new: &NewJob, now: u64) -> EnqueueReply {
         if self.jobs.contains_key(&new.id) || self.ended.contains_key(&new.id) {
             return EnqueueReply::Stored;
         }
@@ -115,12 +121,12 @@ impl JobTable {
             cause: None,
             error: None,
         };
-        self.append(new.id, job, notifications);
+        self.append(new.id, job);
         EnqueueReply::Stored
     }
 
     /// Adds a waiting job to the end of its group.
-    fn append(&mut self, id: Uuid, mut job: StoredJob, notifications: &mut Notifications) {
+    fn append(&mut self, id: Uuid, mut job: StoredJob) {
         self.sequence += 1;
         job.sequence = self.sequence;
         let group = self.groups.entry(job.group.clone()).or_default();
@@ -131,16 +137,12 @@ impl JobTable {
         self.jobs.insert(id, job);
         if is_first {
             self.make_head(id, due);
-            notifications.jobs_changed = true;
+            self.notifications.jobs_changed = true;
         }
     }
 
     pub(super) fn make_head(&mut self, id: Uuid, from: u64) {
-        if let Some(StoredJob {
-            phase: JobPhase::Waiting { head },
-            ..
-        }) = self.jobs.get_mut(&id)
-        {
+        if let Some(JobPhase::Waiting { head }) = self.jobs.get_mut(&id).map(|job| &mut job.phase) {
             if let Some(before) = head.replace(from) {
                 self.heads.remove(&(before, id));
             }
@@ -163,28 +165,20 @@ impl JobTable {
     }
 
     pub(super) fn stop_running(&mut self, id: Uuid) {
-        if let Some(StoredJob {
-            phase: JobPhase::Running { token, until, .. },
-            ..
-        }) = self.jobs.get(&id)
-        {
-            self.leases.remove(token);
-            self.running.remove(&(*until, id));
+        if let Some(&JobPhase::Running { token, until, .. }) = self.phase(id) {
+            self.leases.remove(&token);
+            self.running.remove(&(until, id));
         }
     }
 
     pub(super) fn stop_being_unsupported(&mut self, id: Uuid) {
-        if let Some(StoredJob {
-            phase: JobPhase::Unsupported { position },
-            ..
-        }) = self.jobs.get(&id)
-        {
-            self.unsupported.remove(position);
+        if let Some(&JobPhase::Unsupported { position }) = self.phase(id) {
+            self.unsupported.remove(&position);
         }
     }
 
     /// Removes a job from its group, so that the next job can be leased. If that job is waiting for the lock, it can be leased immediately, because the lock was probably just released.
-    pub(super) fn leave_group(&mut self, id: Uuid, now: u64, notifications: &mut Notifications) {
+    pub(super) fn leave_group(&mut self, id: Uuid, now: u64) {
         let Some(job) = self.jobs.get(&id) else {
             return;
         };
@@ -193,8 +187,7 @@ impl JobTable {
         };
         group.remove(&job.sequence);
         let Some(&next) = group.values().next() else {
-            let group = job.group.clone();
-            self.groups.remove(&group);
+            self.groups.remove(&job.group);
             return;
         };
         let Some(job) = self.jobs.get_mut(&next) else {
@@ -217,25 +210,21 @@ impl JobTable {
             let due = job.due;
             self.make_head(next, due);
         }
-        notifications.jobs_changed = true;
+        self.notifications.jobs_changed = true;
     }
 
-    pub(super) fn remove(&mut self, id: Uuid, end: FindReply, now: u64, notifications: &mut Notifications) {
+    pub(super) fn remove(&mut self, id: Uuid, end: FindReply, now: u64) {
         self.stop_waiting(id);
         self.stop_running(id);
         self.stop_being_unsupported(id);
-        if let Some(StoredJob {
-            phase: JobPhase::Dead { since },
-            ..
-        }) = self.jobs.get(&id)
-        {
-            self.dead.remove(since);
+        if let Some(&JobPhase::Dead { since }) = self.phase(id) {
+            self.dead.remove(&since);
         } else {
-            self.leave_group(id, now, notifications);
+            self.leave_group(id, now);
         }
         self.jobs.remove(&id);
         self.store_result(id, end, now);
-        notifications.ended.push(id);
+        self.notifications.ended.push(id);
     }
 
     fn store_result(&mut self, id: Uuid, end: FindReply, now: u64) {
@@ -248,24 +237,24 @@ impl JobTable {
             .push_back((now.saturating_add(millis(ENDED_JOB_MEMORY)), id));
     }
 
-    pub(super) fn withdraw(&mut self, id: Uuid, now: u64, notifications: &mut Notifications) {
-        if self.cancel(id, now, notifications) == Cancellation::NotFound && !self.ended.contains_key(&id) {
+    pub(super) fn withdraw(&mut self, id: Uuid, now: u64) {
+        if self.cancel(id, now) == Cancellation::NotFound && !self.ended.contains_key(&id) {
             self.store_result(id, FindReply::Cancelled, now);
         }
     }
 
-    pub(super) fn make_due(&mut self, id: Uuid, now: u64, notifications: &mut Notifications) {
+    pub(super) fn make_due(&mut self, id: Uuid, now: u64) {
         let waits = self.jobs.get(&id).is_some_and(|job| {
             job.for_lock && matches!(job.phase, JobPhase::Waiting { head: Some(from) } if from > now)
         });
         if waits {
             self.make_head(id, now);
-            notifications.jobs_changed = true;
+            self.notifications.jobs_changed = true;
         }
     }
 
-    pub(super) fn cancel(&mut self, id: Uuid, now: u64, notifications: &mut Notifications) -> Cancellation {
-        match self.jobs.get(&id).map(|job| &job.phase) {
+    pub(super) fn cancel(&mut self, id: Uuid, now: u64) -> Cancellation {
+        match self.phase(id) {
             None => match self.ended.get(&id) {
                 // This is a retried request.
                 Some(FindReply::Cancelled) => Cancellation::Cancelled,
@@ -273,21 +262,17 @@ impl JobTable {
             },
             Some(JobPhase::Running { .. }) => Cancellation::Running,
             Some(JobPhase::Waiting { .. } | JobPhase::Unsupported { .. } | JobPhase::Dead { .. }) => {
-                self.remove(id, FindReply::Cancelled, now, notifications);
+                self.remove(id, FindReply::Cancelled, now);
                 Cancellation::Cancelled
             }
         }
     }
 
-    pub(super) fn retry(&mut self, id: Uuid, now: u64, notifications: &mut Notifications) -> bool {
-        let Some(StoredJob {
-            phase: JobPhase::Dead { since },
-            ..
-        }) = self.jobs.get(&id)
-        else {
+    pub(super) fn retry(&mut self, id: Uuid, now: u64) -> bool {
+        let Some(&JobPhase::Dead { since }) = self.phase(id) else {
             return false;
         };
-        self.dead.remove(since);
+        self.dead.remove(&since);
         let Some(job) = self.jobs.remove(&id) else {
             return false;
         };
@@ -303,7 +288,7 @@ impl JobTable {
             error: None,
             ..job
         };
-        self.append(id, again, notifications);
+        self.append(id, again);
         true
     }
 

@@ -35,7 +35,7 @@ impl TlsClient {
                 "this application has no crypto provider for rustls: call `CryptoProvider::install_default` first, or enable a built-in provider",
             )
         })?;
-        let (default, tls) = (Tls::default(), tls);
+        let default = Tls::default();
         let tls = tls.unwrap_or(&default);
         let trusted = if tls.accepts_any_certificate {
             tracing::warn!(
@@ -70,10 +70,7 @@ impl TlsClient {
                 let is_encrypted = key.windows(9).any(|word| word == b"ENCRYPTED");
                 let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| {
                     if is_encrypted {
-                        invalid(
-                            "the client's private key is encrypted; decrypt it with `openssl pkey -in client.key`"
-                                .to_owned(),
-                        )
+                        invalid("the client's private key is encrypted; decrypt it with `openssl pkey -in client.key`")
                     } else {
                         invalid_pem("client's private key")
                     }
@@ -95,10 +92,7 @@ impl TlsClient {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| {
             io::Error::other("no certificate can contain this host name; write another name of the server")
         })?;
-        match self.0.connect(name, stream).await {
-            Ok(stream) => Ok(Box::new(stream)),
-            Err(error) => Err(error),
-        }
+        Ok(Box::new(self.0.connect(name, stream).await?))
     }
 }
 
@@ -320,6 +314,6 @@ fn invalid_pem(what: &str) -> LockError {
 }
 
 /// The reason must not contain a part of a certificate or key.
-fn invalid(reason: String) -> LockError {
+fn invalid(reason: impl Into<String>) -> LockError {
     LockError::invalid_option(None, "tls", reason)
 }

@@ -15,7 +15,7 @@ use super::endpoint::{Endpoint, NamedBy, ServerLocator};
 use super::error::add_address;
 use super::hash_slot::SLOTS;
 use super::replication::{ReplicaConfirmation, ReplicatedServer};
-use super::reply::text;
+use super::reply::{self, field};
 use super::script::ScriptCall;
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, REPLY_TIMEOUT};
 use crate::background::runtime::{Deadline, RuntimeRef};
@@ -195,15 +195,7 @@ impl ServerLocator for NodeLocator {
     fn superseded(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             let address = self.endpoint.address();
-            let is_master = |cluster: &ClusterShared| {
-                cluster
-                    .map
-                    .lock()
-                    .masters
-                    .iter()
-                    .flatten()
-                    .any(|master| **master == *address)
-            };
+            let is_master = |cluster: &ClusterShared| cluster.map.lock().is_master(&address);
             // A seed need not be a master.
             let Some(cluster) = self.cluster.upgrade().filter(|cluster| is_master(cluster)) else {
                 return std::future::pending().await;
@@ -305,11 +297,8 @@ impl ClusterShared {
         fastrand::shuffle(&mut endpoints);
         let (mut endpoints, mut reads, mut last) = (endpoints.iter(), FuturesUnordered::new(), no_node());
         loop {
-            reads.extend(
-                endpoints
-                    .next()
-                    .map(|endpoint| self.read_masters(endpoint.address(), deadline)),
-            );
+            let next = endpoints.next();
+            reads.extend(next.map(|endpoint| self.read_masters(endpoint.address(), deadline)));
             match deadline.within(NEXT_NODE_DELAY).limit(reads.next()).await {
                 Ok(Some(Ok(masters))) => {
                     self.update(masters);
@@ -326,10 +315,8 @@ impl ClusterShared {
     async fn read_masters(&self, address: String, deadline: &Deadline) -> BackendResult<Vec<Option<Arc<str>>>> {
         let read = async {
             let connection = self.node(&address)?.connection(deadline).await?;
-            parse_masters(
-                &connection.run_command(cmd("CLUSTER").arg("SLOTS"), deadline).await?,
-                &address,
-            )
+            let reply = connection.run_command(cmd("CLUSTER").arg("SLOTS"), deadline).await?;
+            parse_masters(&reply, &address)
         };
         read.await.map_err(|failure| match failure.kind {
             BackendErrorKind::Permanent => failure,
@@ -372,6 +359,10 @@ impl ClusterShared {
 }
 
 impl SlotMap {
+    fn is_master(&self, address: &str) -> bool {
+        self.masters.iter().flatten().any(|master| **master == *address)
+    }
+
     fn node_for_slot(&self, slot: u16) -> Option<(ReplicatedServer, u64)> {
         let address = self.masters.get(usize::from(slot))?.as_ref()?;
         let (_, node) = self.nodes.get(address)?;
@@ -382,7 +373,7 @@ impl SlotMap {
 /// Parses the reply to CLUSTER SLOTS: for each range the first slot, the last slot and its nodes, beginning with the
 /// master.
 fn parse_masters(reply: &Value, ask_address: &str) -> BackendResult<Vec<Option<Arc<str>>>> {
-    let unexpected = || crate::backend::redis::client::reply::unexpected(reply);
+    let unexpected = || reply::unexpected(reply);
     let Value::Array(ranges) = reply else {
         return Err(unexpected());
     };
@@ -430,10 +421,7 @@ fn announced_ip(more: &[Value]) -> Option<&Value> {
     let Some(Value::Array(names)) = more.get(1) else {
         return None;
     };
-    let pair = names
-        .chunks_exact(2)
-        .find(|pair| text(&pair[0]).as_deref() == Some("ip"))?;
-    Some(&pair[1])
+    field(names, "ip")
 }
 
 fn can_wait(deadline: &Deadline) -> bool {

@@ -94,6 +94,12 @@ impl Connections {
         }))
     }
 
+    /// Returns a separate connection to the same server, without per-runtime connections. Does not connect yet.
+    pub(crate) fn dedicated(&self) -> Self {
+        let (locator, data_loss_epoch) = (Arc::clone(&self.0.locator), Arc::clone(&self.0.data_loss_epoch));
+        Self::new(locator, data_loss_epoch, self.0.background.clone(), false)
+    }
+
     /// Returns the current runtime's connection, or else the background connection, which is opened if necessary. The wait for it is short, because the caller may be able to use another server.
     ///
     /// Cancel safe: a connection that is being opened is kept for the next caller.
@@ -109,10 +115,8 @@ impl Connections {
 
     /// Returns the connection on the background runtime, and waits for it until the deadline. Cancel safe.
     pub(crate) async fn open(&self, deadline: &Deadline) -> BackendResult<Connection> {
-        match deadline.limit(ConnectionsShared::connect(&self.0)).await {
-            Ok(connected) => connected,
-            Err(_) => Err(self.0.connect_timeout()),
-        }
+        let connected = deadline.limit(ConnectionsShared::connect(&self.0)).await;
+        connected.map_err(|_| self.0.connect_timeout())?
     }
 
     /// Returns the current runtime's connection, if it has one. A runtime's fifth request opens a connection for later requests.
@@ -180,10 +184,7 @@ impl ConnectionsShared {
         }
         let background = this.background.get().ok_or_else(runtime_ended)?;
         let connecting = background.spawn(Self::connect_and_keep(Arc::clone(this), guard).with_current_subscriber());
-        match connecting.await {
-            Ok(result) => result,
-            Err(_) => Err(no_reply("connecting to", Applied::No)),
-        }
+        connecting.await.map_err(|_| no_reply("connecting to", Applied::No))?
     }
 
     async fn connect_and_keep(self: Arc<Self>, _connecting: OwnedMutexGuard<()>) -> BackendResult<Connection> {
@@ -205,11 +206,7 @@ impl ConnectionsShared {
             connection = self.after_recovery(|| self.current_connection()) => return Ok(connection),
             result = open => result,
         };
-        let last_error = result
-            .as_ref()
-            .err()
-            .map(|failure: &BackendError| failure.reason.clone());
-        *self.last_error.lock() = last_error;
+        *self.last_error.lock() = result.as_ref().err().map(|failure| failure.reason.clone());
         let connection = result?;
         *self.current.lock() = Some(connection.clone());
         if self.was_connected.swap(true, Ordering::Relaxed) {

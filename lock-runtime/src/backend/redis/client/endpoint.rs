@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::batch::Batcher;
-use super::error::{classify, is_login_refused, no_reply};
+use super::error::{classify, is_login_refused, no_reply, redis_error};
 use crate::backend::net::credentials::Credentials;
 use crate::backend::net::socket::{self, TcpError};
 use crate::backend::net::stream::{Network, Stream};
@@ -127,8 +127,7 @@ impl Endpoint {
 
     /// Returns a hint if a connection may have failed on first use because the URL has the wrong scheme. A TLS server closes a plaintext connection, and a plaintext server does not reply to a TLS handshake.
     pub(crate) fn scheme_hint(&self, failure: &BackendError) -> &'static str {
-        let error = failure.source.as_ref().and_then(|error| error.downcast_ref());
-        let is_closed = error.is_some_and(|error: &RedisError| error.is_connection_dropped());
+        let is_closed = redis_error(failure).is_some_and(RedisError::is_connection_dropped);
         match (&self.address, &self.tls) {
             (Address::Tcp { .. }, None) if is_closed => {
                 "; if the server speaks TLS there, begin the URL with `rediss` instead of `redis`"
@@ -153,10 +152,8 @@ impl Endpoint {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut delay = CREDENTIALS_RETRY_DELAY;
         loop {
-            let opened = match self
-                .login_with_timeout(deadline.saturating_duration_since(Instant::now()))
-                .await
-            {
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            let opened = match self.login_with_timeout(time_left).await {
                 Ok(login) => self.open_multiplexed(&login, Some(deadline)).await,
                 Err(failure) => Err(failure),
             };
@@ -310,25 +307,16 @@ impl Endpoint {
 
     fn login_failure(&self, error: RedisError) -> BackendError {
         let failure = classify(error);
-        let may_recover = self.credentials.is_some() && is_login_refused(&failure);
-        BackendError {
+        let (kind, hint) = if self.credentials.is_some() && is_login_refused(&failure) {
             // `credentials` may return a valid login next time.
-            kind: if may_recover {
-                BackendErrorKind::Transient
-            } else {
-                failure.kind
-            },
+            (BackendErrorKind::Transient, "; they came from `credentials`")
+        } else {
+            (failure.kind, "")
+        };
+        BackendError {
+            kind,
             applied: Applied::No,
-            reason: format!(
-                "cannot connect to {}: {}{}",
-                self.address,
-                failure.reason,
-                if may_recover {
-                    "; they came from `credentials`"
-                } else {
-                    ""
-                }
-            ),
+            reason: format!("cannot connect to {}: {}{hint}", self.address, failure.reason),
             source: failure.source,
         }
     }

@@ -34,13 +34,14 @@ fn tls_advice(error: &RedisError) -> Option<&'static str> {
     crate::backend::net::tls::advice(&**inner)
 }
 
+/// Returns the error of the `redis` crate that caused the failure.
+pub(crate) fn redis_error(failure: &BackendError) -> Option<&RedisError> {
+    failure.source.as_ref()?.downcast_ref()
+}
+
 /// Returns true if the server refused the user or the password, or requires one.
 pub(crate) fn is_login_refused(failure: &BackendError) -> bool {
-    let error = failure
-        .source
-        .as_ref()
-        .and_then(|error| error.downcast_ref::<RedisError>());
-    error.is_some_and(|error| {
+    redis_error(failure).is_some_and(|error| {
         error.kind() == ErrorKind::AuthenticationFailed || matches!(error.code(), Some("NOAUTH" | "WRONGPASS"))
     })
 }

@@ -3,7 +3,7 @@
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Value, cmd};
 
-use super::reply::text;
+use super::reply::{field, text};
 
 /// The commands of a server that supports `SET … NX GET` (Redis 7.0). Older servers, and proxies that do not support HELLO, have no such value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,11 +29,7 @@ impl NativeCommands {
             Value::Map(fields) => fields.into_iter().flat_map(|(name, value)| [name, value]).collect(),
             _ => return None,
         };
-        let field = |name: &str| {
-            let mut pairs = fields.chunks_exact(2);
-            pairs.find_map(|pair| (text(&pair[0])? == name).then(|| text(&pair[1]))?)
-        };
-        Self::of_version(&field("server")?, &field("version")?)
+        Self::of_version(&text(field(&fields, "server")?)?, &text(field(&fields, "version")?)?)
     }
 
     fn of_version(server: &str, version: &str) -> Option<Self> {

@@ -31,25 +31,8 @@ pub(crate) struct ReplicatedServer {
 ///
 /// WAIT blocks its connection and counts only that connection's writes. Each such call therefore uses a dedicated connection, and delays no other request.
 struct ReplicaWaits {
-    locator: Arc<dyn ServerLocator>,
-    data_loss_epoch: Arc<watch::Sender<u64>>,
-    background: RuntimeRef,
     permits: Semaphore,
     idle: Mutex<Vec<Connections>>,
-}
-
-impl ReplicaWaits {
-    fn connection(&self) -> Connections {
-        let idle = self.idle.lock().pop();
-        idle.unwrap_or_else(|| {
-            Connections::new(
-                Arc::clone(&self.locator),
-                Arc::clone(&self.data_loss_epoch),
-                self.background.clone(),
-                false,
-            )
-        })
-    }
 }
 
 /// The replication that a script call needs in order to succeed (`min_replicas`).
@@ -71,9 +54,6 @@ impl ReplicatedServer {
         per_runtime: bool,
     ) -> Self {
         let replica_waits = ReplicaWaits {
-            locator: Arc::clone(&locator),
-            data_loss_epoch: Arc::clone(data_loss_epoch),
-            background: background.clone(),
             permits: Semaphore::new(MAX_WAIT_CONNECTIONS),
             idle: Mutex::default(),
         };
@@ -113,7 +93,8 @@ impl ReplicatedServer {
         let Ok(Ok(_permit)) = permit else {
             return Err(too_many_waits().into());
         };
-        let connections = self.replica_waits.connection();
+        let idle = self.replica_waits.idle.lock().pop();
+        let connections = idle.unwrap_or_else(|| self.connections.dedicated());
         let connection = connections.get(deadline).await.map_err(CommandError::Unavailable)?;
         let reply = run(&connection, call, with_asking, deadline).await?;
         let result = if (confirmation.has_written)(&reply) {

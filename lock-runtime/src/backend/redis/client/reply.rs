@@ -25,6 +25,12 @@ pub(crate) fn text(reply: &Value) -> Option<String> {
     }
 }
 
+/// Finds a value in a list of alternating names and values.
+pub(crate) fn field<'a>(fields: &'a [Value], name: &str) -> Option<&'a Value> {
+    let mut pairs = fields.chunks_exact(2);
+    pairs.find_map(|pair| (text(&pair[0])? == name).then_some(&pair[1]))
+}
+
 /// Builds the error for a reply in an unknown format. Whether the command was applied is then unknown.
 pub(crate) fn unexpected(reply: &Value) -> BackendError {
     BackendError::new(

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::endpoint::{Endpoint, NamedBy, ServerLocator};
 use super::error::{classify, is_login_refused, no_reply};
-use super::reply::text;
+use super::reply::{text, unexpected};
 use super::url::{self, Sentinel};
 use crate::backend::settings::BackendSettings;
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT};
@@ -186,11 +186,9 @@ impl ServerLocator for SentinelLocator {
     ) -> BackendFuture<'a, ()> {
         Box::pin(async move {
             let reply = connection.send_packed_command(&cmd("ROLE")).await;
-            let role = match reply.map(|reply| reply.extract_error()) {
-                Ok(Ok(Value::Array(parts))) => parts.first().and_then(text),
-                Ok(Ok(other)) => return Err(crate::backend::redis::client::reply::unexpected(&other)),
-                Ok(Err(error)) => return Err(classify(error)),
-                Err(error) => return Err(classify(error)),
+            let role = match reply.and_then(Value::extract_error).map_err(classify)? {
+                Value::Array(parts) => parts.first().and_then(text),
+                other => return Err(unexpected(&other)),
             };
             match role.as_deref() {
                 Some("master") => Ok(()),
@@ -228,12 +226,9 @@ async fn query_endpoint(sentinel: &Endpoint, service: &str) -> BackendResult<Opt
         Value::Nil => Ok(None),
         Value::Array(parts) => {
             let mut parts = parts.iter().filter_map(text);
-            match (parts.next(), parts.next().and_then(|port| port.parse().ok())) {
-                (Some(host), Some(port)) => Ok(Some((host, port))),
-                _ => Ok(None),
-            }
+            Ok(parts.next().zip(parts.next().and_then(|port| port.parse().ok())))
         }
-        other => Err(crate::backend::redis::client::reply::unexpected(&other)),
+        other => Err(unexpected(&other)),
     }
 }
 

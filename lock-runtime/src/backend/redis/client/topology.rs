@@ -47,6 +47,14 @@ impl Topology {
         })
     }
 
+    /// Returns the single server, or all masters of the cluster.
+    pub(crate) async fn masters(&self, deadline: &Deadline) -> BackendResult<Vec<ReplicatedServer>> {
+        match self {
+            Self::Single { node, .. } => Ok(vec![node.clone()]),
+            Self::Cluster(cluster) => cluster.masters(deadline).await,
+        }
+    }
+
     /// Closes the connections on the callers' runtimes.
     pub(crate) fn close(&self) {
         if let Self::Single { node, .. } = self {
@@ -68,11 +76,8 @@ impl Topology {
     /// Runs a command in the slot of `key`, following cluster redirects. The command's first argument must be its only key.
     pub(crate) async fn run_command(&self, key: &str, command: &Cmd, deadline: &Deadline) -> BackendResult<Value> {
         if !self.is_cluster() {
-            return Ok(self
-                .connection(key, deadline)
-                .await?
-                .run_command(command, deadline)
-                .await?);
+            let connection = self.connection(key, deadline).await?;
+            return Ok(connection.run_command(command, deadline).await?);
         }
         let mut words = words(command);
         let (name, own_key) = (words.next(), words.next());

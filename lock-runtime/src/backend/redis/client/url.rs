@@ -85,16 +85,11 @@ fn tcp_login(url: &Url) -> Result<RedisConnectionInfo, LockError> {
         login = login.set_password(decoded("password", password)?);
     }
     for (name, value) in query(url)? {
-        match &*name {
-            "protocol" => login = login.set_protocol(protocol(&value)?),
-            name => {
-                return Err(unknown_parameter(
-                    url,
-                    name,
-                    "the only supported parameter is `protocol`",
-                ));
-            }
+        if name != "protocol" {
+            let known_names = "the only supported parameter is `protocol`";
+            return Err(unknown_parameter(url, &name, known_names));
         }
+        login = login.set_protocol(protocol(&value)?);
     }
     Ok(login)
 }
@@ -119,11 +114,8 @@ fn unix(url: &Url) -> Result<(Address, RedisConnectionInfo), LockError> {
             "user" => login.set_username(value),
             "pass" => login.set_password(value),
             name => {
-                return Err(unknown_parameter(
-                    url,
-                    name,
-                    "the supported parameters are `db`, `user`, `pass` and `protocol`",
-                ));
+                let known_names = "the supported parameters are `db`, `user`, `pass` and `protocol`";
+                return Err(unknown_parameter(url, name, known_names));
             }
         };
     }

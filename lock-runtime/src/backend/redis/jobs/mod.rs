@@ -67,12 +67,12 @@ impl RedisJobStore {
     pub(super) fn new(servers: Arc<Topology>, background: RuntimeRef, namespace: &str) -> Self {
         // Braces in the namespace would end the hash tag too early.
         let tag = namespace.replace('%', "%25").replace('{', "%7B").replace('}', "%7D");
-        let bell = format!("{namespace}{RESERVED_PREFIX}{{queue:{tag}}}");
+        let channel = format!("{namespace}{RESERVED_PREFIX}{{queue:{tag}}}");
         Self {
             servers,
             background,
-            keys: KEYS.map(|key| format!("{bell}:{key}")),
-            channel: bell,
+            keys: KEYS.map(|key| format!("{channel}:{key}")),
+            channel,
             repair: Repair::new(),
         }
     }
@@ -111,9 +111,7 @@ impl RedisJobStore {
 }
 
 fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis())
-        .unwrap_or(MAX_DURATION_MS)
-        .min(MAX_DURATION_MS)
+    crate::telemetry::millis(duration).min(MAX_DURATION_MS)
 }
 
 /// At least one millisecond, because a zero-length lease would expire immediately.
@@ -124,10 +122,6 @@ fn lease_millis(lease: Duration) -> u64 {
 impl JobStore for RedisJobStore {
     fn channel(&self) -> &str {
         &self.channel
-    }
-
-    fn end_channel(&self, id: Uuid) -> String {
-        format!("{}:{id}", self.channel)
     }
 
     fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> BackendFuture<'a, EnqueueReply> {

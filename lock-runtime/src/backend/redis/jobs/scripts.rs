@@ -3,15 +3,12 @@
 use crate::backend::redis::client::script::LuaScript;
 
 macro_rules! script {
-    (@text $($part:expr),+) => {
-        concat!(include_str!("lib.lua"), include_str!("repair.lua"), $($part),+)
-    };
     // An operation, which runs only on an intact queue.
     ($file:literal) => {
         script!(@whole "local damage = repair() if damage then return damage end\n", include_str!($file))
     };
     (@whole $($part:expr),+) => {
-        LuaScript::new(script!(@text $($part),+))
+        LuaScript::new(concat!(include_str!("lib.lua"), include_str!("repair.lua"), $($part),+))
     };
 }
 

@@ -108,7 +108,7 @@ impl QuorumServers {
             if replies == self.quorum() {
                 limit = Some(clock.now().plus(background.latency.at_least(vote_timeout)));
             } else if replies == self.members.len() {
-                break count.result().unwrap_or_else(|| count.final_result());
+                break count.final_result();
             }
             if let Some(result) = count.result() {
                 break result;

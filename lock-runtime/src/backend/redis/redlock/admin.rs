@@ -39,7 +39,12 @@ impl Admin for RedlockBackend {
     }
 
     fn list(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>> {
-        list(&self.0, prefix)
+        let servers = Arc::clone(&self.0);
+        let scans = servers.members.iter().map(|member| member.scan(prefix)).collect();
+        Box::pin(new_names(merged(&servers, scans)).and_then(move |names| {
+            let servers = Arc::clone(&servers);
+            async move { servers.read_page(&names).await }
+        }))
     }
 
     #[cfg(feature = "cli-core")]
@@ -67,16 +72,6 @@ impl Admin for RedlockBackend {
             replies.into_iter().flatten().next()
         })
     }
-}
-
-fn list(servers: &Arc<QuorumServers>, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>> {
-    let scans = servers.members.iter().map(|member| member.scan(prefix)).collect();
-    let names = merged(servers, scans);
-    let servers = Arc::clone(servers);
-    Box::pin(new_names(names).and_then(move |names| {
-        let servers = Arc::clone(&servers);
-        async move { servers.read_page(&names).await }
-    }))
 }
 
 /// Merges the names from all servers' scans. The stream ends once enough scans have finished that every majority includes one of their servers, so no held lock is missed.

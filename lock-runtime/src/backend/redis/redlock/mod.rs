@@ -206,14 +206,10 @@ impl Backend for RedlockBackend {
 
 /// Builds the error for an operation that too few servers replied to.
 fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
-    let reasons: Vec<String> = failures.iter().map(|failure| failure.reason.clone()).collect();
-    let kind = match failures
-        .iter()
-        .map(|failure| failure.kind)
-        .reduce(|one, other| if one == other { one } else { BackendErrorKind::Transient })
-    {
-        Some(kind) => kind,
-        None => BackendErrorKind::Transient,
+    let reasons: Vec<&str> = failures.iter().map(|failure| &*failure.reason).collect();
+    let kind = match failures.split_first() {
+        Some((first, rest)) if rest.iter().all(|failure| failure.kind == first.kind) => first.kind,
+        _ => BackendErrorKind::Transient,
     };
     // Unless every failure is known to be unapplied, a server may have granted the lock. The backend then releases it there.
     let applied = if failures.iter().all(|failure| failure.applied == Applied::No) && !failures.is_empty() {

@@ -99,13 +99,9 @@ impl VoteCount {
 
     /// Returns the result once no outstanding vote can change it.
     pub(super) fn result(&self) -> Option<VoteResult> {
-        if self.granted >= self.quorum {
-            return Some(VoteResult::Granted(self.grants));
-        }
         let counted = self.answered() + self.failures.len();
-        let most = self.most_rival_votes();
-        // The missing votes can change neither the result nor the holder.
-        (counted == self.servers || most >= self.quorum).then(|| self.final_result())
+        let certain = self.granted >= self.quorum || counted == self.servers || self.most_rival_votes() >= self.quorum;
+        certain.then(|| self.final_result())
     }
 
     /// Returns the result without waiting for the outstanding votes.
@@ -264,10 +260,7 @@ pub(super) fn held_by_majority(
     replies: Vec<BackendResult<Option<HeldLock>>>,
     quorum: usize,
 ) -> BackendResult<Option<HeldLock>> {
-    let (replies, failures) = split_failures(replies);
-    if replies.len() < quorum {
-        return Err(no_majority(failures, "replied"));
-    }
+    let replies = require_majority(replies, quorum)?;
     let mut holders: HashMap<String, Vec<HeldLock>> = HashMap::new();
     for held in replies.into_iter().flatten() {
         holders.entry(held.lock.value.clone()).or_default().push(held);
@@ -294,14 +287,11 @@ pub(super) fn is_decided(votes: &[&HeldLock], missing: usize, quorum: usize) -> 
 
 /// Returns true if a server has deleted the lock.
 pub(super) fn any_deleted(replies: Vec<BackendResult<bool>>, quorum: usize) -> BackendResult<bool> {
-    let (replies, failures) = split_failures(replies);
-    if replies.len() < quorum {
-        return Err(no_majority(failures, "replied"));
-    }
-    Ok(replies.contains(&true))
+    Ok(require_majority(replies, quorum)?.contains(&true))
 }
 
-fn split_failures<T>(replies: Vec<BackendResult<T>>) -> (Vec<T>, Vec<BackendError>) {
+/// Returns the successful replies, or an error if they are no majority.
+fn require_majority<T>(replies: Vec<BackendResult<T>>, quorum: usize) -> BackendResult<Vec<T>> {
     let (mut good, mut bad) = (Vec::new(), Vec::new());
     for reply in replies {
         match reply {
@@ -309,7 +299,10 @@ fn split_failures<T>(replies: Vec<BackendResult<T>>) -> (Vec<T>, Vec<BackendErro
             Err(failure) => bad.push(failure),
         }
     }
-    (good, bad)
+    if good.len() < quorum {
+        return Err(no_majority(bad, "replied"));
+    }
+    Ok(good)
 }
 
 #[cfg(test)]

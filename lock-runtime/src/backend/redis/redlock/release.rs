@@ -51,7 +51,7 @@ impl QuorumServers {
             self.releases.record_released(claim.value.token);
         }
         let (background, tasks) = (self.background()?, self.releases.tasks());
-        let pending_claim = self.claims().remove(&claim.value.token);
+        let pending_claim = self.claims.lock().remove(&claim.value.token);
         let release = |(server, member): (usize, &RedisBackend)| {
             let release = ServerRelease {
                 server,

@@ -55,18 +55,13 @@ impl QuorumServers {
         // Propose no fencing token, because the claim already has one.
         let request = Arc::new(QuorumRequest::vote(claim, ttl, 0));
         for &server in members {
-            let pending_claim = self.claims().get(&claim.value.token).cloned();
+            let pending_claim = self.claims.lock().get(&claim.value.token).cloned();
             // If there is no pending claim, it was released in the meantime.
             if let (Some(pending_claim), Ok(background)) = (pending_claim, self.background()) {
                 let (member, request) = (self.members[server].clone(), Arc::clone(&request));
+                let timeout = ttl.min(REPLY_TIMEOUT);
                 // The result is ignored, because the next renewal reveals it.
-                background.spawn(request_vote(
-                    pending_claim,
-                    server,
-                    member,
-                    request,
-                    ttl.min(REPLY_TIMEOUT),
-                ));
+                background.spawn(request_vote(pending_claim, server, member, request, timeout));
             }
         }
     }

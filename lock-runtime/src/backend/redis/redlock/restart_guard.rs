@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
-use redis::{Cmd, RedisError, Value, cmd, pipe};
+use redis::{Cmd, RedisError, cmd, pipe};
 use tokio::time::{Instant, timeout};
 
 use crate::backend::redis::client::endpoint::{Endpoint, ServerLocator};
@@ -106,27 +106,20 @@ impl RestartGuard {
     /// Records a server's run id. If another server has the same run id, returns that server's address.
     fn record_run_id(&self, index: usize, run_id: &str) -> Option<String> {
         let mut run_ids = self.run_ids.lock();
-        let duplicate = run_ids
-            .iter()
-            .enumerate()
-            .find(|(other, known)| *other != index && known.as_deref() == Some(run_id));
-        match duplicate {
-            Some((other, _)) => Some(self.endpoints[other].address()),
-            None => {
-                run_ids[index] = Some(run_id.to_owned());
-                None
-            }
+        let is_duplicate = |other: &usize| *other != index && run_ids[*other].as_deref() == Some(run_id);
+        if let Some(other) = (0..run_ids.len()).find(is_duplicate) {
+            return Some(self.endpoints[other].address());
         }
+        run_ids[index] = Some(run_id.to_owned());
+        None
     }
 
     /// Queries the other servers. Those that do not reply are left out.
     async fn query_others(&self, index: usize) -> Vec<ServerMemory> {
         let others = self.endpoints.iter().enumerate().filter(|(other, _)| *other != index);
         let queries = others.map(|(_, endpoint)| async move {
-            match timeout(QUERY_TIMEOUT, query_memory(endpoint, self.names())).await {
-                Ok(Ok(memory)) => Some(memory),
-                Ok(Err(_)) | Err(_) => None,
-            }
+            let memory = timeout(QUERY_TIMEOUT, query_memory(endpoint, self.names())).await;
+            memory.ok()?.ok()
         });
         join_all(queries).await.into_iter().flatten().collect()
     }
@@ -145,16 +138,14 @@ struct ServerMemory {
 async fn query_memory(endpoint: &Endpoint, names: KeyNames<'_>) -> BackendResult<ServerMemory> {
     let mut connection = endpoint.open().await?.connection;
     let server = server_run(&mut connection).await?;
-    read_memory(&mut connection, names, &server.run_id)
-        .await
-        .map_err(classify)
+    read_memory(&mut connection, names, &server.run_id).await
 }
 
 async fn read_memory(
     connection: &mut MultiplexedConnection,
     names: KeyNames<'_>,
     run_id: &str,
-) -> Result<ServerMemory, RedisError> {
+) -> BackendResult<ServerMemory> {
     type Replies = (Option<String>, Option<u64>, Option<u64>, (u64, u64));
     let (voter, longest, fence, (seconds, micros)): Replies = pipe()
         .cmd("GET")
@@ -165,7 +156,8 @@ async fn read_memory(
         .arg(names.fence_counter())
         .cmd("TIME")
         .query_async(connection)
-        .await?;
+        .await
+        .map_err(classify)?;
     Ok(ServerMemory {
         time: seconds.saturating_mul(1_000_000).saturating_add(micros),
         has_valid_marker: voter.as_deref() == Some(run_id),
@@ -214,7 +206,7 @@ impl GuardedServer {
             return Ok(());
         }
         let names = self.guard.names();
-        let own = read_memory(connection, names, &server.run_id).await.map_err(classify)?;
+        let own = read_memory(connection, names, &server.run_id).await?;
         if own.has_valid_marker {
             return Ok(());
         }
@@ -250,8 +242,7 @@ impl GuardedServer {
 }
 
 async fn store(connection: &mut MultiplexedConnection, command: &Cmd) -> BackendResult<()> {
-    let stored: Result<Value, RedisError> = command.query_async(connection).await;
-    stored.map(drop).map_err(classify)
+    command.exec_async(connection).await.map_err(classify)
 }
 
 impl ServerLocator for GuardedServer {

@@ -1,7 +1,7 @@
 //! The Redlock servers of one manager, and the claims on them.
 
 use std::collections::HashMap;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -43,11 +43,7 @@ impl QuorumServers {
     /// Records a claim that is being acquired. It may have been acquired before, with another ttl.
     pub(super) fn add_claim(&self, claim: &Claim) -> Arc<PendingClaim> {
         let new = || Arc::new(PendingClaim::new(self.members.len()));
-        Arc::clone(self.claims().entry(claim.value.token).or_insert_with(new))
-    }
-
-    pub(super) fn claims(&self) -> MutexGuard<'_, HashMap<Uuid, Arc<PendingClaim>>> {
-        self.claims.lock()
+        Arc::clone(self.claims.lock().entry(claim.value.token).or_insert_with(new))
     }
 
     /// Adds a vote to the count. A claim that this manager has released is not a rival, even if a slow server still stores it.

@@ -26,11 +26,7 @@ impl QuorumSubscription {
 impl Subscription for QuorumSubscription {
     fn ready(&mut self) -> BoxFuture<'_, ()> {
         let quorum = self.quorum;
-        let mut ready: FuturesUnordered<_> = self
-            .subscriptions
-            .iter_mut()
-            .map(|subscription| subscription.ready())
-            .collect();
+        let mut ready: FuturesUnordered<_> = self.subscriptions.iter_mut().map(Subscription::ready).collect();
         Box::pin(async move {
             for _ in 0..quorum {
                 ready.next().await;
@@ -40,11 +36,7 @@ impl Subscription for QuorumSubscription {
 
     fn notified(&mut self) -> BoxFuture<'_, Notification> {
         let quorum = self.quorum;
-        let mut notified: FuturesUnordered<_> = self
-            .subscriptions
-            .iter_mut()
-            .map(|subscription| subscription.notified())
-            .collect();
+        let mut notified: FuturesUnordered<_> = self.subscriptions.iter_mut().map(Subscription::notified).collect();
         Box::pin(async move {
             notified.next().await;
             let others = async {
