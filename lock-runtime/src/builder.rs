@@ -298,15 +298,9 @@ impl LockManagerBuilder {
         let (backend, clock_source) = url::open(&address, &self.settings)?;
         // Registered here because the manager is usually created on the main thread, while the first call may come from another thread.
         crate::background::thread_exit::wait_at_thread_exit();
-        let mut context = ManagerContext::new(
-            backend,
-            self.settings.namespace,
-            owner,
-            self.settings.default_ttl,
-            self.default_wait,
-            self.redact_keys,
-        );
-        context.hand_off = self.hand_off;
+        let mut context = ManagerContext::new(backend, self.settings.namespace, &owner);
+        (context.default_ttl, context.default_wait) = (self.settings.default_ttl, self.default_wait);
+        (context.redact_keys, context.hand_off) = (self.redact_keys, self.hand_off);
         #[cfg(feature = "queue")]
         {
             context.queue = self.queue;

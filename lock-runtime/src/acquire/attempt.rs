@@ -151,42 +151,32 @@ impl<'a> Attempt<'a> {
                 .await
         };
         let now = clock.now();
+        let reply = reply.map_err(|failure| {
+            if now.since(sent) >= self.timeout {
+                self.timeout = self.timeout.saturating_mul(2);
+            }
+            self.record_failure(claim.key(), sent, &failure);
+            NotGranted::Failed(failure)
+        })?;
+        (self.failing, self.latency) = (None, now.since(sent));
+        if let Acquired::Busy(holder) | Acquired::Queued(holder) = &reply {
+            self.busy_key = holder.as_ref().map(|holder| holder.key_index);
+            self.compare_permits(claim, holder.as_ref());
+        }
+        context.backend_replied(now, &Telemetry::DISABLED);
         match reply {
-            Ok(reply) => {
-                (self.failing, self.latency) = (None, now.since(sent));
-                if let Acquired::Busy(holder) | Acquired::Queued(holder) = &reply {
-                    self.busy_key = holder.as_ref().map(|holder| holder.key_index);
-                }
-                self.acquirer.context().backend_replied(now, &Telemetry::DISABLED);
-                match reply {
-                    Acquired::Granted { fences, free_permits } => self.acquirer.check_grant(
-                        claim,
-                        self.caller,
-                        Granted {
-                            fences,
-                            free_permits,
-                            sent,
-                            ttl: request.ttl,
-                            granted_at: now,
-                        },
-                    ),
-                    Acquired::Busy(holder) => {
-                        self.compare_permits(claim, holder.as_ref());
-                        Err(NotGranted::Busy(holder))
-                    }
-                    Acquired::Queued(holder) => {
-                        self.compare_permits(claim, holder.as_ref());
-                        Err(NotGranted::Queued(holder))
-                    }
-                }
+            Acquired::Granted { fences, free_permits } => {
+                let granted = Granted {
+                    fences,
+                    free_permits,
+                    sent,
+                    ttl: request.ttl,
+                    granted_at: now,
+                };
+                self.acquirer.check_grant(claim, self.caller, granted)
             }
-            Err(failure) => {
-                if now.since(sent) >= self.timeout {
-                    self.timeout = self.timeout.saturating_mul(2);
-                }
-                self.record_failure(claim.key(), sent, &failure);
-                Err(NotGranted::Failed(failure))
-            }
+            Acquired::Busy(holder) => Err(NotGranted::Busy(holder)),
+            Acquired::Queued(holder) => Err(NotGranted::Queued(holder)),
         }
     }
 

@@ -1,7 +1,9 @@
 //! The error of a backend operation: whether a retry can succeed, and whether the server has applied it.
 
 use std::error::Error;
+use std::time::Duration;
 
+use crate::background::backoff::JitteredBackoff;
 use crate::error::LockError;
 use crate::key::Key;
 
@@ -104,6 +106,12 @@ pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
         Some(_) => format!(" ({error})"),
         None => format!(": {error}"),
     }
+}
+
+/// The usual policy for [`retry`](crate::background::retry::retry).
+pub(crate) fn if_transient() -> impl FnMut(&BackendError) -> Option<Duration> {
+    let mut backoff = JitteredBackoff::new(Duration::from_millis(10), Duration::from_millis(500));
+    move |error| (error.kind == BackendErrorKind::Transient).then(|| backoff.next())
 }
 
 pub(crate) fn runtime_ended() -> BackendError {

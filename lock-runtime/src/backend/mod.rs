@@ -22,7 +22,6 @@ pub(crate) mod redis;
 pub(crate) mod release_retries;
 #[cfg(feature = "once")]
 mod result_store;
-pub(crate) mod retry;
 pub(crate) mod settings;
 mod subscription;
 pub(crate) mod url;
@@ -39,7 +38,9 @@ pub(crate) use self::admin::Admin;
 pub(crate) use self::admin::{AllNamespaces, Search, SearchPage};
 pub(crate) use self::capabilities::Capabilities;
 pub(crate) use self::claim::{Claim, OwnerToken};
-pub(crate) use self::error::{Applied, BackendError, BackendErrorKind, BackendResult, cause, invalid, runtime_ended};
+pub(crate) use self::error::{
+    Applied, BackendError, BackendErrorKind, BackendResult, cause, if_transient, invalid, runtime_ended,
+};
 #[cfg(feature = "once")]
 pub(crate) use self::result_store::ResultStore;
 pub(crate) use self::subscription::{AnyOf, Notification, SubscribeTo, Subscription};

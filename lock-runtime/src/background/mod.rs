@@ -4,6 +4,7 @@ pub(crate) mod backoff;
 pub(crate) mod clock;
 pub(crate) mod join_all;
 pub(crate) mod latency;
+pub(crate) mod retry;
 pub(crate) mod runtime;
 pub(crate) mod thread;
 pub(crate) mod thread_exit;

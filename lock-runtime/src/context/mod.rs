@@ -17,7 +17,7 @@ use crate::context::outage_log::{LogThrottle, Outage};
 use crate::error::LockError;
 use crate::key::Key;
 use crate::mutex::Mutex;
-use crate::options::{CallOptions, Caller, LockMode, ResolvedOptions};
+use crate::options::{CallOptions, Caller, DEFAULT_TTL, LockMode, ResolvedOptions};
 use crate::telemetry;
 
 /// The minimum interval between warnings about cancelled bodies of the same function.
@@ -66,16 +66,10 @@ pub(crate) struct ManagerContext {
 }
 
 impl ManagerContext {
-    pub(crate) fn new(
-        backend: Arc<dyn Backend>,
-        namespace: String,
-        owner: String,
-        default_ttl: Duration,
-        default_wait: Option<Duration>,
-        redact_keys: bool,
-    ) -> Self {
+    /// Creates a context with the default settings.
+    pub(crate) fn new(backend: Arc<dyn Backend>, namespace: String, owner: &str) -> Self {
         Self {
-            redact_keys,
+            redact_keys: false,
             hand_off: true,
             #[cfg(feature = "queue")]
             queue: crate::queue_settings::QueueSettings::default(),
@@ -85,8 +79,8 @@ impl ManagerContext {
             backend,
             namespace,
             owner: owner.into(),
-            default_ttl,
-            default_wait,
+            default_ttl: DEFAULT_TTL,
+            default_wait: None,
             outage: Outage::default(),
             late_renewals: Mutex::default(),
             differing_permits: Mutex::default(),

@@ -88,15 +88,7 @@ impl MockBackend {
         // Seed the jitter, or tests that add up delays would be flaky.
         fastrand::seed(7);
         let backend = Arc::new(self);
-        let owner = "owner".to_owned();
-        let context = ManagerContext::new(
-            Arc::clone(&backend) as Arc<dyn Backend>,
-            String::new(),
-            owner,
-            DEFAULT_TTL,
-            None,
-            false,
-        );
+        let context = ManagerContext::new(Arc::clone(&backend) as _, String::new(), "owner");
         (backend, Arc::new(ManagerInner::new(context, ClockSource::Simulated)))
     }
 

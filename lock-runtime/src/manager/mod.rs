@@ -34,7 +34,7 @@ use crate::lease::handle::LeaseHandle;
 use crate::lease::reentrancy::{self, SurroundingLease};
 use crate::manager::holder_stream::Holders;
 use crate::mutex::Mutex;
-use crate::options::{CallOptions, Caller, DEFAULT_TTL};
+use crate::options::{CallOptions, Caller};
 use crate::shield::scope;
 use crate::telemetry;
 use crate::telemetry::metrics::{AcquireMetrics, HoldEnd};
@@ -78,7 +78,7 @@ impl LockManager {
     #[must_use]
     pub fn in_memory() -> Self {
         let backend = Arc::new(MemoryBackend::private());
-        let context = ManagerContext::new(backend, "lock:".to_owned(), default_owner(), DEFAULT_TTL, None, false);
+        let context = ManagerContext::new(backend, "lock:".to_owned(), &default_owner());
         Self(Arc::new(ManagerInner::new(context, ClockSource::PausedOrReal)))
     }
 
@@ -187,15 +187,7 @@ impl LockManager {
             return Ok(None);
         };
         let background = self.0.background(&Key::empty())?;
-        let (owner, backend) = (own.owner.to_string(), all.in_namespace(namespace));
-        let context = ManagerContext::new(
-            backend,
-            namespace.to_owned(),
-            owner,
-            own.default_ttl,
-            own.default_wait,
-            own.redact_keys,
-        );
+        let context = ManagerContext::new(all.in_namespace(namespace), namespace.to_owned(), &own.owner);
         let inner = ManagerInner::new(context, ClockSource::Real);
         inner
             .background

@@ -10,8 +10,8 @@ use serde_json::value::RawValue;
 use tokio::task::unconstrained;
 
 use crate::acquire::first_request_limits::Permit;
-use crate::backend::REPLY_TIMEOUT;
-use crate::backend::retry::retry;
+use crate::backend::{REPLY_TIMEOUT, if_transient};
+use crate::background::retry::retry;
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 use crate::cached_result::{PendingResult, ResultSpec};
 use crate::encoding::{EncodingError, ReadBack};
@@ -196,7 +196,10 @@ impl LockManager {
                 Deadline::after(background, timeout()),
                 context.result_waiters.begin_read(),
             );
-            let record = retry(&look, || results.load_after_acquire(named.name(), look.left())).await;
+            let record = retry(&look, if_transient(), || {
+                results.load_after_acquire(named.name(), look.left())
+            })
+            .await;
             let lost = handle.inner().loss();
             if matches!(record, Ok(None)) && lost.is_none() {
                 return Ok(Found::Lock(handle));

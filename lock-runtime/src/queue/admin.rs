@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::Ticket;
 use super::job::{FailureReason, Job, JobOutcome};
-use super::store_client::{JobStoreClient, RetryLimits, StoreRequest};
+use super::store_client::{CALLER_TIMEOUT, JobStoreClient, StoreRequest};
 use crate::backend::SubscribeTo;
 use crate::backend::job_store::{Cancellation, DeadJobAction, FindReply, JobState, QueueCounts};
 use crate::error::LockError;
@@ -222,7 +222,7 @@ impl Queue {
 
     async fn request<T: Send + 'static>(&self, request: impl StoreRequest<T>) -> Result<T, LockError> {
         let client = JobStoreClient::new(&self.manager, None)?;
-        let reply = client.request(RetryLimits::FOR_CALLER, request, |reply| reply).await;
+        let reply = client.request(CALLER_TIMEOUT, request, |reply| reply).await;
         reply.map_err(|failure| client.error(None, failure))
     }
 }

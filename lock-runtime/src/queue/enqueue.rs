@@ -9,7 +9,7 @@ use tokio_util::task::TaskTracker;
 use super::arguments::{Arguments, Stored, Unstorable};
 use super::payload::Payload;
 use super::registry::Function;
-use super::store_client::{JobStoreClient, RetryLimits};
+use super::store_client::{CALLER_TIMEOUT, JobStoreClient};
 use super::{Ticket, telemetry};
 use crate::backend::Applied;
 use crate::backend::job_store::{EnqueueReply, NewJob};
@@ -20,7 +20,7 @@ use crate::manager::LockManager;
 use crate::options::CallOptions;
 
 /// How long to retry withdrawing a job whose caller never received a ticket.
-const WITHDRAWAL_RETRY: RetryLimits = RetryLimits::new(Duration::from_secs(600));
+const WITHDRAWAL_RETRY: Duration = Duration::from_secs(600);
 
 /// Returns the namespaced `key` if it has unfinished jobs that a direct call must not overtake.
 pub(super) async fn key_with_unfinished_jobs(
@@ -40,7 +40,7 @@ pub(super) async fn key_with_unfinished_jobs(
     let (clock, group) = (client.background().clock, Arc::<str>::from(key.as_str()));
     let started = clock.now();
     let reply = client.request(
-        RetryLimits::FOR_CALLER,
+        CALLER_TIMEOUT,
         move |store, timeout| {
             let group = Arc::clone(&group);
             Box::pin(async move { store.has_unfinished(&group, timeout).await })
@@ -81,7 +81,7 @@ pub(super) async fn enqueue(
     };
     let reply = client
         .request(
-            RetryLimits::FOR_CALLER,
+            CALLER_TIMEOUT,
             move |store, timeout| {
                 let job = Arc::clone(&job);
                 Box::pin(async move { store.enqueue(&job, timeout).await })

@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::Ticket;
 use super::job::FailureReason;
-use super::store_client::{JobStoreClient, RetryLimits};
+use super::store_client::{CALLER_TIMEOUT, JobStoreClient};
 use crate::backend::job_store::{JobResult, LeasedJob, SettleReply, retry_delay};
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult};
 use crate::background::join_all::join_all;
@@ -121,7 +121,7 @@ impl JobLeases {
     async fn extend(&self, leases: Vec<(Uuid, Uuid)>) -> BackendResult<()> {
         let (sent, lease) = (leases.clone(), self.lease);
         // The leases were extended a third of their TTL ago.
-        let limits = RetryLimits::new(lease * 2 / 3);
+        let limits = lease * 2 / 3;
         let extended = self
             .client
             .request(
@@ -164,7 +164,7 @@ impl JobLeases {
         let leases = Arc::clone(self);
         self.client.request_in_background(
             &self.settling,
-            RetryLimits::FOREVER,
+            Duration::MAX,
             move |store, timeout| {
                 let result = result.clone();
                 Box::pin(async move { store.settle(id, token, &result, notify, timeout).await })
@@ -222,7 +222,7 @@ impl JobLease {
     pub(super) async fn start(&self) -> Result<bool, LockError> {
         let (id, token, lease, client) = (self.id, self.token, self.leases.lease, &self.leases.client);
         let started = client.request(
-            RetryLimits::FOR_CALLER,
+            CALLER_TIMEOUT,
             move |store, timeout| store.start(id, token, lease, timeout),
             |is_ours| is_ours,
         );

@@ -10,28 +10,16 @@ use tokio_util::task::TaskTracker;
 use crate::backend::job_store::JobStore;
 use crate::backend::{Applied, Backend, BackendError, BackendErrorKind, BackendFuture, BackendResult, REPLY_TIMEOUT};
 use crate::background::backoff::doubling_delays;
-use crate::background::clock::BootInstant;
-use crate::background::runtime::BackgroundRuntime;
+use crate::background::retry::retry;
+use crate::background::runtime::{BackgroundRuntime, Deadline};
 use crate::context::ManagerContext;
 use crate::error::LockError;
 use crate::key::Key;
 use crate::manager::LockManager;
 use crate::telemetry::Telemetry;
 
-/// How long a request is retried. `None` means forever.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct RetryLimits(Option<Duration>);
-
-impl RetryLimits {
-    /// For a request that a caller awaits: an unavailable backend must produce an error within 5 s.
-    pub(super) const FOR_CALLER: Self = Self::new(Duration::from_secs(4));
-    /// For a request that must arrive, however late.
-    pub(super) const FOREVER: Self = Self(None);
-
-    pub(super) const fn new(timeout: Duration) -> Self {
-        Self(Some(timeout))
-    }
-}
+/// The timeout of a request that a caller awaits: an unavailable backend must produce an error within 5 s.
+pub(super) const CALLER_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone)]
 pub(super) struct JobStoreClient {
@@ -88,7 +76,7 @@ impl JobStoreClient {
     /// Dropping this future does not cancel the request on a server: `read` still gets the reply.
     pub(super) async fn request<T, R, Q>(
         &self,
-        limits: RetryLimits,
+        timeout: Duration,
         request: Q,
         read: impl FnOnce(T) -> R + Send + 'static,
     ) -> BackendResult<R>
@@ -97,7 +85,7 @@ impl JobStoreClient {
         R: Send + 'static,
         Q: StoreRequest<T>,
     {
-        let retrying = self.retry_request(limits, request, read);
+        let retrying = self.retry_request(timeout, request, read);
         // If another executor runs inside a tokio task, the task's cooperative budget could stay exhausted forever.
         unconstrained(self.background.spawn(retrying))
             .await
@@ -116,14 +104,14 @@ impl JobStoreClient {
     pub(super) fn request_in_background<T, Q>(
         &self,
         tracker: &TaskTracker,
-        limits: RetryLimits,
+        timeout: Duration,
         request: Q,
         read: impl FnOnce(BackendResult<T>) + Send + 'static,
     ) where
         T: Send + 'static,
         Q: StoreRequest<T>,
     {
-        let retrying = self.retry_request(limits, request, |reply| reply);
+        let retrying = self.retry_request(timeout, request, |reply| reply);
         // A shutdown waits for this token.
         let unfinished = self.context.releases.token();
         let retrying = async move {
@@ -135,7 +123,7 @@ impl JobStoreClient {
 
     fn retry_request<T, R, Q, F>(
         &self,
-        limits: RetryLimits,
+        timeout: Duration,
         request: Q,
         read: F,
     ) -> impl Future<Output = BackendResult<R>> + Send + use<T, R, Q, F>
@@ -144,22 +132,12 @@ impl JobStoreClient {
         Q: StoreRequest<T>,
         F: FnOnce(T) -> R + Send,
     {
-        let (store, clock) = (Arc::clone(&self.store), self.background.clock);
+        let (store, deadline) = (Arc::clone(&self.store), Deadline::after(&self.background, timeout));
         async move {
-            let deadline = limits.0.map_or(BootInstant::NEVER, |timeout| clock.now().plus(timeout));
             let mut delays = doubling_delays();
-            loop {
-                let timeout = REPLY_TIMEOUT.min(deadline.since(clock.now()));
-                let failure = match request(&*store, timeout).await {
-                    Ok(reply) => return Ok(read(reply)),
-                    Err(failure) => failure,
-                };
-                let next = clock.now().plus(delays.next().unwrap_or(REPLY_TIMEOUT));
-                if failure.kind != BackendErrorKind::Transient || next >= deadline {
-                    return Err(failure);
-                }
-                clock.sleep_until(next).await;
-            }
+            let policy = |error: &BackendError| delays.next().filter(|_| error.kind == BackendErrorKind::Transient);
+            let send = || request(&*store, REPLY_TIMEOUT.min(deadline.left()));
+            retry(&deadline, policy, send).await.map(read)
         }
     }
 

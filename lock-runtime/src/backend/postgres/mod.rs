@@ -38,6 +38,7 @@ use crate::backend::{
 };
 #[cfg(feature = "cli-core")]
 use crate::backend::{AllNamespaces, Search, SearchPage};
+use crate::background::retry::retry;
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::cached_result::NewResult;
 use crate::error::LockError;
@@ -172,16 +173,12 @@ impl PostgresBackend {
     /// Opens both connections that a lease needs up front, because the server may have no free connection when the first renewal is due.
     async fn connect(&self, timeout: Duration) -> BackendResult<()> {
         let deadline = self.deadline(timeout)?;
-        let connect = async |batcher: &Batcher| {
-            while let Err(failure) = batcher.connect(deadline.left()).await {
-                let may_get_new_password = !failure.kind.is_final() && error::wrong_part(&failure).is_some();
-                if !may_get_new_password || deadline.left() < timeout / 4 {
-                    return Err(failure);
-                }
-                deadline.sleep(LOGIN_RETRY_DELAY).await;
-            }
-            Ok(())
+        // The `credentials` function may return a new password next time.
+        let policy = |error: &BackendError| {
+            let may_recover = !error.kind.is_final() && error::wrong_part(error).is_some();
+            (may_recover && deadline.left() >= timeout / 4).then_some(LOGIN_RETRY_DELAY)
         };
+        let connect = async |batcher: &Batcher| retry(&deadline, policy, || batcher.connect(deadline.left())).await;
         try_join(connect(&self.database.locks), connect(&self.database.renewals))
             .await
             .map(drop)

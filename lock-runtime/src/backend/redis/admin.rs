@@ -13,10 +13,11 @@ use super::client::replication::ReplicatedServer;
 use super::client::script::ScriptCall;
 use super::scripts::INSPECT;
 use super::{RedisBackend, millis, reply};
-use crate::backend::retry::retry;
 use crate::backend::{
     Admin, AfterRelease, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, Claim, REPLY_TIMEOUT,
+    if_transient,
 };
+use crate::background::retry::retry;
 use crate::background::runtime::Deadline;
 use crate::holder::{HeldLock, is_shared, token_of};
 use crate::key::RESERVED_PREFIX;
@@ -85,7 +86,7 @@ impl Admin for RedisBackend {
                 .await;
             let release = || self.release_by_script(name, value, AfterRelease::Nothing, &deadline);
             // Any successful reply means that the lease has ended.
-            retry(&deadline, release).await.map(|_| true)
+            retry(&deadline, if_transient(), release).await.map(|_| true)
         })
     }
 
@@ -107,7 +108,10 @@ impl RedisBackend {
     /// Reads the lock's value untruncated, because the server compares it later.
     pub(super) async fn read_value(&self, name: &str, deadline: &Deadline) -> BackendResult<Value> {
         let call = INSPECT.keys(1).arg(name);
-        retry(deadline, || self.0.topology.run(name, &call, None, deadline)).await
+        retry(deadline, if_transient(), || {
+            self.0.topology.run(name, &call, None, deadline)
+        })
+        .await
     }
 
     /// Records who is force-releasing the lock. `holder` is the reply of `read_value`.
@@ -194,7 +198,7 @@ impl RedisBackend {
         deadline: &Deadline,
     ) -> BackendResult<Option<HeldLock>> {
         let (topology, with_queue) = (&self.0.topology, &self.inspect_script(name).arg(max_bytes));
-        let reply = retry(deadline, || async {
+        let reply = retry(deadline, if_transient(), || async {
             match topology.run_unsplit(name, with_queue, None, deadline).await {
                 Ok(Some(reply)) => return Ok(reply),
                 // The slot is migrating, and the wait queue and the lock are on different nodes.
@@ -246,7 +250,7 @@ impl Scan {
         let mut scan = cmd("SCAN");
         scan.arg((&self.cursor, "MATCH", &self.pattern, "COUNT", KEYS_PER_SCAN));
         let scan = &scan;
-        let reply = retry(&deadline, || async {
+        let reply = retry(&deadline, if_transient(), || async {
             Ok(server.connection(&deadline).await?.run_command(scan, &deadline).await?)
         });
         let reply = reply.await?;

@@ -51,12 +51,12 @@ use self::server_check::{CheckSettings, HealthChecked};
 use self::subscriptions::{ChannelSubscription, Subscriptions};
 use self::waiter_hints::WaiterHints;
 use crate::backend::release_retries::ReleaseRetries;
-use crate::backend::retry::retry;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
     AcquireRequest, Acquired, AfterRelease, AnyOf, Backend, BackendFuture, BackendResult, BoxFuture, Capabilities,
-    Claim, Notification, REPLY_TIMEOUT, Released, Renewed, SubscribeTo, Subscription, cleanup,
+    Claim, Notification, REPLY_TIMEOUT, Released, Renewed, SubscribeTo, Subscription, cleanup, if_transient,
 };
+use crate::background::retry::retry;
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;
 use crate::fence::Fence;
@@ -227,7 +227,10 @@ impl RedisBackend {
     /// Runs a command on a helper key of the lock `name`, with retries, so it may run twice. Locks work without these keys.
     pub(super) async fn run_beside_lock(&self, name: &str, command: &Cmd, timeout: Duration) -> BackendResult<Value> {
         let deadline = self.deadline(timeout)?;
-        retry(&deadline, || self.0.topology.run_command(name, command, &deadline)).await
+        retry(&deadline, if_transient(), || {
+            self.0.topology.run_command(name, command, &deadline)
+        })
+        .await
     }
 }
 

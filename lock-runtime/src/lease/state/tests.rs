@@ -9,7 +9,7 @@ use crate::backend::memory::MemoryBackend;
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult, Renewed};
 use crate::background::clock::Clock;
 use crate::manager::mock_backend::unknown;
-use crate::options::{CallOptions, DEFAULT_TTL, ResolvedOptions};
+use crate::options::{CallOptions, ResolvedOptions};
 
 const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(10);
@@ -18,7 +18,7 @@ const VALID: Duration = Duration::from_millis(9_898);
 
 fn lease(options: &CallOptions) -> LeaseInner {
     let backend = Arc::new(MemoryBackend::private());
-    let context = ManagerContext::new(backend, String::new(), "owner".to_owned(), DEFAULT_TTL, None, false);
+    let context = ManagerContext::new(backend, String::new(), "owner");
     let key = Key::from("k");
     let resolved = ResolvedOptions::new(options, TTL, None, &key).unwrap();
     let claim = crate::manager::mock_backend::claim("token");

@@ -9,7 +9,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use super::super::store_client::{JobStoreClient, RetryLimits};
+use super::super::store_client::{CALLER_TIMEOUT, JobStoreClient};
 use crate::backend::job_store::{FindReply, JobState};
 use crate::backend::{BackendErrorKind, BackendResult, REPLY_TIMEOUT, SubscribeTo};
 use crate::background::backoff::doubling_delays;
@@ -141,7 +141,7 @@ async fn make_due_when_free(watched: &WatchedLock, name: &str) -> BackendResult<
     drop(subscription);
     client
         .request(
-            RetryLimits::FOR_CALLER,
+            CALLER_TIMEOUT,
             move |store, timeout| store.make_due(id, timeout),
             |()| (),
         )
@@ -152,7 +152,7 @@ async fn make_due_when_free(watched: &WatchedLock, name: &str) -> BackendResult<
 async fn is_waiting(client: &JobStoreClient, id: Uuid) -> BackendResult<bool> {
     let found = client
         .request(
-            RetryLimits::FOR_CALLER,
+            CALLER_TIMEOUT,
             move |store, timeout| store.find(id, timeout),
             |found| found,
         )

@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::super::job_lease::{JobLease, JobLeases};
 use super::super::registry::Functions;
-use super::super::store_client::{JobStoreClient, RetryLimits};
+use super::super::store_client::{CALLER_TIMEOUT, JobStoreClient};
 use super::super::telemetry;
 use super::Worker;
 use super::execute::{WorkerContext, run_job};
@@ -343,7 +343,7 @@ async fn lease_jobs(leases: &Arc<JobLeases>, request: LeaseJobsRequest) -> PollR
     leases
         .client()
         .request(
-            RetryLimits::FOR_CALLER,
+            CALLER_TIMEOUT,
             move |store, timeout| {
                 let request = request.clone();
                 Box::pin(async move { store.lease(&request, timeout).await })
