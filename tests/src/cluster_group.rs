@@ -160,7 +160,7 @@ impl ClusterGroup {
         self.hung[number] = true;
     }
 
-    /// The node goes on.
+    /// The node continues.
     pub fn resume(&mut self, number: usize) {
         self.nodes[number].resume();
         self.hung[number] = false;
@@ -207,7 +207,7 @@ impl ClusterGroup {
         let id = self.id(replica);
         let mut asked: Option<Instant> = None;
         eventually_blocking("the replica is the master", AGREE, || {
-            // A replica gives up after five seconds, in silence.
+            // A replica silently times out after five seconds.
             if asked.is_none_or(|asked| asked.elapsed() > HAND_OVER) {
                 let _is_master_by_now = self.nodes[replica].try_cli(&["CLUSTER", "FAILOVER"]);
                 asked = Some(Instant::now());

@@ -62,7 +62,7 @@ impl Config {
 
     /// A replica of the server at this port of 127.0.0.1.
     pub fn replica_of(&mut self, port: u16) -> &mut Config {
-        // Synchronized at once, and without waiting for more replicas to come.
+        // Synchronized immediately, and without waiting for more replicas to come.
         self.set("replicaof", format_args!("127.0.0.1 {port}"))
             .set("repl-diskless-sync-delay", 0)
     }

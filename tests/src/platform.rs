@@ -2,7 +2,7 @@
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// The clock that all processes of a machine share, that nobody sets, and that goes on while the machine sleeps.
+/// The clock that all processes of a machine share, that nobody sets, and that continues while the machine sleeps.
 #[cfg(target_os = "linux")]
 const CLOCK: ClockId = ClockId::Boottime;
 #[cfg(not(target_os = "linux"))]
@@ -47,7 +47,7 @@ mod threads {
 
     pub(super) fn stopped(process: u32) -> bool {
         of(process).all(|thread| {
-            // "pid (name) state …"; a thread that ended meanwhile stands still too.
+            // "pid (name) state …"; a thread that ended meanwhile is paused too.
             read_to_string(thread.path().join("stat")).map_or(true, |stat| {
                 stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T'))
             })

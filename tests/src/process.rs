@@ -45,7 +45,7 @@ impl Owned {
         &mut self.0
     }
 
-    /// SIGSTOP: the process stands still, its sockets stay open.
+    /// SIGSTOP: the process is paused, its sockets stay open.
     pub fn pause(&self) {
         self.signal(Signal::STOP);
     }

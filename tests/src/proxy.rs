@@ -39,7 +39,7 @@ struct Shared {
     lost: AtomicUsize,
     /// How many connections were ever accepted.
     accepted: AtomicUsize,
-    /// How many connections were closed at once.
+    /// How many connections were closed immediately.
     refused: AtomicUsize,
     requests: Mutex<RequestLog>,
 }
@@ -254,7 +254,7 @@ impl Proxy {
         });
     }
 
-    /// From now on (`true`) new connections are closed at once; what is open stays.
+    /// From now on (`true`) new connections are closed immediately; what is open stays.
     pub fn refuse(&self, refuse: bool) {
         self.rules().refusing = refuse;
     }
@@ -283,7 +283,7 @@ impl Proxy {
         rules.held_back = self.connections();
     }
 
-    /// What was held back reaches the server, in its order, also when its client has given up and
+    /// What was held back reaches the server, in its order, also when its client has timed out and
     /// closed the connection.
     pub fn let_through(&self) {
         self.rules().held_back = 0;

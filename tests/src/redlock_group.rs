@@ -1,4 +1,4 @@
-//! Independent servers for a majority of them.
+//! A group of Redlock servers.
 
 use std::thread;
 

@@ -16,7 +16,7 @@ pub enum Topology {
     Sentinel,
     /// Three masters.
     Cluster,
-    /// Three independent servers.
+    /// Three Redlock servers.
     Redlock,
     /// A PostgreSQL database.
     Postgres,

@@ -1,11 +1,11 @@
-//! A resource that checks fences: a counter that is read, and written some time later, by whoever
+//! A resource that checks fencing tokens: a counter that is read, and written some time later, by whoever
 //! believes to hold the lock.
 //!
-//! It lives in a Redis server of its own. Both steps carry the fence and are refused when a newer
+//! It lives in a Redis server of its own. Both steps carry the fencing token and are refused when a newer
 //! one was seen; the reading step too, or a write of the old holder could come between the new
 //! holder's two steps.
 
-/// Refuses the step of an old holder. Fences are compared as text of equal length: Lua's numbers
+/// Refuses the step of an old holder. Fencing tokens are compared as text of equal length: Lua's numbers
 /// have 53 bits.
 const CHECK: &str = "
     if ARGV[1] < (redis.call('HGET', KEYS[1], 'fence') or '') then
@@ -18,7 +18,7 @@ pub struct Resource {
     connection: redis::Connection,
 }
 
-/// The resource refused a step, because it has seen a newer fence.
+/// The resource refused a step, because it has seen a newer fencing token.
 #[derive(Debug)]
 pub struct Stopped;
 
@@ -29,11 +29,11 @@ pub struct Counter {
     pub value: u64,
     /// How many writes were accepted. More than `value`: an update was lost.
     pub accepted: u64,
-    /// How many steps were refused because of their fence.
+    /// How many steps were refused because of their fencing token.
     pub stopped: u64,
-    /// How many holders came with a fence that another had before.
+    /// How many holders came with a fencing token that another had before.
     pub repeated: u64,
-    /// The newest fence.
+    /// The newest fencing token.
     pub fence: String,
     /// The process that read last.
     pub process: String,
@@ -83,7 +83,7 @@ impl Resource {
         self.step(step, counter, fence, value).map(|_| ())
     }
 
-    /// Checks the fence and does `step`, in one go.
+    /// Checks the fencing token and does `step`, in one go.
     fn step(&mut self, step: &str, counter: &str, fence: u64, value: u64) -> Result<u64, Stopped> {
         let mut eval = redis::cmd("EVAL");
         eval.arg(format!("{CHECK}{step}"))

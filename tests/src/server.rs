@@ -255,7 +255,7 @@ impl RedisServer {
             .sum()
     }
 
-    /// The last id from which a fence was made, in the default namespace. Moves with every acquire that the server carries out.
+    /// The last id from which a fencing token was made, in the default namespace. Moves with every acquire that the server carries out.
     #[must_use]
     pub fn last_fence_id(&self) -> Option<String> {
         let info = self
@@ -413,7 +413,7 @@ fn run(socket: &Path, commands: &[&[&str]]) -> redis::RedisResult<Vec<String>> {
     commands.iter().map(|command| reply(command)).collect()
 }
 
-/// Reads again where a read was interrupted: on Linux, one with a timeout is when the process is stopped and goes on.
+/// Reads again where a read was interrupted: on Linux, one with a timeout is when the process is stopped and continues.
 #[derive(Debug)]
 pub struct Uninterrupted<R>(pub R);
 

@@ -14,7 +14,7 @@ const LATE: Duration = Duration::from_secs(20);
 /// Waits until `condition` is true; panics with `what` when it is not within `deadline`.
 ///
 /// The deadline is the wall clock's, whatever tokio's clock does, and stalls of the machine extend it. The last look happens after the
-/// deadline, so that a machine that stood still gets one.
+/// deadline, so that a machine that was paused gets one.
 ///
 /// ```text
 /// eventually("the lock is free", SECOND, async || manager.inspect("job").await.unwrap().is_none()).await;
@@ -97,7 +97,7 @@ fn stood_still() -> Duration {
     Duration::from_micros(MICROS.load(Ordering::Relaxed))
 }
 
-/// Awaits `future`, which must take no longer than `bound`, and than the machine stood still meanwhile.
+/// Awaits `future`, which must take no longer than `bound`, plus any time that the machine stalled.
 ///
 /// # Panics
 /// With `what`, when it takes longer; with the time that it took, if it does not take much longer.

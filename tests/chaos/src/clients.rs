@@ -105,7 +105,7 @@ impl Clients {
         self.start()
     }
 
-    /// Lets one of them stand still for so long.
+    /// Pauses one of them for the given time.
     pub(crate) fn pause_one(&self, length: Duration, random: &mut Rng) {
         if let Some(sleeper) = random.choice(&self.running) {
             let from = clock::now();

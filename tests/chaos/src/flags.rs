@@ -123,7 +123,7 @@ pub(crate) struct Work {
     pub(crate) seed: u64,
     #[arg(long)]
     pub(crate) tasks: u64,
-    /// All of its writes carry the same fence.
+    /// All of its writes carry the same fencing token.
     #[arg(long)]
     pub(crate) without_fences: bool,
 }

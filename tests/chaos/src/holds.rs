@@ -1,4 +1,4 @@
-//! All holds of a run, compared with each other: did two of one key overlap, did fences grow?
+//! All holds of a run, compared with each other: did two of one key overlap, did fencing tokens grow?
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub(crate) struct Verdict {
     pub(crate) overlaps: u64,
     /// The longest time that two of them had in common.
     pub(crate) longest: Duration,
-    /// Holds whose fence is not larger than that of one that was granted before they were asked for.
+    /// Holds whose fencing token is not larger than that of one that was granted before they were asked for.
     pub(crate) backwards: u64,
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn judge(holds: &[Hold]) -> Verdict {
             1
         };
         overlaps(holds, limit, &mut verdict);
-        // Fences of holders side by side say nothing about each other.
+        // Fencing tokens of holders side by side say nothing about each other.
         if !is_shared {
             verdict.backwards += backwards(holds);
         }

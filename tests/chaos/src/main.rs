@@ -2,8 +2,8 @@
 //!
 //! Several client processes, each with several tasks, update counters under locks of the real runtime, while a
 //! nemesis kills, pauses, empties, fills and cuts off the servers, and kills and pauses the clients. The counters are
-//! kept on a server that nobody disturbs, which checks fences. At the end there is a table; an update that was lost in
-//! spite of the fences, or a lock that is left over, makes the program fail.
+//! kept on a server that nobody disturbs, which checks fencing tokens. At the end there is a table; an update that was lost in
+//! spite of the fencing tokens, or a lock that is left over, makes the program fail.
 //!
 //! [`payments`], [`postgres`] and [`soak`] have the subcommands.
 

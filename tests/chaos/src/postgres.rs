@@ -23,7 +23,7 @@ const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
 const LOOPBACK_TTL: Duration = Duration::from_millis(300);
 const CLIENTS: usize = 4;
 
-/// A commit is late if a holder with a larger fence had begun its transaction before.
+/// A commit is late if a holder with a larger fencing token had begun its transaction before.
 const RESULT: &str = "SELECT counter, count(*), count(value) - count(DISTINCT value), count(*) FILTER (WHERE committed > next_began)
     FROM (SELECT *, pg_xact_commit_timestamp(xmin) AS committed, min(began)
         OVER (PARTITION BY counter ORDER BY fence DESC ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS next_began FROM updates) u
@@ -77,7 +77,7 @@ fn break_things(server: &mut PostgresServer, plan: &Plan) -> Result<()> {
     };
     let mut clients: [Owned; CLIENTS] = std::array::from_fn(|_| start());
     let (began, mut faults) = (Instant::now(), BTreeMap::<_, u32>::new());
-    // A short run on a busy machine goes on until it has something to show.
+    // A short run on a busy machine continues until it has something to show.
     let goes_on = |server: &PostgresServer| {
         began.elapsed() < length
             || (began.elapsed() < length * 10 && !counters(server).is_ok_and(|all| is_conclusive(&all)))

@@ -20,7 +20,7 @@ pub(crate) enum Line {
     Ended {
         id: u64,
         at: u64,
-        /// A fence stopped one of its steps.
+        /// A fencing token stopped one of its steps.
         stopped: bool,
     },
     /// A body ended, because its lease was lost, or after that.
@@ -44,7 +44,7 @@ pub(crate) enum Line {
     Unavailable {
         reason: String,
     },
-    /// A release got no answer and went on in the background.
+    /// A release timed out and continued in the background.
     Unreleased,
     /// Something that must not happen.
     Wrong {

@@ -31,7 +31,7 @@ pub(crate) struct Record {
     pub(crate) lost: BTreeMap<String, u64>,
     /// Leases that were lost while a body ran.
     losses: Vec<Loss>,
-    /// When clients stood still: which one, from when, until when.
+    /// When clients were paused: which one, from when, until when.
     pauses: Vec<(u32, u64, u64)>,
     /// Holds that ended.
     pub(crate) holds: Vec<Hold>,
@@ -118,12 +118,12 @@ impl Record {
         self.killed.insert(client);
     }
 
-    /// A client stood still.
+    /// A client was paused.
     pub(crate) fn paused(&mut self, client: u32, from: u64, until: u64) {
         self.pauses.push((client, from, until));
     }
 
-    /// From each loss to the end of its body, in nanoseconds, without the time that the client stood still.
+    /// From each loss to the end of its body, in nanoseconds, without the time that the client was paused.
     pub(crate) fn reactions(&self) -> Vec<u64> {
         let reaction = |loss: &Loss| {
             let pauses = self.pauses.iter().filter(|(client, ..)| *client == loss.client);

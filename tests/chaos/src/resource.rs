@@ -1,9 +1,9 @@
 //! What the locks protect: a counter for each key, on a server of its own that nobody disturbs.
 //!
-//! A holder reads a counter, takes some milliseconds, and writes one more. Both steps carry the fence and are refused
+//! A holder reads a counter, takes some milliseconds, and writes one more. Both steps carry the fencing token and are refused
 //! when the counter has seen a larger one; the read too, or a write of the old holder could come between the new
 //! holder's two steps. A write that is accepted but was made from another value than the present one is an update
-//! lost, in spite of the fences.
+//! lost, in spite of the fencing tokens.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 use lock_tests::RedisServer;
 use redis::aio::MultiplexedConnection;
 
-/// Fences are compared as text of equal length: Lua's numbers have 53 bits.
+/// Fencing tokens are compared as text of equal length: Lua's numbers have 53 bits.
 const READ: &str = "
     local seen = redis.call('HGET', KEYS[1], 'fence') or ''
     if ARGV[1] < seen then
@@ -45,7 +45,7 @@ pub(crate) struct Counted {
     pub(crate) accepted: u64,
     pub(crate) stale_reads: u64,
     pub(crate) stale_writes: u64,
-    /// Holders that came with a fence that another one had before.
+    /// Holders that came with a fencing token that another one had before.
     pub(crate) repeated: u64,
     /// Updates that others have overwritten.
     pub(crate) lost: u64,
@@ -65,7 +65,7 @@ impl Resource {
         Ok(Resource(connection.context("cannot connect to the counters")?))
     }
 
-    /// The counter's value; `None`: the fence is stale.
+    /// The counter's value; `None`: the fencing token is stale.
     ///
     /// # Errors
     /// When the server does not answer.
@@ -73,7 +73,7 @@ impl Resource {
         self.step(READ, key, fence, holder).await
     }
 
-    /// Writes one more than `value`; `None`: the fence is stale.
+    /// Writes one more than `value`; `None`: the fencing token is stale.
     ///
     /// # Errors
     /// When the server does not answer.

@@ -63,7 +63,7 @@ impl fmt::Display for Topology {
 pub(crate) enum Fault {
     /// Killed, and started without data some time later.
     Kill,
-    /// Killed, and started without data at once.
+    /// Killed, and started without data immediately.
     Restart,
     /// SIGSTOP, and SIGCONT some time later.
     Pause,
@@ -140,7 +140,7 @@ pub(crate) trait Servers: Send {
     fn all(&self) -> Vec<&RedisServer>;
 }
 
-/// The locks that are held, as the servers know them, and how long each is still to live; `None`: for ever.
+/// The locks that are held, as the servers know them, and how long each is still to live; `None`: forever.
 ///
 /// # Errors
 /// When a server does not answer.

@@ -17,7 +17,7 @@ pub(crate) struct Findings {
     pub(crate) left_over: Vec<String>,
 }
 
-/// One line while it goes on.
+/// One line while it runs.
 pub(crate) fn progress(passed: Duration, record: &Record) -> String {
     format!(
         "{:>5} s  {} acquired, {} conflicts, {} unknown, {} unavailable, {} lost; {} faults, the latest: {}",

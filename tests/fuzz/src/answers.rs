@@ -42,7 +42,7 @@ fuzz_target!(|data: &[u8]| {
     let (_, _) = heard::during(|| paused::run(session(url, replicas, steps, &server)));
 });
 
-/// An error is as good as a value: it is told apart from a panic and from waiting for ever.
+/// An error is as good as a value: it is told apart from a panic and from waiting forever.
 async fn session(url: &str, replicas: usize, steps: [u8; 2], server: &Server) -> Result<(), LockError> {
     let replicas = if url.starts_with("redlock") { 0 } else { replicas };
     let builder = LockManager::builder().url(url).min_replicas(replicas);

@@ -1,8 +1,8 @@
-//! A runtime of one thread whose clock is paused: what waits for a time-out has it at once.
+//! A runtime of one thread whose clock is paused: what waits for a time-out has it immediately.
 
 use std::time::Duration;
 
-/// Runs to the end; what still goes on in the background then is dropped.
+/// Runs to the end; what still runs in the background then is dropped.
 pub(crate) fn run<F: Future>(future: F) -> F::Output {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()

@@ -114,7 +114,7 @@ fn script(command: &[Vec<u8>]) -> Vec<u8> {
         .unwrap_or_default();
     let arguments = command.len().saturating_sub(3 + keys);
     match (keys, arguments) {
-        // inspect; a fence is asked for in the same way, and is then an error.
+        // inspect; a fencing token is asked for in the same way, and is then an error.
         (1, 0) => b"$-1\r\n".to_vec(),
         // raise
         (1, 1) => b":0\r\n".to_vec(),

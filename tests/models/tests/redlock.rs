@@ -40,7 +40,7 @@ const TRIO: Redlock = Redlock {
     ..PAIR
 };
 
-/// Two rivals and their fences, where earlier holds have left different counters.
+/// Two rivals and their fencing tokens, where earlier holds have left different counters.
 const FENCED: Redlock = Redlock {
     ttl: 2,
     has_fences: true,
@@ -58,7 +58,7 @@ const FENCED_RESTARTING: Redlock = Redlock {
     ..FENCED
 };
 
-/// Three claims and their fences, one after the other or side by side, without time.
+/// Three claims and their fencing tokens, one after the other or side by side, without time.
 const FENCED_TRIO: Redlock = Redlock {
     has_fences: true,
     ..TRIO

@@ -128,7 +128,7 @@ impl Service {
     /// Sends a signal to the server and to its children, which are each in a group of their own.
     pub(crate) fn signal(&self, signal: Signal) {
         let Some(process) = &self.process else { return };
-        // It must start no further child meanwhile. A fork that has begun goes on after the signal, hence the wait.
+        // It must start no further child meanwhile. A fork that has begun continues after the signal, hence the wait.
         kill_process(Pid::from_child(process), Signal::STOP).unwrap();
         let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
         waitid(WaitId::Pid(Pid::from_child(process)), stopped).unwrap();

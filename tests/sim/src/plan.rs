@@ -11,7 +11,7 @@ use crate::server::{Patch, Version};
 pub struct Plan {
     /// The rest of the plan follows from it.
     pub seed: u64,
-    /// The number of servers. Several servers are independent of each other.
+    /// The number of servers. More than one means Redlock.
     pub servers: usize,
     /// The program and version of the servers.
     pub version: Version,
@@ -76,7 +76,7 @@ pub enum Kind {
         /// True if its clients do not notice that their connections are closed.
         silent: bool,
     },
-    /// The server hangs; its kernel goes on.
+    /// The server hangs; its kernel continues.
     Freeze(usize),
     /// The server has no memory left.
     Full(usize),

@@ -21,7 +21,7 @@ pub struct Event {
 pub enum What {
     /// It asks for the lock; inside a hold of its own, for a re-entry.
     Acquire,
-    /// It has the lock, with this fence.
+    /// It has the lock, with this fencing token.
     Acquired(u64),
     /// It has not got the lock, for certain.
     NotAcquired,

@@ -13,8 +13,8 @@ struct Hold {
     end: Option<Operation>,
 }
 
-/// Whether all operations can have happened in the order of the holds' fences, one hold after the other, each operation
-/// at some moment between its beginning and its end. Fences leave no other order, so this is exact for the fenced
+/// Whether all operations can have happened in the order of the holds' fencing tokens, one hold after the other, each operation
+/// at some moment between its beginning and its end. Fencing tokens leave no other order, so this is exact for the fenced
 /// models; and a history that has this order is allowed by all five.
 ///
 /// # Errors
@@ -84,7 +84,7 @@ fn holds(history: &History) -> Result<Vec<Hold>, String> {
     for operation in &history.operations {
         let current = inside.get(&operation.client).copied();
         match (operation.action, current) {
-            // Unknown, so it needs no place. What is entered without a fence is not judged here.
+            // Unknown, so it needs no place. What is entered without a fencing token is not judged here.
             (Action::Acquire(None), _) if operation.is_optional => {}
             (Action::Acquire(Some(fence)), None) => {
                 inside.insert(operation.client, (holds.len(), 1));

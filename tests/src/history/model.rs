@@ -13,9 +13,9 @@ pub enum Model {
     OwnerAware,
     /// Its owner may enter twice.
     Reentrant,
-    /// Owner aware, and every new owner has a greater fence than all before.
+    /// Owner aware, and every new owner has a greater fencing token than all before.
     Fenced,
-    /// Re-entrant, and a re-entry has the fence of its hold.
+    /// Re-entrant, and a re-entry has the fencing token of its hold.
     ReentrantFenced,
 }
 
@@ -27,9 +27,9 @@ const HOLDS: usize = 2;
 pub(super) struct State {
     owner: Option<usize>,
     holds: usize,
-    /// The owner's fence, if it is known.
+    /// The owner's fencing token, if it is known.
     fence: Option<u64>,
-    /// The greatest fence so far.
+    /// The greatest fencing token so far.
     highest: Option<u64>,
 }
 

@@ -29,7 +29,7 @@ pub struct Operation {
 /// What an operation does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Takes the lock, or enters it once more. With this fence, if that is known.
+    /// Takes the lock, or enters it once more. With this fencing token, if that is known.
     Acquire(Option<u64>),
     /// Leaves what was entered last.
     Release,
@@ -96,7 +96,7 @@ struct Client {
     /// How often it has entered, as far as it knows.
     depth: usize,
     /// The last moment when its lease was seen valid; before that, when it asked for it. That the answer was recorded
-    /// shows nothing: between the two the process may have stood still.
+    /// shows nothing: between the two the process may have been paused.
     valid: u64,
     /// Since when it may hold the lock without knowing it.
     doubtful: Option<u64>,

@@ -1,5 +1,5 @@
 //! The search for an order of all operations that a model allows (Wing and Gong 1993; with a memory of what was tried,
-//! Lowe 2017). Its time grows with how much happened at once, and it is for short histories.
+//! Lowe 2017). Its time grows with how much happened concurrently, and it is for short histories.
 
 use std::collections::HashSet;
 

@@ -99,7 +99,7 @@ fn two_holders_at_once_are_refused_by_every_model() {
 
 #[test]
 fn a_holder_that_never_ended_keeps_others_out_forever() {
-    // Its record goes on, so that it is known to have seen its lease valid.
+    // Its record continues, so that it is known to have seen its lease valid.
     let stuck = "1 a acquire; 2 a acquire-ok 10; 9 a valid; 3 b acquire; 4 b acquire-ok 11";
     assert_eq!(refused_by(stuck), Model::ALL);
 }

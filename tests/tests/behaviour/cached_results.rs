@@ -1,4 +1,4 @@
-//! What `once` stores: which calls a result answers, and which values come back.
+//! Cached results of `once`: which calls they match, and which values round-trip.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::CString;

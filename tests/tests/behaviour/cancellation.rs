@@ -1,4 +1,4 @@
-//! Each mode and policy, dropped at each await, with and without a shield: no lock, no waiter and no second success is left.
+//! Cancellation at each await point, for each mode and policy, with and without a shield: it leaves no lock or waiter and causes no second success.
 
 use std::pin::Pin;
 use std::time::Duration;

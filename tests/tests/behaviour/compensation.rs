@@ -1,4 +1,4 @@
-//! Section 5: `compensate`, what is awaited in place of a body whose lease was lost.
+//! `compensate`, which runs in place of a body whose lease was lost.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Section 4: a conflict names the holder, and says how much longer it holds the lock.
+//! A conflict reports the holder and its remaining ttl.
 
 use std::time::Duration;
 

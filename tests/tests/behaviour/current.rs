@@ -1,4 +1,4 @@
-//! Section 5: `lock_runtime::current()`, the lease of the hold that surrounds the caller.
+//! `lock_runtime::current()`, which returns the lease of the enclosing call.
 
 use std::time::Duration;
 
@@ -183,7 +183,7 @@ async fn after_a_panic_the_surrounding_lease_is_what_it_was() {
             .await
             .unwrap_err();
         assert!(current().is_none());
-        // Its release goes on in the background.
+        // Its release continues in the background.
         free_soon(fixture.manager(), "inner").await;
         assert_eq!(outer(fixture.manager()).await.unwrap(), "outer");
         assert!(current().is_none());

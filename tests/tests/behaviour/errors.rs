@@ -1,4 +1,4 @@
-//! Section 8: what an error says, and sections 4 and 8: a backend that is not there is no conflict.
+//! Error messages, and that an unavailable backend is not reported as a conflict.
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -26,7 +26,7 @@ async fn skips(locks: &LockManager, ran: &Count) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Calls under every policy give `is_unavailable()`, in the time that the contract allows.
+/// Calls under every policy give `is_unavailable()`, within the documented time limit.
 async fn assert_unavailable(locks: &LockManager) {
     let ran = Count::default();
     let guard = async { locks.lock("job").try_acquire().await.map(|_| ()) };

@@ -1,4 +1,4 @@
-//! Section 5: fences only grow over the holders of a key, and are one number for one hold.
+//! Fencing tokens increase across the holders of a key, and stay constant during one hold.
 
 use std::collections::HashSet;
 

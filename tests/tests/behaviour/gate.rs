@@ -1,4 +1,4 @@
-//! The resource's side of a fence: in memory, in Redis, in SQL.
+//! Checking fencing tokens at the resource: in memory, in Redis and in SQL.
 
 use lock_runtime::gate::{Gate, REDIS_SCRIPT, SQL};
 use lock_runtime::{Fence, LockManager};
@@ -47,7 +47,7 @@ async fn the_fences_of_two_holders_pass_a_gate_in_their_order_only() {
 fn the_script_refuses_and_counts_as_the_gate_does() {
     let server = RedisServer::start();
     let write = |fence: u64, value: &str| server.cli(&["EVAL", REDIS_SCRIPT, "1", "data", &fence.to_string(), value]);
-    // As large as fences are, and one apart.
+    // As large as fencing tokens are, and one apart.
     let fence = 1_795_315_479_341_447;
     assert_eq!(write(fence, "first"), "1");
     assert_eq!(write(fence, "again"), "1");

@@ -1,4 +1,4 @@
-//! Section 8: the guard, and the options of a request.
+//! The guard, and the options of a request.
 
 use std::time::{Duration, Instant};
 

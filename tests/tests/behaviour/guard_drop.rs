@@ -1,4 +1,4 @@
-//! Section 8: "Drop releases too", wherever the guard is dropped.
+//! Dropping a guard releases its lock, wherever it is dropped.
 
 use std::time::Duration;
 

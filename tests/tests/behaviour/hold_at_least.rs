@@ -1,4 +1,4 @@
-//! `hold_at_least`: the lock stays taken until then, however the body ended.
+//! `hold_at_least`: the lock stays held for the minimum time, however the body ended.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,4 @@
-//! `hold_at_least` ends when it should: where there is no runtime or no timer, and whatever a renewal
-//! does in the same moment.
+//! `hold_at_least` ends on time, even without a runtime or timer, or with a concurrent renewal.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Section 12: who holds which lock, since when, and who waits for it.
+//! Who holds which lock, since when, and who waits for it.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,4 +1,4 @@
-//! Section 5: the lease while the body runs: renewal and `max_hold`. For its validity see `validity`.
+//! The lease while the body runs: renewal and `max_hold`. For its validity see `validity`.
 
 use std::time::{Duration, Instant};
 

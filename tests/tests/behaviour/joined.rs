@@ -1,5 +1,4 @@
-//! Section 6: what is nested and what is not. Branches side by side, spawned tasks and the tasks of
-//! a `LocalSet` are strangers, whatever thread polls them.
+//! Which calls count as nested. Joined branches, spawned tasks and `LocalSet` tasks do not, whichever thread polls them.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

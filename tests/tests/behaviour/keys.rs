@@ -1,4 +1,4 @@
-//! Section 3: keys that are given as they are, and the limit.
+//! Keys that are used verbatim, and the length limit.
 
 use std::task::Poll;
 

@@ -1,4 +1,4 @@
-//! `lead`: work that exactly one replica does for as long as it lives.
+//! Leader election with `lead`.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::support::{SOON, ms};
 
-/// Which replica leads, and its fence.
+/// Which replica leads, and its fencing token.
 type Led = (&'static str, Fence);
 
 /// Work that never ends. Fails if another replica leads meanwhile.

@@ -1,4 +1,4 @@
-//! Section 5: what is a loss, and what `on_lost` makes of it.
+//! When a lease counts as lost, and how `on_lost` handles it.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ async fn endless(locks: LockManager, gate: Gate, log: Log) -> Result<(), LockErr
     std::future::pending().await
 }
 
-/// Begins, goes on when it is told to, and says what it then finds.
+/// Begins, continues when it is told to, and says what it then finds.
 #[distributed_lock(key = "job", ttl = "6s", renew = "2s", on_lost = "continue", manager = locks)]
 async fn goes_on(locks: LockManager, gate: Gate) -> Result<LostReason, LockError> {
     let lease = lease_here();
@@ -140,7 +140,7 @@ async fn a_lost_body_is_not_polled_again() {
         while begun.elapsed() < ms(1100) {
             std::thread::sleep(ms(5));
         }
-        // Ready to be polled at once, at a moment when the lease is over.
+        // Ready to be polled immediately, at a moment when the lease is over.
         tokio::task::yield_now().await;
         log.say("polled after the loss");
         Ok(())

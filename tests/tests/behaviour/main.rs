@@ -1,6 +1,6 @@
-//! What a user may rely on, sentence by sentence, on every backend.
+//! The public guarantees of the library, tested on every backend.
 //!
-//! The tests are written from the outside: they know the public names, what the contract says about
+//! The tests are written from the outside: they know the public names, what the documentation says about
 //! them and, in `redis_layout`, what other clients of the same server see. A test is named as the
 //! sentence that it holds the library to.
 

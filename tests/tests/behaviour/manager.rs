@@ -1,4 +1,4 @@
-//! Section 8: the manager itself: the installed one, the builder, namespaces and owners.
+//! The manager: the installed instance, the builder, namespaces and owner labels.
 
 use std::io::Read as _;
 use std::process::Stdio;

@@ -1,4 +1,4 @@
-//! Section 10: one call that holds several locks.
+//! One call that holds several locks.
 
 use std::sync::Mutex;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Section 10: `once`, a call that does not run again after a success.
+//! `once`, a call that does not run again after a success.
 
 use std::time::Duration;
 

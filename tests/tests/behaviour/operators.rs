@@ -1,4 +1,4 @@
-//! Section 8: `inspect` and `force_release`, for operators.
+//! `inspect` and `force_release`, for operators.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Section 5: first the body's locals and all parameters are dropped, then the lock is released.
+//! First the body's locals and all parameters are dropped, then the lock is released.
 
 use lock_runtime::{LockManager, distributed_lock};
 use lock_tests::{Fixture, each_backend, spawn};

@@ -1,4 +1,4 @@
-//! The in-process backend under tokio's paused clock: every time of a lock is virtual time.
+//! The in-process backend follows tokio's paused clock.
 //!
 //! A test of a user's code that pauses the clock would otherwise never see a renewal or an expiry. No
 //! test here takes any time.

@@ -1,4 +1,4 @@
-//! Section 4: what `"fail"` and `"skip"` do when somebody else holds the lock. For `"retry"` see
+//! What `"fail"` and `"skip"` do when somebody else holds the lock. For `"retry"` see
 //! `waiting`.
 
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! Section 3, for all values: no two lists of values make one key.
+//! Property tests: different lists of values never produce the same key.
 
 use std::collections::HashSet;
 
@@ -24,7 +24,7 @@ fn key(values: &[String; 5]) -> String {
         .unwrap()
 }
 
-/// What the contract says of one value, written down again.
+/// An independent implementation of the encoding of one value.
 fn encoded(value: &str) -> String {
     let mut encoded = String::new();
     for character in value.chars() {

@@ -1,4 +1,4 @@
-//! Section 9: what other clients of the same server see.
+//! What other clients of the same server see.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! Section 6: a nested call for a key that the surrounding body already holds.
+//! A nested call for a key that the surrounding body already holds.
 
 use std::time::Instant;
 

@@ -1,4 +1,4 @@
-//! Section 5: what a release does, and that it happens wherever and whenever the body goes.
+//! A lock is released however and wherever its body ends.
 
 use std::time::Instant;
 

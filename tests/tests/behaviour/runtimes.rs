@@ -1,4 +1,4 @@
-//! Section 8: a manager works from every runtime, from several at once, and from none.
+//! A manager works from any runtime, from several concurrently, and without one.
 
 use std::pin::pin;
 use std::sync::Arc;

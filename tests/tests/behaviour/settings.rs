@@ -1,4 +1,4 @@
-//! Section 2: durations that are known only when the function is called, and what is out of bounds then.
+//! Durations that are evaluated at call time, including values that are out of range.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,4 +1,4 @@
-//! Section 10: locks that several calls hold at the same time, by `shared` or `permits`.
+//! Locks that several calls hold at the same time, by `shared` or `permits`.
 
 use std::time::{Duration, Instant};
 

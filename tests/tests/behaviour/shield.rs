@@ -1,4 +1,4 @@
-//! `shield`: what goes on when its caller is dropped, and for how long.
+//! `shield`: what keeps running after the caller is dropped, and for how long.
 
 use std::future::pending;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Section 8: `shutdown`: no new holds, the bodies get their time, and then every hold is released.
+//! `shutdown` rejects new calls, gives running bodies a grace period, and then releases every lock.
 
 use std::time::{Duration, Instant};
 

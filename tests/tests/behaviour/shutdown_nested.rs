@@ -1,4 +1,4 @@
-//! Section 8: within the grace of a `shutdown`, a running body gets the further locks that it needs.
+//! During the grace period of a `shutdown`, a running body can still acquire more locks.
 
 use std::time::{Duration, Instant};
 

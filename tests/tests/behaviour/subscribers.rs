@@ -1,5 +1,4 @@
-//! What a subscriber of the traces does when it hears of a loss is its own affair: bodies are stopped
-//! and leases renewed all the same.
+//! A misbehaving tracing subscriber does not prevent bodies from being stopped or leases from being renewed.
 
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,4 @@
-//! What the modules share: times, bodies that wait to be told, and witnesses of what was held when.
+//! Shared helpers: time limits, bodies that wait for a signal, and records of when locks were held.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -8,7 +8,7 @@ use lock_runtime::{Lease, LockManager};
 use lock_tests::{eventually, spawn, within};
 use tokio::sync::Notify;
 
-/// The longest that something may take which happens at once, on a machine with other work. Far
+/// The longest that something may take which happens immediately, on a machine with other work. Far
 /// below the default ttl (30 s) and the default wait (10 s), so that neither is taken for it.
 pub(crate) const SOON: Duration = Duration::from_secs(8);
 
@@ -21,7 +21,7 @@ pub(crate) fn drift(ttl: Duration) -> Duration {
     ttl / 100 + ms(2)
 }
 
-/// Awaits something that must happen at once.
+/// Awaits something that must happen immediately.
 pub(crate) async fn soon<F: Future>(what: &str, future: F) -> F::Output {
     within(SOON, what, future).await
 }
@@ -72,7 +72,7 @@ pub(crate) fn lease_here() -> Lease {
     lock_runtime::current().expect("a body under a lock has a lease")
 }
 
-/// A body under test stops at the gate, says that it is there, and goes on when it is told to.
+/// A body under test stops at the gate, says that it is there, and continues when it is told to.
 #[derive(Clone, Default)]
 pub(crate) struct Gate(Arc<Doors>);
 
@@ -99,7 +99,7 @@ impl Gate {
         soon("a body has begun", self.0.entered.notified()).await;
     }
 
-    /// For the test: lets one body go on.
+    /// For the test: lets one body continue.
     pub(crate) fn open(&self) {
         self.0.opened.notify_one();
     }

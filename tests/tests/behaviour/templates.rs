@@ -1,4 +1,4 @@
-//! Section 3: how a template and its values become a key.
+//! How a template and its values become a key.
 
 use std::fmt;
 

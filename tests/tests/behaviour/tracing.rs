@@ -1,5 +1,4 @@
-//! The traces of a hold: a span with its key, owner, fence, times and outcome, and events for what
-//! went wrong.
+//! Tracing of a hold: a span with its key, owner, fencing token, times and outcome, and events for failures.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Section 8: the URLs, and what `connect` says when it cannot.
+//! URLs, and the errors of `connect`.
 
 use std::net::TcpListener;
 use std::time::Duration;

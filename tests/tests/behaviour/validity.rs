@@ -1,4 +1,4 @@
-//! Section 5: until when a lease is valid, counted from before the request, and moved by confirmed renewals only.
+//! A lease's deadline counts from before the request, and only confirmed renewals extend it.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Section 4: how `"retry"` waits, and what ends the wait.
+//! How `"retry"` waits, and what ends the wait.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

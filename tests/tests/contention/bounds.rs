@@ -1,4 +1,4 @@
-//! A process full of waiters does not keep the lock to itself.
+//! A process with many waiters does not monopolize the lock.
 
 use lock_tests::RedisServer;
 
@@ -27,7 +27,7 @@ fn borne(holds: &[Hold]) -> Vec<u64> {
     .collect()
 }
 
-/// The longest row of holds of the crowd, once both were there.
+/// The longest row of holds of the many waiters, once both were there.
 fn longest_row(holds: &[Hold]) -> usize {
     let first = holds.iter().position(|hold| hold.process == 1).unwrap();
     let last = holds.iter().rposition(|hold| hold.process == 1).unwrap();
@@ -37,7 +37,7 @@ fn longest_row(holds: &[Hold]) -> usize {
 
 #[tokio::test]
 async fn a_single_waiter_is_served_after_a_bounded_number_of_the_others_holds() {
-    // With an empty body, the crowd has dozens of holds before a request of the single one has reached the server.
+    // With an empty body, the many waiters have dozens of holds before a request of the single one has reached the server.
     let holds = crowd_and_single("1", 10).await;
     let borne = borne(&holds);
     let typical = median(borne.clone());

@@ -1,4 +1,4 @@
-//! Callers who do not wait, and stored calls, beside those who do.
+//! Non-waiting calls and jobs that compete with waiters.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -27,7 +27,7 @@ async fn waits(locks: &LockManager, room: &Room) -> Result<(), LockError> {
     Ok(())
 }
 
-/// What stored calls are run with.
+/// What jobs are run with.
 #[derive(Clone)]
 struct Stage {
     locks: LockManager,

@@ -1,4 +1,4 @@
-//! Between processes: who came first is served first, and nobody gets more than the others.
+//! Fairness between processes: first come, first served, with equal shares.
 
 use lock_tests::{Fixture, RedisServer};
 

@@ -1,4 +1,4 @@
-//! A client that knows nothing of the line: `SET key token NX PX` and compare-and-delete, by hand.
+//! A client that ignores the wait queue and uses plain `SET key token NX PX` and compare-and-delete.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};

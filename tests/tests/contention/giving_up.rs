@@ -1,4 +1,4 @@
-//! Waiters that give up: on time, with a conflict, and without leaving anything behind.
+//! Waiters that time out or are cancelled: they end on time, with a conflict, and leave nothing behind.
 
 use std::time::{Duration, Instant};
 

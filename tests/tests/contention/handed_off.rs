@@ -1,4 +1,4 @@
-//! A lease that is handed on inside a process: how often, how long, to whom, and when it is lost.
+//! Hand-off inside a process: how often, for how long, to whom, and what happens if the lease is lost.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
@@ -11,7 +11,7 @@ use crate::support::{
     LATE, Room, SOON, Visit, Waiting, ask, hold, job, manager, ms, served, soon, until_queued, until_they_wait, usual,
 };
 
-/// The token that the server has for each hold, hold by hold, when so many wait at once for a lock that another process
+/// The token that the server has for each hold, hold by hold, when many calls wait for a lock that another process
 /// gives free, each with a body as long as this.
 async fn tokens(hand_off: bool, waiters: usize, body: Duration) -> Vec<String> {
     let fixture = Fixture::redis().await;
@@ -111,7 +111,7 @@ async fn after_a_loss_of_data_a_new_caller_gets_no_older_fence_in_place_of_a_wai
     until_queued(server, 1).await;
     guard.release().await.unwrap();
     let first = soon("the first waiter", first).await.unwrap();
-    // Somebody else has the lock now. All keys draw their fences from one stream.
+    // Somebody else has the lock now. All keys draw their fencing tokens from one stream.
     server.cli(&["SET", "lock:job", "theirs", "PX", "500"]);
     let fence = other.lock("later").acquire().await.unwrap().lease().fence();
     let newcomer = ask(usual(&locks));
@@ -119,7 +119,7 @@ async fn after_a_loss_of_data_a_new_caller_gets_no_older_fence_in_place_of_a_wai
     assert!(within(LATE, "the newcomer", newcomer).await.unwrap().lease().fence() > fence);
 }
 
-/// A lease of `ttl` that was handed on at least three times, its present hold, and calls that wait behind it.
+/// A lease of `ttl` that was handed off at least three times, its present hold, and calls that wait behind it.
 async fn handed_on(
     server: &RedisServer,
     locks: &LockManager,
@@ -144,7 +144,7 @@ async fn handed_on(
         if server.get("lock:job") == token {
             return (guard, waiting.into());
         }
-        // The machine stood still meanwhile, and a new lease was got: once more.
+        // The machine was paused meanwhile, and a new lease was got: once more.
         drop((guard, waiting));
         eventually("all is over", LATE, async || server.keys().len() <= 1).await;
     }

@@ -1,4 +1,4 @@
-//! A program that uses a lock once an hour sleeps meanwhile.
+//! An application that rarely uses a lock is idle in between.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

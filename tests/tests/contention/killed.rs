@@ -1,4 +1,4 @@
-//! A process dies while it waits or holds, or the caller that asks for the others gives up: the others go on.
+//! Other waiters continue when a process dies, or when the caller that polls for them is cancelled.
 
 use std::time::{Duration, Instant};
 

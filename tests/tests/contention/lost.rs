@@ -1,4 +1,4 @@
-//! A lease is lost while others wait for it: its holder is told, the others get the lock, with higher fences.
+//! A lease is lost while others wait: its holder is notified, and the waiters get the lock with higher fencing tokens.
 
 use std::time::{Duration, Instant};
 
@@ -68,7 +68,7 @@ impl Scene {
 
 const GONE: &[LostReason] = &[LostReason::Missing, LostReason::Taken];
 
-/// The lease is lost by this command, and the others go on.
+/// The lease is lost by this command, and the others continue.
 async fn lost_by(command: &[&str], hand_off: bool, holder_ends: bool) {
     let scene = scene(Fixture::redis().await, hand_off).await;
     scene.fixture.server().unwrap().cli(command);

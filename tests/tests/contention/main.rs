@@ -1,8 +1,7 @@
-//! What holds when many want one lock: turns, order, fairness, and what happens to the others when one of them dies,
-//! gives up, or is told a lie.
+//! High contention on one lock: turns, order, fairness, and the effect of failed or cancelled waiters.
 //!
 //! Written from the outside, as `behaviour` is. "Another process" is another manager where that is the same to the
-//! library, and a real process where something is killed or counted. Bounds of the contract have room for a loaded
+//! library, and a real process where something is killed or counted. The documented time limits have room for a loaded
 //! machine on top, and stay far below what the fault would cost if it were not handled.
 
 #![allow(

@@ -50,7 +50,7 @@ impl Neighbour {
         self.says(&format!("counted {more}.")).await;
     }
 
-    /// Waits until it has the lock that it was told to keep, and gives the fence.
+    /// Waits until it has the lock that it was told to keep, and gives the fencing token.
     pub(crate) async fn got(&self) -> u64 {
         let line = self.says("got ").await;
         line["got ".len()..].parse().unwrap()
@@ -70,7 +70,7 @@ impl Neighbour {
     }
 }
 
-/// Stops the loops of all neighbours, and gives all their holds in the order of fences. Two of them never overlap.
+/// Stops the loops of all neighbours, and gives all their holds in the order of fencing tokens. Two of them never overlap.
 pub(crate) async fn holds(neighbours: &mut [&mut Neighbour]) -> Vec<Hold> {
     for neighbour in neighbours.iter_mut() {
         neighbour.tell("stop");

@@ -1,4 +1,4 @@
-//! Waiters of one lock with options of their own: each gets what it asked for, whoever had the lock before it.
+//! Waiters of one lock with different options: each gets its own options, regardless of the previous holder.
 
 use std::time::{Duration, Instant};
 
@@ -57,7 +57,7 @@ async fn the_remaining_time_is_right_from_the_first_moment() {
                 let (ttl, left) = (WISHES[number].1, guard.lease().remaining());
                 assert!(guard.lease().is_held());
                 assert!(left <= ttl - drift(ttl), "{number}: {left:?} of {ttl:?} are left");
-                // A server that gives the lock on may give a short time first, which is renewed at once.
+                // A server that gives the lock on may give a short time first, which is renewed immediately.
                 let least = ttl.min(ms(2000)) / 3;
                 assert!(left >= least, "{number}: {left:?} of {ttl:?} are left");
             })
@@ -287,7 +287,7 @@ async fn hold_at_least_of_one_call_does_not_count_for_the_next() {
         for call in waiting.drain(..) {
             soon("the next", call).await.unwrap().release().await.unwrap();
         }
-        // Not at once: for a moment, the lock can belong to a queue position of these callers that nobody needs any more.
+        // Not immediately: for a moment, the lock can belong to a queue position of these callers that nobody needs any more.
         let free = locks.lock("job").ttl(LONG).wait(ms(100)).acquire().await;
         assert!(free.is_ok(), "the lock is kept: {free:?}");
     })

@@ -1,4 +1,4 @@
-//! Of all the waiters of a process only one talks to Redis.
+//! Only one waiter per process sends requests to Redis.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A manager shuts down while many wait through it.
+//! A manager shuts down while many of its calls are waiting.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use crate::support::{
 
 const MANY: usize = 200;
 
-/// All of them are told at once that the manager shuts down.
+/// All of them are told immediately that the manager shuts down.
 async fn all_are_refused(waiting: Vec<Waiting>) {
     let answers = soon("all are answered", futures_util::future::join_all(waiting)).await;
     for answer in answers {

@@ -1,4 +1,4 @@
-//! No waiter is passed for ever, and its progress blocks nobody for ever.
+//! No waiter is overtaken forever, and no waiter blocks the others forever.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};

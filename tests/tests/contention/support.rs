@@ -1,4 +1,4 @@
-//! What the modules share: times, waiters whose order is known, and a room that only one may be in.
+//! Shared helpers: time limits, waiters in a known order, and a critical section that detects overlaps.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -12,7 +12,7 @@ use lock_runtime::{Lease, LockError, LockGuard, LockManager, LockRequest};
 use lock_tests::{Fixture, RedisServer, eventually, spawn, within};
 use tokio::task::JoinHandle;
 
-/// "At once", with room for a loaded machine.
+/// "Immediately", with room for a loaded machine.
 pub(crate) const SOON: Duration = Duration::from_secs(2);
 /// For what only has to happen some time.
 pub(crate) const LATE: Duration = Duration::from_secs(30);
@@ -109,7 +109,7 @@ pub(crate) async fn manager(fixture: &Fixture, hand_off: bool) -> LockManager {
     fixture.builder().hand_off(hand_off).connect().await.unwrap()
 }
 
-/// Uses the lock once and says which keys that leaves: the fence counter.
+/// Uses the lock once and says which keys that leaves: the fencing counter.
 pub(crate) async fn helper_keys(server: &RedisServer, locks: &LockManager) -> Vec<String> {
     locks.lock("job").run(async {}).await.unwrap();
     let keys = server.keys();
@@ -131,7 +131,7 @@ pub(crate) async fn until_only(server: &RedisServer, helpers: &[String]) {
     panic!("this is left behind: {keys:?}");
 }
 
-/// A room that only one may be in; writes down who came, and with which fence.
+/// A room that only one may be in; writes down who came, and with which fencing token.
 #[derive(Clone, Default)]
 pub(crate) struct Room(Arc<Inside>);
 
@@ -166,12 +166,12 @@ impl Room {
         self.0.visits.lock().unwrap().clone()
     }
 
-    /// The first fence with which somebody came.
+    /// The first fencing token with which somebody came.
     pub(crate) fn first_fence(&self) -> u64 {
         self.0.first_fence.load(Ordering::SeqCst)
     }
 
-    /// The last fence with which somebody came.
+    /// The last fencing token with which somebody came.
     pub(crate) fn fence(&self) -> u64 {
         self.0.last_fence.load(Ordering::SeqCst)
     }
@@ -190,7 +190,7 @@ impl Drop for Visit {
     }
 }
 
-/// Lets the waiters go on, each into the room when it has the lock, and out at once; gives the order in which they came.
+/// Lets the waiters continue, each into the room when it has the lock, and out immediately; gives the order in which they came.
 pub(crate) async fn served(waiting: Vec<Waiting>, room: &Room) -> Vec<usize> {
     let before = room.visits().len();
     let calls: Vec<_> = waiting

@@ -1,4 +1,4 @@
-//! A wake-up that is lost costs a bounded re-check, and an expiry needs none.
+//! A lost wake-up only delays a waiter until its next re-check, and an expiry needs no wake-up.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Many leases that one request acquires, renews or releases: each has an answer of its own.
+//! Batched acquires, renewals and releases: each lease gets its own reply.
 
 use std::time::Duration;
 

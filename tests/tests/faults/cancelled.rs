@@ -1,4 +1,4 @@
-//! A call given up at any of its await points: the lock is free within milliseconds.
+//! A call that is cancelled at any await point frees its lock within milliseconds.
 
 use std::future::Future;
 use std::sync::Arc;

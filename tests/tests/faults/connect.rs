@@ -1,5 +1,4 @@
-//! `connect` answers within 5 s, with what is wrong and with which part of the URL, and never shows
-//! the password.
+//! `connect` fails within 5 s, names the wrong part of the URL, and never shows the password.
 
 use std::error::Error as _;
 use std::io::{Read as _, Write as _};

@@ -1,4 +1,4 @@
-//! `credentials`: who we are is asked for at each new connection.
+//! `credentials` is called for each new connection.
 
 use std::error::Error;
 use std::sync::atomic::{AtomicUsize, Ordering};

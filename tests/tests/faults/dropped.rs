@@ -1,4 +1,4 @@
-//! A guard dropped anywhere, a body that panics: released within milliseconds.
+//! A dropped guard or a panicking body releases its lock within milliseconds.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;

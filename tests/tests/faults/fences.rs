@@ -1,4 +1,4 @@
-//! Fences only grow, whatever happens to the server's data.
+//! Fencing tokens only grow, whatever happens to the server's data.
 
 use lock_runtime::{Fence, LockManager};
 use lock_tests::RedisServer;

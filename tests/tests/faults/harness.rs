@@ -1,4 +1,4 @@
-//! The harness does what the other tests take for granted.
+//! Tests of the test harness.
 
 use std::cell::Cell;
 use std::io::{Read as _, Write as _};

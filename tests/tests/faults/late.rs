@@ -1,5 +1,4 @@
-//! What comes late: a request that arrives when its caller has long gone on, a shutdown that
-//! overtakes an attempt, an address that leads elsewhere by now.
+//! Late events: a request that arrives after its caller has left, a shutdown that overtakes an attempt, and an address that has moved.
 
 use std::pin::pin;
 use std::time::Duration;

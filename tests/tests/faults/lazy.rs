@@ -1,4 +1,4 @@
-//! A manager that was made before its server is there, or while the server is not as it should be.
+//! A manager that is created while its server is unreachable or unusable.
 
 use std::time::Duration;
 

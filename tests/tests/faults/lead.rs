@@ -1,4 +1,4 @@
-//! `lead` while the server is away.
+//! `lead` while the server is unavailable.
 
 use std::future::pending;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A lease is lost on time, with the reason, and nobody else's key is touched.
+//! A lost lease is reported on time with its reason, and other holders' keys are not changed.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};

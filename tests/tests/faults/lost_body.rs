@@ -1,4 +1,4 @@
-//! What becomes of a body whose server fails: aborted, compensated or continued, on time.
+//! A body whose server fails is aborted, compensated or continued, on time.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};

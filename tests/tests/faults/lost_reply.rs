@@ -1,4 +1,4 @@
-//! The server acted and its reply never came: cleared up or given up, never taken for success.
+//! Requests that were applied but whose reply was lost: they are cleaned up or fail, and never count as a success.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

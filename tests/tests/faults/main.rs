@@ -1,6 +1,6 @@
 //! Real faults on real servers that the tests own.
 //!
-//! Numbers come from the contract: "within 5 s" is 5 s here; "at once" and "within milliseconds" are
+//! Numbers are the documented limits: "within 5 s" is 5 s here; "immediately" and "within milliseconds" are
 //! [`support::SOON`], which leaves room for a loaded machine and is far below every ttl it is
 //! compared with.
 

@@ -1,4 +1,4 @@
-//! A scheduled job with `once`, on replicas that die and whose clocks differ, and a server that is away.
+//! A scheduled task with `once`, with killed replicas, clock skew and an unavailable server.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -1,4 +1,4 @@
-//! An outage of the server: who waits for it, and what the log says of it.
+//! A server outage: which calls wait for it to end, and what is logged.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! A Redis user with no more permissions than the error about a missing one asks for.
+//! A Redis user with only the permissions that the permission error lists.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The connection goes, the server comes back: calls work again.
+//! Calls work again after a lost connection or a server restart.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,4 @@
-//! A server that answers, and refuses: unavailable, never a conflict; renewal and release go on
-//! wherever Redis lets them.
+//! A server that rejects requests is reported as unavailable, never as a conflict. Renewals and releases continue if Redis allows them.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

@@ -1,5 +1,4 @@
-//! What a server refuses for a moment costs no call: it is asked again while there is time, also by a call that waits for
-//! no holder.
+//! Transient server errors are retried while the call has time left, even if the call does not wait for a holder.
 
 use std::time::Duration;
 

@@ -11,7 +11,7 @@ use tokio::runtime::{Builder, Runtime};
 const TTL: Duration = Duration::from_millis(1500);
 const BLOCKED: Duration = Duration::from_millis(4000);
 
-/// Every worker of `runtime` stands still for longer than the ttl; the lock's key is there all the
+/// Every worker of `runtime` is paused for longer than the ttl; the lock's key is there all the
 /// time, and the lease is held afterwards.
 fn a_lease_is_kept_while_all_workers_are_blocked(runtime: &Runtime, workers: usize) {
     let server = RedisServer::start();

@@ -1,4 +1,4 @@
-//! What the modules share: annotated functions for each policy, and bounds.
+//! Shared helpers: annotated functions for each policy, and bounds.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use lock_runtime::{LockError, LockManager, distributed_lock};
 use lock_tests::server::unused_port;
 use lock_tests::{Proxy, RedisServer, eventually, within};
 
-/// "At once", "within milliseconds": with room for a loaded machine.
+/// "Immediately", "within milliseconds": with room for a loaded machine.
 pub(crate) const SOON: Duration = Duration::from_secs(2);
 /// The longest that a call may take when the backend does not answer.
 pub(crate) const ANSWER: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! `rediss://`: whom it trusts, and that nothing has to be installed for it.
+//! `rediss://`: which certificates are trusted, and that no setup is needed.
 //!
 //! A CA of the test is trusted through `SSL_CERT_FILE`, which is read by the process; so each
 //! client is a process of its own.

@@ -1,4 +1,4 @@
-//! A backend that does not answer is an error, in time, and never a conflict.
+//! An unresponsive backend causes a timely error, never a conflict.
 
 use lock_runtime::LockManager;
 use lock_tests::{Proxy, RedisServer, eventually, within};
@@ -89,7 +89,7 @@ async fn releasing_on_a_hung_server_is_answered_in_time() {
     let (server, manager) = redis().await;
     let guard = manager.lock("job").acquire().await.unwrap();
     server.pause();
-    // An error or not (it goes on in the background), but not a call that hangs with the server.
+    // An error or not (it continues in the background), but not a call that hangs with the server.
     let _ = within(ANSWER, "release", guard.release()).await;
 }
 

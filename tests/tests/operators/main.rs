@@ -1,4 +1,4 @@
-//! Section 12: what operators see from outside of the program.
+//! What operators see: metrics, the CLI and its web page.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,4 +1,4 @@
-//! The metrics, as the exporter for Prometheus shows them. Tests tell theirs apart by the names of their locks.
+//! The metrics, as the Prometheus exporter shows them. Each test uses its own lock names.
 
 use std::sync::LazyLock;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `distributed-lock serve`: the page, in a real browser, and who else may ask for it.
+//! `distributed-lock serve`: the page in a real browser, and access control.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;

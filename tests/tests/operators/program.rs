@@ -1,4 +1,4 @@
-//! The program `distributed-lock`.
+//! The `distributed-lock` CLI.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{ChildStdout, Stdio};
@@ -374,7 +374,7 @@ async fn release_spares_a_holder_that_came_after_the_question() {
 struct Asked {
     program: Owned,
     question: String,
-    /// Open, so that the program can go on to write.
+    /// Open, so that the program can continue writing.
     _output: BufReader<ChildStdout>,
 }
 

@@ -1,4 +1,4 @@
-//! What the modules share: the program `distributed-lock`, and dead letters.
+//! Shared helpers: the `distributed-lock` CLI, and dead letters.
 
 use std::error::Error;
 use std::process::Command;
@@ -58,7 +58,7 @@ async fn send_mail(#[state] locks: &LockManager, id: u32) -> Result<Outcome<()>,
     Err(format!("the mail server refuses {id}").into())
 }
 
-/// Stores a call, which fails when a worker runs it.
+/// Enqueues a job, which fails when a worker runs it.
 pub(crate) async fn dead_letter(locks: &LockManager, id: u32) -> Ticket {
     let guard = locks.lock(format!("mail:{id}")).acquire().await.unwrap();
     let Ok(Outcome::Queued(ticket)) = send_mail(locks, id).await else {

@@ -1,4 +1,4 @@
-//! What a manager costs the server, counted.
+//! The load that a manager puts on the server.
 
 use std::time::Duration;
 

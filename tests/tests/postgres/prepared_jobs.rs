@@ -1,4 +1,4 @@
-//! A call that the user's transaction stores exists if that transaction has committed.
+//! A job enqueued in the application's transaction exists only if that transaction commits.
 
 use std::sync::{Arc, Mutex};
 

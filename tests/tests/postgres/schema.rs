@@ -1,4 +1,4 @@
-//! Who creates the schema, and how its versions meet in a deploy.
+//! Schema creation, and mixed schema versions during a deploy.
 
 use lock_runtime::LockManager;
 use lock_runtime::postgres::SCHEMA;

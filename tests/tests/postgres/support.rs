@@ -1,4 +1,4 @@
-//! What the modules share: both ways to a server, and the user's own connection.
+//! Shared helpers: direct and PgBouncer connections, and the application's own connection.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! Several processes share locks; some are killed, some stand still for longer than the ttl. The
-//! resource behind the locks checks fences, and loses no update.
+//! Several processes share locks while some are killed or paused for longer than the ttl. The resource checks fencing tokens and loses no update.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -50,7 +49,7 @@ impl Child {
         self.0.line()
     }
 
-    /// SIGSTOP; returns when every thread of it stands still.
+    /// SIGSTOP; returns when every thread of it is paused.
     fn pause(&self) {
         self.0.pause();
         let stands_still = || platform::stands_still(self.0.id());
@@ -87,7 +86,7 @@ fn pause_a_holder(workers: &[Child], resource: &mut Resource) -> usize {
             continue;
         };
         workers[holder].pause();
-        // What it had sent before it stood still has arrived by the second look.
+        // What it had sent before it was paused has arrived by the second look.
         let unchanged = |look: Counter| look.stage == "read" && look.process == now.process;
         if unchanged(resource.look(HOT)) && unchanged(resource.look(HOT)) {
             return holder;
@@ -112,7 +111,7 @@ fn no_update_is_lost_when_processes_are_killed_and_paused() {
         .collect();
     others_go_on(&mut resource);
 
-    // Some stand still past their ttl, in the middle of their work; others take the lock, and the
+    // Some are paused past their ttl, in the middle of their work; others take the lock, and the
     // sleeper, who has not noticed, must not get its write through.
     let mut paused = Vec::new();
     let start = Instant::now();

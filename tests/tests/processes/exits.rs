@@ -1,4 +1,4 @@
-//! A program that ends right after it gave a lock back without waiting for that leaves none behind, however it ends.
+//! A process that exits right after a background release leaves no lock behind, however it exits.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};

@@ -1,5 +1,4 @@
-//! Clients that know nothing of us, and follow the pattern of Redis's own documentation, exclude us
-//! and are excluded by us when the namespace is empty.
+//! With an empty namespace, our locks and those of clients that follow the Redis documentation's pattern exclude each other.
 
 use std::ffi::OsString;
 use std::process::{Command, Stdio};

@@ -1,4 +1,4 @@
-//! Whole programs: how they end, what they do to each other's locks, and clients that know nothing of this library.
+//! Tests with whole processes: exits, mutual exclusion, and other Redis clients.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,5 +1,4 @@
-//! Two functions under one path, which only the finished program can tell: its workers refuse to start. So no other test
-//! of this program can have a worker.
+//! Workers refuse to start if two functions have the same path. This affects the whole test binary, so no other test in it can use a worker.
 
 use lock_runtime::{LockError, LockManager, Outcome};
 

@@ -1,4 +1,4 @@
-//! Acting on stored calls: cancelling, sending dead letters back, forgetting them.
+//! Managing jobs: cancelling them, and retrying or deleting dead letters.
 
 use std::time::Duration;
 

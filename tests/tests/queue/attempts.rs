@@ -1,6 +1,4 @@
-//! How often a call is tried whose body fails: at most as often as it says, with growing pauses; then it is a dead letter. A taken
-//! lock uses no attempt. Under tokio's paused clock, where the in-process store lives in virtual time, and in short on every
-//! backend.
+//! A failing job is retried with increasing backoff until its attempts are used up, and then becomes a dead letter. A held lock uses no attempt. Tested in-process under tokio's paused clock, and briefly on every backend.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A body that keeps its thread busy, or takes longer than a claim lasts: nobody else gets its call meanwhile.
+//! No other worker gets a job whose body blocks its thread or outlasts the job lease.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Who calls: callers that give up in the middle of it, on runtimes that end, with keys and namespaces of odd letters.
+//! Callers that enqueue: cancelled callers, runtimes that end, and unusual characters in keys and namespaces.
 
 use lock_runtime::{LockManager, shield};
 use lock_tests::{DropPoint, Fixture, drop_at, each_backend, eventually, poll_until, spawn};

@@ -1,4 +1,4 @@
-//! Processes that store calls or run them, to be killed.
+//! Child processes that enqueue or run jobs, for tests to kill.
 
 use lock_runtime::Ticket;
 use lock_tests::RedisServer;
@@ -26,7 +26,7 @@ impl Child {
         Child::start(&arguments)
     }
 
-    /// Runs stored calls.
+    /// Runs jobs.
     pub(crate) fn work(url: &str, record: &RedisServer, namespace: &str) -> Child {
         Child::start(&["work", url, &record.url(), namespace, LEASE, "passes"])
     }
@@ -36,7 +36,7 @@ impl Child {
         Child::start(&["work", url, &record.url(), namespace, LEASE, "waits"])
     }
 
-    /// Lets one body go on.
+    /// Lets one body continue.
     pub(crate) fn let_go(&mut self) {
         self.0.write_line("go");
     }

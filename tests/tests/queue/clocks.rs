@@ -1,4 +1,4 @@
-//! All times of stored calls on Redis are the server's: a client's clock that is wrong moves nothing.
+//! Jobs on Redis use only the server's clock, so a wrong client clock has no effect.
 //!
 //! No test can turn this machine's clock. So these hold the two facts that make it not matter: what is stored follows
 //! the server's `TIME`, and no client sends a time of its own.
@@ -46,7 +46,7 @@ async fn no_client_sends_a_time_of_its_own() {
     let locks = LockManager::connect(&proxy.url()).await.unwrap();
     let shop = Shop::on(&locks);
     let worker = Working::start(shop.worker(&locks).job_ttl(ms(500)));
-    // Stored, woken, claimed, kept for longer than its lease, settled; tried in vain, exhausted, sent back, cancelled.
+    // Enqueued, woken, leased, kept for longer than its lease, settled; tried in vain, exhausted, retried, cancelled.
     let good = shop.store_free(1, "good", Act::Linger { ms: 900 }).await;
     done(&locks, good).await;
     let guard = hold_key(&locks, "hasty:2").await;

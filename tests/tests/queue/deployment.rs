@@ -1,5 +1,4 @@
-//! A call that another version of the program stored: arguments added, removed and renamed, functions that are gone or
-//! have another name. What the other version would have stored is written into Redis as an operator would.
+//! Jobs enqueued by another version of the application, with changed arguments or removed or renamed functions. The tests write those jobs directly into Redis.
 
 use lock_runtime::{FailureReason, JobState, LockManager, Ticket};
 use lock_tests::{Fixture, eventually};

@@ -1,4 +1,4 @@
-//! A worker that is far from its server.
+//! A worker with high latency to its server.
 
 use futures_util::future::join_all;
 use lock_tests::{Fixture, Topology, eventually};

@@ -1,4 +1,4 @@
-//! How a body ends, and what becomes of its call: done, tried again, or a dead letter with the reason.
+//! The outcome of a job: done, retried, or a dead letter with a reason.
 
 use std::time::SystemTime;
 

@@ -1,4 +1,4 @@
-//! A stored call's body runs under its lock, like that of a direct call: never beside any other holder.
+//! A job runs under its lock like a direct call, never concurrently with another holder.
 
 use lock_tests::{Fixture, each_backend, spawn};
 use tokio::task::yield_now;

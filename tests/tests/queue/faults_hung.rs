@@ -1,4 +1,4 @@
-//! A server, or a worker, that stands still for a while and then goes on.
+//! A server or worker that is paused and then resumes.
 
 use std::time::Instant;
 

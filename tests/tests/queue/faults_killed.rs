@@ -1,5 +1,4 @@
-//! Processes killed at every step of a call's life: nothing is lost, nothing runs out of its order, and what ran twice
-//! had its worker killed.
+//! Processes are killed at every step of a job's lifecycle: no job is lost or reordered, and a job runs twice only if its worker was killed.
 
 use std::thread;
 use std::time::Instant;

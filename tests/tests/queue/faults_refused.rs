@@ -1,4 +1,4 @@
-//! A server that answers, and refuses: storing is unavailable, and what runs can still be settled.
+//! A server that rejects requests: enqueuing fails as unavailable, and running jobs can still be settled.
 
 use lock_runtime::{JobOutcome, LockManager};
 use lock_tests::server::unused_port;
@@ -94,7 +94,7 @@ async fn a_call_that_runs_keeps_its_claim_when_the_server_is_out_of_memory() {
     let fixture = Fixture::redis().await;
     let (server, shop) = (fixture.server().unwrap(), Shop::on(fixture.manager()));
     let ticket = shop.store_stubborn_free(7, "slow", Act::Gate).await;
-    // It is kept also on a machine that stands still for a second.
+    // It is kept also on a machine that is paused for a second.
     let lease = ms(1_500);
     let one = Working::start(shop.worker(fixture.manager()).job_ttl(lease));
     shop.until_inside(1).await;

@@ -1,5 +1,4 @@
-//! The server acted and its reply never came, at each request of a call's life and of each thing an operator does:
-//! stored once, run once, ended as it was.
+//! A lost reply at each request of a job's lifecycle and of each admin operation: the job is still enqueued once and run once, with the same outcome.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A server that is killed and comes back, with everything (an append-only file) or with nothing.
+//! A server that is killed and restarts with all of its data (AOF) or with none.
 
 use lock_runtime::{FailureReason, JobOutcome, LockManager, Ticket};
 use lock_tests::{RedisServer, eventually};
@@ -12,7 +12,7 @@ fn durable() -> RedisServer {
     })
 }
 
-/// The call is done some time; meanwhile the server may be away.
+/// The call is done some time; meanwhile the server may be unavailable.
 async fn done_some_time(locks: &LockManager, ticket: Ticket) {
     let queue = locks.queue();
     let what = format!("the call {ticket} is done");

@@ -35,7 +35,7 @@ pub(crate) async fn ship_soon(
     shop.perform(order, &name, &act).await.map(Outcome::Done)
 }
 
-/// The same lock, for a backend that is away for a while: there is always another attempt soon.
+/// The same lock, for a backend that is unavailable for a while: there is always another attempt soon.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "100ms", attempts = 1000, manager = shop)]
 pub(crate) async fn ship_stubbornly(
     #[state] shop: &Shop,

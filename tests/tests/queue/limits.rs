@@ -1,4 +1,4 @@
-//! What is not stored, because it is too much or cannot be: a clear error, and the body does not run.
+//! A job that exceeds a limit or cannot be stored causes a clear error, and its body does not run.
 
 use lock_runtime::{LockError, LockManager, Outcome};
 use lock_tests::{Fixture, each_backend};

@@ -1,4 +1,4 @@
-//! Looking at stored calls: how many, which, where they stand, and how one ended.
+//! Inspecting jobs: counts, lists, states and outcomes.
 
 use std::collections::HashSet;
 use std::time::{Duration, SystemTime};

@@ -1,7 +1,6 @@
-//! What a user may rely on of `on_conflict = "queue"`, sentence by sentence, on every backend, and what real faults do
-//! to it on servers that the tests own.
+//! The guarantees of `on_conflict = "queue"` on every backend, including under real server faults.
 //!
-//! Written from the outside: the tests know the public names, what the contract says about them and what an operator
+//! Written from the outside: the tests know the public names, what the documentation says about them and what an operator
 //! sees in Redis. All annotated functions of this program stand in `functions`, because a worker finds every one of
 //! them, whichever test it works for; so they share one type of state. (But for one: see `rolling`.)
 

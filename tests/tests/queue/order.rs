@@ -1,5 +1,4 @@
-//! Calls for one key run in the order in which they were stored; different keys run side by side, so many at a time as
-//! the worker may.
+//! Jobs for one key run in enqueue order. Jobs for different keys run concurrently, up to the worker's limit.
 
 use lock_tests::{Fixture, each_backend};
 

@@ -1,4 +1,4 @@
-//! What is stored: JSON that an operator can read, under the function's path, the arguments by name.
+//! The job payload: human-readable JSON with the function's path and named arguments.
 
 use lock_tests::{Fixture, RedisServer, each_backend};
 use serde_json::{Value, json};

@@ -18,7 +18,7 @@ fn rules(row: &str) -> Vec<&'static str> {
     smallest.split_whitespace().chain(more.split_whitespace()).collect()
 }
 
-/// A manager of a user with what locks and stored calls need, and nothing else.
+/// A manager of a user with what locks and jobs need, and nothing else.
 async fn least(server: &RedisServer) -> LockManager {
     let rules = rules("| jobs");
     let mut command = vec!["ACL", "SETUSER", "locker", "reset"];
@@ -54,7 +54,7 @@ async fn a_user_with_the_permissions_of_the_guide_may_do_everything_with_jobs() 
     }
     guard.release().await.unwrap();
     done(&locks, late).await;
-    // Dead, sent back with all, forgotten.
+    // Dead, retried in bulk, forgotten.
     let bad = shop.store_free(3, "bad", Act::Fail("no stock".into())).await;
     dead(&locks, bad).await;
     assert!(queue.retry(bad).await.unwrap());

@@ -1,4 +1,4 @@
-//! Section 4: a call that meets a taken lock is stored, and no other call is.
+//! A call is enqueued if, and only if, its lock is held.
 
 use lock_runtime::{JobState, LockManager, Outcome};
 use lock_tests::{Fixture, RedisServer, Stopwatch, each_backend, eventually};
@@ -67,7 +67,7 @@ async fn without_options_a_call_is_tried_twenty_times_and_first_after_a_second()
         ship_by_default(&shop, 7).await.unwrap();
         let queue = fixture.manager().queue();
         let mut calls = queue.list(JobState::Delayed, 0, 10).await.unwrap();
-        // On a machine that stood still meanwhile, its second is over.
+        // On a machine that was paused meanwhile, its second is over.
         calls.append(&mut queue.list(JobState::Due, 0, 10).await.unwrap());
         assert_eq!(calls.len(), 1, "{calls:?}");
         assert_eq!(calls[0].max_attempts(), 20);

@@ -1,4 +1,4 @@
-//! A worker that has nothing to do asks next to nothing; who has no worker and stores nothing pays nothing.
+//! An idle worker sends almost no requests, and an application without workers or jobs has no overhead.
 
 use std::time::Duration;
 

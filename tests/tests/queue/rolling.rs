@@ -1,5 +1,4 @@
-//! Workers of two versions of a program side by side, as in a rolling deploy, or of two programs that share a namespace.
-//! The worker of the old version knows one function, [`bill`]: for all others it lacks the state.
+//! Workers of two application versions, as in a rolling deploy, or of two applications in one namespace. The old worker has the state for only one function, [`bill`].
 
 use std::time::{Duration, SystemTime};
 
@@ -17,7 +16,7 @@ fn old_worker(shop: &Shop, locks: &LockManager) -> Worker {
     locks.worker().state(Ledger(shop.at(locks)))
 }
 
-/// Stores a call that every worker knows, and whose lock is free.
+/// Enqueues a job that every worker knows, and whose lock is free.
 async fn store_bill(shop: &Shop, locks: &LockManager, order: u64) -> Ticket {
     let guard = hold_key(locks, &format!("bill:{order}")).await;
     let outcome = bill(&Ledger(shop.at(locks)), order).await.unwrap();
@@ -53,7 +52,7 @@ async fn an_old_worker_leaves_new_calls_to_a_new_one_which_has_them_at_once() {
         let age = SystemTime::now().duration_since(call.unsupported_since().unwrap());
         let age = age.unwrap_or_default();
         assert!(age < LATE, "{age:?}");
-        // The old worker goes on with what it knows.
+        // The old worker continues with what it knows.
         done(locks, store_bill(&shop, locks, 7).await).await;
 
         let new = shop.work(fixture.another_manager());

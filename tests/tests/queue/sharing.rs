@@ -1,4 +1,4 @@
-//! Several workers share the calls of a namespace; those of another namespace have no part in it.
+//! Several workers share the jobs of a namespace, and workers of other namespaces do not get them.
 
 use futures_util::future::join_all;
 use lock_runtime::LockManager;

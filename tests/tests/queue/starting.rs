@@ -1,4 +1,4 @@
-//! What a worker needs: values for the states of what it runs, settings that can work.
+//! A worker needs state values for its functions, and valid settings.
 
 use std::future::{pending, ready};
 

@@ -1,5 +1,4 @@
-//! What the modules share: the state that every function is lent, workers that a test starts and stops, and how a
-//! call ended.
+//! Shared helpers: the state for all functions, test workers, and job outcomes.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
@@ -13,7 +12,7 @@ use tokio::task::JoinHandle;
 
 use crate::functions::{self, Ledger};
 
-/// The longest that something may take which happens at once, on a machine with other work. Far below every ttl and
+/// The longest that something may take which happens immediately, on a machine with other work. Far below every ttl and
 /// every delay that it is compared with.
 pub(crate) const SOON: Duration = Duration::from_secs(8);
 /// For what only has to happen some time.
@@ -28,7 +27,7 @@ pub(crate) const fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
 }
 
-/// Awaits something that must happen at once.
+/// Awaits something that must happen immediately.
 pub(crate) async fn soon<F: Future>(what: &str, future: F) -> F::Output {
     within(SOON, what, future).await
 }
@@ -45,7 +44,7 @@ pub(crate) enum ShopError {
 /// What a body does. It is stored with the call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Act {
-    /// Is done at once.
+    /// Is done immediately.
     Note,
     /// Lets others have their turn.
     Linger { ms: u64 },

@@ -1,4 +1,4 @@
-//! The traces of a stored call, from where it is stored to where it runs or dies.
+//! Tracing of a job, from enqueue until it runs or becomes a dead letter.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ fn runs(name: &str) -> Vec<Fields> {
     events.into_iter().filter_map(run).map(|(_, fields)| fields).collect()
 }
 
-/// Stores a call under the name while its lock is taken, then releases it.
+/// Enqueues a job under the name while its lock is held, then releases it.
 async fn store(locks: &LockManager, shop: &Shop, name: &str, act: Act) -> Ticket {
     let guard = hold_key(locks, &format!("traced:{name}")).await;
     let outcome = ship_traced(&shop.at(locks), name.to_owned(), act).await.unwrap();

@@ -1,5 +1,4 @@
-//! What lets a stored call run: the release of the lock that it waits for, long before its delay is over; the lock's
-//! expiry; and, where nothing wakes anybody, its due time.
+//! What makes a job run: the release of its lock, the expiry of its lock, or otherwise its due time.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,5 +1,4 @@
-//! Function shapes that break attribute macros, and what the attribute must do to none of them: the
-//! list is in the attribute's own documentation and in the names of these tests.
+//! Function shapes that often break attribute macros. The attribute's documentation and the test names list them.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::todo, reason = "a test may")]
 

@@ -215,7 +215,7 @@ impl JobRun {
 
 pub struct ReturnsLater<R>(fn() -> R);
 
-/// What a stored call gives back.
+/// What a job gives back.
 pub trait Queueable {
     fn queued() -> Self;
 }

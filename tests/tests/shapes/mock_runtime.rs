@@ -1,5 +1,4 @@
-//! A runtime without locks, for `crate = crate::mock_runtime`: it writes down what the expansion asks of
-//! it and when the lock would be given back.
+//! A runtime without locks, for `crate = crate::mock_runtime`. It records the expansion's calls and when the lock would be released.
 
 #![allow(unreachable_pub, missing_docs)] // it stands where a public crate would
 

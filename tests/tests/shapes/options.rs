@@ -1,4 +1,4 @@
-//! Every option arrives at the runtime as it was written.
+//! Every option reaches the runtime unchanged.
 
 use crate::mock_runtime::__private::{keys, specs};
 use crate::mock_runtime::{Refused, events};

@@ -1,4 +1,4 @@
-//! Public types and futures go where tokio's tasks go.
+//! Public types and futures can be used in spawned tokio tasks.
 
 use lock_runtime::{
     Fence, Holder, Key, Lease, LockError, LockGuard, LockManager, LockManagerBuilder, LockRequest, LostReason,

@@ -1,4 +1,4 @@
-//! The list of spans and events against the code that writes them.
+//! Checks the list of spans and events against the code that emits them.
 
 use std::collections::BTreeSet;
 

@@ -114,6 +114,17 @@ fn no_cycle_of_imports_goes_through_the_leases_or_the_background() {
     }
 }
 
+#[test]
+fn the_picture_of_the_architecture_shows_these_layers() {
+    let document = crate::read("ARCHITECTURE.md");
+    let picture = document.split("```").nth(1).unwrap().lines().skip(1);
+    // A description follows after three spaces.
+    let rows: Vec<_> = picture
+        .map(|row| segments(row.split("   ").next().unwrap(), "  "))
+        .collect();
+    assert_eq!(rows, LAYERS[..LAYERS.len() - 1]);
+}
+
 struct Source {
     path: String,
     /// `["lease", "state"]` for `lease/state/mod.rs`.

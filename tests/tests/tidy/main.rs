@@ -1,5 +1,4 @@
-//! What the sources promise about themselves: ARCHITECTURE.md's invariants, the documents' links, the
-//! manifests. Plain tests over plain text.
+//! Text checks of the repository: the invariants in ARCHITECTURE.md, links in documents, and manifests.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,4 +1,4 @@
-//! What must never name what.
+//! Names that must not appear in certain parts of the code.
 
 use crate::{File, assert_none, files, read};
 

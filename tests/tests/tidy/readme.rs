@@ -131,7 +131,7 @@ fn the_redis_script_takes_new_fences_and_refuses_old_ones() {
             .invoke(&mut connection)
             .unwrap()
     };
-    // Of the size that fences have: microseconds since 1970.
+    // Of the size that fencing tokens have: microseconds since 1970.
     let first = 1_700_000_000_000_001;
     assert!(write(first, "old"));
     assert!(write(first, "old, second write of one hold"));

@@ -1,4 +1,4 @@
-//! RELIABILITY.md and ARCHITECTURE.md against the tests: every test that they name is there.
+//! Checks that every test named in RELIABILITY.md and ARCHITECTURE.md exists.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Every source file, looked at by itself.
+//! Rules for each individual source file.
 
 use crate::{File, assert_none, files};
 

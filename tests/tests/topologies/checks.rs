@@ -1,4 +1,4 @@
-//! What is looked at when a manager connects, and what it says where something is not right.
+//! The server checks when a manager connects, and their messages.
 
 use lock_runtime::LockManager;
 use lock_tests::{ClusterGroup, RedisServer, RedlockGroup, Replication, SentinelGroup, within};

@@ -1,4 +1,4 @@
-//! `redis+cluster://`: locks while their slot is on its way to another node.
+//! `redis+cluster://`: locks during a slot migration.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! All that the process traces, as texts.
+//! Collects all tracing output of the process as text.
 
 use lock_tests::eventually;
 use lock_tests::traces::{Traced, Traces};

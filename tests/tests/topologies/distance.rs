@@ -1,4 +1,4 @@
-//! Every topology, 40 ms away.
+//! Every topology with a round trip of 40 ms.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! The groups of servers do what the other tests take for granted.
+//! Tests of the harness for groups of servers.
 
 use lock_tests::replication::role;
 use lock_tests::sentinel_group::SentinelSetup;

@@ -1,4 +1,4 @@
-//! `on_conflict = "queue"` where there is more than one server: calls are stored, follow the master, and run in their order.
+//! `on_conflict = "queue"` on several servers: jobs are enqueued, follow the master, and run in order.
 
 use std::sync::{Arc, Mutex};
 

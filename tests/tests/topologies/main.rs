@@ -1,7 +1,6 @@
-//! Locks on more than one server: a majority of independent ones, sentinels, clusters, replicas;
-//! and what is checked when a manager connects.
+//! Locks on several servers (Redlock, Sentinel, Cluster, replicas), and the checks when a manager connects.
 //!
-//! Numbers come from the contract: "within 5 s" is 5 s here. "Soon" is [`support::SOON`], which
+//! Numbers are the documented limits: "within 5 s" is 5 s here. "Soon" is [`support::SOON`], which
 //! leaves room for a loaded machine and is below every ttl that it is compared with.
 
 #![allow(

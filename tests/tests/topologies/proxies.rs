@@ -1,4 +1,4 @@
-//! Proxies that understand the protocol: `connect` refuses those behind which locks cannot hold.
+//! Protocol-aware proxies: `connect` rejects those that make locks unsafe.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{BufReader, Write};

@@ -1,4 +1,4 @@
-//! A wake-up that never comes costs a re-check, wherever the lock is.
+//! On every topology, a lost wake-up only delays a waiter until its next re-check.
 
 use std::time::Duration;
 

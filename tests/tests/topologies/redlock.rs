@@ -1,4 +1,4 @@
-//! `redlock://`: what a majority of independent servers gives out, and what it refuses.
+//! `redlock://`: when a lock is granted, and when it is refused.
 
 use std::time::Duration;
 

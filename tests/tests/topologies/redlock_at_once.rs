@@ -1,4 +1,4 @@
-//! `redlock://`: all members are asked at once, and who does not answer costs nothing.
+//! `redlock://`: requests go to all servers concurrently, so an unresponsive server adds no delay.
 
 use lock_runtime::LockManager;
 use lock_tests::{RedlockGroup, eventually, spawn, within};
@@ -40,7 +40,7 @@ async fn all_members_are_asked_before_any_has_answered() {
     let group = RedlockGroup::behind_proxies(5);
     for (number, manager) in managers(&group).await.into_iter().enumerate() {
         let key = format!("job:{number}");
-        // Waits, so that an attempt which a loaded machine gave up is made again.
+        // Waits, so that an attempt that timed out on a loaded machine is retried.
         let acquire = manager.lock(&*key).ttl(LONG).wait(LATE).acquire();
         let guard = all_are_asked(&group, &key, acquire).await.unwrap();
         eventually("every member has it", LATE, async || {

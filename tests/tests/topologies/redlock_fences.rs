@@ -1,4 +1,4 @@
-//! `redlock://`: fences grow strictly whatever majority grants them, and two never hold at once.
+//! `redlock://`: fencing tokens strictly increase whichever majority grants them, and holders never overlap.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -9,7 +9,7 @@ use lock_tests::{RedisServer, RedlockGroup, eventually, spawn, within};
 
 use crate::support::{LATE, LONG, manager, two_managers, works_again};
 
-/// An hour, in the unit of fences.
+/// An hour, in the unit of fencing tokens.
 const AHEAD: u64 = 3_600_000_000;
 
 /// The counter of this member goes far ahead of all clocks; so only the counters decide.
@@ -150,7 +150,7 @@ async fn a_renewal_does_not_change_the_fence() {
     assert_eq!(guard.lease().fence(), fence);
 }
 
-/// Many who want the same lock: one at a time, each with a higher fence than the one before, and all
+/// Many who want the same lock: one at a time, each with a higher fencing token than the one before, and all
 /// get it although votes are split.
 async fn they_take_turns(group: &RedlockGroup, tasks: usize, turns: usize) {
     let inside = Arc::new(AtomicUsize::new(0));

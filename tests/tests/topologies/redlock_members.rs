@@ -1,4 +1,4 @@
-//! `redlock://`: who may be a member, and what `connect` says about the group.
+//! `redlock://`: which servers are accepted, and what `connect` reports about the group.
 
 use lock_runtime::{LockError, LockManager};
 use lock_tests::server::unused_port;

@@ -1,5 +1,4 @@
-//! `redlock://`: a member that forgot its locks does not vote until none of them can be valid any
-//! more.
+//! `redlock://`: a server that lost its locks does not vote until all of them have expired.
 
 use std::time::{Duration, Instant};
 
@@ -99,7 +98,7 @@ async fn one_that_forgot_and_one_that_was_never_there_are_no_majority() {
     let one = within(ANSWER, "connect", one.connect()).await.unwrap();
     works_again(&one, "warm-up").await.release().await.unwrap();
     let guard = one.lock("job").ttl(LONG).never_renew().acquire().await.unwrap();
-    // The one that remembers does not answer; the others look like a new group.
+    // The server that kept its data does not reply; the others look like a new group.
     group.members[0].pause();
     group.members[1].restart();
     group.members[2].restart();

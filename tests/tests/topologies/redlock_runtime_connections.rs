@@ -1,4 +1,4 @@
-//! `redlock://` over connections on the callers' own runtimes: what is late on a member, and who gives up.
+//! `redlock://` over connections on the callers' runtimes: slow servers and cancelled calls.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `min_replicas`: a lease counts only when so many replicas have confirmed it.
+//! `min_replicas`: a lease is granted only after enough replicas have confirmed it.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! A link to a server that changes what the server says: a server of another age, or with another
-//! clock.
+//! A proxy that rewrites replies to fake a server's age or clock.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};

@@ -1,4 +1,4 @@
-//! No password, no private key, no key that is to be redacted, in what anybody may read.
+//! Passwords, private keys and redacted lock keys never appear in any output.
 
 use std::error::Error;
 use std::time::Duration;

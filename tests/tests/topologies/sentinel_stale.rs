@@ -1,4 +1,4 @@
-//! `redis+sentinel://`: a master that was replaced and does not know it is not written to.
+//! `redis+sentinel://`: a stale master is never written to.
 
 use lock_tests::replication::role;
 use lock_tests::{SentinelGroup, eventually, until_renewed};

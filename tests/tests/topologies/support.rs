@@ -1,11 +1,11 @@
-//! What the modules share: bounds, managers, locks that are watched closely.
+//! Shared helpers: bounds, managers, locks that are watched closely.
 
 use std::time::{Duration, Instant};
 
 use lock_runtime::{Lease, LockError, LockGuard, LockManager, LostReason};
 use lock_tests::{RedisServer, eventually, eventually_blocking, spawn, within};
 
-/// "At once", "quickly": with room for a loaded machine.
+/// "Immediately", "quickly": with room for a loaded machine.
 pub(crate) const SOON: Duration = Duration::from_secs(2);
 /// The longest that a call may take when the backend does not answer.
 pub(crate) const ANSWER: Duration = Duration::from_secs(5);

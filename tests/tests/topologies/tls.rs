@@ -1,4 +1,4 @@
-//! `rediss://` with an authority of one's own, and clients that have to show a certificate.
+//! `rediss://` with a custom certificate authority and client certificates.
 
 use lock_runtime::{LockError, LockManager, Tls};
 use lock_tests::{Authority, RedisServer, within};

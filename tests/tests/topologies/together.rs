@@ -15,7 +15,7 @@ fn accounts(locks: &LockManager, from: usize, to: usize) -> LockRequest {
     locks.lock_all([from, to].map(|account| format!("account:{account}")))
 }
 
-/// A call gets all locks or none, in any order of its keys, and one fence for all.
+/// A call gets all locks or none, in any order of its keys, and one fencing token for all.
 async fn several_locks_are_taken_together([one, two]: &[LockManager; 2]) {
     let is_free = async |account| two.inspect(format!("account:{account}")).await.unwrap().is_none();
     let mut fences = [Fence::from(0); ACCOUNTS];

@@ -9,7 +9,7 @@ use lock_runtime::{LockError, LockManager, LockRequest, distributed_lock};
 use super::{Client, TTL, name};
 use crate::job::Kind;
 
-/// By the attribute: renewal armed, with a fence, and the manager that is installed.
+/// By the attribute: renewal armed, with a fencing token, and the manager that is installed.
 #[derive(Clone)]
 pub(crate) struct Ours;
 

@@ -7,7 +7,7 @@ use crate::report::{Row, statistics};
 /// A condition on a figure of one variant.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Check {
-    /// What is judged, in words that go on where those of the row end.
+    /// What is judged, in words that continue where those of the row end.
     pub(crate) text: String,
     /// The variant that is judged.
     pub(crate) variant: String,

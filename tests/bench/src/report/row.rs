@@ -18,7 +18,7 @@ pub(crate) struct Row {
     pub(crate) line: u32,
     /// Short, for files and `--only`.
     pub(crate) name: String,
-    /// What is measured, for people.
+    /// A human-readable description of what is measured.
     pub(crate) what: String,
     /// The variant against which every other one is shown as a ratio.
     pub(crate) base: Option<String>,

@@ -1,4 +1,4 @@
-//! Calls whose lock nobody else wants: many at once, and one after the other.
+//! Calls whose lock nobody else wants: many concurrently, and one after the other.
 
 use anyhow::Result;
 

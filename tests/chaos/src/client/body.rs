@@ -18,8 +18,8 @@ pub(super) struct Pace {
     rounds: u32,
     /// Between the read and the write.
     thinking: Duration,
-    /// Without an await point, so that a process that stood still in it goes on to write before anybody can tell it
-    /// that its lease is over: the fence's work.
+    /// Without an await point, so that a process that was paused in it proceeds to write before anybody can tell it
+    /// that its lease is over: only the fencing token stops it.
     blocking: bool,
 }
 
@@ -92,7 +92,7 @@ pub(super) async fn hold(context: &Context, call: &Call, lease: Lease) {
 
 enum Step {
     Done,
-    /// By the fence.
+    /// By the fencing token.
     Stopped,
 }
 

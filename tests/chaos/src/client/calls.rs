@@ -1,4 +1,4 @@
-//! The calls of one task: under the attribute, with a body, with a guard; patient ones, others that give up.
+//! The calls of one task: under the attribute, with a body, with a guard; patient ones, others that are cancelled.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -53,7 +53,7 @@ pub(super) async fn until_the_end(context: Arc<Context>, mut random: Rng) {
             }
         };
         if random.u8(..50) == 0 {
-            // Somebody who gives up, before the answer or in the middle of the body.
+            // A caller that is cancelled, before the reply or in the middle of the body.
             let patience = Duration::from_millis(random.u64(..12));
             match tokio::time::timeout(patience, calling).await {
                 Ok(result) => tell(&call, result),

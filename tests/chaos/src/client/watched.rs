@@ -13,14 +13,14 @@ use super::say;
 use crate::clock;
 use crate::protocol::Line;
 
-/// How often the deadline of a lease is looked at: a process that stands still past it cannot look any more.
+/// How often the deadline of a lease is looked at: a process that is paused past it cannot look any more.
 const LOOK: Duration = Duration::from_millis(25);
 
 /// How a body ended by itself.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
     Finished,
-    /// The counter refused its fence.
+    /// The counter refused its fencing token.
     Stopped,
 }
 

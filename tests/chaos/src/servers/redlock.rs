@@ -1,4 +1,4 @@
-//! Five independent servers, each behind a proxy.
+//! Five Redlock servers, each behind a proxy.
 
 use std::thread;
 use std::time::Duration;

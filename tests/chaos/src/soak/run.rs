@@ -1,4 +1,4 @@
-//! One soak, from the first stored call to the judgement.
+//! One soak, from the first job to the judgement.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! What each step costs beside few and beside many stored calls, in turn on two servers.
+//! What each step costs beside few and beside many jobs, in turn on two servers.
 
 use std::time::{Duration, Instant};
 

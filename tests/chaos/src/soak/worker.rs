@@ -1,4 +1,4 @@
-//! A worker process: runs stored calls until it is killed, or its standard input ends.
+//! A worker process: runs jobs until it is killed, or its standard input ends.
 
 use std::io::Read;
 use std::time::Duration;

@@ -2,9 +2,9 @@
 //!
 //! A request and its reply are one step. A claim that has ended may begin anew, so there is no end of claims.
 //!
-//! The model leaves out what [`lease`](crate::lease) has: lost replies, clocks that differ, fences. It also leaves out
+//! The model leaves out what [`lease`](crate::lease) has: lost replies, clocks that differ, fencing tokens. It also leaves out
 //! clients that take a free key without a look at the queue, a set that is deleted without its key, and different ttls.
-//! A waiter that gives up and a queue position that expires are the same step. Waiters have timers: what comes of time
+//! A cancelled waiter and a queue position that expires are the same step. Waiters have timers: what comes of time
 //! or of an operator, they find by themselves. In a cluster, a hold ends and a waiter changes queues in one step.
 
 mod lock;

@@ -75,7 +75,7 @@ pub struct Late {
 }
 
 impl Client {
-    /// Whether its body may go on: the lease is held, and its deadline is ahead (`Hold::state`).
+    /// Whether its body may continue: the lease is held, and its deadline is ahead (`Hold::state`).
     #[must_use]
     pub fn believes(&self) -> bool {
         matches!(self.phase, Phase::Held { deadline, .. } if NOW < deadline)
@@ -84,8 +84,8 @@ impl Client {
     /// Sends a request and waits for its answer.
     pub(super) fn send(&mut self, request: Request) {
         if request == Request::Release {
-            // The runtime goes on for ten seconds after the first answer instead (`release::clear`: `LATE`), because
-            // TCP gives up on a request by then; the model knows when the last one has arrived or is gone.
+            // The runtime continues for ten seconds after the first answer instead (`release::clear`: `LATE`), because
+            // TCP times out a request by then; the model knows when the last one has arrived or is gone.
             self.doubtful &= self.late.acquires > 0;
         }
         self.call = Some(Call {

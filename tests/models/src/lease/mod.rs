@@ -27,15 +27,15 @@ pub enum Safeguard {
     RenewalCompares,
     /// A claim that is sent twice is granted again (`acquire.lua`).
     Idempotent,
-    /// No answer is not a grant (`acquire::Attempts::attempt`: `Err`).
+    /// A timeout is not a grant (`acquire::Attempts::attempt`: `Err`).
     UnknownIsNoGrant,
     /// The key comes with its ttl, in one step (`acquire.lua`: `SET … PX`).
     ExpiryWithTheKey,
-    /// Who gives up after an unknown outcome deletes what may have come of it (`release::clear_up`).
+    /// A caller that is cancelled after an unknown outcome deletes what may have come of it (`release::clear_up`).
     ClearUp,
     /// The deletion is repeated as long as a lost request may arrive (`release::clear`: `LATE`).
     ClearUpAgain,
-    /// The fence counter is a key of its own, that no release and no expiry takes away (`acquire.lua`: `KEYS[2]`).
+    /// The fencing counter is a key of its own, that no release and no expiry takes away (`acquire.lua`: `KEYS[2]`).
     CounterOutlivesKey,
 }
 
@@ -63,14 +63,14 @@ pub struct World {
     pub seen: Seen,
 }
 
-/// What an observer outside remembers: the highest fence for good, the rest for one step.
+/// What an outside observer records: the highest fencing token for good, the rest for one step.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Seen {
-    /// The highest fence that somebody came to hold.
+    /// The highest fencing token that somebody came to hold.
     pub highest: Option<u8>,
     /// Somebody came to hold after somebody else.
     pub handed_off: bool,
-    /// Somebody came to hold with a fence that was not above all earlier ones.
+    /// Somebody came to hold with a fencing token that was not above all earlier ones.
     pub fence_not_above: bool,
     /// A claim was refused because of its own key.
     pub refused_by_itself: bool,
@@ -134,7 +134,7 @@ impl Model for Lease {
 }
 
 impl World {
-    /// Only the order of fences matters, so the lowest one that is left becomes 0.
+    /// Only the order of fencing tokens matters, so the lowest one that is left becomes 0.
     fn shift_fences(&mut self) {
         let mut fences: Vec<&mut u8> = vec![&mut self.server.counter];
         fences.extend(self.seen.highest.as_mut());

@@ -143,7 +143,7 @@ impl Lease {
         answer
     }
 
-    /// No answer in time. An acquire: `Attempts::attempt` remembers that it is unknown. A renewal: the old deadline
+    /// The request timed out. An acquire: `Attempts::attempt` records that the outcome is unknown. A renewal: the old deadline
     /// stays. A release: it is sent again.
     fn time_out(&self, world: &mut World, claim: usize) {
         let client = &mut world.clients[claim];
@@ -196,7 +196,7 @@ impl Lease {
         }
     }
 
-    /// There was a definite answer. A lost acquire may still arrive, so it goes on
+    /// There was a definite answer. A lost acquire may still arrive, so it continues
     /// (`release::clear_up_late_acquires`).
     fn after_release(&self, client: &Client) -> Phase {
         if client.doubtful && self.has(Safeguard::ClearUpAgain) {

@@ -6,9 +6,9 @@ use super::client::{Client, Phase};
 use super::{Lease, World};
 use crate::{NOW, TTL};
 
-/// At most one body may go on at a time.
+/// At most one body may continue at a time.
 pub const ONE_HOLDER: &str = "one holder at a time";
-/// Whoever comes to hold has a higher fence than everybody before.
+/// Whoever comes to hold has a higher fencing token than everybody before.
 pub const FENCES_GROW: &str = "fences grow over holders";
 /// Who holds was granted the lock by the server.
 pub const UNKNOWN: &str = "unknown never runs a body";
@@ -56,7 +56,7 @@ pub(super) fn all() -> Vec<Property<Lease>> {
 }
 
 impl World {
-    /// How many bodies may go on now.
+    /// How many bodies may continue now.
     fn holders(&self) -> usize {
         self.clients.iter().filter(|client| client.believes()).count()
     }

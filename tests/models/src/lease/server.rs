@@ -1,4 +1,4 @@
-//! The server: one lock, one fence counter, and what the four scripts do to them.
+//! The server: one lock, one fencing counter, and what the four scripts do to them.
 
 use super::{Lease, Safeguard};
 use crate::{NOW, SKEW, TTL};
@@ -8,7 +8,7 @@ use crate::{NOW, SKEW, TTL};
 pub struct Server {
     /// The lock's key.
     pub key: Option<Key>,
-    /// The fence counter.
+    /// The fencing counter.
     pub counter: u8,
 }
 
@@ -39,7 +39,7 @@ pub enum Request {
 /// What the server says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Answer {
-    /// Of an acquire: the claim holds the lock, with this fence.
+    /// Of an acquire: the claim holds the lock, with this fencing token.
     Granted(u8),
     /// Of an acquire: another claim does.
     Busy,

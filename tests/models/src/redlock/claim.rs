@@ -8,7 +8,7 @@ use crate::{DRIFT, NOW};
 pub struct Claim {
     /// How far it is.
     pub phase: Phase,
-    /// The fence that goes with its request for votes, for as long as one of them is under way or may decide.
+    /// The fencing token that goes with its request for votes, for as long as one of them is under way or may decide.
     pub proposal: u8,
 }
 
@@ -23,7 +23,7 @@ pub enum Phase {
         /// The clock before that.
         sent: u8,
     },
-    /// A majority has granted, but not all of it counts for the proposal; a fence above all of it is written back.
+    /// A majority has granted, but not all of it counts for the proposal; a fencing token above all of it is written back.
     Raising {
         /// The clock before the first request.
         sent: u8,
@@ -39,12 +39,12 @@ pub enum Phase {
         /// How often it has asked for a renewal.
         renewals: u8,
     },
-    /// It has ended or given up. Its releases, and a late acquire, may still be under way.
+    /// It has ended or was cancelled. Its releases, and a late acquire, may still be under way.
     Over,
 }
 
 impl Claim {
-    /// Whether its body may go on: the lease is held, and its deadline is ahead (`Hold::state`).
+    /// Whether its body may continue: the lease is held, and its deadline is ahead (`Hold::state`).
     #[must_use]
     pub fn believes(&self) -> bool {
         matches!(self.phase, Phase::Held { deadline, .. } if NOW < deadline)

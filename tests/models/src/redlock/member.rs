@@ -8,7 +8,7 @@ use crate::{NOW, SKEW};
 pub struct Member {
     /// The lock's key.
     pub key: Option<Key>,
-    /// The fence counter.
+    /// The fencing counter.
     pub counter: u8,
     /// It has lost its data, at this time, and was not admitted to vote since.
     pub restarted: Option<u8>,
@@ -34,7 +34,7 @@ pub struct Link {
     pub acquire: bool,
     /// The member has granted, as far as the claim has heard.
     pub vote: Option<Vote>,
-    /// The claim knows that it held the lock there when the member's counter was at its fence or above.
+    /// The claim knows that it held the lock there when the member's counter was at its fencing token or above.
     pub raised: bool,
     /// The member has extended, in the present round of renewal.
     pub extended: bool,

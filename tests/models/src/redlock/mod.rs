@@ -1,4 +1,4 @@
-//! A majority of three servers, with one order of fences for all of them.
+//! A majority of three servers, with one order of fencing tokens for all of them.
 //!
 //! A request to a member and its answer are one step, in which the answer may be lost; what takes time is when it
 //! arrives, and when the claim decides. Members are alike, so states that differ by their order are one state.
@@ -22,17 +22,17 @@ pub const QUORUM: usize = 2;
 /// How many claims there may be.
 pub const MOST: usize = 3;
 
-/// A rule that keeps leases and fences in order, and can be taken out.
+/// A rule that keeps leases and fencing tokens in order, and can be taken out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Safeguard {
     /// A vote counts up to the claim's proposal, in the step that grants: the proposal is known to whoever is counted.
     VoteCounts,
     /// A member whose counter has come as far as the proposal does not count for it.
     VoteCompares,
-    /// Where too few count, a fence above the votes is on a majority before the grant is given out (the script `raise`).
+    /// Where too few count, a fencing token above the votes is on a majority before the grant is given out (the script `raise`).
     FenceWriteBack,
     /// Only members where the claim holds the lock at that moment make this majority. Another one may have granted the
-    /// next holder's claim before, and never tells that one of the fence.
+    /// next holder's claim before, and never tells that one of the fencing token.
     RaiseCompares,
     /// A deadline counts from before the first request of the attempt (`acquire::Attempts::attempt`: `sent`).
     DeadlineFromSend,
@@ -40,10 +40,10 @@ pub enum Safeguard {
     Drift,
     /// A member that has lost its data does not vote before every lease that it knew is over.
     DelayedRestart,
-    /// Its fence counter is raised to the others' before it votes again.
+    /// Its fencing counter is raised to the others' before it votes again.
     AdmissionRaises,
     /// For that it hears a majority, itself not counted: with three members both others. One alone may not be of the
-    /// majority that has the highest fence.
+    /// majority that has the highest fencing token.
     AdmissionHearsMajority,
     /// A release deletes the claim's own value only (`release.lua`): it goes to all members, also to those that have
     /// refused.
@@ -61,12 +61,12 @@ pub struct Redlock {
     pub ttl: u8,
     /// Time passes. Without it, more claims can be looked at.
     pub has_time: bool,
-    /// Members' clocks may be fast. A bound on fences alone can do without: exclusion is what suffers.
+    /// Members' clocks may be fast. A bound on fencing tokens alone can do without: exclusion is what suffers.
     pub has_skew: bool,
-    /// Fences are counted. Without them there are fewer states: who holds does not depend on them, because writing back
+    /// Fencing tokens are counted. Without them there are fewer states: who holds does not depend on them, because writing back
     /// only takes time, which a claim may also pass between its votes and its decision.
     pub has_fences: bool,
-    /// A third vote may be missing in the count of fences, though the member has granted it.
+    /// A third vote may be missing in the count of fencing tokens, though the member has granted it.
     pub has_unheard_votes: bool,
     /// How often one hold may ask to be renewed.
     pub renewals: u8,
@@ -74,7 +74,7 @@ pub struct Redlock {
     pub restarts: u8,
     /// A hold gives the key again to members that do not have it.
     pub repopulates: bool,
-    /// The members' fence counters at the beginning: earlier holds have left them different.
+    /// The members' fencing token counters at the beginning: earlier holds have left them different.
     pub counters: [u8; 3],
     /// The rule that is taken out.
     pub without: Option<Safeguard>,
@@ -94,14 +94,14 @@ pub struct World {
     pub seen: Seen,
 }
 
-/// What an observer outside remembers: the highest fence for good, the rest for one step.
+/// What an outside observer records: the highest fencing token for good, the rest for one step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seen {
-    /// The highest fence that somebody came to hold.
+    /// The highest fencing token that somebody came to hold.
     pub highest: Option<u8>,
     /// Somebody came to hold after somebody else.
     pub handed_off: bool,
-    /// Somebody came to hold with a fence that was not above all earlier ones.
+    /// Somebody came to hold with a fencing token that was not above all earlier ones.
     pub fence_not_above: bool,
     /// A confirmed renewal has moved a deadline.
     pub renewed: bool,
@@ -181,7 +181,7 @@ impl World {
         self.members.sort();
     }
 
-    /// Only the order of fences matters, so the lowest one that is left becomes 0. Not while a member may still begin
+    /// Only the order of fencing tokens matters, so the lowest one that is left becomes 0. Not while a member may still begin
     /// again with 0: until then the distance matters.
     fn shift_fences(&mut self) {
         let mut fences = self.fences();

@@ -16,19 +16,19 @@ pub enum Move {
     /// The member may vote again (delayed restart: its uptime is at least the longest ttl, its run id differs from its
     /// marker's). With a second number, only that one of the others was heard.
     Admit(usize, Option<usize>),
-    /// The backend's `acquire`: asks all members at once, and proposes a fence, the second number. It comes from clocks, so
+    /// The backend's `acquire`: asks all members concurrently, and proposes a fencing token, the second number. It comes from clocks, so
     /// it may be any.
     Ask(usize, u8),
     /// An acquire arrives, and the claim hears of it; perhaps after the majority, the release or the restart.
     Arrive(usize, usize),
     /// The backend's `acquire`: a majority has granted. Of three votes, that of the second number may not have been
-    /// heard yet, or never is. Where the majority counts for the proposal, it is the hold's fence.
+    /// heard yet, or never is. Where the majority counts for the proposal, it is the hold's fencing token.
     Majority(usize, Option<usize>),
     /// The same, but this took so long that the second question looks whether a majority still has the lock.
     LateMajority(usize),
     /// The script `raise` on one member.
     Raise(usize, usize),
-    /// A majority has answered. If the deadline is ahead, the fence is the hold's: `Attempts::granted`.
+    /// A majority has answered. If the deadline is ahead, the fencing token is the hold's: `Attempts::granted`.
     Raised(usize),
     /// Too few votes or confirmations in time: the backend's `acquire` releases everywhere.
     GiveUp(usize),
@@ -87,7 +87,7 @@ impl Redlock {
                     moves.push(Move::ArriveRelease(number, index));
                 }
                 match claim.phase {
-                    // Not after the majority: it would only make the next fences larger.
+                    // Not after the majority: it would only make the next fencing tokens larger.
                     Phase::Raising { .. } if !link.raised && raised < QUORUM => moves.push(Move::Raise(number, index)),
                     Phase::Held { round: Some(_), .. } if !link.extended && member.is_held_by(number) => {
                         moves.push(Move::Extend(number, index));
@@ -170,7 +170,7 @@ impl Redlock {
                 world.members[index].restart();
             }
             Move::Admit(index, heard) => {
-                // `standing::Member::admit`. One of the others is of the majority that has the highest fence.
+                // `standing::Member::admit`. One of the others is of the majority that has the highest fencing token.
                 let is_heard = |other: &usize| *other == index || heard.is_none_or(|heard| heard == *other);
                 let heard = (0..world.members.len()).filter(is_heard);
                 let highest = heard.map(|other| world.members[other].counter).max();

@@ -5,9 +5,9 @@ use stateright::Property;
 use super::{Claim, Phase, Redlock, World};
 use crate::NOW;
 
-/// At most one body may go on at a time.
+/// At most one body may continue at a time.
 pub const ONE_HOLDER: &str = "one holder at a time";
-/// Whoever comes to hold has a higher fence than everybody before.
+/// Whoever comes to hold has a higher fencing token than everybody before.
 pub const FENCES_GROW: &str = "fences grow over holders";
 /// No key is older than its ttl.
 pub const TTL_ENDS: &str = "nothing outlives its ttl";

@@ -1,4 +1,4 @@
-//! The scripts that only make or raise fences.
+//! The scripts that only make or raise fencing tokens.
 
 use super::{As, Case, ask, eval};
 

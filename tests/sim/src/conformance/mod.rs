@@ -48,9 +48,9 @@ enum Step {
 /// How a reply is compared.
 #[derive(Clone, Copy)]
 enum As {
-    /// Fences and the ids of streams, which depend on the time, must have the same order. All else must be equal.
+    /// Fencing tokens and the ids of streams, which depend on the time, must have the same order. All else must be equal.
     Ordered,
-    /// Fences and ids must be equal, too.
+    /// Fencing tokens and ids must be equal, too.
     Exact,
     /// Numbers up to this one, and not far below it, count as equal.
     About(i64),

@@ -17,7 +17,7 @@ pub(super) enum Read {
 
 /// Smaller than a time in milliseconds since 1970.
 const MIN_TIME: i64 = 1_000_000_000_000;
-/// Larger than a time in milliseconds since 1970, and smaller than a fence.
+/// Larger than a time in milliseconds since 1970, and smaller than a fencing token.
 const MIN_FENCE: i64 = 100_000_000_000_000;
 /// How much later than expected a server may read a time to live, in milliseconds.
 const MAX_DELAY: i64 = 120_000;
@@ -27,7 +27,7 @@ pub(super) struct Transcript {
     lines: Vec<String>,
     /// The bytes of incomplete replies, by connection.
     unread: BTreeMap<usize, Vec<u8>>,
-    /// The fences of all replies.
+    /// The fencing tokens of all replies.
     fences: BTreeSet<i64>,
 }
 
@@ -54,7 +54,7 @@ impl Transcript {
         self.lines.push(format!("{} -> {reply}", words.join(" ")));
     }
 
-    /// The lines. Each fence is replaced by its position in the order of all fences.
+    /// The lines. Each fencing token is replaced by its position in the order of all fencing tokens.
     pub(super) fn lines(self) -> Vec<String> {
         let fences = self.fences;
         let replace = |mut line: String| {
@@ -91,7 +91,7 @@ impl Transcript {
             }
             (Read::Text(text), _) => {
                 let text = String::from_utf8_lossy(text);
-                // A fence is alone, or the first word of a message.
+                // A fencing token is alone, or the first word of a message.
                 let (first, rest) = text.split_at(text.find(' ').unwrap_or(text.len()));
                 match fence(first) {
                     Some(fence) if !matches!(compared, As::Exact) => {
@@ -126,7 +126,7 @@ impl Transcript {
     }
 }
 
-/// A fence, or the id of a stream as a fence.
+/// A fencing token, or the id of a stream as a fencing token.
 fn fence(word: &str) -> Option<i64> {
     let fence = match word.split_once('-') {
         Some((ms, number)) => ms.parse::<i64>().ok()?.checked_mul(1_000)? + number.parse::<i64>().ok()?,

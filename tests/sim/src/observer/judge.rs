@@ -6,14 +6,14 @@ use super::{Hold, HoldId, Mode, Observer, lock_of};
 use crate::server::Server;
 use crate::server::layout::{belongs_to_waiters, identity, is_lock, is_reserved, lock_of_holders};
 
-/// The time for which a shutdown goes on to release claims whose requests got no reply.
+/// The time for which a shutdown continues to release claims whose requests got no reply.
 const LAST_CALL: Duration = Duration::from_millis(1_500);
 /// For how many ms a lock without a holder may be kept for a waiter that was notified, if its replies are slow.
 const RESERVED_MS: i64 = 3_000;
 
 impl Observer {
-    /// Judges a new hold: its servers gave it the fence, which is the largest so far, and nobody believes to hold the lock who
-    /// excludes it. The fences of claims that can hold a lock together say nothing about each other.
+    /// Judges a new hold: its servers gave it the fencing token, which is the largest so far, and nobody believes to hold the lock who
+    /// excludes it. The fencing tokens of claims that can hold a lock together say nothing about each other.
     pub(super) fn judge_grant(&mut self, new: &Hold, at: Duration) {
         let id = self.holds.len();
         if new.value.is_none() {
@@ -74,7 +74,7 @@ impl Observer {
                 if !remaining.is_zero() {
                     hold.valid_until = now + remaining;
                 } else if now < hold.valid_until {
-                    // It was lost early. Its watcher reports that at once.
+                    // It was lost early. Its watcher reports that immediately.
                     hold.valid_until = now;
                 } else {
                     let text = format!(
@@ -150,7 +150,7 @@ impl Observer {
         }
     }
 
-    /// When a body begins, so many servers know its fence that every later majority has one of them.
+    /// When a body begins, so many servers know its fencing token that every later majority has one of them.
     pub fn count_fences(&mut self, servers: &[&Server], now: Duration) {
         for id in 0..self.holds.len() {
             let hold = &mut self.holds[id];

@@ -39,7 +39,7 @@ pub struct Observer {
     holds: Vec<Hold>,
     /// The locks that the servers have granted.
     votes: Votes,
-    /// For each server and connection: the locks that its last commands took, and that have no fence yet.
+    /// For each server and connection: the locks that its last commands took, and that have no fencing token yet.
     unfenced: BTreeMap<(usize, SessionId), Vec<Holder>>,
     /// The time at which each claim first got a position in the queue of waiters.
     waited: BTreeMap<Vec<u8>, Duration>,
@@ -56,9 +56,9 @@ pub struct Observer {
 /// What a lock protects.
 #[derive(Default)]
 struct Resource {
-    /// The highest fence of a holder that had the lock alone.
+    /// The highest fencing token of a holder that had the lock alone.
     alone: u64,
-    /// The highest fence of one of several holders. Their fences say nothing about each other.
+    /// The highest fencing token of one of several holders. Their fencing tokens say nothing about each other.
     shared: u64,
 }
 
@@ -83,7 +83,7 @@ struct Hold {
     ended: Option<Duration>,
     /// The time at which its holder was notified of a loss, and the reason.
     lost: Option<(Duration, LostReason)>,
-    /// The check whether the servers know its fence was made.
+    /// The check whether the servers know its fencing token was made.
     is_counted: bool,
 }
 
@@ -127,7 +127,7 @@ impl Observer {
         }
     }
 
-    /// A server has given a lock, or fences for it, to a claim. `fences` is empty if the claim has no fence yet.
+    /// A server has given a lock, or fencing tokens for it, to a claim. `fences` is empty if the claim has no fencing token yet.
     pub fn voted(&mut self, server: usize, lock: &[u8], claim: &[u8], fences: Range<u64>, at: Duration) {
         self.votes.add(server, lock, claim, fences, at);
     }
@@ -248,7 +248,7 @@ impl Observer {
         }
     }
 
-    /// A body writes to what its lock protects. Returns whether its fence was high enough. `believes`: the body has checked
+    /// A body writes to what its lock protects. Returns whether its fencing token was high enough. `believes`: the body has checked
     /// its lease.
     pub fn write(&mut self, id: HoldId, believes: bool, at: Duration) -> bool {
         let (fence, mode) = (self.holds[id].fence, self.holds[id].mode);

@@ -63,10 +63,10 @@ impl Observer {
         }
     }
 
-    /// A grant makes a claim a holder, or stores a holder again and gives it new fences.
+    /// A grant makes a claim a holder, or stores a holder again and gives it new fencing tokens.
     fn note_grants(&mut self, server: usize, name: &str, done: &Done) {
         let mut unfenced = self.unfenced.remove(&(server, done.session)).unwrap_or_default();
-        // A pipeline takes its locks first. The next request of the connection that draws a fence for no claim is its end.
+        // A pipeline takes its locks first. The next request of the connection that draws a fencing token for no claim is its end.
         let fences = fences_in(&done.reply, &done.writes).filter(|_| done.claims().next().is_none());
         if fences.is_some() || done.name == "xadd" {
             for holder in unfenced.drain(..) {
@@ -179,7 +179,7 @@ impl Done {
             .any(|write| matches!(write, Write::Value(key, value) if is_key(key) && mentions(value, claim)))
     }
 
-    /// The fences that the request has given to a holder that it has stored: in a message with the holder's token, or in
+    /// The fencing tokens that the request has given to a holder that it has stored: in a message with the holder's token, or in
     /// the reply to the holder. For a vote of Redlock: the value that the server has counted.
     fn fences_for(&self, Holder { lock, claim, .. }: &Holder) -> Option<Range<u64>> {
         if !self.has_stored(claim, |key| key == lock || lock_of_holders(key).as_ref() == Some(lock)) {
@@ -195,7 +195,7 @@ impl Done {
             _ => None,
         });
         published.or_else(|| match &self.reply {
-            // Each of several claims has a reply of its own, and one fence.
+            // Each of several claims has a reply of its own, and one fencing token.
             Reply::Array(replies) if self.claims().count() > 1 => {
                 let reply = replies.get(self.claims().position(|word| mentions(word, claim))?)?;
                 fences_in(reply, &self.writes).map(|fences| fences.start..fences.start + 1)
@@ -211,14 +211,14 @@ fn holds(holders: &[Holder], lock: &[u8], claim: &[u8]) -> bool {
         .any(|holder| holder.lock == lock && holder.claim == claim)
 }
 
-/// The fences from the one that a reply names to the last one that the writes have reserved in the stream.
+/// The fencing tokens from the one that a reply names to the last one that the writes have reserved in the stream.
 fn fences_in(reply: &Reply, writes: &[Write]) -> Option<Range<u64>> {
     let last = writes.iter().rev().find_map(|write| match write {
         Write::Entry(id) => Some(id),
         _ => None,
     });
     let last = last?.fence()?;
-    // The fences of a grant are ids of one millisecond, which tells them from other numbers.
+    // The fencing tokens of a grant are ids of one millisecond, which tells them from other numbers.
     let block = |first: u64| (first / 1_000 == last / 1_000 && first <= last).then_some(first..last + 1);
     match reply {
         Reply::Int(number) => block(u64::try_from(*number).ok()?),

@@ -14,7 +14,7 @@ pub struct Tally {
     pub conflicts: u64,
     /// Acquires without a definite answer.
     pub unavailable: u64,
-    /// Acquires that were given up half-way.
+    /// Acquires that were cancelled half-way.
     pub abandoned: u64,
     /// Leases on several locks.
     pub several: u64,
@@ -22,7 +22,7 @@ pub struct Tally {
     pub joined: u64,
     /// Re-entries into a hold.
     pub reentered: u64,
-    /// Writes that a fence stopped.
+    /// Writes that a fencing token stopped.
     pub refused: u64,
     /// What broke a rule where clocks or data were beyond what is promised.
     pub allowed: u64,

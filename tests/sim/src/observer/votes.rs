@@ -18,7 +18,7 @@ pub(super) struct Votes {
 /// The grants of one lock to one claim.
 #[derive(Default)]
 struct Grants {
-    /// The fences of each server that has granted the lock and has not released it.
+    /// The fencing tokens of each server that has granted the lock and has not released it.
     servers: BTreeMap<usize, Vec<Range<u64>>>,
     /// The time of the last grant.
     at: Duration,
@@ -31,13 +31,13 @@ struct Grants {
 }
 
 impl Grants {
-    /// Whether a hold with this fence can be a later one of the same claim: a process hands a lease on to its next waiter,
-    /// which gets the next fence.
+    /// Whether a hold with this fencing token can be a later one of the same claim: a process hands a lease on to its next waiter,
+    /// which gets the next fencing token.
     fn is_handed_on(&self, fence: u64) -> bool {
         self.servers.values().flatten().all(|fences| fences.start < fence)
     }
 
-    /// Whether the votes lead to just this fence. A majority's fence is the largest vote, which is its proposal, or one
+    /// Whether the votes lead to just this fencing token. A majority's fencing token is the largest vote, which is its proposal, or one
     /// above it.
     fn lead_to(&self, fence: u64) -> bool {
         let largest = self.servers.values().flatten().map(|fences| fences.start).max();
@@ -55,7 +55,7 @@ impl Votes {
         }
     }
 
-    /// A server gave the lock, or fences for it, to the claim. `fences` is empty if the claim has no fence yet.
+    /// A server gave the lock, or fencing tokens for it, to the claim. `fences` is empty if the claim has no fencing token yet.
     pub(super) fn add(&mut self, server: usize, lock: &[u8], claim: &[u8], fences: Range<u64>, at: Duration) {
         let grants = self.grants.entry((lock.to_vec(), claim.to_vec())).or_default();
         if !fences.is_empty() {
@@ -104,12 +104,12 @@ impl Votes {
         (!grants.granted.is_empty()).then_some(grants.at)
     }
 
-    /// The claim of a new hold with this fence: one to which enough servers have granted each of the locks.
+    /// The claim of a new hold with this fencing token: one to which enough servers have granted each of the locks.
     ///
     /// It is never a claim that was released: its process had given it up, whatever is granted to it later. Only a claim
-    /// for several locks goes on after it has given one of them back. A claim that
-    /// became a hold before can only be one whose lease was handed on. Of several claims, it is the one whose votes lead to
-    /// just this fence, then the last one.
+    /// for several locks continues after it has given one of them back. A claim that
+    /// became a hold before can only be one whose lease was handed off. Of several claims, it is the one whose votes lead to
+    /// just this fencing token, then the last one.
     pub(super) fn claim(&mut self, locks: &[Vec<u8>], machine: usize, fence: u64) -> Option<Vec<u8>> {
         let owner = format!(" m{machine}").into_bytes();
         let fits = |grants: &Grants| {
@@ -131,7 +131,7 @@ impl Votes {
                 let each: Vec<_> = locks.iter().map_while(of_lock).collect();
                 (each.len() == locks.len() && each.iter().all(|grants| is_hold(claim, grants))).then_some((claim, each))
             })
-            // Of several locks, the last one makes the fence if they were granted one after the other.
+            // Of several locks, the last one makes the fencing token if they were granted one after the other.
             .max_by_key(|(_, each)| {
                 let leads = each.iter().any(|grants| grants.lead_to(fence));
                 (leads, each.iter().map(|grants| grants.at).max())
@@ -141,8 +141,8 @@ impl Votes {
         found
     }
 
-    /// Whether a grant with these fences can lead to a hold with this one. One server gives out the fences themselves. Of
-    /// several servers, no vote of the majority is above the fence.
+    /// Whether a grant with these fencing tokens can lead to a hold with this one. One server gives out the fencing tokens themselves. Of
+    /// several servers, no vote of the majority is above the fencing token.
     fn fits(&self, granted: &Range<u64>, fence: u64) -> bool {
         if self.quorum == 1 {
             granted.contains(&fence)

@@ -96,7 +96,7 @@ async fn body(context: &Context, manager: &LockManager, Wanted { request, mode }
     }
 }
 
-/// Inside a body: the same hold, with the same fence.
+/// Inside a body: the same hold, with the same fencing token.
 async fn enter(
     context: &Context,
     held: &Held<'_>,
@@ -129,7 +129,7 @@ async fn enter(
     }
 }
 
-/// Gives up half-way.
+/// Is cancelled halfway.
 async fn impatient(context: &Context, Wanted { request, mode }: Wanted, rng: &mut Rng) {
     let asked = context.clock.now();
     let patience = millis(rng.u64(..60));

@@ -132,7 +132,7 @@ async fn in_peace(context: &Context, manager: &LockManager) {
     let plan = &context.plan;
     for key in 0..plan.keys {
         have(context, manager.lock(name(key)), Mode::Alone).await;
-        // Given up half-way, it leaves nothing behind either: not for a whole lease.
+        // Cancelled halfway, it leaves nothing behind either: not for a whole lease.
         let request = manager.lock(name(key)).ttl(plan.longest());
         let patience = plan.latency.mul_f64(0.5) + millis(1);
         if let Ok(Ok(guard)) = tokio::time::timeout(patience, request.acquire()).await {
@@ -184,7 +184,7 @@ fn in_mode(request: LockRequest, mode: Mode) -> LockRequest {
 /// A request with options by chance.
 fn request(context: &Context, manager: &LockManager, rng: &mut Rng) -> Wanted {
     let (plan, key) = (&context.plan, rng.usize(..context.plan.keys));
-    // Independent servers refuse the other modes.
+    // Redlock rejects the other modes.
     let mode = if plan.servers > 1 || rng.u32(..10) >= plan.sharing {
         Mode::Alone
     } else if rng.bool() {

@@ -25,7 +25,7 @@ pub struct Done {
     pub before: Vec<Holder>,
     /// The holders of all locks after it.
     pub after: Vec<Holder>,
-    /// Redlock's fence counter after it.
+    /// Redlock's fencing counter after it.
     pub counter: Option<u64>,
     /// Errors that no fault explains: an unknown command, invalid arguments, or a Lua error. They are recorded because
     /// `redis.pcall` and the library's fallbacks would hide them.

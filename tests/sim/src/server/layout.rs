@@ -8,9 +8,9 @@ use std::time::Duration;
 use super::Server;
 use super::store::Value;
 
-/// The stream from which one server draws its fences.
+/// The stream from which one server draws its fencing tokens.
 pub(crate) const FENCE_STREAM: &[u8] = b"lock:distributed-lock:fences";
-/// The largest fence that a server of Redlock knows.
+/// The largest fencing token that a server of Redlock knows.
 pub(crate) const FENCE_COUNTER: &[u8] = b"lock:distributed-lock:fence";
 
 /// A claim that holds a lock on a server.
@@ -66,7 +66,7 @@ impl Server {
         locks.flat_map(|(lock, ..)| self.holders(lock, at)).collect()
     }
 
-    /// The largest fence that [`FENCE_STREAM`] can have made.
+    /// The largest fencing token that [`FENCE_STREAM`] can have made.
     pub(crate) fn last_fence(&self, at: Duration) -> Option<u64> {
         match self.store.value(FENCE_STREAM, self.clock.micros(at))? {
             Value::Stream(last) => Some(last.largest_fence()),

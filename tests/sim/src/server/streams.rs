@@ -1,4 +1,4 @@
-//! Streams, as far as fences need them: only the id of the last entry, because nobody reads the entries.
+//! Streams, as far as fencing tokens need them: only the id of the last entry, because nobody reads the entries.
 
 use std::fmt;
 
@@ -26,13 +26,13 @@ impl StreamId {
         })
     }
 
-    /// The id as a fence (see `fences.lua`). `None`: the second part has more than three digits, so the number could be
+    /// The id as a fencing token (see `fences.lua`). `None`: the second part has more than three digits, so the number could be
     /// that of a later id.
     pub(crate) fn fence(self) -> Option<u64> {
         (self.number < 1_000).then(|| self.ms * 1_000 + self.number)
     }
 
-    /// The largest fence of this id and those before it.
+    /// The largest fencing token of this id and those before it.
     pub(super) fn largest_fence(self) -> u64 {
         self.ms * 1_000 + self.number.min(999)
     }

@@ -1,7 +1,7 @@
 //! The network as a client process sees it, and the machine's kernel between the two.
 //!
 //! A kernel is a host of the simulated network. The process talks to it through a pipe, so that a process can be
-//! paused while its kernel goes on: what arrives meanwhile is there when it wakes.
+//! paused while its kernel continues: what arrives meanwhile is there when it wakes.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -69,7 +69,7 @@ pub(super) async fn kernel(socket: Socket) -> turmoil::Result {
 async fn carry(mut dial: Dial) {
     let connected = tokio::select! {
         biased;
-        // Whoever asked has given up.
+        // The caller was cancelled.
         () = dial.answer.closed() => return,
         connected = TcpStream::connect((dial.host.as_str(), dial.port)) => connected,
     };

@@ -1,4 +1,4 @@
-//! How many round trips a crowd needs, in simulated time and with the real scripts.
+//! How many round trips a burst of waiters needs, in simulated time and with the real scripts.
 
 use std::cell::{Cell, RefCell};
 use std::sync::{Arc, Mutex};

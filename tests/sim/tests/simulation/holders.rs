@@ -97,7 +97,7 @@ fn reserved(mode: Mode) -> String {
     format!("{}\t-next", value(0, mode))
 }
 
-/// A lease whose fence is larger than those before.
+/// A lease whose fencing token is larger than those before.
 async fn lease() -> LockGuard {
     LockManager::in_memory().lock("k0").acquire().await.unwrap()
 }
@@ -148,7 +148,7 @@ async fn holders_that_exclude_each_other_are_wrong() {
 async fn fences_grow_between_claims_that_exclude_each_other() {
     let (first, second, third) = (lease().await, lease().await, lease().await);
     let mut world = World::new();
-    // Two that share the lock may have their fences in any order.
+    // Two that share the lock may have their fencing tokens in any order.
     for (machine, guard) in [(0, &third), (1, &first)] {
         let id = world.hold(machine, guard, Mode::Shared, &[LOCK]);
         world.observer.ended(id, || NOW);

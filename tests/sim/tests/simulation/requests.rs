@@ -30,7 +30,7 @@ impl World {
     }
 
     fn with(version: Version) -> Self {
-        // Many years behind, so that new ids go on from the last one.
+        // Many years behind, so that new ids continue from the last one.
         let clock = ServerClock {
             faster: 0,
             ahead: -1_000_000_000_000_000,
@@ -80,14 +80,14 @@ impl World {
         self.send(&xadd(FENCES, "*"))
     }
 
-    /// Both commands, of which the second one makes this fence.
+    /// Both commands, of which the second one makes this fencing token.
     fn acquire(&mut self, claim: &str, fence: u64) {
         self.prepare_fence(fence);
         assert_eq!(self.take(claim), Reply::Nil);
         self.make_fence();
     }
 
-    /// The other process makes the fence before this one.
+    /// The other process makes the fencing token before this one.
     fn prepare_fence(&mut self, fence: u64) {
         let last = fence - 1;
         let id = format!("{}-{}", last / 1_000, last % 1_000);
@@ -116,7 +116,7 @@ fn xadd<'a>(stream: &'a str, id: &'a str) -> [&'a str; 8] {
     ["XADD", stream, "MAXLEN", "~", "1", id, "f", ""]
 }
 
-/// A lease and its fence, which the tests let the simulated server make. The ids around it have the same time.
+/// A lease and its fencing token, which the tests let the simulated server make. The ids around it have the same time.
 async fn lease() -> (LockGuard, u64) {
     loop {
         let guard = LockManager::in_memory().lock("k0").acquire().await.unwrap();
@@ -210,7 +210,7 @@ async fn an_id_with_four_digits_after_the_time_is_no_fence() {
     let mut world = World::new();
     world.send(&xadd(FENCES, &format!("{ms}-{}", number - 1)));
     world.take(MINE);
-    // As one number, this would be the fence; but the id of the next millisecond would be the same.
+    // As one number, this would be the fencing token; but the id of the next millisecond would be the same.
     assert_eq!(world.make_fence(), Reply::bulk(format!("{ms}-{number}")));
     world.hold(0, &guard);
     world.assert_wrong(&[NOT_GRANTED, NOT_STORED, NOT_COUNTED]);
@@ -248,7 +248,7 @@ async fn a_lease_is_handed_on_only_with_the_fences_of_its_grant() {
     for (count, wrong) in [("2", &[][..]), ("1", &[NOT_GRANTED, NOT_STORED, NOT_COUNTED])] {
         let (guard, fence) = lease().await;
         let mut world = World::new();
-        // The first hold has the fence before this one.
+        // The first hold has the fencing token before this one.
         world.prepare_fence(fence - 1);
         world.send_script("acquire", 2, &[LOCK, FENCES, MINE, "5000", count]);
         world.hold(0, &guard);

@@ -17,7 +17,7 @@ const LONG: Duration = Duration::from_secs(600);
 /// Re-checks so far apart that only a wake-up can be the reason of being on time.
 const SELDOM: (Duration, Duration) = (Duration::from_secs(50), Duration::from_secs(55));
 
-/// One hold: its fence, and when it was asked for, began and ended.
+/// One hold: its fencing token, and when it was asked for, began and ended.
 type Hold = (u64, u64, u64, u64);
 
 struct Child {
@@ -68,7 +68,7 @@ impl Child {
             }
             // Says every hold: `hold FENCE ASKED BEGAN ENDED`.
             ["stop"] => self.stop().await,
-            // Says `got FENCE` and holds the lock for ever; renewed every third of the ttl. It looks again as often as
+            // Says `got FENCE` and holds the lock forever; renewed every third of the ttl. It looks again as often as
             // is usual, or `seldom`.
             ["keep", key, ttl, often] => {
                 let mut request = self.manager.lock(*key).ttl(milliseconds(ttl)).wait(WAIT);
@@ -149,7 +149,7 @@ async fn use_locks(manager: &LockManager) {
     assert!(vain.unwrap_err().is_conflict());
 }
 
-/// The fence of the hold around the caller.
+/// The fencing token of the hold around the caller.
 fn fence_here() -> u64 {
     current().expect("inside a body").fence().get()
 }

@@ -211,7 +211,7 @@ impl Worker {
     }
 }
 
-/// The fence of the hold around the caller.
+/// The fencing token of the hold around the caller.
 fn fence_here() -> u64 {
     current().expect("inside a body").fence().get()
 }

@@ -92,7 +92,7 @@ async fn store(desk: &Desk, order: u64, names: &[&str]) {
     }
 }
 
-/// Runs stored calls until standard input ends. Each line of it lets one body go on.
+/// Runs jobs until standard input ends. Each line of it lets one body continue.
 async fn work(desk: Desk, lease: Duration) {
     let (end, ended) = oneshot::channel::<()>();
     let locks = desk.locks.clone();
