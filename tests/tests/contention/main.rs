@@ -12,11 +12,10 @@
 )]
 
 mod bounds;
+mod bursts;
 mod callers;
-mod crowds;
 mod fairness;
 mod foreign;
-mod giving_up;
 mod handed_off;
 #[cfg(target_os = "linux")] // only its kernel tells how often each thread woke
 mod idle;
@@ -29,5 +28,6 @@ mod server_load;
 mod shutdown;
 mod starvation;
 mod support;
+mod timeouts;
 mod turns;
 mod wakeups;

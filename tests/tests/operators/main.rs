@@ -8,7 +8,7 @@
 )]
 
 mod browser;
+mod cli;
 mod metrics;
 mod page;
-mod program;
 mod support;

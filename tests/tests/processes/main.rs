@@ -7,7 +7,7 @@
     reason = "a test that cannot go on fails, and says why"
 )]
 
+mod duplicate_path;
 mod exclusion;
 mod exits;
 mod interop;
-mod one_path;

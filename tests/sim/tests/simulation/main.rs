@@ -7,8 +7,8 @@
     reason = "a test that cannot go on fails"
 )]
 
+mod bursts;
 mod conformance;
-mod crowds;
 mod holders;
 mod judge;
 mod late;
