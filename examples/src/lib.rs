@@ -9,7 +9,8 @@ use lock_runtime::{LockError, LockManager};
 #[cfg(doctest)]
 mod readmes;
 
-/// One replica of a service. The examples start three in one process. In production, each would be a process on its own machine, with the same code.
+/// One replica of a service. The examples start three in one process. In production, each would be
+/// a process on its own machine, with the same code.
 #[derive(Debug)]
 pub struct Replica {
     /// The replica's name in the output and in the results of `inspect`.
@@ -25,7 +26,8 @@ impl Replica {
     }
 }
 
-/// Creates three replicas that share their locks. The locks are on the server in `LOCK_URL`, or in memory if it is not set.
+/// Creates three replicas that share their locks. The locks are on the server in `LOCK_URL`, or in
+/// memory if it is not set.
 ///
 /// # Errors
 /// Returns an error if `LOCK_URL` is not a supported URL or its server is unreachable.
@@ -56,7 +58,8 @@ pub async fn replicas(example: &str) -> Result<[Replica; 3], LockError> {
 pub async fn replica(example: &str, run: u32, name: &'static str) -> Result<Replica, LockError> {
     // `memory://name` is one store for all managers of this process that use the same name.
     let url = server().unwrap_or_else(|| format!("memory://{example}"));
-    // Each run has its own namespace, so that two runs on one server do not interfere. A real service would use its name, so that all its processes share the locks.
+    // Each run has its own namespace, so that two runs on one server do not interfere. A real
+    // service would use its name, so that all its processes share the locks.
     let builder = LockManager::builder().url(url).namespace(format!("{example}-{run}:"));
     Ok(Replica {
         name,

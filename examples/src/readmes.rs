@@ -1,4 +1,5 @@
-//! The READMEs as doctests. Each code block is compiled, and also run unless it needs a server. The README of `lock-runtime` is tested as part of that crate's documentation.
+//! The READMEs as doctests. Each code block is compiled, and also run unless it needs a server. The
+//! README of `lock-runtime` is tested as part of that crate's documentation.
 
 #[doc = include_str!("../../README.md")]
 mod workspace {}

@@ -220,7 +220,8 @@ fn set(args: &mut Args, name: &Ident, value: &Value, errors: &mut Errors) {
     }
 }
 
-/// Parses the option `key`: one key, or a list of keys. An error in a list is reported at its element.
+/// Parses the option `key`: one key, or a list of keys. An error in a list is reported at its
+/// element.
 fn keys(name: &Ident, value: &Value, errors: &mut Errors) -> Vec<Key> {
     let mut key = |value: &Value| given(name, value, option_value::key, errors).map(|given| given.value);
     match value {

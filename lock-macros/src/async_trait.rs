@@ -1,4 +1,6 @@
-//! Parses functions that `#[async_trait]` has rewritten. `#[async_trait]` is placed on the impl or the trait, so it expands before `#[distributed_lock]` on a method. By then the method is a plain `fn` that returns a boxed future, and the lock must be acquired inside that future.
+//! Parses functions that `#[async_trait]` has rewritten. `#[async_trait]` is placed on the impl or
+//! the trait, so it expands before `#[distributed_lock]` on a method. By then the method is a plain
+//! `fn` that returns a boxed future, and the lock must be acquired inside that future.
 
 use crate::item::{Body, Form};
 use crate::params::{Param, ParamKind};
@@ -37,7 +39,8 @@ pub(crate) fn replace_content(group: &Group, content: TokenStream) -> Group {
     replaced
 }
 
-/// Returns true if `#[async_trait]` has rewritten the function: it adds the lifetime `'async_trait`.
+/// Returns true if `#[async_trait]` has rewritten the function: it adds the lifetime
+/// `'async_trait`.
 pub(crate) fn is_rewritten(sig: &Signature) -> bool {
     sig.generics
         .lifetimes()
@@ -46,8 +49,9 @@ pub(crate) fn is_rewritten(sig: &Signature) -> bool {
 
 /// Returns the statements of the boxed async block, or `None` if the function has another form.
 ///
-/// `#[async_trait]` has replaced each pattern in the signature by a name, and destructures it in the block. This function restores
-/// the patterns in `params`, so that the key can use the names that they bind.
+/// `#[async_trait]` has replaced each pattern in the signature by a name, and destructures it in
+/// the block. This function restores the patterns in `params`, so that the key can use the names
+/// that they bind.
 pub(crate) fn unwrap(sig: &Signature, statements: TokenStream, params: &mut [Param]) -> Option<Body> {
     let output = boxed_output(sig)?;
     let (box_pin, argument) = split_last_group(statements, Delimiter::Parenthesis)?;
@@ -92,7 +96,8 @@ fn take_patterns(statements: TokenStream, params: &mut [Param]) -> TokenStream {
     rest.into_iter().collect()
 }
 
-/// Restores the pattern of one parameter. Returns `None` if the statement does not destructure a parameter.
+/// Restores the pattern of one parameter. Returns `None` if the statement does not destructure a
+/// parameter.
 fn take_pattern(statement: &[TokenTree], params: &mut [Param]) -> Option<()> {
     let start = statement
         .iter()
@@ -139,7 +144,8 @@ fn split_last_group(tokens: TokenStream, delimiter: Delimiter) -> Option<(TokenS
     }
 }
 
-/// Input: `-> ::core::pin::Pin<Box<dyn ::core::future::Future<Output = Ret> + Send + 'async_trait>>`
+/// Input: `-> ::core::pin::Pin<Box<dyn ::core::future::Future<Output = Ret> + Send +
+/// 'async_trait>>`
 ///
 /// Output: `Ret`
 fn boxed_output(sig: &Signature) -> Option<Type> {

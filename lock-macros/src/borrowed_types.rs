@@ -49,7 +49,8 @@ impl VisitMut for Borrowed {
     fn visit_attribute_mut(&mut self, _: &mut Attribute) {}
 }
 
-/// Returns the type without parentheses, and without the group that a `macro_rules!` macro puts around it.
+/// Returns the type without parentheses, and without the group that a `macro_rules!` macro puts
+/// around it.
 pub(crate) fn ungrouped(ty: &Type) -> &Type {
     match ty {
         Type::Group(group) => ungrouped(&group.elem),

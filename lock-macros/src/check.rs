@@ -1,5 +1,5 @@
-//! Compares the options with each other and with the function. The checks are independent of each other, so that one error does not
-//! hide another.
+//! Compares the options with each other and with the function. The checks are independent of each
+//! other, so that one error does not hide another.
 
 use crate::args::{Args, Given};
 use crate::compensation;
@@ -101,7 +101,8 @@ fn check_ttl(args: &Args, errors: &mut Errors) {
     }
 }
 
-/// Reports a `renew` above half of the `ttl`, which leaves no time to retry a failed renewal. If `ttl` is not set, the runtime compares `renew` with the manager's TTL.
+/// Reports a `renew` above half of the `ttl`, which leaves no time to retry a failed renewal. If
+/// `ttl` is not set, the runtime compares `renew` with the manager's TTL.
 fn check_renew(args: &Args, errors: &mut Errors) {
     if let (
         Some((_, ttl)),
@@ -284,7 +285,8 @@ fn check_permits_are_constant(args: &Args, item: &Item, errors: &mut Errors) {
     }
 }
 
-/// Reports return types that cannot be a `Result`. Any other type may be an alias of `Result`, so it is left to the compiler.
+/// Reports return types that cannot be a `Result`. Any other type may be an alias of `Result`, so
+/// it is left to the compiler.
 fn check_output(item: &Item, errors: &mut Errors) {
     let name = &item.sig.ident;
     let example = "write `-> Result<T, E>` with an `E: From<LockError>`";
@@ -305,7 +307,8 @@ fn check_output(item: &Item, errors: &mut Errors) {
     }
 }
 
-/// Checks each key separately, so that one error does not hide another. Returns `None` after an error.
+/// Checks each key separately, so that one error does not hide another. Returns `None` after an
+/// error.
 fn check_keys(keys: Vec<KeyOption>, item: Option<&Item>, used: &[Ident], errors: &mut Errors) -> Option<Vec<Key>> {
     let mut templates = BTreeSet::new();
     let checked: Vec<Option<Key>> = keys
@@ -403,7 +406,8 @@ mod tests {
             quote!(key = "k", on_conflict = "retry", wait = "1s", backoff = "1ms..1ms"),
             quote!(key = "k", on_lost = "abort", compensate = undo(id)),
             quote!(key = "k", on_lost = "continue"),
-            // These are hash tags: the name is not a parameter, or a placeholder or another option uses it.
+            // These are hash tags: the name is not a parameter, or a placeholder or another option
+            // uses it.
             quote!(key = "{shop}:<id>"),
             quote!(key = "{id}:<id>", error = refuse),
             quote!(key = "{type}:<id>", manager = r#type.locks),

@@ -1,4 +1,5 @@
-//! Ensures that all parameters are dropped before the lock is released, by rewriting the signature, the block around the body, and the body.
+//! Ensures that all parameters are dropped before the lock is released, by rewriting the signature,
+//! the block around the body, and the body.
 
 use crate::item::Item;
 use crate::params::{Param, ParamKind};
@@ -10,13 +11,14 @@ use syn::{Attribute, FnArg, Ident, Pat, PatType, Signature, parse_quote};
 
 /// Input: `(_: T, (a, _): U, Point { x, .. }: V, d: W)`
 ///
-/// Output: `(#[cfg(doc)] _: T, #[cfg(not(doc))] (__arg0): T, (a, (__arg1_0)): U, (__arg2): V, d: W)`
+/// Output: `(#[cfg(doc)] _: T, #[cfg(not(doc))] (__arg0): T, (a, (__arg1_0)): U, (__arg2): V, d:
+/// W)`
 ///
-/// A value without a name cannot be moved into the body. It would be dropped when the function returns, after the lock is released.
-/// So it gets a hidden name.
+/// A value without a name cannot be moved into the body. It would be dropped when the function
+/// returns, after the lock is released. So it gets a hidden name.
 ///
-/// `#[cfg(doc)]` keeps the `_` in the documentation. Patterns do not need this: for them, rustdoc shows `__arg1` for every async
-/// function.
+/// `#[cfg(doc)]` keeps the `_` in the documentation. Patterns do not need this: for them, rustdoc
+/// shows `__arg1` for every async function.
 pub(crate) fn rename_parameters(item: &Item) -> Signature {
     let mut sig = item.sig.clone();
     let documented = item.attrs.iter().all(is_inert);
@@ -71,7 +73,8 @@ fn is_lint_level(attr: &Attribute) -> bool {
         .any(|level| attr.path().is_ident(level))
 }
 
-/// Returns true for built-in and tool attributes, which are not macros. A macro would see both the `#[cfg(doc)]` and the `#[cfg(not(doc))]` copy of a parameter.
+/// Returns true for built-in and tool attributes, which are not macros. A macro would see both the
+/// `#[cfg(doc)]` and the `#[cfg(not(doc))]` copy of a parameter.
 pub(crate) fn is_inert(attr: &Attribute) -> bool {
     const INERT: [&str; 15] = [
         "doc",
@@ -107,8 +110,8 @@ pub(crate) fn has_patterns(item: &Item) -> bool {
 
 /// Output: `let __rest = __arg1; let (a, _) = __rest;`
 ///
-/// The first statement moves the parameter into the block. Otherwise the parts that the pattern does not bind would be dropped when
-/// the function returns, after the lock is released.
+/// The first statement moves the parameter into the block. Otherwise the parts that the pattern
+/// does not bind would be dropped when the function returns, after the lock is released.
 pub(crate) fn destructure_parameters(item: &Item) -> TokenStream {
     let statements = item.params.iter().map(|param| {
         let ParamKind::Pattern { hidden, pat, .. } = &param.kind else {

@@ -4,7 +4,8 @@ use proc_macro2::{Span, TokenStream};
 use quote::ToTokens;
 use std::fmt::Display;
 
-/// The errors found so far. Dropping this without calling [`Errors::finish`] panics, so that errors cannot be lost silently.
+/// The errors found so far. Dropping this without calling [`Errors::finish`] panics, so that errors
+/// cannot be lost silently.
 #[derive(Debug, Default)]
 pub(crate) struct Errors {
     found: Vec<syn::Error>,

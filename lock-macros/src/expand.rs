@@ -1,7 +1,9 @@
-//! Generates code from the plan and the function. The generated code is kept short, because it is compiled for every annotated function. Most of the logic is ordinary code in `lock_runtime::__private`.
+//! Generates code from the plan and the function. The generated code is kept short, because it is
+//! compiled for every annotated function. Most of the logic is ordinary code in
+//! `lock_runtime::__private`.
 //!
-//! All generated names have the span `Span::mixed_site()`, so that they cannot conflict with the user's names. All paths are
-//! absolute, so that they work even if the user shadows a name.
+//! All generated names have the span `Span::mixed_site()`, so that they cannot conflict with the
+//! user's names. All paths are absolute, so that they work even if the user shadows a name.
 
 use crate::async_trait::replace_content;
 use crate::item::{Form, Item};
@@ -55,9 +57,13 @@ pub(crate) fn expand(plan: &Plan, item: &Item) -> TokenStream {
 /// return Complete { call: &mut __call, body: pin!(Some(async move { .. })) }.await;
 /// ```
 ///
-/// The body's locals and the parameters must be dropped before the lock is released. On cancellation, the declaration order guarantees this: `__call` owns the lock and is declared before the body. On completion, `Complete` drops the body before it releases the lock.
+/// The body's locals and the parameters must be dropped before the lock is released. On
+/// cancellation, the declaration order guarantees this: `__call` owns the lock and is declared
+/// before the body. On completion, `Complete` drops the body before it releases the lock.
 ///
-/// The body is passed as `Pin<&mut _>`, because a future that is passed by value takes up its space twice. The expansion uses few statements, few types and a single `await` to keep compile times low.
+/// The body is passed as `Pin<&mut _>`, because a future that is passed by value takes up its space
+/// twice. The expansion uses few statements, few types and a single `await` to keep compile times
+/// low.
 fn wrap(plan: &Plan, item: &Item) -> TokenStream {
     if plan.queue.is_some() || plan.compensation.is_some() || plan.once.is_some() || drop_order::has_patterns(item) {
         return wrap_in_steps(plan, item);
@@ -74,7 +80,8 @@ fn wrap(plan: &Plan, item: &Item) -> TokenStream {
         #set_manager
         #set_keys
         #set_durations
-        // `return` is needed: before edition 2024, the temporaries of a last expression are dropped after the locals.
+        // `return` is needed: before edition 2024, the temporaries of a last expression are dropped
+        // after the locals.
         return #private::Complete {
             call: &mut #call,
             body: ::core::pin::pin!(::core::option::Option::Some(#future)),
@@ -83,8 +90,8 @@ fn wrap(plan: &Plan, item: &Item) -> TokenStream {
     }
 }
 
-/// Returns the longer form of [`wrap`]. It is needed for `compensate`, for `once`, for `on_conflict = "queue"`, and for patterns that
-/// the body destructures.
+/// Returns the longer form of [`wrap`]. It is needed for `compensate`, for `once`, for
+/// `on_conflict = "queue"`, and for patterns that the body destructures.
 ///
 /// Output:
 ///
@@ -106,7 +113,9 @@ fn wrap(plan: &Plan, item: &Item) -> TokenStream {
 /// return __output;
 /// ```
 ///
-/// With `once`, [`run_once`] generates the call in the last statement of the block. With `on_conflict = "queue"`, the type is `__private::queue::JobCall`, and [`queue_expand::enter`] generates the last two statements of the block.
+/// With `once`, [`run_once`] generates the call in the last statement of the block. With
+/// `on_conflict = "queue"`, the type is `__private::queue::JobCall`, and [`queue_expand::enter`]
+/// generates the last two statements of the block.
 ///
 /// The block drops the body before `Call::end` releases the lock.
 fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
@@ -170,21 +179,24 @@ fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
             #set_durations
             #run
         }
-        // `return` is needed: before edition 2024, the temporaries of a last expression are dropped after the locals.
+        // `return` is needed: before edition 2024, the temporaries of a last expression are dropped
+        // after the locals.
         let #output = #end;
         #[allow(clippy::let_and_return, clippy::needless_return)]
         return #output;
     }
 }
 
-/// Output: `Call::run_once(&mut __call, result_codec::<Ret, _>(), Once { ttl: Duration::new(86400, 0), .. }, __body)`
+/// Output: `Call::run_once(&mut __call, result_codec::<Ret, _>(), Once { ttl: Duration::new(86400,
+/// 0), .. }, __body)`
 ///
 /// If the result cannot be cached, the compiler reports the error at the return type.
 fn run_once(private: &Private<'_>, once: &OncePlan, item: &Item, [call, body]: [&TokenStream; 2]) -> TokenStream {
     let ty = erased_return_type::erased(item);
     let span = item.body.output.as_ref().map_or_else(mixed_site, located);
     let result_codec = quote_spanned!(span=> #private::result_codec::<#ty, _>());
-    // `set_durations` and `hash_fingerprint` evaluate the expressions, before the body takes the parameters.
+    // `set_durations` and `hash_fingerprint` evaluate the expressions, before the body takes the
+    // parameters.
     let ttl = once.ttl.constant().map_or_else(|| mixed("__once"), constant);
     let fingerprint = match once.fingerprint {
         Some(_) => quote_spanned!(mixed_site()=> Some(__fingerprint)),
@@ -225,11 +237,13 @@ fn hash_fingerprint(private: &Private<'_>, plan: &Plan) -> Option<TokenStream> {
 /// }
 /// ```
 ///
-/// `if false` never runs. It tells the compiler the return type before the user's first `return`. So coercions and `?` work as in a
-/// function without the attribute, and the compiler reports errors at the right place.
+/// `if false` never runs. It tells the compiler the return type before the user's first `return`.
+/// So coercions and `?` work as in a function without the attribute, and the compiler reports
+/// errors at the right place.
 ///
-/// `let _ = &parameter` makes the block capture the parameter, even if the body does not use it. The order is reversed, because
-/// captured values are dropped in the order in which they are captured.
+/// `let _ = &parameter` makes the block capture the parameter, even if the body does not use it.
+/// The order is reversed, because captured values are dropped in the order in which they are
+/// captured.
 fn body_future(private: &Private<'_>, item: &Item) -> TokenStream {
     let declare_type = erased_return_type::erased(item).map(|ty| {
         let span = located(&ty);
@@ -237,7 +251,9 @@ fn body_future(private: &Private<'_>, item: &Item) -> TokenStream {
         quote_spanned!(span=> if false { return #private::never::<#ty>(); })
     });
     let captures = drop_order::capture_parameters(item);
-    // The block gets the span of the function's braces for two reasons: the span's edition decides when the temporaries of the tail expression are dropped, and the compiler reports a missing return value at this span.
+    // The block gets the span of the function's braces for two reasons: the span's edition decides
+    // when the temporaries of the tail expression are dropped, and the compiler reports a missing
+    // return value at this span.
     let mut block = Group::new(Delimiter::Brace, item.body.statements.clone());
     block.set_span(item.braces.span());
     quote_spanned! {mixed_site()=>
@@ -323,7 +339,8 @@ fn set_manager(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> Option
 
 /// Output: `call::<Ret>(&const { CallOptions::retry().site(..) })`
 ///
-/// The return type appears once, with its own span. If it does not fit the policy, the compiler reports one error, at the return type.
+/// The return type appears once, with its own span. If it does not fit the policy, the compiler
+/// reports one error, at the return type.
 fn new_call(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let options = call_options(private, plan, item);
     if plan.error.is_some() {
@@ -348,7 +365,8 @@ fn call_path(private: &Private<'_>, plan: &Plan) -> TokenStream {
     }
 }
 
-/// Output: `returns::<Ret>()`, or `returns_by::<Ret, _, _>(|__error| failed(convert(__error, to_status)))` with `error = to_status`.
+/// Output: `returns::<Ret>()`, or `returns_by::<Ret, _, _>(|__error| failed(convert(__error,
+/// to_status)))` with `error = to_status`.
 fn returns(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let ty = erased_return_type::erased(item);
     // If the return type does not fit the policy, the compiler reports the error at this span.
@@ -373,7 +391,8 @@ fn returns(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     }
 }
 
-/// Output: the statements of [`set_key`] for each key, with `Call::next_key(&mut __call);` between two keys.
+/// Output: the statements of [`set_key`] for each key, with `Call::next_key(&mut __call);` between
+/// two keys.
 fn set_keys(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> TokenStream {
     let mut tokens = TokenStream::new();
     for (position, key) in plan.keys.iter().enumerate() {
@@ -385,8 +404,8 @@ fn set_keys(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> TokenStre
     tokens
 }
 
-/// Output: `Call::part(&mut __call, "order:", &id);` for each value and the text before it, and `Call::text(&mut __call, ":x");` for
-/// the text after the last value.
+/// Output: `Call::part(&mut __call, "order:", &id);` for each value and the text before it, and
+/// `Call::text(&mut __call, ":x");` for the text after the last value.
 fn set_key(private: &Private<'_>, key: &Key, call: &TokenStream) -> TokenStream {
     let (span, parts) = match key {
         Key::Expression(expr) => {
@@ -417,8 +436,9 @@ fn set_key(private: &Private<'_>, key: &Key, call: &TokenStream) -> TokenStream 
     tokens
 }
 
-/// Output: `let __ttl: Duration = settings.ttl; Call::set(&mut __call, CallOptions::ttl, __ttl);` for each duration that is an
-/// expression. For `once`, only the first statement: [`run_once`] uses the variable.
+/// Output: `let __ttl: Duration = settings.ttl; Call::set(&mut __call, CallOptions::ttl,
+/// __ttl);` for each duration that is an expression. For `once`, only the first statement: [`run_once`]
+/// uses the variable.
 fn set_durations(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> TokenStream {
     let options = &plan.options;
     let wait = match &options.wait {
@@ -456,7 +476,8 @@ fn set_durations(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> Toke
                     quote_spanned!(mixed_site()=> #private::Call::set(&mut #call, #private::CallOptions::#setter, #value);)
                 }
             };
-            // The type annotation makes the compiler report a type mismatch at the user's expression.
+            // The type annotation makes the compiler report a type mismatch at the user's
+            // expression.
             let ty = quote_spanned!(located(expr)=> ::core::time::Duration);
             quote_spanned! {mixed_site()=>
                 let #value: #ty = #expr;
@@ -466,7 +487,8 @@ fn set_durations(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> Toke
         .collect()
 }
 
-/// Output: `&const { CallOptions::retry().site("order:<id>", concat!(module_path!(), "::", "ship")).ttl(..) }`
+/// Output: `&const { CallOptions::retry().site("order:<id>", concat!(module_path!(), "::",
+/// "ship")).ttl(..) }`
 fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let options = &plan.options;
     let constructor = match options.policy {

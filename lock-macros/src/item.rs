@@ -1,4 +1,6 @@
-//! Parses the annotated function. The body is kept as raw tokens, because it may be invalid while the user is typing. The function must still be emitted in that case, so that its callers do not get errors too.
+//! Parses the annotated function. The body is kept as raw tokens, because it may be invalid while
+//! the user is typing. The function must still be emitted in that case, so that its callers do not
+//! get errors too.
 
 use crate::async_trait;
 use crate::error::Errors;
@@ -143,7 +145,8 @@ fn check_signature(sig: &Signature, asynchronous: bool, has_body: bool, errors: 
     }
 }
 
-/// Returns the body. If a `macro_rules!` macro passes it as `$body:block`, it is inside a group without delimiters.
+/// Returns the body. If a `macro_rules!` macro passes it as `$body:block`, it is inside a group
+/// without delimiters.
 fn body_group(rest: TokenStream) -> Option<Group> {
     let mut rest = rest.into_iter();
     match (rest.next()?, rest.next()) {
@@ -156,7 +159,8 @@ fn body_group(rest: TokenStream) -> Option<Group> {
     }
 }
 
-/// Returns the content of a group without delimiters. A `macro_rules!` macro passes `$item:item` in such a group.
+/// Returns the content of a group without delimiters. A `macro_rules!` macro passes `$item:item` in
+/// such a group.
 pub(crate) fn without_group(tokens: TokenStream) -> TokenStream {
     let mut trees = tokens.clone().into_iter();
     match (trees.next(), trees.next()) {
@@ -165,7 +169,8 @@ pub(crate) fn without_group(tokens: TokenStream) -> TokenStream {
     }
 }
 
-/// Moves the body's inner attributes (`#![..]`) to the function, where they mean the same. Inner attributes must come first in a body, so they cannot follow the generated statements.
+/// Moves the body's inner attributes (`#![..]`) to the function, where they mean the same. Inner
+/// attributes must come first in a body, so they cannot follow the generated statements.
 fn split_inner_attributes(body: TokenStream) -> (Vec<Attribute>, TokenStream) {
     let split = |input: ParseStream<'_>| {
         let inner = input.call(Attribute::parse_inner)?;
@@ -182,7 +187,8 @@ fn split_inner_attributes(body: TokenStream) -> (Vec<Attribute>, TokenStream) {
     }
 }
 
-/// Returns the error for an item that is not a function, such as a struct. Returns `None` for a function.
+/// Returns the error for an item that is not a function, such as a struct. Returns `None` for a
+/// function.
 fn wrong_item(tokens: TokenStream) -> Option<syn::Error> {
     let keyword = |input: ParseStream<'_>| {
         input.call(Attribute::parse_outer)?;

@@ -1,9 +1,11 @@
 //! The `#[distributed_lock]` attribute. Use it through `lock-runtime`, which re-exports it.
 //!
-//! `args` parses the options and `item` the function. `check` compares them and returns a `plan`. `expand` converts the plan to
-//! tokens.
+//! `args` parses the options and `item` the function. `check` compares them and returns a `plan`.
+//! `expand` converts the plan to tokens.
 //!
-//! For `on_conflict = "queue"`, `param_attributes` parses `#[state]` and `#[serde(…)]`, `queue_check` checks that a worker can call the function, and `queue_expand` generates the code for the worker.
+//! For `on_conflict = "queue"`, `param_attributes` parses `#[state]` and `#[serde(…)]`,
+//! `queue_check` checks that a worker can call the function, and `queue_expand` generates the code
+//! for the worker.
 //!
 //! Everything uses `proc_macro2`, so that unit tests can call it.
 
@@ -42,23 +44,27 @@ mod tests;
 
 use error::Errors;
 
-/// Runs an async function under a distributed lock. Each call acquires the lock, runs the body, and releases the lock no matter how the body ends. The lease is renewed while the body runs.
+/// Runs an async function under a distributed lock. Each call acquires the lock, runs the body, and
+/// releases the lock no matter how the body ends. The lease is renewed while the body runs.
 ///
-/// Put it above all other attributes of an `async fn` that returns `Result<T, E>` with `E: From<LockError>`.
+/// Put it above all other attributes of an `async fn` that returns `Result<T, E>` with
+/// `E: From<LockError>`.
 ///
-/// Options: `key`, `ttl`, `on_conflict`, `wait`, `backoff`, `shared`, `permits`, `once`, `fingerprint`, `delay`, `attempts`,
-/// `formerly`, `renew`, `max_hold`, `hold_at_least`, `on_lost`, `compensate`, `reentrant`, `error`, `manager`, `crate`. The
-/// documentation of `lock_runtime` explains each of them, with its default and its bounds, on the page `guide::attribute`.
+/// Options: `key`, `ttl`, `on_conflict`, `wait`, `backoff`, `shared`, `permits`, `once`,
+/// `fingerprint`, `delay`, `attempts`, `formerly`, `renew`, `max_hold`, `hold_at_least`, `on_lost`,
+/// `compensate`, `reentrant`, `error`, `manager`, `crate`. The documentation of `lock_runtime`
+/// explains each of them, with its default and its bounds, on the page `guide::attribute`.
 ///
-/// Each mistake causes one compile error that points at the mistake. The function is still emitted, without its lock, so that its callers cause no further errors.
+/// Each mistake causes one compile error that points at the mistake. The function is still emitted,
+/// without its lock, so that its callers cause no further errors.
 #[proc_macro_attribute]
 pub fn distributed_lock(args: proc_macro::TokenStream, item: proc_macro::TokenStream) -> proc_macro::TokenStream {
     let args = args.into();
     macro_panic::guarded(item.into(), |item| attribute(args, item)).into()
 }
 
-/// Expands the attribute. If there are errors, returns them together with the function as it was written, so that its callers
-/// cause no further errors.
+/// Expands the attribute. If there are errors, returns them together with the function as it was
+/// written, so that its callers cause no further errors.
 fn attribute(args: proc_macro2::TokenStream, item: proc_macro2::TokenStream) -> proc_macro2::TokenStream {
     let mut errors = Errors::new();
     let args = args::parse(args, &mut errors);
@@ -66,7 +72,8 @@ fn attribute(args: proc_macro2::TokenStream, item: proc_macro2::TokenStream) -> 
     let plan = check::check(args, function.as_ref(), &mut errors);
     match (errors.finish(), plan, function) {
         (Ok(()), Some(plan), Some(function)) => expand::expand(&plan, &function),
-        // This is a bug in `check`. Fail the build instead of silently emitting a function without a lock.
+        // This is a bug in `check`. Fail the build instead of silently emitting a function without
+        // a lock.
         (Ok(()), _, _) => macro_panic::bug("no plan, and no error says why", &item),
         (Err(mut tokens), _, _) => {
             tokens.extend(param_attributes::without(item));

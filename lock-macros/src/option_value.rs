@@ -1,4 +1,5 @@
-//! Parses the value of each option. On error, these functions return only the message, and the caller attaches the span of the value.
+//! Parses the value of each option. On error, these functions return only the message, and the
+//! caller attaches the span of the value.
 
 use crate::duration;
 use crate::suggest::{list, suggest};
@@ -351,7 +352,8 @@ fn one_of<T: Copy>(name: &Ident, value: &Value, one: &str, several: &str, allowe
     }
 }
 
-/// Returns the message for an unquoted value. Rust lexes `10s` as a number with a suffix, so the message can suggest `"10s"`.
+/// Returns the message for an unquoted value. Rust lexes `10s` as a number with a suffix, so the
+/// message can suggest `"10s"`.
 fn as_string(name: &Ident, value: &Value, example: &str, what: &str) -> String {
     let quoted = match value.literal() {
         Some(Lit::Int(number)) if !number.suffix().is_empty() => number.to_string(),

@@ -1,4 +1,5 @@
-//! Parses the parameter attributes `#[state]` and `#[serde(..)]`. The compiler rejects them on parameters, so they are always removed from the signature, even if there are errors.
+//! Parses the parameter attributes `#[state]` and `#[serde(..)]`. The compiler rejects them on
+//! parameters, so they are always removed from the signature, even if there are errors.
 
 use crate::error::Errors;
 use crate::plan::Missing;

@@ -1,4 +1,5 @@
-//! Analyses the parameters: the names that they bind, and the patterns that must be changed in the signature.
+//! Analyses the parameters: the names that they bind, and the patterns that must be changed in the
+//! signature.
 
 use crate::param_attributes::QueueAttributes;
 use crate::{drop_order, patterns, variables};
@@ -21,14 +22,16 @@ pub(crate) enum ParamKind {
     Named { name: Ident, passing: Passing },
     /// `_: T`: gets a name, so that it can be dropped before the lock is released.
     Unnamed { hidden: Ident },
-    /// `Path(id): T`: the pattern stays in the signature, because other attributes may use the name `id`. In `(a, _): T`, the `_` gets a
-    /// hidden name, so that its value can be dropped before the lock is released.
+    /// `Path(id): T`: the pattern stays in the signature, because other attributes may use the name
+    /// `id`. In `(a, _): T`, the `_` gets a hidden name, so that its value can be dropped before
+    /// the lock is released.
     Complete {
         pat: Box<Pat>,
         bindings: Vec<Ident>,
         hidden: Vec<Ident>,
     },
-    /// `Point { x, .. }: T`: the fields skipped by `..` cannot be named, so the whole parameter gets a hidden name and the body destructures it.
+    /// `Point { x, .. }: T`: the fields skipped by `..` cannot be named, so the whole parameter
+    /// gets a hidden name and the body destructures it.
     Pattern {
         hidden: Ident,
         pat: Box<Pat>,
@@ -135,12 +138,14 @@ fn pattern(pat: &Pat, passing: Passing, hidden: Ident, used: &[Ident], has_other
     let complete = match passing {
         // A reference does not drop the value that it points to.
         Passing::Shared | Passing::Exclusive => Some((pat.clone(), Vec::new())),
-        // No other macro uses the names, so the body destructures the value. A pattern in the signature would only copy fields out of a
-        // type with `Drop`, and the value itself would be dropped after the lock is released.
+        // No other macro uses the names, so the body destructures the value. A pattern in the
+        // signature would only copy fields out of a type with `Drop`, and the value itself would be
+        // dropped after the lock is released.
         Passing::Owned if !has_other_macros => None,
         Passing::Owned => patterns::complete(pat, &hidden),
     };
-    // If another macro uses a name from this pattern, the pattern must stay in the signature. Its unnamed values are then dropped after the lock is released.
+    // If another macro uses a name from this pattern, the pattern must stay in the signature. Its
+    // unnamed values are then dropped after the lock is released.
     let is_used = || bindings.iter().any(|name| used.contains(name));
     match complete.or_else(|| is_used().then(|| (pat.clone(), Vec::new()))) {
         Some((pat, hidden)) => ParamKind::Complete {

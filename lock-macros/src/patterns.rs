@@ -34,20 +34,23 @@ fn collect(pat: &Pat, names: &mut Vec<Ident>) {
     }
 }
 
-/// Returns true for a name like `Unit`. In a pattern, it may be a unit struct or a constant, which binds nothing.
+/// Returns true for a name like `Unit`. In a pattern, it may be a unit struct or a constant, which
+/// binds nothing.
 fn may_be_constant(name: &Ident) -> bool {
     params::plain(name).starts_with(char::is_uppercase)
 }
 
-/// Replaces each `_` by a hidden name, so that the pattern moves the whole value. Returns the new pattern and the hidden names, or
-/// `None` if a part of the value would still have no name, as with `..`.
+/// Replaces each `_` by a hidden name, so that the pattern moves the whole value. Returns the new
+/// pattern and the hidden names, or `None` if a part of the value would still have no name, as with
+/// `..`.
 pub(crate) fn complete(pat: &Pat, prefix: &Ident) -> Option<(Pat, Vec<Ident>)> {
     let mut pat = pat.clone();
     let mut hidden = Vec::new();
     name_wildcards(&mut pat, prefix, &mut hidden).then_some((pat, hidden))
 }
 
-/// Replaces each `_` in `pat`, and adds the new names to `hidden`. Returns false if a part of the value has no name.
+/// Replaces each `_` in `pat`, and adds the new names to `hidden`. Returns false if a part of the
+/// value has no name.
 fn name_wildcards(pat: &mut Pat, prefix: &Ident, hidden: &mut Vec<Ident>) -> bool {
     match pat {
         Pat::Wild(_) => {
@@ -80,7 +83,8 @@ fn name_wildcards(pat: &mut Pat, prefix: &Ident, hidden: &mut Vec<Ident>) -> boo
     }
 }
 
-/// Returns the pattern `(name)`. `#[tracing::instrument]` records all names of the signature except for those in parentheses.
+/// Returns the pattern `(name)`. `#[tracing::instrument]` records all names of the signature except
+/// for those in parentheses.
 pub(crate) fn in_parentheses(name: &Ident) -> Pat {
     let name = PatIdent {
         attrs: Vec::new(),

@@ -10,7 +10,8 @@ use proc_macro2::{Ident, Literal, Span, TokenStream};
 use quote::{quote, quote_spanned};
 use syn::LitStr;
 
-/// Converts each placeholder to an expression such as `parameter.field`, with the span of the literal. Returns `None` after an error.
+/// Converts each placeholder to an expression such as `parameter.field`, with the span of the
+/// literal. Returns `None` after an error.
 pub(crate) fn resolve(parts: Vec<Part>, literal: &LitStr, item: &Item, errors: &mut Errors) -> Option<Vec<KeyPart>> {
     let mut resolved = Vec::new();
     let mut complete = true;
@@ -56,9 +57,10 @@ fn value(placeholder: &Placeholder, span: Span, params: &[Param]) -> Result<Toke
 
 /// Returns the parameter's name with the position of the literal, for errors.
 ///
-/// The name keeps the hygiene of the parameter. So a template inside a `macro_rules!` macro can use a parameter that the macro's
-/// caller wrote. If two parameters have this name, one from the macro and one from its caller, the name gets the hygiene of the
-/// literal, which selects the parameter from the same source.
+/// The name keeps the hygiene of the parameter. So a template inside a `macro_rules!` macro can use
+/// a parameter that the macro's caller wrote. If two parameters have this name, one from the macro
+/// and one from its caller, the name gets the hygiene of the literal, which selects the parameter
+/// from the same source.
 fn at_literal<'a>(binding: &Ident, literal: Span, bindings: impl Iterator<Item = &'a Ident>) -> Ident {
     let same_name_count = bindings
         .filter(|other| params::plain(other) == params::plain(binding))
@@ -72,10 +74,12 @@ fn at_literal<'a>(binding: &Ident, literal: Span, bindings: impl Iterator<Item =
     name
 }
 
-/// Returns an error message for each `{id}`, `${id}` and `#{id}` in the literal text where `id` is a parameter. Other languages write placeholders this way, but here it is literal text, so all values of `id` would share one lock.
+/// Returns an error message for each `{id}`, `${id}` and `#{id}` in the literal text where `id` is
+/// a parameter. Other languages write placeholders this way, but here it is literal text, so all
+/// values of `id` would share one lock.
 ///
-/// A hash tag for Redis Cluster looks the same. So `{id}` is accepted if a placeholder uses `id`, too, or if the key has placeholders
-/// and another option uses `id`.
+/// A hash tag for Redis Cluster looks the same. So `{id}` is accepted if a placeholder uses `id`,
+/// too, or if the key has placeholders and another option uses `id`.
 pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident]) -> Vec<String> {
     let roots: Vec<&str> = parts
         .iter()
@@ -90,8 +94,8 @@ pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident])
             .iter()
             .flat_map(Param::bindings)
             .any(|binding| params::plain(binding) == written.root);
-        // `manager = self.locks` uses `self`, but not `self.id`. Without placeholders, the key is the same for all calls: `{id}` is then a
-        // mistake even if another option uses `id`.
+        // `manager = self.locks` uses `self`, but not `self.id`. Without placeholders, the key is
+        // the same for all calls: `{id}` is then a mistake even if another option uses `id`.
         let is_hash_tag = written.accesses.is_empty()
             && !roots.is_empty()
             && used.iter().any(|name| params::plain(name) == written.root);
@@ -113,7 +117,8 @@ pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident])
         .collect()
 }
 
-/// Finds each `{name}` that looks like a placeholder. Returns the text as written and the placeholder that the user probably meant.
+/// Finds each `{name}` that looks like a placeholder. Returns the text as written and the
+/// placeholder that the user probably meant.
 fn braces(text: &str) -> Vec<(String, Placeholder)> {
     let mut found = Vec::new();
     for (start, _) in text.match_indices('{') {

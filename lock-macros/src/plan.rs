@@ -53,8 +53,8 @@ pub(crate) struct Compensation {
     pub(crate) call: TokenStream,
     /// The span for errors about its type.
     pub(crate) span: Span,
-    /// The parameters to clone before the body starts: the name in the call, and the name of the clone. They differ only for `self`,
-    /// because no variable can be called `self`.
+    /// The parameters to clone before the body starts: the name in the call, and the name of the
+    /// clone. They differ only for `self`, because no variable can be called `self`.
     pub(crate) kept: Vec<(Ident, Ident)>,
     /// The token `reason`, if the call uses it.
     pub(crate) reason: Option<Ident>,

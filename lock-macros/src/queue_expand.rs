@@ -1,4 +1,5 @@
-//! The expansion of `on_conflict = "queue"`: the items that a worker needs to find and call the function, and the code that runs the body or enqueues a job.
+//! The expansion of `on_conflict = "queue"`: the items that a worker needs to find and call the
+//! function, and the code that runs the body or enqueues a job.
 
 use crate::expand::function_path;
 use crate::item::Item;
@@ -20,7 +21,9 @@ use quote::{format_ident, quote_spanned};
 /// submit! { Registered::new(&__DISTRIBUTED_LOCK_FUNCTION) }
 /// ```
 ///
-/// These items are placed inside the function, so that they do not conflict with the items of another function in the same module. Each type appears in one constant, so that a type that cannot be stored causes only one error.
+/// These items are placed inside the function, so that they do not conflict with the items of
+/// another function in the same module. Each type appears in one constant, so that a type that
+/// cannot be stored causes only one error.
 pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenStream {
     let function = function();
     let run = run_name();
@@ -65,7 +68,8 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
 
 /// Output: `.formerly(&["shop::send"])`
 ///
-/// Uses the span of the first path. If a former path equals the current path, the compiler reports the error there.
+/// Uses the span of the first path. If a former path equals the current path, the compiler reports
+/// the error there.
 fn former_paths(queue: &QueuePlan) -> Option<TokenStream> {
     let paths = &queue.formerly;
     let span = located(paths.first()?);
@@ -116,9 +120,12 @@ fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
 /// }
 /// ```
 ///
-/// The worker calls the function by its name, as the user does, so that the lock and all other attributes of the function apply.
+/// The worker calls the function by its name, as the user does, so that the lock and all other
+/// attributes of the function apply.
 ///
-/// A method cannot be called by its bare name. If no function has that name, the compiler reports an error at `"queue"`. If an unrelated function has it, the runtime reports an error, because the call succeeded without requesting the lock.
+/// A method cannot be called by its bare name. If no function has that name, the compiler reports
+/// an error at `"queue"`. If an unrelated function has it, the runtime reports an error, because
+/// the call succeeded without requesting the lock.
 fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenStream {
     let run = run_name();
     let job_run = mixed("__job_run");
@@ -145,7 +152,9 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
             };
         }
     });
-    // The call goes through a macro for two reasons: a parameter with the same name cannot shadow the function, and if the function does not exist, the compiler's error shows the macro's name, which explains the cause.
+    // The call goes through a macro for two reasons: a parameter with the same name cannot shadow
+    // the function, and if the function does not exist, the compiler's error shows the macro's
+    // name, which explains the cause.
     let policy_span = queue.policy_span.resolved_at(mixed_site());
     let mut function = item.sig.ident.clone();
     function.set_span(policy_span);
@@ -194,8 +203,8 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
 /// };
 /// ```
 ///
-/// `let __arguments` is a separate statement, so that no reference to a parameter exists during the `await`. Otherwise the
-/// parameters would have to be `Sync`.
+/// `let __arguments` is a separate statement, so that no reference to a parameter exists during the
+/// `await`. Otherwise the parameters would have to be `Sync`.
 pub(crate) fn enter(
     private: &Private<'_>,
     queue: &QueuePlan,

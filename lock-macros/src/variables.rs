@@ -1,9 +1,11 @@
-//! Finds the variables in an expression. Macros in it are not expanded yet, so their arguments are searched as tokens.
+//! Finds the variables in an expression. Macros in it are not expanded yet, so their arguments are
+//! searched as tokens.
 
 use proc_macro2::{Ident, Literal, TokenStream, TokenTree};
 use quote::ToTokens;
 
-/// Returns all identifiers that may be variables, including names in the format strings of macros. Skips fields, methods and path segments.
+/// Returns all identifiers that may be variables, including names in the format strings of macros.
+/// Skips fields, methods and path segments.
 pub(crate) fn find(tokens: TokenStream) -> Vec<Ident> {
     let mut variables = Vec::new();
     collect(tokens, false, &mut variables);

@@ -80,48 +80,61 @@ impl std::fmt::Debug for LockManagerBuilder {
 }
 
 impl LockManagerBuilder {
-    /// Sets the URL of the backend, such as `redis://127.0.0.1:6379`. See [`servers`](crate::guide::servers) for all URL formats. Required, unless [`redlock`](Self::redlock) is set.
+    /// Sets the URL of the backend, such as `redis://127.0.0.1:6379`. See
+    /// [`servers`](crate::guide::servers) for all URL formats. Required, unless
+    /// [`redlock`](Self::redlock) is set.
     pub fn url(mut self, url: impl Into<String>) -> Self {
         self.address = Some(BackendAddress::Url(url.into()));
         self
     }
 
-    /// Uses Redlock: each lock is stored on a majority of these servers. Takes the URL of each server: `redis://`, `rediss://` or `unix://`. Replaces [`url`](Self::url).
+    /// Uses Redlock: each lock is stored on a majority of these servers. Takes the URL of each
+    /// server: `redis://`, `rediss://` or `unix://`. Replaces [`url`](Self::url).
     ///
-    /// If all servers have the same user, password and database, the URL `redlock://host:port,host:port,host:port` does the
-    /// same.
+    /// If all servers have the same user, password and database, the URL
+    /// `redlock://host:port,host:port,host:port` does the same.
     pub fn redlock<U: Into<String>>(mut self, urls: impl IntoIterator<Item = U>) -> Self {
         self.address = Some(BackendAddress::Redlock(urls.into_iter().map(Into::into).collect()));
         self
     }
 
-    /// Sets how many replicas must confirm a new lease before it is granted (Redis command `WAIT`). Default: 0.
+    /// Sets how many replicas must confirm a new lease before it is granted (Redis command `WAIT`).
+    /// Default: 0.
     ///
-    /// If fewer confirm it in time, the lock is released, and the call returns [`LockError::Unavailable`].
+    /// If fewer confirm it in time, the lock is released, and the call returns
+    /// [`LockError::Unavailable`].
     ///
-    /// This makes it less likely that a failover loses a lock, but not impossible: a replica that does not have the lock may become the master. Protect important data with the [fencing token](crate::Fence). `memory://`, PostgreSQL and Redlock do not support this option.
+    /// This makes it less likely that a failover loses a lock, but not impossible: a replica that
+    /// does not have the lock may become the master. Protect important data with the
+    /// [fencing token](crate::Fence). `memory://`, PostgreSQL and Redlock do not support this
+    /// option.
     pub fn min_replicas(mut self, replicas: usize) -> Self {
         self.settings.min_replicas = replicas;
         self
     }
 
-    /// Sets a `postgres://` URL for the same database as [`url`](Self::url) that bypasses a transaction-mode pooler. The manager opens one connection to it, to be notified of releases immediately.
+    /// Sets a `postgres://` URL for the same database as [`url`](Self::url) that bypasses a
+    /// transaction-mode pooler. The manager opens one connection to it, to be notified of releases
+    /// immediately.
     ///
-    /// Behind a pooler and without this URL, waiters poll every 500 ms. Without a pooler you do not need it.
+    /// Behind a pooler and without this URL, waiters poll every 500 ms. Without a pooler you do not
+    /// need it.
     #[cfg(feature = "postgres")]
     pub fn notifications_url(mut self, url: impl Into<String>) -> Self {
         self.settings.notifications_url = Some(url.into());
         self
     }
 
-    /// Sets the certificates for `rediss://` and `postgres://`. Default: the certificate authorities that the system trusts.
+    /// Sets the certificates for `rediss://` and `postgres://`. Default: the certificate
+    /// authorities that the system trusts.
     pub fn tls(mut self, tls: Tls) -> Self {
         self.settings.tls = Some(tls);
         self
     }
 
-    /// Calls `credentials` for the user and the password of each new connection, instead of taking them from the URL. This
-    /// is for passwords that change, such as the tokens of AWS IAM or Microsoft Entra ID.
+    /// Calls `credentials` for the user and the password of each new connection, instead of taking
+    /// them from the URL. This is for passwords that change, such as the tokens of AWS IAM or
+    /// Microsoft Entra ID.
     ///
     /// ```no_run
     /// # async fn token() -> Result<String, std::io::Error> { Ok(String::new()) }
@@ -135,12 +148,19 @@ impl LockManagerBuilder {
     /// # }
     /// ```
     ///
-    /// If the server rejects the password, the manager calls `credentials` again, first immediately and then with backoff, for up to 3 s, so calls do not fail just because the password was rotated. If `credentials` returns an error, panics, or takes longer than 3 s, the backend is unavailable ([`LockError::Unavailable`]) until the next connection succeeds.
+    /// If the server rejects the password, the manager calls `credentials` again, first immediately
+    /// and then with backoff, for up to 3 s, so calls do not fail just because the password was
+    /// rotated. If `credentials` returns an error, panics, or takes longer than 3 s, the backend is
+    /// unavailable ([`LockError::Unavailable`]) until the next connection succeeds.
     ///
-    /// The future must not block: it runs on the background thread of the manager, which also renews the leases. Several of
-    /// these futures may run at the same time, and the manager may drop one before it ends.
+    /// The future must not block: it runs on the background thread of the manager, which also
+    /// renews the leases. Several of these futures may run at the same time, and the manager may
+    /// drop one before it ends.
     ///
-    /// These credentials are used for a single server, the master behind Sentinel, each cluster node and each Redlock server. Sentinels themselves use `sentinel_user` and `sentinel_password` from the URL, and fall back to these credentials if the URL has none and a sentinel requires a password. `memory://` does not call `credentials`.
+    /// These credentials are used for a single server, the master behind Sentinel, each cluster
+    /// node and each Redlock server. Sentinels themselves use `sentinel_user` and
+    /// `sentinel_password` from the URL, and fall back to these credentials if the URL has none and
+    /// a sentinel requires a password. `memory://` does not call `credentials`.
     pub fn credentials<F, A, U, P>(mut self, credentials: F) -> Self
     where
         F: Fn() -> A + Send + Sync + 'static,
@@ -152,29 +172,44 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Opens a connection on each tokio runtime that uses this manager more than once. Default: true, unless the application is built with `panic = "abort"`.
+    /// Opens a connection on each tokio runtime that uses this manager more than once. Default:
+    /// true, unless the application is built with `panic = "abort"`.
     ///
-    /// Acquires and releases then run on the caller's runtime, which is faster than going through the manager's background thread. With Redlock, each runtime opens one connection per server. With PostgreSQL, this setting has no effect.
+    /// Acquires and releases then run on the caller's runtime, which is faster than going through
+    /// the manager's background thread. With Redlock, each runtime opens one connection per server.
+    /// With PostgreSQL, this setting has no effect.
     ///
-    /// Set this to false if a runtime was built without `enable_io`, because tokio panics when a connection is opened on such a runtime. The manager catches the panic and does not retry, but the application's panic hook still reports it.
+    /// Set this to false if a runtime was built without `enable_io`, because tokio panics when a
+    /// connection is opened on such a runtime. The manager catches the panic and does not retry,
+    /// but the application's panic hook still reports it.
     pub fn connection_per_runtime(mut self, per_runtime: bool) -> Self {
         self.settings.runtime_connections = per_runtime;
         self
     }
 
-    /// Hands a lease off to the next waiter in this process, without a request to the backend. Default: true.
+    /// Hands a lease off to the next waiter in this process, without a request to the backend.
+    /// Default: true.
     ///
-    /// Each waiter gets a new fencing token, while the owner token in the backend stays the same. A lease is handed off for up to 100 ms after the backend granted it, to at most 63 callers, and to no more callers than were waiting at the time of the grant. Redlock and PostgreSQL do not support hand-offs.
+    /// Each waiter gets a new fencing token, while the owner token in the backend stays the same. A
+    /// lease is handed off for up to 100 ms after the backend granted it, to at most 63 callers,
+    /// and to no more callers than were waiting at the time of the grant. Redlock and PostgreSQL do
+    /// not support hand-offs.
     ///
-    /// Set this to false if each caller needs its own owner token, or if processes must get the lock in order of arrival.
+    /// Set this to false if each caller needs its own owner token, or if processes must get the
+    /// lock in order of arrival.
     pub fn hand_off(mut self, hand_off: bool) -> Self {
         self.hand_off = hand_off;
         self
     }
 
-    /// Periodically leaves a contended lock free, so that clients of other libraries can acquire it. Default: true if the [`namespace`](Self::namespace) is empty.
+    /// Periodically leaves a contended lock free, so that clients of other libraries can acquire
+    /// it. Default: true if the [`namespace`](Self::namespace) is empty.
     ///
-    /// A release atomically passes the lock to the next waiter that uses this library, so a polling client, such as redis-py's `Lock`, never finds it free. With this setting, an exclusive lock that always has waiters is left free for 110 ms after every 1.6 s, which costs 7 % of its throughput. This applies only to a single Redis server, Sentinel and Cluster: the other backends have no such wait queue or no such clients.
+    /// A release atomically passes the lock to the next waiter that uses this library, so a polling
+    /// client, such as redis-py's `Lock`, never finds it free. With this setting, an exclusive lock
+    /// that always has waiters is left free for 110 ms after every 1.6 s, which costs 7 % of its
+    /// throughput. This applies only to a single Redis server, Sentinel and Cluster: the other
+    /// backends have no such wait queue or no such clients.
     pub fn turns_for_pollers(mut self, turns: bool) -> Self {
         self.settings.turns_for_pollers = Some(turns);
         self
@@ -188,7 +223,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Limits the number of jobs in the queue (`on_conflict = "queue"`), not counting dead letters. Default: 10,000,000.
+    /// Limits the number of jobs in the queue (`on_conflict = "queue"`), not counting dead letters.
+    /// Default: 10,000,000.
     ///
     /// When the queue is full, a call whose lock is held returns [`LockError::QueueFull`].
     #[cfg(feature = "queue")]
@@ -197,7 +233,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Limits the size of a job, in bytes of JSON, including the names of the function and its parameters. Default: 1 MiB.
+    /// Limits the size of a job, in bytes of JSON, including the names of the function and its
+    /// parameters. Default: 1 MiB.
     ///
     /// A call that would enqueue a larger job returns [`LockError::CallTooLarge`].
     #[cfg(feature = "queue")]
@@ -206,21 +243,24 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Propagates the distributed trace context from the caller that enqueues a job to the worker that runs it. Default: no context is propagated.
+    /// Propagates the distributed trace context from the caller that enqueues a job to the worker
+    /// that runs it. Default: no context is propagated.
     #[cfg(feature = "queue")]
     pub fn trace_propagation(mut self, propagation: impl crate::queue_settings::TracePropagation) -> Self {
         self.queue.propagation = Some(Arc::new(propagation));
         self
     }
 
-    /// Marks a manager that never acquires locks, so it can also list and release locks on Redlock servers that may not vote yet.
+    /// Marks a manager that never acquires locks, so it can also list and release locks on Redlock
+    /// servers that may not vote yet.
     #[cfg(feature = "cli-core")]
     pub(crate) fn operator(mut self) -> Self {
         self.settings.is_operator = true;
         self
     }
 
-    /// Uses a simulated network. The manager then runs on the runtime of the caller, and uses its clock.
+    /// Uses a simulated network. The manager then runs on the runtime of the caller, and uses its
+    /// clock.
     #[cfg(feature = "simulation")]
     #[doc(hidden)]
     pub fn network(mut self, network: Arc<dyn Network>) -> Self {
@@ -230,16 +270,20 @@ impl LockManagerBuilder {
 
     /// Sets the prefix of every key and channel in the backend. Default: `lock:`.
     ///
-    /// Processes contend for the same lock if they use the same namespace and the same key. Split namespace and key the same way everywhere. `"shop:"` with `"order:1"` is the same lock as `""` with `"shop:order:1"`, but their fencing tokens are not comparable, and a release under one namespace does not wake the waiters under the other.
+    /// Processes contend for the same lock if they use the same namespace and the same key. Split
+    /// namespace and key the same way everywhere. `"shop:"` with `"order:1"` is the same lock as
+    /// `""` with `"shop:order:1"`, but their fencing tokens are not comparable, and a release under
+    /// one namespace does not wake the waiters under the other.
     ///
-    /// The empty namespace is allowed. Use it to share locks with clients that follow the lock pattern in the Redis documentation. A hash tag must be complete, as in `{shop}:`.
+    /// The empty namespace is allowed. Use it to share locks with clients that follow the lock
+    /// pattern in the Redis documentation. A hash tag must be complete, as in `{shop}:`.
     pub fn namespace(mut self, namespace: impl Into<String>) -> Self {
         self.settings.namespace = namespace.into();
         self
     }
 
-    /// Sets the label that is stored with each lock, for operators. Default: the host name and the process id, as in
-    /// `web-1:4711`.
+    /// Sets the label that is stored with each lock, for operators. Default: the host name and the
+    /// process id, as in `web-1:4711`.
     ///
     /// The label has at most 256 bytes and no control characters. Do not put a secret into it.
     pub fn owner(mut self, owner: impl Into<String>) -> Self {
@@ -247,9 +291,12 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets how long a lease lives without renewal, for calls that set no `ttl`. Default: 30 s. At least 100 ms.
+    /// Sets how long a lease lives without renewal, for calls that set no `ttl`. Default: 30 s. At
+    /// least 100 ms.
     ///
-    /// With Redlock, a server that has lost its data grants no locks until the longest ttl in use has elapsed. If too few of the other servers know that ttl, the server waits for at least `default_ttl`.
+    /// With Redlock, a server that has lost its data grants no locks until the longest ttl in use
+    /// has elapsed. If too few of the other servers know that ttl, the server waits for at least
+    /// `default_ttl`.
     pub fn default_ttl(mut self, ttl: Duration) -> Self {
         self.settings.default_ttl = ttl;
         self
@@ -257,19 +304,26 @@ impl LockManagerBuilder {
 
     /// Sets how long a call without its own `wait` waits for a held lock or an unavailable backend.
     ///
-    /// Default: 10 s for the backend. For the lock, the default is 10 s or the call's `ttl` + 5 s, whichever is longer, so that a call outlasts a killed holder with the same `ttl`. Calls with `on_conflict = "skip"` wait for the backend only.
+    /// Default: 10 s for the backend. For the lock, the default is 10 s or the call's `ttl` + 5 s,
+    /// whichever is longer, so that a call outlasts a killed holder with the same `ttl`. Calls with
+    /// `on_conflict = "skip"` wait for the backend only.
     pub fn default_wait(mut self, wait: Duration) -> Self {
         self.default_wait = Some(wait);
         self
     }
 
-    /// Validates the settings, and defers connecting until the first call. Use this if the application may start before its server.
+    /// Validates the settings, and defers connecting until the first call. Use this if the
+    /// application may start before its server.
     ///
-    /// Until the server is reachable, calls return an error for which [`is_unavailable`](LockError::is_unavailable) is true. Calls also return the errors that [`connect`](Self::connect) would return if the server is a replica, is too old or rejects the password. Once the cause is fixed, calls succeed without a restart.
+    /// Until the server is reachable, calls return an error for which
+    /// [`is_unavailable`](LockError::is_unavailable) is true. Calls also return the errors that
+    /// [`connect`](Self::connect) would return if the server is a replica, is too old or rejects
+    /// the password. Once the cause is fixed, calls succeed without a restart.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] or [`LockError::InvalidUrl`]. The message says how to fix the setting.
+    /// [`LockError::InvalidOption`] or [`LockError::InvalidUrl`]. The message says how to fix the
+    /// setting.
     pub fn connect_lazy(self) -> Result<LockManager, LockError> {
         let invalid = |option, reason: &str| LockError::invalid_option(None, option, reason);
         check_ttl(self.settings.default_ttl).map_err(|reason| invalid("default_ttl", &reason))?;
@@ -296,7 +350,8 @@ impl LockManagerBuilder {
             ));
         };
         let (backend, clock_source) = url::open(&address, &self.settings)?;
-        // Registered here because the manager is usually created on the main thread, while the first call may come from another thread.
+        // Registered here because the manager is usually created on the main thread, while the
+        // first call may come from another thread.
         crate::background::thread_exit::wait_at_thread_exit();
         let mut context = ManagerContext::new(backend, self.settings.namespace, &owner);
         (context.default_ttl, context.default_wait) = (self.settings.default_ttl, self.default_wait);
@@ -312,7 +367,9 @@ impl LockManagerBuilder {
     ///
     /// # Errors
     ///
-    /// Fails within 5 s with [`LockError::InvalidOption`] or [`LockError::InvalidUrl`] if a setting is wrong, or with [`LockError::Unavailable`] if the backend cannot be used. The message gives the cause.
+    /// Fails within 5 s with [`LockError::InvalidOption`] or [`LockError::InvalidUrl`] if a setting
+    /// is wrong, or with [`LockError::Unavailable`] if the backend cannot be used. The message
+    /// gives the cause.
     ///
     /// # Cancel safety
     ///
@@ -321,7 +378,8 @@ impl LockManagerBuilder {
         let manager = self.connect_lazy()?;
         let backend = Arc::clone(&manager.0.context.backend);
         let background = manager.0.background(&Key::from(""))?;
-        // Spawned, so that a connection that is still being opened is kept. Warnings from the check go to the caller's subscriber.
+        // Spawned, so that a connection that is still being opened is kept. Warnings from the check
+        // go to the caller's subscriber.
         let check = async move { backend.check(CONNECT_TIMEOUT).await };
         match unconstrained(background.spawn(check.with_current_subscriber())).await {
             Ok(result) => result?,
@@ -338,11 +396,14 @@ impl LockManagerBuilder {
 }
 
 impl LockManager {
-    /// Connects to the backend at `url`, such as `redis://127.0.0.1:6379`. See [`servers`](crate::guide::servers) for all URL formats.
+    /// Connects to the backend at `url`, such as `redis://127.0.0.1:6379`. See
+    /// [`servers`](crate::guide::servers) for all URL formats.
     ///
     /// # Errors
     ///
-    /// Fails within 5 s with [`LockError::InvalidUrl`] if a part of the URL is wrong, such as the user, the password or the database, or with [`LockError::Unavailable`] if no server replies. The message names the part of the URL to check.
+    /// Fails within 5 s with [`LockError::InvalidUrl`] if a part of the URL is wrong, such as the
+    /// user, the password or the database, or with [`LockError::Unavailable`] if no server replies.
+    /// The message names the part of the URL to check.
     ///
     /// # Cancel safety
     ///
@@ -351,7 +412,8 @@ impl LockManager {
         Self::builder().url(url).connect().await
     }
 
-    /// Creates a manager that connects on the first call, for an application that may start before its server. See [`LockManagerBuilder::connect_lazy`].
+    /// Creates a manager that connects on the first call, for an application that may start before
+    /// its server. See [`LockManagerBuilder::connect_lazy`].
     ///
     /// # Errors
     ///
@@ -366,7 +428,8 @@ impl LockManager {
     }
 }
 
-/// Returns true if appending a key to the namespace cannot change the hash tag (see the Redis Cluster specification). Otherwise a lock and its helper keys could end up in different slots.
+/// Returns true if appending a key to the namespace cannot change the hash tag (see the Redis
+/// Cluster specification). Otherwise a lock and its helper keys could end up in different slots.
 fn has_complete_hash_tag(namespace: &str) -> bool {
     match namespace.split_once('{') {
         None => true,

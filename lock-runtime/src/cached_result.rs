@@ -1,4 +1,5 @@
-//! The record that `once` caches after a success: the value, and the function and fingerprint it belongs to.
+//! The record that `once` caches after a success: the value, and the function and fingerprint it
+//! belongs to.
 //!
 //! ```json
 //! {"function":"shop::charge","fingerprint":"9f86d0…","value":{"receipt":7}}
@@ -29,7 +30,8 @@ pub fn fingerprint<T: AsRef<[u8]> + ?Sized>(request: &T) -> Fingerprint {
 pub(crate) struct Function {
     /// The module path and name that operators see.
     pub(crate) path: &'static str,
-    /// The type name of an item declared inside the function. It distinguishes methods of two types in one module, which have the same `path`.
+    /// The type name of an item declared inside the function. It distinguishes methods of two types
+    /// in one module, which have the same `path`.
     pub(crate) inner_item: &'static str,
     pub(crate) formerly: &'static [&'static str],
 }
@@ -64,7 +66,8 @@ pub(crate) struct ResultSpec {
 }
 
 impl ResultSpec {
-    /// Builds the record of a success. If the value cannot be stored, the record holds the reason instead, so that the body still does not run again.
+    /// Builds the record of a success. If the value cannot be stored, the record holds the reason
+    /// instead, so that the body still does not run again.
     pub(crate) fn record(&self, value: Result<&RawValue, &str>) -> String {
         let path = self.function.map(|function| function.path);
         let qualified = self.function.map(|function| function.qualified_path());

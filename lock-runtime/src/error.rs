@@ -9,7 +9,9 @@ use crate::key::{Key, Keys};
 
 /// The errors of annotated functions, requests, guards and managers.
 ///
-/// The message names the lock and says what to do. Prefer the predicates, such as [`is_conflict`](Self::is_conflict), to a `match` on the variants: a new version may add variants.
+/// The message names the lock and says what to do. Prefer the predicates, such as
+/// [`is_conflict`](Self::is_conflict), to a `match` on the variants: a new version may add
+/// variants.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
@@ -28,8 +30,8 @@ pub enum LockError {
         /// The holder at the last attempt, if the backend reported it.
         holder: Option<Box<Holder>>,
     },
-    /// The backend did not reply, or refused the request: it is out of memory, read-only or still loading, or the user lacks
-    /// a permission. If a call returns this, its body did not run.
+    /// The backend did not reply, or refused the request: it is out of memory, read-only or still
+    /// loading, or the user lacks a permission. If a call returns this, its body did not run.
     #[error("lock backend unavailable{}: {reason}", for_key(.key.as_ref()))]
     #[non_exhaustive]
     Unavailable {
@@ -40,7 +42,8 @@ pub enum LockError {
         /// The error of the client library, if there is one.
         source: Option<Box<dyn Error + Send + Sync>>,
     },
-    /// The lease was lost before the body finished. The body was dropped or, if it finished after the loss, its result was discarded. Check the body's last writes.
+    /// The lease was lost before the body finished. The body was dropped or, if it finished after
+    /// the loss, its result was discarded. Check the body's last writes.
     #[error(
         "the lease on lock `{key}` was lost ({reason}); the body may have written after that: check its last writes, and protect them with the fencing token"
     )]
@@ -51,8 +54,8 @@ pub enum LockError {
         /// Why it was lost.
         reason: LostReason,
     },
-    /// The surrounding body holds this lock already, so the call would wait for itself. Share the lease with `reentrant`, or
-    /// use another key.
+    /// The surrounding body holds this lock already, so the call would wait for itself. Share the
+    /// lease with `reentrant`, or use another key.
     #[error(
         "lock `{key}` is already held by the surrounding body, so this call would wait for itself; {}",
         after_reentry(*.wants_more)
@@ -61,10 +64,12 @@ pub enum LockError {
     Reentered {
         /// The requested lock.
         key: Key,
-        /// True if the call needs more than the surrounding body holds: additional keys, or exclusive access to a lock that the body shares with others.
+        /// True if the call needs more than the surrounding body holds: additional keys, or
+        /// exclusive access to a lock that the body shares with others.
         wants_more: bool,
     },
-    /// The call specifies no manager, and none is installed. Call [`install`](crate::LockManager::install) at application startup.
+    /// The call specifies no manager, and none is installed. Call
+    /// [`install`](crate::LockManager::install) at application startup.
     #[error(
         "no lock manager{}: call `LockManager::connect(url).await?.install()?` at application startup, or write `manager = …` in the attribute",
         for_key(.key.as_ref())
@@ -108,7 +113,8 @@ pub enum LockError {
         /// What is wrong, and how to fix it.
         reason: String,
     },
-    /// The backend has a value of another type under this key, so it is not a lock. The value was not changed.
+    /// The backend has a value of another type under this key, so it is not a lock. The value was
+    /// not changed.
     #[error(
         "the backend holds a value of another type under the key of lock `{key}`, and it was not changed; use another key or another namespace"
     )]
@@ -143,7 +149,8 @@ pub enum LockError {
         /// The maximum size, in bytes.
         limit: usize,
     },
-    /// The job was not enqueued, because an argument does not survive serialization and deserialization unchanged. The body did not run.
+    /// The job was not enqueued, because an argument does not survive serialization and
+    /// deserialization unchanged. The body did not run.
     #[cfg(feature = "queue")]
     #[error(
         "the job for lock `{key}` was not enqueued: its argument `{argument}` cannot be serialized and read back: {source}"
@@ -169,7 +176,8 @@ pub enum LockError {
         /// The URL schemes of the backends that support the option.
         backends: &'static str,
     },
-    /// The cached result for this key belongs to another annotated function, or to a call with a different `fingerprint`. The body did not run.
+    /// The cached result for this key belongs to another annotated function, or to a call with a
+    /// different `fingerprint`. The body did not run.
     #[cfg(feature = "once")]
     #[error("the cached result of lock `{key}` does not match this call: {reason}")]
     #[non_exhaustive]
@@ -179,7 +187,8 @@ pub enum LockError {
         /// What differs, and what to do.
         reason: String,
     },
-    /// An earlier call succeeded, but its cached result cannot be read: it has a different type, or could not be serialized. The body did not run.
+    /// An earlier call succeeded, but its cached result cannot be read: it has a different type, or
+    /// could not be serialized. The body did not run.
     #[cfg(feature = "once")]
     #[error(
         "the cached result of lock `{key}` cannot be read as the type that this function returns: {source}; if the body may run again, remove it with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key"
@@ -200,7 +209,8 @@ pub enum LockError {
         /// What is wrong, and how to fix it.
         reason: String,
     },
-    /// The manager is shut down or is shutting down. During a shutdown, bodies that are already running can still acquire more locks.
+    /// The manager is shut down or is shutting down. During a shutdown, bodies that are already
+    /// running can still acquire more locks.
     #[error("the lock manager is shut down, so it refused the call{}; call `shutdown` only after everything that uses locks has finished", for_key(.key.as_ref()))]
     #[non_exhaustive]
     ShutDown {
@@ -231,13 +241,16 @@ impl LockError {
         Self::Lost { key, reason }
     }
 
-    /// Creates an [`Unavailable`](Self::Unavailable) without a key, for tests of your error handling.
+    /// Creates an [`Unavailable`](Self::Unavailable) without a key, for tests of your error
+    /// handling.
     #[must_use]
     pub fn unavailable(reason: impl Into<String>) -> Self {
         Self::backend(None, reason, None)
     }
 
-    /// Creates an [`Unavailable`](Self::Unavailable) that either prints its cause or returns it as its source, so that a report shows it once. A cause in parentheses is a detail for log lines, and is removed from `reason`. After a colon it is part of the explanation, and stays.
+    /// Creates an [`Unavailable`](Self::Unavailable) that either prints its cause or returns it as
+    /// its source, so that a report shows it once. A cause in parentheses is a detail for log
+    /// lines, and is removed from `reason`. After a colon it is part of the explanation, and stays.
     pub(crate) fn backend(
         key: Option<Key>,
         reason: impl Into<String>,
@@ -263,7 +276,8 @@ impl LockError {
         matches!(self, Self::Conflict { .. })
     }
 
-    /// Returns true if the backend does not reply or refuses requests, or if the manager is shut down.
+    /// Returns true if the backend does not reply or refuses requests, or if the manager is shut
+    /// down.
     #[must_use]
     pub fn is_unavailable(&self) -> bool {
         matches!(self, Self::Unavailable { .. } | Self::ShutDown { .. })
@@ -281,7 +295,9 @@ impl LockError {
         matches!(self, Self::Reentered { .. })
     }
 
-    /// Returns who held the lock at the call's last attempt, including the owner label and the remaining ttl. Returns `None` if the error is not a [conflict](Self::is_conflict), or the backend did not report the holder.
+    /// Returns who held the lock at the call's last attempt, including the owner label and the
+    /// remaining ttl. Returns `None` if the error is not a [conflict](Self::is_conflict), or the
+    /// backend did not report the holder.
     #[must_use]
     pub fn holder(&self) -> Option<&Holder> {
         match self {
@@ -347,11 +363,13 @@ fn for_key(key: Option<&Key>) -> impl fmt::Display {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum LostReason {
-    /// No renewal was confirmed before the deadline: the backend did not reply in time, or the machine slept.
+    /// No renewal was confirmed before the deadline: the backend did not reply in time, or the
+    /// machine slept.
     Expired,
     /// Another caller holds the lock now.
     Taken,
-    /// The key is gone: an operator deleted it, the server evicted it, or the server lost it in a restart or a failover.
+    /// The key is gone: an operator deleted it, the server evicted it, or the server lost it in a
+    /// restart or a failover.
     Missing,
     /// The lease was held for longer than `max_hold`.
     MaxHold,

@@ -2,13 +2,20 @@
 
 use std::fmt;
 
-/// A fencing token: a number that increases with every new holder of a key. Store it with each write, and reject writes with a smaller token, because they come from a former holder whose lease has ended.
+/// A fencing token: a number that increases with every new holder of a key. Store it with each
+/// write, and reject writes with a smaller token, because they come from a former holder whose
+/// lease has ended.
 ///
-/// A key's fencing tokens keep increasing across `FLUSHALL`, a restart without persistence and a failover, as long as the server's clock moves forward: the server issues the last token + 1 or its current time in microseconds, whichever is larger. A renewal does not change the token, and a nested call that shares the lease gets the same token.
+/// A key's fencing tokens keep increasing across `FLUSHALL`, a restart without persistence and a
+/// failover, as long as the server's clock moves forward: the server issues the last token + 1 or
+/// its current time in microseconds, whichever is larger. A renewal does not change the token, and
+/// a nested call that shares the lease gets the same token.
 ///
-/// A fencing token is printed as a plain number. It fits into an SQL `BIGINT`, and stays below 2^53, so JSON and Lua do not round it.
+/// A fencing token is printed as a plain number. It fits into an SQL `BIGINT`, and stays below
+/// 2^53, so JSON and Lua do not round it.
 ///
-/// The idea is from Martin Kleppmann ("How to do distributed locking", 2016), and the Redis documentation on distributed locks recommends it.
+/// The idea is from Martin Kleppmann ("How to do distributed locking", 2016), and the Redis
+/// documentation on distributed locks recommends it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fence(u64);
 
@@ -32,7 +39,8 @@ impl From<Fence> for u64 {
     }
 }
 
-/// For an SQL `BIGINT`. The tokens that this library issues are below 2^53; a larger value from [`Fence::from`] saturates.
+/// For an SQL `BIGINT`. The tokens that this library issues are below 2^53; a larger value from
+/// [`Fence::from`] saturates.
 impl From<Fence> for i64 {
     fn from(fence: Fence) -> Self {
         Self::try_from(fence.0).unwrap_or(Self::MAX)

@@ -10,9 +10,16 @@ use crate::lease::release::{PendingRelease, ReleaseOutcome};
 
 /// Holds a lock until it is released or dropped. The lease is renewed in the background meanwhile.
 ///
-/// Dropping the guard releases the lock in the background. This works in a task, on a thread without a runtime, and while a runtime shuts down. An exiting thread waits up to 1 s for these releases, except on Windows, and except for the main thread with musl and on Android. On those platforms, if the process exits right after the drop, the lock may stay held until its ttl expires. To prevent this, call [`release`](Self::release) or [`shutdown`](crate::LockManager::shutdown) before exiting.
+/// Dropping the guard releases the lock in the background. This works in a task, on a thread
+/// without a runtime, and while a runtime shuts down. An exiting thread waits up to 1 s for these
+/// releases, except on Windows, and except for the main thread with musl and on Android. On those
+/// platforms, if the process exits right after the drop, the lock may stay held until its ttl
+/// expires. To prevent this, call [`release`](Self::release) or
+/// [`shutdown`](crate::LockManager::shutdown) before exiting.
 ///
-/// Unlike a drop, [`release`](Self::release) reports whether the lock was still held. `std::mem::forget` keeps the lock forever, unless [`max_hold`](crate::LockRequest::max_hold) is set.
+/// Unlike a drop, [`release`](Self::release) reports whether the lock was still held.
+/// `std::mem::forget` keeps the lock forever, unless [`max_hold`](crate::LockRequest::max_hold) is
+/// set.
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {
     handle: LeaseHandle,
@@ -24,7 +31,8 @@ impl LockGuard {
         Self { handle }
     }
 
-    /// Returns the lease, with its key, fencing token and remaining time. A body gets its lease from [`current()`](crate::current).
+    /// Returns the lease, with its key, fencing token and remaining time. A body gets its lease
+    /// from [`current()`](crate::current).
     #[must_use]
     pub fn lease(&self) -> &Lease {
         self.handle.lease()
@@ -38,13 +46,15 @@ impl LockGuard {
 
     /// Releases the lock, and waits for the reply of the backend.
     ///
-    /// If the guard shares its lease with a surrounding body ([`reentrant`](crate::LockRequest::reentrant)), the lock is
-    /// released when both have ended.
+    /// If the guard shares its lease with a surrounding body
+    /// ([`reentrant`](crate::LockRequest::reentrant)), the lock is released when both have ended.
     ///
     /// # Errors
     ///
-    /// - [`LockError::Lost`] if the lock was no longer held. Another caller may have acquired it in the meantime, so check the last writes.
-    /// - [`LockError::Unavailable`] if the backend did not reply within 1 s. The release is retried in the background until the ttl expires.
+    /// - [`LockError::Lost`] if the lock was no longer held. Another caller may have acquired it in
+    ///   the meantime, so check the last writes.
+    /// - [`LockError::Unavailable`] if the backend did not reply within 1 s. The release is retried
+    ///   in the background until the ttl expires.
     ///
     /// # Cancel safety
     ///

@@ -10,11 +10,13 @@ use crate::key::Key;
 /// A lock as the backend stores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StoredLock {
-    /// The text of an [`OwnerToken`](crate::backend::OwnerToken). Other clients may store only a token.
+    /// The text of an [`OwnerToken`](crate::backend::OwnerToken). Other clients may store only a
+    /// token.
     pub(crate) value: String,
     /// The remaining time without a renewal; `None`: the lock has no ttl.
     pub(crate) remaining: Option<Duration>,
-    /// In the reply to a multi-key claim, the index of this lock among the claim's keys. Otherwise 0.
+    /// In the reply to a multi-key claim, the index of this lock among the claim's keys.
+    /// Otherwise 0.
     pub(crate) key_index: usize,
 }
 
@@ -57,7 +59,8 @@ struct ValueParts<'a> {
 
 impl<'a> ValueParts<'a> {
     fn of(value: &'a str) -> Self {
-        // A value that does not start with one of our owner tokens could be anything, even a secret, so none of it is shown as a label.
+        // A value that does not start with one of our owner tokens could be anything, even a
+        // secret, so none of it is shown as a label.
         let Some((token, label)) = value
             .split_once(' ')
             .filter(|(token, _)| Uuid::try_parse(token).is_ok())
@@ -81,7 +84,8 @@ impl<'a> ValueParts<'a> {
     }
 }
 
-/// Returns true if the claim that stored this value allows concurrent holders (see [`LockMode`](crate::options::LockMode)).
+/// Returns true if the claim that stored this value allows concurrent holders (see
+/// [`LockMode`](crate::options::LockMode)).
 pub(crate) fn is_shared(value: &[u8]) -> bool {
     let mut parts = value.split(|byte| *byte == b'\t').skip(2);
     let is_number = |part: &[u8]| !part.is_empty() && part.iter().all(u8::is_ascii_digit);
@@ -132,29 +136,34 @@ impl Holder {
         &self.key
     }
 
-    /// The owner label of the holder's manager: host and process, unless [`owner`](crate::LockManagerBuilder::owner) was set.
-    /// Empty if another client library holds the lock.
+    /// The owner label of the holder's manager: host and process, unless
+    /// [`owner`](crate::LockManagerBuilder::owner) was set. Empty if another client library holds
+    /// the lock.
     #[must_use]
     pub fn owner(&self) -> &str {
         self.parts().owner
     }
 
-    /// The path of the annotated function that holds the lock, such as `shop::orders::ship`. For a lock without the
-    /// attribute: the [name of the request](crate::LockRequest::name). Empty if another client library holds the lock.
+    /// The path of the annotated function that holds the lock, such as `shop::orders::ship`. For a
+    /// lock without the attribute: the [name of the request](crate::LockRequest::name). Empty if
+    /// another client library holds the lock.
     ///
-    /// If several calls in one process waited for the lock, it may be handed off from one to the next. In that case, this is the function of the first call.
+    /// If several calls in one process waited for the lock, it may be handed off from one to the
+    /// next. In that case, this is the function of the first call.
     #[must_use]
     pub fn function(&self) -> &str {
         self.parts().function
     }
 
-    /// When the holder's process sent the request that acquired the lock, according to that process's clock. `None` if another client library holds the lock.
+    /// When the holder's process sent the request that acquired the lock, according to that
+    /// process's clock. `None` if another client library holds the lock.
     #[must_use]
     pub fn since(&self) -> Option<SystemTime> {
         self.parts().since
     }
 
-    /// The fencing token of the lease, if this manager holds the lock. `None` if another manager holds it, because fencing tokens are not stored with the lock.
+    /// The fencing token of the lease, if this manager holds the lock. `None` if another manager
+    /// holds it, because fencing tokens are not stored with the lock.
     #[must_use]
     pub fn fence(&self) -> Option<Fence> {
         self.fence
@@ -166,27 +175,33 @@ impl Holder {
         self.parts().token
     }
 
-    /// How long the lock stays held if it is neither renewed nor released. [`Duration::MAX`] if it has no ttl; only other client libraries store such locks.
+    /// How long the lock stays held if it is neither renewed nor released. [`Duration::MAX`] if it
+    /// has no ttl; only other client libraries store such locks.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.lock.remaining.unwrap_or(Duration::MAX)
     }
 
-    /// The number of concurrent holders, including this one, which is the oldest. It exceeds 1 only with `shared` or `permits`. Always 1 for a holder that comes from an error.
+    /// The number of concurrent holders, including this one, which is the oldest. It exceeds 1 only
+    /// with `shared` or `permits`. Always 1 for a holder that comes from an error.
     #[must_use]
     pub fn shared_by(&self) -> u64 {
         self.holders
     }
 
-    /// The number of calls that wait for the lock, across all processes. Each process updates its count with its next request, which is within half a second unless the call has a longer [`backoff`](crate::LockRequest::backoff).
+    /// The number of calls that wait for the lock, across all processes. Each process updates its
+    /// count with its next request, which is within half a second unless the call has a longer
+    /// [`backoff`](crate::LockRequest::backoff).
     ///
-    /// With Redlock, this is the number of waiting processes. Always 0 for a holder that comes from an error.
+    /// With Redlock, this is the number of waiting processes. Always 0 for a holder that comes from
+    /// an error.
     #[must_use]
     pub fn waiters(&self) -> u64 {
         self.waiting.iter().map(WaitingProcess::calls).sum()
     }
 
-    /// The processes that wait for the lock. On a single server and in a cluster, they get the lock in this order. Empty for a holder that comes from an error.
+    /// The processes that wait for the lock. On a single server and in a cluster, they get the lock
+    /// in this order. Empty for a holder that comes from an error.
     #[must_use]
     pub fn waiting(&self) -> &[WaitingProcess] {
         &self.waiting
@@ -214,7 +229,8 @@ impl Holder {
 }
 
 impl WaitingProcess {
-    /// The owner label of the process, as in [`Holder::owner`]. Empty with Redlock, whose servers do not know it.
+    /// The owner label of the process, as in [`Holder::owner`]. Empty with Redlock, whose servers
+    /// do not know it.
     #[must_use]
     pub fn owner(&self) -> &str {
         ValueParts::of(&self.value).owner

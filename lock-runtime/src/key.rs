@@ -23,7 +23,8 @@ pub(crate) const RESERVED_PREFIX: &str = "distributed-lock:";
 /// | [`Key::from_segments`] | encodes values and joins them with `:` |
 #[derive(Clone)]
 pub struct Key {
-    /// The namespace of the manager that last used the key, followed by the key. They share one string, so that the full name needs no copy.
+    /// The namespace of the manager that last used the key, followed by the key. They share one
+    /// string, so that the full name needs no copy.
     text: String,
     namespace_len: usize,
 }
@@ -33,22 +34,24 @@ impl Key {
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidKey`] if the key is empty, has more than 1,024 bytes, or begins with `distributed-lock:`, the
-    /// prefix of this library's own keys.
+    /// [`LockError::InvalidKey`] if the key is empty, has more than 1,024 bytes, or begins with
+    /// `distributed-lock:`, the prefix of this library's own keys.
     pub fn new(key: impl Into<String>) -> Result<Self, LockError> {
         let key = Self::from(key.into());
         key.check()?;
         Ok(key)
     }
 
-    /// Encodes each segment and joins them with `:`. Two different lists never produce the same key.
+    /// Encodes each segment and joins them with `:`. Two different lists never produce the same
+    /// key.
     ///
     /// ```
     /// # use lock_runtime::Key;
     /// assert_eq!(Key::from_segments(["order", "1:2", "3"]).as_str(), "order:1%3A2:3");
     /// ```
     ///
-    /// The key is validated when it is used. With no segments, or a single empty segment, the key is empty and therefore invalid.
+    /// The key is validated when it is used. With no segments, or a single empty segment, the key
+    /// is empty and therefore invalid.
     pub fn from_segments<I>(segments: I) -> Self
     where
         I: IntoIterator,
@@ -286,7 +289,8 @@ impl fmt::Display for Key {
 
 /// Appends `value` to `text`. Percent-encodes the characters that separate values in a key.
 pub(crate) fn encode_into(text: &mut String, value: &(impl Display + ?Sized)) {
-    // Writing to a `String` cannot fail. If the `Display` implementation itself fails, the key keeps the partial output, whereas `to_string` would panic.
+    // Writing to a `String` cannot fail. If the `Display` implementation itself fails, the key
+    // keeps the partial output, whereas `to_string` would panic.
     let _ = write!(Encoder(text), "{value}");
 }
 
@@ -314,7 +318,8 @@ impl Write for Encoder<'_> {
     }
 }
 
-/// Returns true for the separators that a template may have between two values, for `%`, for the braces of a Redis Cluster hash tag, and for characters that are invisible in a log.
+/// Returns true for the separators that a template may have between two values, for `%`, for the
+/// braces of a Redis Cluster hash tag, and for characters that are invisible in a log.
 fn must_be_encoded(character: char) -> bool {
     matches!(character, '\0'..=' ' | '%' | ':' | '/' | '|' | '#' | '{' | '}' | '\u{7f}'..='\u{9f}')
 }

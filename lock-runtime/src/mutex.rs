@@ -2,9 +2,11 @@
 
 use std::sync::{MutexGuard, PoisonError};
 
-/// A std mutex that ignores poisoning. The data stays valid after a panic, because no code in this crate panics between two related updates.
+/// A std mutex that ignores poisoning. The data stays valid after a panic, because no code in this
+/// crate panics between two related updates.
 ///
-/// Hold it only briefly. Do not wake a task or drop a lease while holding it, because both can run arbitrary code.
+/// Hold it only briefly. Do not wake a task or drop a lease while holding it, because both can run
+/// arbitrary code.
 #[derive(Debug, Default)]
 pub(crate) struct Mutex<T>(std::sync::Mutex<T>);
 

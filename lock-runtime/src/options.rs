@@ -8,9 +8,11 @@ use crate::telemetry::metrics::LockMetrics;
 
 /// The shortest ttl. With a shorter one, a single slow reply would end the lease.
 pub(crate) const MIN_TTL: Duration = Duration::from_millis(100);
-/// The shortest renewal interval. More frequent renewals would load the server without adding safety.
+/// The shortest renewal interval. More frequent renewals would load the server without adding
+/// safety.
 const MIN_RENEW: Duration = Duration::from_millis(1);
-/// The upper limit for every duration option: 100 years, as in the attribute. The sum of two such durations does not overflow.
+/// The upper limit for every duration option: 100 years, as in the attribute. The sum of two such
+/// durations does not overflow.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(100 * 31_557_600);
 pub(crate) const DEFAULT_TTL: Duration = Duration::from_secs(30);
 pub(crate) const DEFAULT_WAIT: Duration = Duration::from_secs(10);
@@ -24,7 +26,8 @@ const DEFAULT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Durati
 pub(crate) enum Caller {
     /// Refused when a shutdown begins.
     Outside,
-    /// Nested in a running body, which may need this lock to finish. Refused only when the shutdown's grace period has ended.
+    /// Nested in a running body, which may need this lock to finish. Refused only when the
+    /// shutdown's grace period has ended.
     InBody,
 }
 
@@ -90,7 +93,8 @@ pub(crate) enum Renew {
     Never,
 }
 
-/// The code that requests a lock, as shown to operators. It is known at compile time, so the number of distinct values does not grow with the number of keys.
+/// The code that requests a lock, as shown to operators. It is known at compile time, so the number
+/// of distinct values does not grow with the number of keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CallSite {
     /// The template of the key, such as `order:<id>`, or the name of a request.
@@ -99,7 +103,8 @@ pub(crate) struct CallSite {
     pub(crate) function: &'static str,
 }
 
-/// The options of an annotated function or a request, before validation. `None` means that the manager's default applies.
+/// The options of an annotated function or a request, before validation. `None` means that the
+/// manager's default applies.
 #[derive(Debug, Clone, Copy)]
 pub struct CallOptions {
     pub(crate) site: CallSite,
@@ -161,7 +166,8 @@ impl CallOptions {
         Self::new(OnConflict::Queue)
     }
 
-    /// `name` is the key template. It is empty if the key is an expression, in which case the function's path is used.
+    /// `name` is the key template. It is empty if the key is an expression, in which case the
+    /// function's path is used.
     #[must_use]
     pub const fn site(mut self, name: &'static str, function: &'static str) -> Self {
         let name = if name.is_empty() { function } else { name };
@@ -181,7 +187,8 @@ impl CallOptions {
         self
     }
 
-    /// Adapts the options for a worker that runs a job, which waits for the lock as with `on_conflict = "retry"`.
+    /// Adapts the options for a worker that runs a job, which waits for the lock as with
+    /// `on_conflict = "retry"`.
     #[cfg(feature = "queue")]
     pub(crate) const fn for_worker(mut self, wait: Duration) -> Self {
         self.stopped_by = StoppedBy::Library;
@@ -195,7 +202,8 @@ impl CallOptions {
         self.wait(MAX_DURATION)
     }
 
-    /// Adapts the options for leader election: the call waits without a limit, and its body is dropped when the lease is lost.
+    /// Adapts the options for leader election: the call waits without a limit, and its body is
+    /// dropped when the lease is lost.
     ///
     /// # Errors
     ///
@@ -278,9 +286,11 @@ pub(crate) struct ResolvedOptions {
     pub(crate) mode: LockMode,
     /// Depends on where the call is made, not on its options.
     pub(crate) caller: Caller,
-    /// True if the call has `once`, and so stops needing the lock when another call caches a result.
+    /// True if the call has `once`, and so stops needing the lock when another call caches a
+    /// result.
     pub(crate) awaits_result: bool,
-    /// The time already spent waiting for a limit on concurrent requests. It counts towards the call's `wait`.
+    /// The time already spent waiting for a limit on concurrent requests. It counts towards the
+    /// call's `wait`.
     pub(crate) delay: Duration,
 }
 
@@ -288,7 +298,8 @@ pub(crate) struct ResolvedOptions {
 pub(crate) struct WaitLimits {
     /// How long to wait for a held lock. `None` means no waiting.
     pub(crate) holder: Option<Duration>,
-    /// How long to wait for an unavailable backend. `None` means only until the outcome of the request is known.
+    /// How long to wait for an unavailable backend. `None` means only until the outcome of the
+    /// request is known.
     pub(crate) backend: Option<Duration>,
 }
 
@@ -310,7 +321,8 @@ impl CallOptions {
     fn wait_limits(&self, default_wait: Option<Duration>, ttl: Duration) -> WaitLimits {
         let (holder, backend) = match (self.on_conflict, self.wait.or(default_wait)) {
             (OnConflict::Fail | OnConflict::Queue, _) => (None, None),
-            // A scheduled task fires on all replicas in the same second. Without a wait for the backend, a short outage would make all of them miss the run.
+            // A scheduled task fires on all replicas in the same second. Without a wait for the
+            // backend, a short outage would make all of them miss the run.
             (OnConflict::Skip, _) => (None, Some(default_wait.unwrap_or(DEFAULT_WAIT))),
             (OnConflict::Retry, Some(wait)) => (Some(wait), Some(wait)),
             (OnConflict::Retry, None) => {
@@ -426,7 +438,8 @@ impl ResolvedOptions {
     }
 }
 
-/// Rounds down, because servers count whole milliseconds: the local deadline must not be later than the server's.
+/// Rounds down, because servers count whole milliseconds: the local deadline must not be later than
+/// the server's.
 fn round_down_to_millis(duration: Duration) -> Duration {
     Duration::new(duration.as_secs(), duration.subsec_millis() * 1_000_000)
 }
@@ -534,7 +547,8 @@ mod tests {
         for (ttl, holder) in [(1, 10), (5, 10), (6, 11), (60, 65)] {
             let options = CallOptions::retry().ttl(SECOND * ttl);
             assert_eq!(with(&options, None), waits(SECOND * holder, SECOND * 10), "{ttl} s");
-            // The manager's default overrides the built-in one, and the call's `wait` overrides both.
+            // The manager's default overrides the built-in one, and the call's `wait` overrides
+            // both.
             assert_eq!(with(&options, Some(SECOND * 2)), waits(SECOND * 2, SECOND * 2));
             assert_eq!(with(&options.wait(SECOND), Some(SECOND * 2)), waits(SECOND, SECOND));
             assert_eq!(with(&options.wait_forever(), None), waits(MAX_DURATION, MAX_DURATION));

@@ -23,11 +23,13 @@ impl Default for QueueSettings {
     }
 }
 
-/// Propagates the distributed trace context from the caller that enqueues a job to the worker that runs it.
+/// Propagates the distributed trace context from the caller that enqueues a job to the worker that
+/// runs it.
 ///
-/// `tracing` has no context that another process can use. Implement this trait for a system that has one. With OpenTelemetry,
-/// `inject` calls the propagator's `inject_context` with the current context. `extract` calls the propagator's `extract`, and
-/// makes the result the parent of the span, or links the span to it.
+/// `tracing` has no context that another process can use. Implement this trait for a system that
+/// has one. With OpenTelemetry, `inject` calls the propagator's `inject_context` with the current
+/// context. `extract` calls the propagator's `extract`, and makes the result the parent of the
+/// span, or links the span to it.
 ///
 /// ```
 /// use std::collections::BTreeMap;
@@ -58,9 +60,11 @@ impl Default for QueueSettings {
 /// # }
 /// ```
 pub trait TracePropagation: Send + Sync + 'static {
-    /// Writes the current context into `carrier`. Called in the caller's span when a job is enqueued.
+    /// Writes the current context into `carrier`. Called in the caller's span when a job is
+    /// enqueued.
     fn inject(&self, carrier: &mut BTreeMap<String, String>);
 
-    /// Connects `span`, the span of one run of a job, to the context in `carrier`. Called before each run, unless `carrier` is empty.
+    /// Connects `span`, the span of one run of a job, to the context in `carrier`. Called before
+    /// each run, unless `carrier` is empty.
     fn extract(&self, carrier: &BTreeMap<String, String>, span: &Span);
 }

@@ -25,7 +25,8 @@ use crate::telemetry;
 /// The backoff range for `lead` after the backend has refused a request.
 const REFUSED_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
-/// A request for one lock ([`LockManager::lock`]) or several ([`LockManager::lock_all`]). It has the same options as the attribute.
+/// A request for one lock ([`LockManager::lock`]) or several ([`LockManager::lock_all`]). It has
+/// the same options as the attribute.
 ///
 /// ```
 /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), lock_runtime::LockError> {
@@ -48,7 +49,8 @@ pub struct LockRequest {
 }
 
 impl LockManager {
-    /// Creates a request for the lock `key`. The key is not encoded, and is validated when the lock is acquired.
+    /// Creates a request for the lock `key`. The key is not encoded, and is validated when the lock
+    /// is acquired.
     #[track_caller]
     pub fn lock(&self, key: impl Into<Key>) -> LockRequest {
         self.request_for(key.into().into(), Location::caller())
@@ -56,7 +58,8 @@ impl LockManager {
 
     /// Creates a request for several locks. It gets all of them, or none.
     ///
-    /// The order of the keys does not matter: two requests cannot deadlock. Duplicate keys are ignored. While the request waits, it holds none of the locks.
+    /// The order of the keys does not matter: two requests cannot deadlock. Duplicate keys are
+    /// ignored. While the request waits, it holds none of the locks.
     ///
     /// ```
     /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), lock_runtime::LockError> {
@@ -87,40 +90,51 @@ impl LockManager {
 }
 
 impl LockRequest {
-    /// Sets the name under which the request appears in metrics and to operators ([`Holder::function`](crate::Holder::function)). It takes the place of an annotated function's key template and path. Default: the source file that calls [`lock`](LockManager::lock).
+    /// Sets the name under which the request appears in metrics and to operators
+    /// ([`Holder::function`](crate::Holder::function)). It takes the place of an annotated
+    /// function's key template and path. Default: the source file that calls
+    /// [`lock`](LockManager::lock).
     ///
-    /// Use one name for all keys (`"order"`, not `"order:42"`), because each name creates a time series. The name is truncated at its first control character.
+    /// Use one name for all keys (`"order"`, not `"order:42"`), because each name creates a time
+    /// series. The name is truncated at its first control character.
     pub fn name(mut self, name: &'static str) -> Self {
         let name = name.split(char::is_control).next().unwrap_or_default();
         self.options = self.options.site(name, name);
         self
     }
 
-    /// Sets how long the lease lives without renewal. Default: the manager's, 30 s unless it was changed. At least 100 ms.
+    /// Sets how long the lease lives without renewal. Default: the manager's, 30 s unless it was
+    /// changed. At least 100 ms.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.options = self.options.ttl(ttl);
         self
     }
 
-    /// Sets how long [`acquire`](Self::acquire) and [`run`](Self::run) wait for a held lock or an unavailable backend. Zero disables waiting. Default: the manager's [`default_wait`](crate::LockManagerBuilder::default_wait).
+    /// Sets how long [`acquire`](Self::acquire) and [`run`](Self::run) wait for a held lock or an
+    /// unavailable backend. Zero disables waiting. Default: the manager's
+    /// [`default_wait`](crate::LockManagerBuilder::default_wait).
     pub fn wait(mut self, wait: Duration) -> Self {
         self.options = self.options.wait(wait);
         self
     }
 
-    /// Lets [`acquire`](Self::acquire) and [`run`](Self::run) wait without a limit for a held lock or an unavailable backend. An outage is logged, together with the number of waiting acquires.
+    /// Lets [`acquire`](Self::acquire) and [`run`](Self::run) wait without a limit for a held lock
+    /// or an unavailable backend. An outage is logged, together with the number of waiting
+    /// acquires.
     pub fn wait_forever(mut self) -> Self {
         self.options = self.options.wait_forever();
         self
     }
 
-    /// Sets the range of the random delay after which a waiting request retries, unless a notification wakes it earlier. Default: 20 ms to 500 ms.
+    /// Sets the range of the random delay after which a waiting request retries, unless a
+    /// notification wakes it earlier. Default: 20 ms to 500 ms.
     pub fn backoff(mut self, min: Duration, max: Duration) -> Self {
         self.options = self.options.backoff(min, max);
         self
     }
 
-    /// Sets how often the lease is renewed. Default: a third of the ttl. At least 1 ms, at most half of the ttl.
+    /// Sets how often the lease is renewed. Default: a third of the ttl. At least 1 ms, at most
+    /// half of the ttl.
     pub fn renew_every(mut self, period: Duration) -> Self {
         self.options = self.options.renew_every(period);
         self
@@ -132,27 +146,32 @@ impl LockRequest {
         self
     }
 
-    /// Limits how long the lease is renewed, counted from the acquire. After this time the lease is lost
-    /// ([`LostReason::MaxHold`](crate::LostReason::MaxHold)). At least the ttl. Default: no limit.
+    /// Limits how long the lease is renewed, counted from the acquire. After this time the lease is
+    /// lost ([`LostReason::MaxHold`](crate::LostReason::MaxHold)). At least the ttl. Default: no
+    /// limit.
     pub fn max_hold(mut self, max_hold: Duration) -> Self {
         self.options = self.options.max_hold(max_hold);
         self
     }
 
-    /// Keeps the lock held for at least this long after the acquire, even if it is released earlier. Use this for scheduled tasks on machines whose clocks differ. Default: a release frees the lock immediately.
+    /// Keeps the lock held for at least this long after the acquire, even if it is released
+    /// earlier. Use this for scheduled tasks on machines whose clocks differ. Default: a release
+    /// frees the lock immediately.
     pub fn hold_at_least(mut self, hold_at_least: Duration) -> Self {
         self.options = self.options.hold_at_least(hold_at_least);
         self
     }
 
-    /// Shares the lease if the surrounding body already holds this lock. Default: the request fails with
-    /// [`LockError::Reentered`].
+    /// Shares the lease if the surrounding body already holds this lock. Default: the request fails
+    /// with [`LockError::Reentered`].
     pub fn reentrant(mut self) -> Self {
         self.options = self.options.reentrant();
         self
     }
 
-    /// Requests a shared (read) lock. Any number of `shared` requests can hold the lock together, and all other requests wait until they have released it: many readers, or one writer. While a writer waits, new readers wait behind it.
+    /// Requests a shared (read) lock. Any number of `shared` requests can hold the lock together,
+    /// and all other requests wait until they have released it: many readers, or one writer. While
+    /// a writer waits, new readers wait behind it.
     ///
     /// Cannot be combined with [`permits`](Self::permits), and is not supported with Redlock.
     pub fn shared(mut self) -> Self {
@@ -160,7 +179,9 @@ impl LockRequest {
         self
     }
 
-    /// Uses the lock as a semaphore: up to `permits` requests with this option can hold it at the same time, and they exclude all requests without it. Each request applies its own limit, so two versions of an application may use different numbers. Default: 1.
+    /// Uses the lock as a semaphore: up to `permits` requests with this option can hold it at the
+    /// same time, and they exclude all requests without it. Each request applies its own limit, so
+    /// two versions of an application may use different numbers. Default: 1.
     ///
     /// Cannot be combined with [`shared`](Self::shared), and is not supported with Redlock.
     pub fn permits(mut self, permits: u32) -> Self {
@@ -175,9 +196,12 @@ impl LockRequest {
         self
     }
 
-    /// Sets the input that identifies a [`run_once`](Self::run_once) call, such as the body of an HTTP request with an idempotency key. Its SHA-256 hash is stored with the result. A later call with a different fingerprint, or with none, gets [`LockError::ResultMismatch`].
+    /// Sets the input that identifies a [`run_once`](Self::run_once) call, such as the body of an
+    /// HTTP request with an idempotency key. Its SHA-256 hash is stored with the result. A later
+    /// call with a different fingerprint, or with none, gets [`LockError::ResultMismatch`].
     ///
-    /// Only `run_once` supports this option. The other methods that acquire the lock return [`LockError::InvalidOption`].
+    /// Only `run_once` supports this option. The other methods that acquire the lock return
+    /// [`LockError::InvalidOption`].
     #[cfg(feature = "once")]
     pub fn fingerprint(mut self, request: impl AsRef<[u8]>) -> Self {
         self.fingerprint = Some(fingerprint(&request));
@@ -202,13 +226,19 @@ impl LockRequest {
     /// # Errors
     ///
     /// - [`LockError::Conflict`] if the lock is still held when the wait ends.
-    /// - [`LockError::Unavailable`] if the backend has given no definite reply 1 s after the wait ends. This takes 11 s if neither the request nor the manager sets a wait, and up to 5 s if the wait is zero.
-    /// - [`LockError::Lost`] if a [`reentrant`](Self::reentrant) request would share a lease that is lost.
-    /// - [`LockError::InvalidKey`], [`LockError::InvalidOption`], [`LockError::Unsupported`], [`LockError::WrongType`], [`LockError::Reentered`] and [`LockError::ShutDown`] are returned immediately. Their messages say what to do.
+    /// - [`LockError::Unavailable`] if the backend has given no definite reply 1 s after the wait
+    ///   ends. This takes 11 s if neither the request nor the manager sets a wait, and up to 5 s if
+    ///   the wait is zero.
+    /// - [`LockError::Lost`] if a [`reentrant`](Self::reentrant) request would share a lease that
+    ///   is lost.
+    /// - [`LockError::InvalidKey`], [`LockError::InvalidOption`], [`LockError::Unsupported`],
+    ///   [`LockError::WrongType`], [`LockError::Reentered`] and [`LockError::ShutDown`] are
+    ///   returned immediately. Their messages say what to do.
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe: if the future is dropped, a lock that it has acquired, or may have acquired, is released.
+    /// Cancel safe: if the future is dropped, a lock that it has acquired, or may have acquired, is
+    /// released.
     pub async fn acquire(self) -> Result<LockGuard, LockError> {
         let (manager, keys, options) = self.without_result()?;
         let handle = manager.acquire(keys, &options).await?;
@@ -219,7 +249,8 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// The same as for [`acquire`](Self::acquire) with a wait of zero, except that a conflict is not an error.
+    /// The same as for [`acquire`](Self::acquire) with a wait of zero, except that a conflict is
+    /// not an error.
     ///
     /// # Cancel safety
     ///
@@ -232,25 +263,33 @@ impl LockRequest {
         }
     }
 
-    /// Acquires the lock, runs `body`, and releases the lock, as an annotated function does. The lease is renewed while the
-    /// body runs. If it is lost, the body is dropped.
+    /// Acquires the lock, runs `body`, and releases the lock, as an annotated function does. The
+    /// lease is renewed while the body runs. If it is lost, the body is dropped.
     ///
     /// # Errors
     ///
-    /// Any error of [`acquire`](Self::acquire), in which case the body did not run, or [`LockError::Lost`] if the lease was lost before the body finished.
+    /// Any error of [`acquire`](Self::acquire), in which case the body did not run, or
+    /// [`LockError::Lost`] if the lease was lost before the body finished.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the body is dropped first, and then the lock is released. Inside a [`shield`](crate::shield), the body continues.
+    /// If the future is dropped, the body is dropped first, and then the lock is released. Inside a
+    /// [`shield`](crate::shield), the body continues.
     pub async fn run<F: Future>(self, body: F) -> Result<F::Output, LockError> {
         let (manager, keys, options) = self.without_result()?;
         let handle = manager.acquire(keys, &options).await?;
         run::run(handle, options.on_lost, body).await
     }
 
-    /// Runs `body` like [`run`](Self::run), unless a call for this key succeeded within the last `result_ttl`. In that case, returns the cached result without running `body`.
+    /// Runs `body` like [`run`](Self::run), unless a call for this key succeeded within the last
+    /// `result_ttl`. In that case, returns the cached result without running `body`.
     ///
-    /// The key or the [`fingerprint`](Self::fingerprint) must cover everything that the result depends on. The first `Ok` is cached for `result_ttl`, counted from the end of the call. After an `Err`, a panic, a lost lease or a crash, nothing is cached: the next call runs its body, and a call that is already waiting does so immediately. The lock is held until the result is stored. If storing does not succeed within one ttl, a warning is logged, and the next call runs its body again. [`LockManager::forget`] removes a cached result.
+    /// The key or the [`fingerprint`](Self::fingerprint) must cover everything that the result
+    /// depends on. The first `Ok` is cached for `result_ttl`, counted from the end of the call.
+    /// After an `Err`, a panic, a lost lease or a crash, nothing is cached: the next call runs its
+    /// body, and a call that is already waiting does so immediately. The lock is held until the
+    /// result is stored. If storing does not succeed within one ttl, a warning is logged, and the
+    /// next call runs its body again. [`LockManager::forget`] removes a cached result.
     ///
     /// Requires the feature `once`. Not supported with Redlock.
     ///
@@ -270,15 +309,17 @@ impl LockRequest {
     ///
     /// - Any error of [`run`](Self::run).
     /// - [`LockError::ResultMismatch`] if the cached result has a different fingerprint.
-    /// - [`LockError::UnreadableResult`] if the cached result has a different type, or its value could not be serialized.
-    /// - [`LockError::InvalidOption`] with [`shared`](Self::shared), [`permits`](Self::permits), [`reentrant`](Self::reentrant) or several
-    ///   keys.
+    /// - [`LockError::UnreadableResult`] if the cached result has a different type, or its value
+    ///   could not be serialized.
+    /// - [`LockError::InvalidOption`] with [`shared`](Self::shared), [`permits`](Self::permits),
+    ///   [`reentrant`](Self::reentrant) or several keys.
     ///
     /// The inner `Result` is the output of `body`.
     ///
     /// # Cancel safety
     ///
-    /// The same as for [`run`](Self::run). Once `body` has returned `Ok`, its result is stored even if the future is dropped.
+    /// The same as for [`run`](Self::run). Once `body` has returned `Ok`, its result is stored even
+    /// if the future is dropped.
     #[cfg(feature = "once")]
     pub async fn run_once<T, E>(
         self,
@@ -325,9 +366,14 @@ impl LockRequest {
         run::end(handle, outcome?).await
     }
 
-    /// Leader election: runs `work` on one replica at a time. Use it for long-running work, such as a projection, a scheduler, or a loop that polls a feed.
+    /// Leader election: runs `work` on one replica at a time. Use it for long-running work, such as
+    /// a projection, a scheduler, or a loop that polls a feed.
     ///
-    /// Waits without a limit until this replica holds the lock, even while the backend is unavailable or refuses logins, and then calls `work`. If the lease is lost, `lead` drops the future of `work`, waits for the lock again, and calls `work` with a new lease and a larger fencing token. When `work` finishes, `lead` returns its output, and another replica becomes the leader.
+    /// Waits without a limit until this replica holds the lock, even while the backend is
+    /// unavailable or refuses logins, and then calls `work`. If the lease is lost, `lead` drops the
+    /// future of `work`, waits for the lock again, and calls `work` with a new lease and a larger
+    /// fencing token. When `work` finishes, `lead` returns its output, and another replica becomes
+    /// the leader.
     ///
     /// ```
     /// # async fn project(_lease: &lock_runtime::Lease) {}
@@ -346,10 +392,13 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// - [`LockError::ShutDown`] as soon as [`LockManager::shutdown`] begins, because the grace period is meant for work that finishes by itself. The future of `work` is dropped, and the next replica takes over immediately.
-    /// - [`LockError::InvalidOption`] with [`wait`](Self::wait) or [`continue_when_lost`](Self::continue_when_lost), which have no meaning
-    ///   here.
-    /// - Any error of [`acquire`](Self::acquire) that waiting cannot fix, which is returned immediately.
+    /// - [`LockError::ShutDown`] as soon as [`LockManager::shutdown`] begins, because the grace
+    ///   period is meant for work that finishes by itself. The future of `work` is dropped, and the
+    ///   next replica takes over immediately.
+    /// - [`LockError::InvalidOption`] with [`wait`](Self::wait) or
+    ///   [`continue_when_lost`](Self::continue_when_lost), which have no meaning here.
+    /// - Any error of [`acquire`](Self::acquire) that waiting cannot fix, which is returned
+    ///   immediately.
     ///
     /// # Cancel safety
     ///
@@ -364,7 +413,8 @@ impl LockRequest {
             loop {
                 let handle = match manager.acquire(keys.clone(), &options).await {
                     Ok(handle) => handle,
-                    // The login was refused, or a permission is missing. Keep retrying, because nobody would restart a standby replica after the fix.
+                    // The login was refused, or a permission is missing. Keep retrying, because
+                    // nobody would restart a standby replica after the fix.
                     Err(LockError::Unavailable { reason, .. }) => {
                         let (context, background) = (&manager.0.context, manager.0.background(keys.first())?);
                         if refusals.is_due(background.clock.now()) {

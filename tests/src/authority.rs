@@ -35,7 +35,8 @@ impl Authority {
     pub fn new() -> Authority {
         let mut authority = CertificateParams::new(Vec::new()).unwrap();
         authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        // A name of its own: with that of what it signs, that would look as if it had signed itself.
+        // A name of its own: with that of what it signs, that would look as if it had signed
+        // itself.
         static COUNT: AtomicU32 = AtomicU32::new(1);
         let name = format!("authority {}", COUNT.fetch_add(1, Ordering::Relaxed));
         authority.distinguished_name.push(DnType::CommonName, name);
@@ -76,8 +77,8 @@ impl Authority {
         self.server_with(|_| {})
     }
 
-    /// As [`Authority::server_for_known_clients`], with directives of the test's own, which may
-    /// let others in again (`tls-auth-clients no`).
+    /// As [`Authority::server_for_known_clients`], with directives of the test's own, which may let
+    /// others in again (`tls-auth-clients no`).
     #[must_use]
     pub fn server_with(&self, configure: impl FnOnce(&mut Config)) -> RedisServer {
         let identity = self.identity(&["127.0.0.1", "localhost"]);

@@ -139,7 +139,8 @@ impl Fixture {
     }
 }
 
-/// Runs `test` on the in-process backend, on Redis and on PostgreSQL, one after the other, each fresh. [`BACKENDS`] chooses others.
+/// Runs `test` on the in-process backend, on Redis and on PostgreSQL, one after the other, each
+/// fresh. [`BACKENDS`] chooses others.
 ///
 /// ```text
 /// #[tokio::test]

@@ -9,14 +9,16 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 /// A call that is suspended more often than this is taken to have no end.
 const MAX_AWAITS: usize = 200;
 
-/// When a future is dropped. Only awaits that suspend it count, from 1; it cannot be dropped at the others.
+/// When a future is dropped. Only awaits that suspend it count, from 1; it cannot be dropped at the
+/// others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DropPoint {
     /// Before its first poll.
     Unpolled,
     /// As soon as it is suspended for the n-th time: its request is in flight.
     Suspended(usize),
-    /// When it is woken after that, in place of the next poll: the reply has arrived, and nobody reads it.
+    /// When it is woken after that, in place of the next poll: the reply has arrived, and nobody
+    /// reads it.
     Woken(usize),
 }
 
@@ -46,8 +48,9 @@ pub async fn drop_at<F: Future>(point: DropPoint, future: F) -> Option<F::Output
     FuturesUnordered::from_iter([counted]).next().await.flatten()
 }
 
-/// Makes a new call for each [`DropPoint`], drops it there and awaits `check`. Returns the output of the first call that ends
-/// before its point. Each point is printed, so the output of a failed test names it.
+/// Makes a new call for each [`DropPoint`], drops it there and awaits `check`. Returns the output
+/// of the first call that ends before its point. Each point is printed, so the output of a failed
+/// test names it.
 ///
 /// # Panics
 /// When the call has not ended after 200 awaits.

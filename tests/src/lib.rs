@@ -4,7 +4,8 @@
 //! Nothing here installs anything or leaves anything behind: servers live in a temporary folder,
 //! listen on the loopback address only, and die with the test process however that ends.
 //!
-//! One function shape cannot stand among the tests, because the workspace forbids it; here it compiles:
+//! One function shape cannot stand among the tests, because the workspace forbids it; here it
+//! compiles:
 //!
 //! ```
 //! #[lock_runtime::distributed_lock(key = "shape")]
@@ -14,7 +15,8 @@
 //! }
 //! ```
 //!
-//! And two that must not: reasons and errors may become more, so that whoever tells them apart has an answer to others.
+//! And two that must not: reasons and errors may become more, so that whoever tells them apart has
+//! an answer to others.
 //!
 //! ```compile_fail,E0004
 //! use lock_runtime::LostReason::{self, Expired, MaxHold, Missing, Shutdown, Taken};

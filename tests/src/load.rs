@@ -12,13 +12,16 @@ use tokio::time::{Instant, sleep_until};
 pub struct Completed<T> {
     /// What it returned.
     pub output: T,
-    /// From its scheduled arrival to its end, so that a late start hides no delay (coordinated omission).
+    /// From its scheduled arrival to its end, so that a late start hides no delay (coordinated
+    /// omission).
     pub latency: Duration,
 }
 
-/// Starts `call(0)` to `call(count - 1)` at `per_second` calls a second, and returns them in that order when all have ended.
+/// Starts `call(0)` to `call(count - 1)` at `per_second` calls a second, and returns them in that
+/// order when all have ended.
 ///
-/// The calls run concurrently in the caller's task, so they may borrow. The clock is tokio's, which a test may pause.
+/// The calls run concurrently in the caller's task, so they may borrow. The clock is tokio's, which
+/// a test may pause.
 ///
 /// # Panics
 /// When `per_second` is 0.

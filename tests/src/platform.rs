@@ -2,7 +2,8 @@
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// The clock that all processes of a machine share, that nobody sets, and that continues while the machine sleeps.
+/// The clock that all processes of a machine share, that nobody sets, and that continues while the
+/// machine sleeps.
 #[cfg(target_os = "linux")]
 const CLOCK: ClockId = ClockId::Boottime;
 #[cfg(not(target_os = "linux"))]

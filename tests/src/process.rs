@@ -14,10 +14,12 @@ use rustix::process::{Pid, Signal};
 
 use crate::eventually_blocking;
 
-/// The longest that a process may take to write a line or to end; far beyond what a loaded machine needs.
+/// The longest that a process may take to write a line or to end; far beyond what a loaded machine
+/// needs.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A child process of ours: killed and reaped on drop, and by the kernel when the test process dies.
+/// A child process of ours: killed and reaped on drop, and by the kernel when the test process
+/// dies.
 #[derive(Debug)]
 pub struct Owned(Child);
 
@@ -149,8 +151,8 @@ impl Piped {
         writeln!(input, "{line}").unwrap();
     }
 
-    /// Ends its standard input, and waits until the process has ended. How it ended, and the lines that [`Piped::line`] has
-    /// not given.
+    /// Ends its standard input, and waits until the process has ended. How it ended, and the lines
+    /// that [`Piped::line`] has not given.
     ///
     /// # Panics
     /// When it does not end in time.
@@ -181,8 +183,8 @@ impl DerefMut for Piped {
     }
 }
 
-/// A command for `program` which, where `setpriv` (util-linux) is installed, asks the kernel to kill
-/// it when this process dies and then becomes the program (the process id stays).
+/// A command for `program` which, where `setpriv` (util-linux) is installed, asks the kernel to
+/// kill it when this process dies and then becomes the program (the process id stays).
 #[must_use]
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let Some(setpriv) = find_program("setpriv") else {
@@ -190,7 +192,8 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
     };
     let mut command = Command::new(setpriv);
     command.args(["--pdeathsig", "KILL", "--"]).arg(program);
-    // In a group of its own: the kernel wakes the stopped processes of a group whose shell has ended.
+    // In a group of its own: the kernel wakes the stopped processes of a group whose shell has
+    // ended.
     command.process_group(0);
     command
 }

@@ -130,7 +130,8 @@ impl Proxy {
         }
     }
 
-    /// Starts a proxy that puts a port of 127.0.0.1 a round trip of `rtt` away; see [`Proxy::set_rtt`].
+    /// Starts a proxy that puts a port of 127.0.0.1 a round trip of `rtt` away; see
+    /// [`Proxy::set_rtt`].
     #[must_use]
     pub fn with_rtt(port: u16, rtt: Duration) -> Proxy {
         let proxy = Proxy::to_port(port);
@@ -140,13 +141,15 @@ impl Proxy {
 
     /// Sets the round-trip time, also of open connections.
     ///
-    /// Bytes and the end of a connection take half of `rtt` in each direction, rounded up to tokio's next millisecond.
-    /// Throughput is not limited. A new connection costs one more round trip, as TCP's handshake does.
+    /// Bytes and the end of a connection take half of `rtt` in each direction, rounded up to
+    /// tokio's next millisecond. Throughput is not limited. A new connection costs one more round
+    /// trip, as TCP's handshake does.
     pub fn set_rtt(&self, rtt: Duration) {
         self.rules().rtt = rtt;
     }
 
-    /// Replaces a bulk string in replies. Only for short replies in UTF-8, which arrive in one read.
+    /// Replaces a bulk string in replies. Only for short replies in UTF-8, which arrive in one
+    /// read.
     pub(crate) fn rewrite_replies(&self, from: &str, to: &str) {
         let bulk = |text: &str| format!("${}\r\n{text}\r\n", text.len());
         self.rules().rewrites.push((bulk(from), bulk(to)));
@@ -177,8 +180,8 @@ impl Proxy {
         self.rules().swallowing = if swallow { Swallow::Everything } else { Swallow::Nothing };
     }
 
-    /// From now on, until [`Proxy::swallow_replies`], what the server sends and contains `bytes` never comes, for
-    /// instance a message on a channel; everything else does.
+    /// From now on, until [`Proxy::swallow_replies`], what the server sends and contains `bytes`
+    /// never comes, for instance a message on a channel; everything else does.
     pub fn swallow_what_contains(&self, bytes: &str) {
         self.rules().swallowing = Swallow::What(bytes.as_bytes().to_vec());
     }
@@ -189,8 +192,8 @@ impl Proxy {
         self.lose_reply_to_the(1, bytes);
     }
 
-    /// As [`Proxy::lose_reply_to`], for the request of this number among those that contain `bytes`,
-    /// counted from 1 and from now on.
+    /// As [`Proxy::lose_reply_to`], for the request of this number among those that contain
+    /// `bytes`, counted from 1 and from now on.
     pub fn lose_reply_to_the(&self, number: usize, bytes: &str) {
         self.aim_at(number, bytes, Then::LoseReply);
     }
@@ -225,8 +228,8 @@ impl Proxy {
     }
 
     /// How many requests that contain `bytes` (the name of a key; all requests contain the empty
-    /// text) came from clients so far, whether or not the server got them. (It counts reads; so requests sent in one go, which
-    /// wait for no reply of each other, count once.)
+    /// text) came from clients so far, whether or not the server got them. (It counts reads; so
+    /// requests sent in one go, which wait for no reply of each other, count once.)
     ///
     /// # Panics
     /// When clients have sent more than 64 MiB.
@@ -241,8 +244,8 @@ impl Proxy {
             .count()
     }
 
-    /// Closes every connection, and returns when nothing can pass through them any more; new ones are
-    /// welcome.
+    /// Closes every connection, and returns when nothing can pass through them any more; new ones
+    /// are welcome.
     ///
     /// # Panics
     /// When the proxy's thread does not close them.
@@ -361,7 +364,8 @@ async fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
         let Ok((client, _)) = listener.accept().await else {
             continue;
         };
-        // All under one lock with the rule, so that nothing slips through between `refuse` and `cut`.
+        // All under one lock with the rule, so that nothing slips through between `refuse` and
+        // `cut`.
         let rules = shared.rules();
         if rules.refusing {
             shared.refused.fetch_add(1, Ordering::SeqCst);

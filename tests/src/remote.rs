@@ -49,7 +49,8 @@ impl Topology {
     }
 }
 
-/// Servers that clients reach only through proxies. The test itself inspects and breaks them without a delay.
+/// Servers that clients reach only through proxies. The test itself inspects and breaks them
+/// without a delay.
 #[derive(Debug)]
 pub enum Remote {
     /// [`Topology::Redis`]

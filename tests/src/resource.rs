@@ -1,12 +1,12 @@
-//! A resource that checks fencing tokens: a counter that is read, and written some time later, by whoever
-//! believes to hold the lock.
+//! A resource that checks fencing tokens: a counter that is read, and written some time later, by
+//! whoever believes to hold the lock.
 //!
-//! It lives in a Redis server of its own. Both steps carry the fencing token and are refused when a newer
-//! one was seen; the reading step too, or a write of the old holder could come between the new
-//! holder's two steps.
+//! It lives in a Redis server of its own. Both steps carry the fencing token and are refused when a
+//! newer one was seen; the reading step too, or a write of the old holder could come between the
+//! new holder's two steps.
 
-/// Refuses the step of an old holder. Fencing tokens are compared as text of equal length: Lua's numbers
-/// have 53 bits.
+/// Refuses the step of an old holder. Fencing tokens are compared as text of equal length: Lua's
+/// numbers have 53 bits.
 const CHECK: &str = "
     if ARGV[1] < (redis.call('HGET', KEYS[1], 'fence') or '') then
         redis.call('HINCRBY', KEYS[1], 'stopped', 1)

@@ -12,7 +12,8 @@ pub const SERVICE: &str = "mymaster";
 /// The longest that the sentinels may take to agree; far beyond what a loaded machine needs.
 const AGREE: Duration = Duration::from_secs(60);
 
-/// A master with replicas, and sentinels that name another master about 1.5 s after that one is gone.
+/// A master with replicas, and sentinels that name another master about 1.5 s after that one is
+/// gone.
 #[derive(Debug)]
 pub struct SentinelGroup {
     // Before the servers: nobody fails over to what is being dropped.
@@ -88,8 +89,8 @@ impl SentinelGroup {
         group
     }
 
-    /// Puts a proxy between clients and each process, which also holds after a failover. The processes still reach each other
-    /// directly.
+    /// Puts a proxy between clients and each process, which also holds after a failover. The
+    /// processes still reach each other directly.
     #[must_use]
     pub fn behind_proxies(mut self) -> SentinelGroup {
         self.proxies = self.sentinels.iter().chain(&self.servers).map(Proxy::to).collect();
@@ -218,8 +219,8 @@ impl SentinelGroup {
     /// The sentinels look and talk more often than they do by default, so that a failover takes two
     /// seconds rather than ten.
     fn hurry(&self) {
-        // A replica whose INFO is older than five periods of PING is not promoted, and INFO is asked
-        // for once a second while the master is down.
+        // A replica whose INFO is older than five periods of PING is not promoted, and INFO is
+        // asked for once a second while the master is down.
         self.debug(&["INFO-PERIOD", "200", "PUBLISH-PERIOD", "200", "PING-PERIOD", "500"]);
         self.debug(&["ASK-PERIOD", "100", "TILT-TRIGGER", "20000", "ELECTION-TIMEOUT", "2000"]);
     }

@@ -134,8 +134,8 @@ impl RedisServer {
         self.restart_with(|_| {});
     }
 
-    /// As [`RedisServer::restart`], with more directives for this life of the server only: the
-    /// next restart is without them.
+    /// As [`RedisServer::restart`], with more directives for this life of the server only: the next
+    /// restart is without them.
     ///
     /// # Panics
     /// As [`RedisServer::restart`].
@@ -158,8 +158,8 @@ impl RedisServer {
         }
     }
 
-    /// Runs a command as an administrator over the Unix socket and gives the reply as text: a nil is
-    /// `(nil)`, an array has one element a line.
+    /// Runs a command as an administrator over the Unix socket and gives the reply as text: a nil
+    /// is `(nil)`, an array has one element a line.
     ///
     /// # Panics
     /// When the server answers with an error or not at all, with its log.
@@ -210,13 +210,15 @@ impl RedisServer {
         self.cli(&command);
     }
 
-    /// Whether it is Redis 6, which has no `SET` with both `NX` and `GET`: the library sends it scripts.
+    /// Whether it is Redis 6, which has no `SET` with both `NX` and `GET`: the library sends it
+    /// scripts.
     #[must_use]
     pub fn needs_scripts(&self) -> bool {
         self.cli(&["INFO", "server"]).contains("redis_version:6.")
     }
 
-    /// Allows the command that newer servers have for a release, as the guide asks for them. Other servers refuse its name.
+    /// Allows the command that newer servers have for a release, as the guide asks for them. Other
+    /// servers refuse its name.
     pub fn allow_conditional_delete(&self, user: &str) {
         for command in ["+delifeq", "+delex"] {
             if let Err(error) = self.try_cli(&["ACL", "SETUSER", user, command]) {
@@ -255,7 +257,8 @@ impl RedisServer {
             .sum()
     }
 
-    /// The last id from which a fencing token was made, in the default namespace. Moves with every acquire that the server carries out.
+    /// The last id from which a fencing token was made, in the default namespace. Moves with every
+    /// acquire that the server carries out.
     #[must_use]
     pub fn last_fence_id(&self) -> Option<String> {
         let info = self
@@ -288,8 +291,8 @@ pub fn installed() -> Option<PathBuf> {
         .or_else(|| find_program("redis-server"))
 }
 
-/// Whether the server has refused `enable-debug-command`, which came with Redis 7. Asking for its version first would cost
-/// each test one more process.
+/// Whether the server has refused `enable-debug-command`, which came with Redis 7. Asking for its
+/// version first would cost each test one more process.
 pub(crate) static IS_BEFORE_7: AtomicBool = AtomicBool::new(false);
 
 /// A TCP port of 127.0.0.1 that nobody listens on, and that no other test gets while this process
@@ -413,7 +416,8 @@ fn run(socket: &Path, commands: &[&[&str]]) -> redis::RedisResult<Vec<String>> {
     commands.iter().map(|command| reply(command)).collect()
 }
 
-/// Reads again where a read was interrupted: on Linux, one with a timeout is when the process is stopped and continues.
+/// Reads again where a read was interrupted: on Linux, one with a timeout is when the process is
+/// stopped and continues.
 #[derive(Debug)]
 pub struct Uninterrupted<R>(pub R);
 

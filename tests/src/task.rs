@@ -4,8 +4,8 @@ use std::pin::Pin;
 
 use tokio::task::JoinHandle;
 
-/// [`tokio::spawn`] with a boxed future. tokio's code for a task is then compiled for each type of output and not for each call,
-/// which was a quarter of a suite's code.
+/// [`tokio::spawn`] with a boxed future. tokio's code for a task is then compiled for each type of
+/// output and not for each call, which was a quarter of a suite's code.
 ///
 /// # Panics
 /// Outside a runtime.

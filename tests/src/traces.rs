@@ -10,7 +10,8 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-/// A subscriber that keeps every span and every event, of all levels and all crates. Clones share what they keep.
+/// A subscriber that keeps every span and every event, of all levels and all crates. Clones share
+/// what they keep.
 #[derive(Clone, Debug, Default)]
 pub struct Traces(Arc<Kept>);
 
@@ -33,8 +34,8 @@ pub struct Traced {
     pub spans: Vec<(&'static str, Fields)>,
 }
 
-/// The fields of a span or an event, as text. One that was recorded twice is there twice. Displayed as `name=value`, with a
-/// space behind each.
+/// The fields of a span or an event, as text. One that was recorded twice is there twice. Displayed
+/// as `name=value`, with a space behind each.
 #[derive(Clone, Debug, Default)]
 pub struct Fields(Vec<(&'static str, String)>);
 
@@ -44,8 +45,9 @@ thread_local! {
 }
 
 impl Traces {
-    /// What the whole process traces from the first call on: the library has threads of its own, which a subscriber of one
-    /// test's thread would not see. Tests tell theirs apart by their keys and the ports of their servers.
+    /// What the whole process traces from the first call on: the library has threads of its own,
+    /// which a subscriber of one test's thread would not see. Tests tell theirs apart by their keys
+    /// and the ports of their servers.
     ///
     /// # Panics
     /// When there is another subscriber for the process.

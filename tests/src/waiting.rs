@@ -13,8 +13,8 @@ const LATE: Duration = Duration::from_secs(20);
 
 /// Waits until `condition` is true; panics with `what` when it is not within `deadline`.
 ///
-/// The deadline is the wall clock's, whatever tokio's clock does, and stalls of the machine extend it. The last look happens after the
-/// deadline, so that a machine that was paused gets one.
+/// The deadline is the wall clock's, whatever tokio's clock does, and stalls of the machine extend
+/// it. The last look happens after the deadline, so that a machine that was paused gets one.
 ///
 /// ```text
 /// eventually("the lock is free", SECOND, async || manager.inspect("job").await.unwrap().is_none()).await;
@@ -44,7 +44,8 @@ pub fn eventually_blocking(what: &str, deadline: Duration, mut condition: impl F
     }
 }
 
-/// Measures time without the stalls of a busy machine, for the time limits that the library promises on a real server.
+/// Measures time without the stalls of a busy machine, for the time limits that the library
+/// promises on a real server.
 #[derive(Debug)]
 pub struct Stopwatch {
     start: Instant,
@@ -72,7 +73,8 @@ impl Stopwatch {
         (self.start.elapsed() / 8).clamp(Duration::from_millis(5), Duration::from_millis(40))
     }
 
-    /// Three times what one thread saw: the test, the library and the server each had their own delays.
+    /// Three times what one thread saw: the test, the library and the server each had their own
+    /// delays.
     #[must_use]
     pub fn stalled(&self) -> Duration {
         (3 * stood_still().saturating_sub(self.stalled_before)).min(MAX_STALL)
@@ -111,8 +113,8 @@ pub async fn within<T>(bound: Duration, what: &str, future: impl Future<Output =
     output
 }
 
-/// Waits until two renewals of a lease are confirmed, so that one was sent from now on. Nothing else makes the remaining
-/// time longer.
+/// Waits until two renewals of a lease are confirmed, so that one was sent from now on. Nothing
+/// else makes the remaining time longer.
 ///
 /// # Panics
 /// When the lease is lost, or not renewed in time.
@@ -128,7 +130,8 @@ pub async fn until_renewed(lease: &Lease) {
     .await;
 }
 
-/// Polls `call` until `reached` has ended. A timeout in its place would assume how far a call gets in that time.
+/// Polls `call` until `reached` has ended. A timeout in its place would assume how far a call gets
+/// in that time.
 ///
 /// # Panics
 /// When `call` ends first.

@@ -19,7 +19,8 @@ const POSTGRES: &str = "postgres";
 pub(crate) struct Flags {
     /// Use this server in place of the installed one; may be repeated
     ///
-    /// The rows `own-keys` and `postgres` run on each server of their kind, all others on the first Redis or Valkey.
+    /// The rows `own-keys` and `postgres` run on each server of their kind, all others on the first
+    /// Redis or Valkey.
     #[arg(long = "server", value_name = "NAME", value_parser = PossibleValuesParser::new(servers::names()))]
     servers: Vec<String>,
     /// Measure only the rows whose name begins like this; BENCHMARKS.md lists them
@@ -108,7 +109,8 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     shell.run(&mut table)
 }
 
-/// The values for the variable of this kind, one for each server. `None` stands for the system's server.
+/// The values for the variable of this kind, one for each server. `None` stands for the system's
+/// server.
 fn of_kind(shell: &Shell, named: &[servers::Installed], kind: Kind) -> Result<Vec<Option<PathBuf>>> {
     let named = named.iter().filter(|server| server.kind == kind);
     let paths: Vec<_> = named.map(|server| Some(server.path.clone())).collect();
@@ -137,7 +139,8 @@ pub(crate) fn check(shell: &Shell) -> Result<()> {
     shell.run(cargo(shell, "test").arg("--locked"))
 }
 
-/// What an earlier run has found must not be taken for something that this one did; what was downloaded stays.
+/// What an earlier run has found must not be taken for something that this one did; what was
+/// downloaded stays.
 fn forget(folder: &Path) -> Result<()> {
     let results = std::fs::read_dir(folder)?.map(|entry| Ok(entry?.path()));
     for path in results.collect::<std::io::Result<Vec<PathBuf>>>()? {

@@ -1,4 +1,5 @@
-//! Which files a change touches, so that `cargo xtask ci` can skip slow steps that it cannot affect.
+//! Which files a change touches, so that `cargo xtask ci` can skip slow steps that it cannot
+//! affect.
 
 use std::fs;
 use std::path::PathBuf;
@@ -7,8 +8,8 @@ use anyhow::{Context, Result};
 
 use crate::shell::Shell;
 
-/// The commit that the work tree is compared with: `CI_BASE`; else the last commit that passed with this target directory;
-/// else the point where unpushed commits begin; else the parent of `HEAD`.
+/// The commit that the work tree is compared with: `CI_BASE`; else the last commit that passed with
+/// this target directory; else the point where unpushed commits begin; else the parent of `HEAD`.
 pub(crate) fn base(shell: &Shell) -> String {
     let named = std::env::var("CI_BASE").ok().filter(|name| !name.is_empty());
     let passed = || commit(shell, &fs::read_to_string(last_passed(shell)).ok()?);
@@ -21,7 +22,8 @@ pub(crate) fn base(shell: &Shell) -> String {
         .unwrap_or_else(|| "HEAD~".to_owned())
 }
 
-/// Whether a file that matches one of these git pathspecs differs from `base`. True if git cannot tell.
+/// Whether a file that matches one of these git pathspecs differs from `base`. True if git cannot
+/// tell.
 pub(crate) fn touches(shell: &Shell, base: &str, pathspecs: &[&str]) -> bool {
     git(shell, &[&["diff", "--quiet", base, "--"], pathspecs].concat()).is_none()
 }

@@ -54,7 +54,8 @@ const PAYMENTS: &[&str] = &[
     "lock-macros/src",
 ];
 
-/// These build in directories of their own and depend on no timing, so they can use the processor while the tests wait.
+/// These build in directories of their own and depend on no timing, so they can use the processor
+/// while the tests wait.
 const BACKGROUND: [&str; 3] = ["newest dependencies", "oldest dependencies", "simulation"];
 
 /// In the order in which they fail soonest.
@@ -204,7 +205,8 @@ fn clippy_with(shell: &Shell, features: &str) -> Result<()> {
     shell.run(command.args(["--features", features, "--", "-D", "warnings"]))
 }
 
-/// With `--examples` the dependencies have the features that they had for clippy, so they are not checked again.
+/// With `--examples` the dependencies have the features that they had for clippy, so they are not
+/// checked again.
 fn documentation(shell: &Shell) -> Result<()> {
     let mut command = shell.cargo(["doc", "--workspace", "--no-deps", "--lib", "--examples"]);
     shell.run(command.env("RUSTDOCFLAGS", "-D warnings"))

@@ -1,5 +1,5 @@
-//! The libraries and two consumers, with other versions of their dependencies than Cargo.lock has: what a new user gets,
-//! and the oldest that Cargo.toml allows.
+//! The libraries and two consumers, with other versions of their dependencies than Cargo.lock has:
+//! what a new user gets, and the oldest that Cargo.toml allows.
 
 use std::fs;
 use std::path::Path;
@@ -26,7 +26,8 @@ pub(crate) fn newest(shell: &Shell) -> Result<()> {
 /// # Errors
 /// When a bound is lower than what a dependency or our code needs.
 pub(crate) fn oldest(shell: &Shell) -> Result<()> {
-    // The stable cargo refuses `-Z` without it. The build must not see it: some crates then use the compiler's unstable features.
+    // The stable cargo refuses `-Z` without it. The build must not see it: some crates then use the
+    // compiler's unstable features.
     check(shell, "oldest", |update| {
         update
             .env("RUSTC_BOOTSTRAP", "1")
@@ -46,7 +47,8 @@ fn check(shell: &Shell, name: &str, choose: impl FnOnce(&mut Command) -> &mut Co
         command
     };
     shell.run(choose(&mut cargo(&["update", "--quiet"])))?;
-    // As in Cargo.toml: our code cannot tell which back end `url` has, and ICU is a quarter of this build.
+    // As in Cargo.toml: our code cannot tell which back end `url` has, and ICU is a quarter of this
+    // build.
     let chosen = fs::read_to_string(copy.join("Cargo.lock")).context("cannot read the new Cargo.lock")?;
     if chosen.contains("\"idna_adapter\"") {
         shell.run(&mut cargo(&["update", "--quiet", "idna_adapter", "--precise", "1.0.0"]))?;

@@ -12,11 +12,13 @@ use crate::{bench, ci, fuzz, servers};
 pub(crate) enum Task {
     /// Run the tests, doctests included
     ///
-    /// Each test runs once, without retries: with cargo-nextest if it is installed, else with `cargo test`. The tests start
-    /// servers of their own on 127.0.0.1 and end them: Redis, PostgreSQL, PgBouncer, Prometheus and a browser. What is
-    /// missing is installed from Debian's packages (as root, or by sudo without a password); their services are not started.
+    /// Each test runs once, without retries: with cargo-nextest if it is installed, else with
+    /// `cargo test`. The tests start servers of their own on 127.0.0.1 and end them: Redis,
+    /// PostgreSQL, PgBouncer, Prometheus and a browser. What is missing is installed from Debian's
+    /// packages (as root, or by sudo without a password); their services are not started.
     Test {
-        /// Only the tests that depend on the server, on this one; it is fetched from conda-forge or Debian into target/servers
+        /// Only the tests that depend on the server, on this one; it is fetched from conda-forge or
+        /// Debian into target/servers
         #[arg(long, value_name = "NAME", value_parser = servers::names())]
         server: Option<String>,
     },
@@ -34,10 +36,12 @@ pub(crate) enum Task {
     /// Run the deterministic simulation: --seeds N, or --seed S --trace for one run
     #[command(disable_help_flag = true)]
     Sim(Forwarded),
-    /// Break real servers under real processes: --minutes N --topology T --rtt 40ms; or postgres, soak, scale
+    /// Break real servers under real processes: --minutes N --topology T --rtt 40ms; or postgres,
+    /// soak, scale
     #[command(disable_help_flag = true)]
     Chaos(Forwarded),
-    /// Send payments to a service with axum and sqlx, from clients that hang up, and kill its replicas; each must be booked once
+    /// Send payments to a service with axum and sqlx, from clients that hang up, and kill its
+    /// replicas; each must be booked once
     Payments {
         /// How many, with locks in PostgreSQL and again with locks on Redis
         #[arg(long, default_value_t = 10_000)]
@@ -54,10 +58,12 @@ pub(crate) enum Task {
     },
     /// Measure what a lock costs, beside the raw client and other libraries
     ///
-    /// Results (tables, JSON, drawings) are in target/bench; BENCHMARKS.md says what each row is. Peers in Python and
-    /// JavaScript are part of it where pip and npm can install them into that folder.
+    /// Results (tables, JSON, drawings) are in target/bench; BENCHMARKS.md says what each row is.
+    /// Peers in Python and JavaScript are part of it where pip and npm can install them into that
+    /// folder.
     Bench(bench::Flags),
-    /// Count the instructions of a call and of an expansion, with valgrind, and compare with the recorded counts
+    /// Count the instructions of a call and of an expansion, with valgrind, and compare with the
+    /// recorded counts
     Instructions {
         /// Accept the counts
         #[arg(long)]
@@ -67,8 +73,8 @@ pub(crate) enum Task {
     Mutants(Forwarded),
     /// Run everything that must hold before a change is merged
     ///
-    /// Formatting, clippy, documentation and the tests; CONTRIBUTING.md lists the steps. Each step runs even if an earlier
-    /// one has failed.
+    /// Formatting, clippy, documentation and the tests; CONTRIBUTING.md lists the steps. Each step
+    /// runs even if an earlier one has failed.
     Ci(ci::Flags),
 }
 

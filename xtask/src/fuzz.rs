@@ -90,9 +90,10 @@ fn fuzz(shell: &Shell, name: &str, minutes: u64) -> Result<(Figures, Duration, R
     Ok((figures, start.elapsed(), ended))
 }
 
-/// Without a sanitizer there is no need of a nightly toolchain: the coverage counters are an LLVM pass that the stable
-/// compiler has too (`-Cpasses=sancov-module`), and this code has no `unsafe` that AddressSanitizer could look into.
-/// `RUSTC_BOOTSTRAP` is for the other flags that cargo-fuzz may add.
+/// Without a sanitizer there is no need of a nightly toolchain: the coverage counters are an LLVM
+/// pass that the stable compiler has too (`-Cpasses=sancov-module`), and this code has no `unsafe`
+/// that AddressSanitizer could look into. `RUSTC_BOOTSTRAP` is for the other flags that cargo-fuzz
+/// may add.
 fn cargo_fuzz(shell: &Shell, subcommand: &str) -> Command {
     let mut command = shell.cargo(["fuzz", subcommand]);
     command

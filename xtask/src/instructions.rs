@@ -1,7 +1,9 @@
-//! `cargo xtask instructions`: how many instructions a call and an expansion take, so that none becomes slower unnoticed.
+//! `cargo xtask instructions`: how many instructions a call and an expansion take, so that none
+//! becomes slower unnoticed.
 //!
-//! Counted by callgrind and not timed, in the program's own code only: neither the machine's load nor its C library makes
-//! a difference. Another compiler does, and so the limits say which one they were recorded with.
+//! Counted by callgrind and not timed, in the program's own code only: neither the machine's load
+//! nor its C library makes a difference. Another compiler does, and so the limits say which one
+//! they were recorded with.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -98,8 +100,8 @@ fn collected(shell: &Shell, program: &Path, kind: &str, count: u64) -> Result<u6
     Ok(own_instructions(&profile, &program.display().to_string()))
 }
 
-/// The instructions in the code of `object` itself, in callgrind's profile: the last number of each line of costs, but
-/// for those that follow a `calls=` and are a callee's.
+/// The instructions in the code of `object` itself, in callgrind's profile: the last number of each
+/// line of costs, but for those that follow a `calls=` and are a callee's.
 fn own_instructions(profile: &str, object: &str) -> u64 {
     let (mut is_own, mut is_callee, mut sum) = (false, false, 0);
     for line in profile.lines() {

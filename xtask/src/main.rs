@@ -28,7 +28,8 @@ fn main() -> ExitCode {
     match run(Task::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // In one line and by hand: anyhow's own way adds a backtrace where RUST_BACKTRACE is set.
+            // In one line and by hand: anyhow's own way adds a backtrace where RUST_BACKTRACE is
+            // set.
             eprintln!("\ncargo xtask: {error:#}");
             ExitCode::FAILURE
         }

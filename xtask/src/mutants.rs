@@ -1,4 +1,5 @@
-//! `cargo xtask mutants`: is every line that matters held by a test? One change at a time, and the tests must notice.
+//! `cargo xtask mutants`: is every line that matters held by a test? One change at a time, and the
+//! tests must notice.
 
 use std::ffi::OsString;
 
@@ -7,7 +8,8 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::packages;
 use crate::shell::Shell;
 
-/// Files that the same tests look at. Which files at all, and which changes no test can see, says `.cargo/mutants.toml`.
+/// Files that the same tests look at. Which files at all, and which changes no test can see, says
+/// `.cargo/mutants.toml`.
 struct Group {
     name: &'static str,
     /// The files of the others.
@@ -17,8 +19,8 @@ struct Group {
 }
 
 struct Stage {
-    /// What `cargo test` builds and runs beside the changed package: without doctests and what must not compile, which
-    /// would take minutes for each change.
+    /// What `cargo test` builds and runs beside the changed package: without doctests and what must
+    /// not compile, which would take minutes for each change.
     tests: &'static [&'static str],
     /// Which tests of them; empty: all.
     only: &'static [&'static str],
@@ -88,8 +90,8 @@ const GROUPS: [Group; 3] = [
 /// What cargo-mutants ends with when changes were not noticed, or tests did not end.
 const MISSED: [i32; 2] = [2, 3];
 
-/// Runs every group, with `arguments` for cargo-mutants (`--list`, `--re`, `--shard`, …). What it says is in
-/// `target/mutants`.
+/// Runs every group, with `arguments` for cargo-mutants (`--list`, `--re`, `--shard`, …). What it
+/// says is in `target/mutants`.
 ///
 /// # Errors
 /// When cargo-mutants or `redis-server` is not installed, or a change survives.

@@ -1,4 +1,5 @@
-//! The programs that the tests start: found, or installed from Debian's packages where that is allowed.
+//! The programs that the tests start: found, or installed from Debian's packages where that is
+//! allowed.
 
 use anyhow::{Context, Result, bail};
 
@@ -34,7 +35,8 @@ const INSTALL: &str = "xtask/src/install-packages.sh";
 /// What is not on the PATH yet.
 pub(crate) struct Missing {
     programs: Vec<Program>,
-    /// The words in front of the command that installs packages. `None`: the user has to install them.
+    /// The words in front of the command that installs packages. `None`: the user has to install
+    /// them.
     prefix: Option<&'static [&'static str]>,
 }
 

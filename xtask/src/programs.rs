@@ -1,4 +1,5 @@
-//! `cargo xtask sim`, `chaos` and `payments`: programs of the workspace with their own command lines.
+//! `cargo xtask sim`, `chaos` and `payments`: programs of the workspace with their own command
+//! lines.
 
 use std::ffi::OsString;
 

@@ -1,4 +1,5 @@
-//! Runs the README's commands as they are written, in a copy of the repository and in a new project beside it.
+//! Runs the README's commands as they are written, in a copy of the repository and in a new project
+//! beside it.
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
@@ -74,7 +75,8 @@ pub(crate) fn check(shell: &Shell) -> Result<()> {
     expect(&clone, code(&readme, "sh\ncargo install")?, "order:7")
 }
 
-/// The first code span or code block that begins with `prefix`. A block begins with its language, which is left out.
+/// The first code span or code block that begins with `prefix`. A block begins with its language,
+/// which is left out.
 fn code<'a>(readme: &'a str, prefix: &str) -> Result<&'a str> {
     let code = readme
         .split('`')
@@ -101,7 +103,8 @@ fn copy_repository(shell: &Shell, copy: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A server that ends when this is dropped. The harness has a better one, but xtask would have to build the library for it.
+/// A server that ends when this is dropped. The harness has a better one, but xtask would have to
+/// build the library for it.
 struct Redis {
     process: Child,
     url: String,

@@ -1,4 +1,5 @@
-//! Servers of other versions for `--server NAME`, from conda-forge or Debian and into `target/servers`.
+//! Servers of other versions for `--server NAME`, from conda-forge or Debian and into
+//! `target/servers`.
 //!
 //! Nothing is installed on the machine: each server runs beside libraries of its own.
 

@@ -33,8 +33,8 @@ impl Shell {
         })
     }
 
-    /// A shell whose commands have the lowest priority, so that they get the processor time that others leave. [`Shell::run`]
-    /// prints to the file `log`.
+    /// A shell whose commands have the lowest priority, so that they get the processor time that
+    /// others leave. [`Shell::run`] prints to the file `log`.
     ///
     /// # Errors
     /// When the file cannot be written.
@@ -153,7 +153,8 @@ fn redirect(command: &mut Command, mut log: &File) -> std::io::Result<String> {
     Ok(line)
 }
 
-/// The command as one would type it: what was set in the environment, the program's name, the arguments.
+/// The command as one would type it: what was set in the environment, the program's name, the
+/// arguments.
 fn shown(command: &Command) -> String {
     let program = Path::new(command.get_program());
     let mut words = Vec::new();

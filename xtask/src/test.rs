@@ -1,4 +1,5 @@
-//! `cargo xtask test`: the tests of the workspace, once; with `--server`, those that depend on the server.
+//! `cargo xtask test`: the tests of the workspace, once; with `--server`, those that depend on the
+//! server.
 
 use std::process::Command;
 
@@ -9,8 +10,8 @@ use crate::packages;
 use crate::servers::{self, Kind};
 use crate::shell::Shell;
 
-/// The same for every run: with other packages, cargo would build the libraries again with other features. The models do not
-/// link the library, so they are a step of `cargo xtask ci`.
+/// The same for every run: with other packages, cargo would build the libraries again with other
+/// features. The models do not link the library, so they are a step of `cargo xtask ci`.
 const PACKAGES: [&str; 3] = ["--workspace", "--exclude", "lock-models"];
 
 /// The test programs that run on every backend.
@@ -36,7 +37,8 @@ pub(crate) fn run(shell: &Shell) -> Result<()> {
         return shell.run(cargo_test(shell).envs(postgres.environment()));
     }
     let mut nextest = shell.cargo(["nextest", "run", "--config-file", ".cargo/nextest.toml"]);
-    // Otherwise nextest starts itself once more for each test, only so that Ctrl-Z cannot stop it halfway.
+    // Otherwise nextest starts itself once more for each test, only so that Ctrl-Z cannot stop it
+    // halfway.
     nextest.env("NEXTEST_DOUBLE_SPAWN", "0");
     let tests = shell.run(nextest.args(PACKAGES).envs(postgres.environment()));
     let doctests = shell.run(cargo_test(shell).arg("--doc").envs(postgres.environment()));

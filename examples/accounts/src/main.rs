@@ -20,11 +20,13 @@ enum BankError {
     Database(#[from] sqlx::Error),
 }
 
-/// The tie decides whether the commit succeeds, so the body can safely continue after a lost lease. The function then returns the result of the commit.
+/// The tie decides whether the commit succeeds, so the body can safely continue after a lost lease.
+/// The function then returns the result of the commit.
 #[distributed_lock(key = ["account:<from>", "account:<to>"], ttl = "2s", on_conflict = "retry", on_lost = "continue")]
 async fn transfer(pool: &PgPool, from: i64, to: i64, amount: i64) -> Result<(), BankError> {
     let mut tx = pool.begin().await?;
-    // Tie the transaction before the first read, so that the read sees what every earlier holder has committed.
+    // Tie the transaction before the first read, so that the read sees what every earlier holder
+    // has committed.
     let tie = Tie::current()?;
     sqlx::query(Tie::SQL)
         .bind(tie.locks())

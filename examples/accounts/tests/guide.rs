@@ -1,4 +1,5 @@
-//! The sqlx and diesel-async code from the "transactions" guide. A `tidy` test checks that it matches the guide.
+//! The sqlx and diesel-async code from the "transactions" guide. A `tidy` test checks that it
+//! matches the guide.
 
 use diesel::sql_types::{BigInt, Text};
 use diesel_async::{AsyncConnection, AsyncPgConnection, RunQueryDsl, SimpleAsyncConnection};

@@ -1,4 +1,5 @@
-//! The next version of the service, used by the deploy test. It adds a queued function that the workers of the previous version do not know.
+//! The next version of the service, used by the deploy test. It adds a queued function that the
+//! workers of the previous version do not know.
 
 use std::error::Error;
 

@@ -41,7 +41,8 @@ fn answer(error: &ShopError) -> (StatusCode, Option<u32>) {
 
 fn answer_of_lock(error: &LockError) -> (StatusCode, Option<u32>) {
     if error.is_conflict() {
-        // Another caller holds the lock. The remaining time is unknown, because the lease is renewed.
+        // Another caller holds the lock. The remaining time is unknown, because the lease is
+        // renewed.
         (StatusCode::CONFLICT, Some(1))
     } else if matches!(error, LockError::ShutDown { .. }) {
         // This replica is shutting down. Another one can handle the retry.
@@ -50,7 +51,8 @@ fn answer_of_lock(error: &LockError) -> (StatusCode, Option<u32>) {
         // The lock server is down or timed out. The body did not run.
         (StatusCode::SERVICE_UNAVAILABLE, Some(5))
     } else {
-        // Either the lease was lost during a body without a compensation, or the application has a bug. It is unknown how much work was done, so the client is not told to retry.
+        // Either the lease was lost during a body without a compensation, or the application has a
+        // bug. It is unknown how much work was done, so the client is not told to retry.
         (StatusCode::INTERNAL_SERVER_ERROR, None)
     }
 }

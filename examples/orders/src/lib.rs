@@ -1,4 +1,5 @@
-//! Startup and shutdown of the `orders` example. The shutdown order is the interesting part: a deploy fails no requests and leaves no locks behind.
+//! Startup and shutdown of the `orders` example. The shutdown order is the interesting part: a
+//! deploy fails no requests and leaves no locks behind.
 
 mod error_response;
 mod metrics;
@@ -20,9 +21,11 @@ use tokio::time::{sleep, timeout};
 pub use crate::error_response::ShopFailure;
 pub use crate::routes::routes;
 
-/// How long a load balancer may keep sending requests after the service was told to stop. Allow a few seconds more in Kubernetes.
+/// How long a load balancer may keep sending requests after the service was told to stop. Allow a
+/// few seconds more in Kubernetes.
 pub const DRAIN: Duration = Duration::from_secs(2);
-/// How long running work gets to finish at each shutdown step. All steps must finish before the process is killed, which Kubernetes does after 30 s.
+/// How long running work gets to finish at each shutdown step. All steps must finish before the
+/// process is killed, which Kubernetes does after 30 s.
 const GRACE: Duration = Duration::from_secs(7);
 
 /// Serves requests and runs jobs until the process is told to stop.
@@ -33,7 +36,8 @@ pub async fn serve(routes: Router<Shop>) -> Result<(), Box<dyn Error>> {
     let told_to_stop = told_to_stop()?;
     // A handler that holds a lock keeps running when its client disconnects.
     let routes = routes.layer(ShieldLayer::new());
-    // Install the recorder before creating the manager, which registers the descriptions of its metrics.
+    // Install the recorder before creating the manager, which registers the descriptions of its
+    // metrics.
     let routes = routes.merge(metrics::route()?);
     let url = variable("LOCK_URL", "memory://");
     let locks = LockManager::builder().url(url).namespace("orders:").connect().await?;
@@ -58,19 +62,23 @@ pub async fn serve(routes: Router<Shop>) -> Result<(), Box<dyn Error>> {
         // The worker only ends here if it failed to start.
         ended = &mut worker => return Ok(ended??),
     }
-    // First stop the task that never ends by itself. Otherwise the shutdown below would wait the whole grace period for it.
+    // First stop the task that never ends by itself. Otherwise the shutdown below would wait the
+    // whole grace period for it.
     counting.abort();
-    // Then stop HTTP while locks are still available, so that requests that are waiting for a lock can finish.
+    // Then stop HTTP while locks are still available, so that requests that are waiting for a lock
+    // can finish.
     sleep(DRAIN).await;
     drop(stop_http);
     match timeout(GRACE, http).await {
         Ok(served) => served??,
         Err(_) => println!("some requests take too long; they are stopped with their locks"),
     }
-    // Then stop the worker, now that requests no longer enqueue jobs. Another worker runs the jobs that this one does not finish.
+    // Then stop the worker, now that requests no longer enqueue jobs. Another worker runs the jobs
+    // that this one does not finish.
     drop(stop_worker);
     worker.await??;
-    // Shut down the locks last. Only work that has exceeded its grace period still holds a lock, and it loses its lease.
+    // Shut down the locks last. Only work that has exceeded its grace period still holds a lock,
+    // and it loses its lease.
     locks.shutdown(Duration::ZERO).await;
     println!("every lock is released");
     Ok(())

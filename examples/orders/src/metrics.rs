@@ -1,4 +1,5 @@
-//! The metrics of the locks, for Prometheus. `examples/monitoring` has alert rules and a dashboard for them.
+//! The metrics of the locks, for Prometheus. `examples/monitoring` has alert rules and a dashboard
+//! for them.
 
 use std::error::Error;
 

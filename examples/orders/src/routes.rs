@@ -1,4 +1,5 @@
-//! The HTTP routes. Each handler calls a service function and does not need to know that the function is locked.
+//! The HTTP routes. Each handler calls a service function and does not need to know that the
+//! function is locked.
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -58,7 +59,8 @@ async fn cancel(State(shop): State<Shop>, Path(id): Path<u64>) -> Result<StatusC
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// It is not an error if another replica is already counting, but there is no number to return either.
+/// It is not an error if another replica is already counting, but there is no number to return
+/// either.
 async fn take_stock(State(shop): State<Shop>) -> Result<Result<Json<Stock>, StatusCode>, ShopFailure> {
     let shipped = shop.take_stock().await?;
     Ok(shipped
@@ -66,7 +68,8 @@ async fn take_stock(State(shop): State<Shop>) -> Result<Result<Json<Stock>, Stat
         .ok_or(StatusCode::ACCEPTED))
 }
 
-/// The request's work is already done, so the request succeeds even if the email cannot be enqueued.
+/// The request's work is already done, so the request succeeds even if the email cannot be
+/// enqueued.
 async fn tell(shop: &Shop, id: u64, news: &str) {
     if let Err(error) = tell_customer(shop, id, news.to_owned()).await {
         eprintln!("the customer of order {id} gets no mail ({news}): {error}");

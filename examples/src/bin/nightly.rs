@@ -1,4 +1,5 @@
-//! A scheduled task on three replicas completes exactly once, although their clocks differ and the first replica dies halfway through.
+//! A scheduled task on three replicas completes exactly once, although their clocks differ and the
+//! first replica dies halfway through.
 //!
 //! `cargo run --bin nightly`, or with a server:
 //! `LOCK_URL=redis://127.0.0.1:6379 cargo run --bin nightly`
@@ -15,13 +16,16 @@ use tokio::time::sleep;
 
 /// How far each replica's clock is behind the first replica's clock.
 const CLOCKS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(50), Duration::from_millis(600)];
-/// How long the first replica works before it dies. Here its call is dropped, which releases the lock immediately. The lock of a killed process stays held until its TTL expires, 30 s by default.
+/// How long the first replica works before it dies. Here its call is dropped, which releases the
+/// lock immediately. The lock of a killed process stays held until its TTL expires, 30 s by
+/// default.
 const DEATH: Duration = Duration::from_millis(100);
 
 static BEGUN: Notify = Notify::const_new();
 static WRITTEN: AtomicU32 = AtomicU32::new(0);
 
-/// The key contains the date, so there is one result per night. The result is cached for longer than any clock skew.
+/// The key contains the date, so there is one result per night. The result is cached for longer
+/// than any clock skew.
 ///
 /// With `"retry"`, a waiting replica runs the task if the current holder dies.
 #[distributed_lock(key = "report:<date>", on_conflict = "retry", wait = "forever", once = "3 days", manager = replica.locks)]
@@ -38,7 +42,8 @@ async fn main() -> Result<ExitCode, Box<dyn Error>> {
     println!("Three replicas have the same job at midnight, and clocks that differ.");
     let [a, b, c] = lock_examples::replicas("nightly").await?;
     let mut first = Box::pin(midnight(&a, CLOCKS[0]));
-    // The other replicas' delays start when the first report begins, so that a slow connection does not change the order of events.
+    // The other replicas' delays start when the first report begins, so that a slow connection does
+    // not change the order of events.
     tokio::select! {
         ended = &mut first => return Err(format!("the first replica has not begun the report: {ended:?}").into()),
         () = BEGUN.notified() => {}

@@ -1,4 +1,5 @@
-//! Leader election: one of three replicas copies events into a report. When it stops, another replica takes over.
+//! Leader election: one of three replicas copies events into a report. When it stops, another
+//! replica takes over.
 //!
 //! `cargo run --bin projector`, or with a server:
 //! `LOCK_URL=redis://127.0.0.1:6379 cargo run --bin projector`
@@ -16,7 +17,8 @@ const EVENTS: usize = 9;
 /// The number of rows after which a deploy stops the leader.
 const ROWS_PER_DEPLOY: usize = 3;
 
-/// The report, which would be a table in production. Each row has an event number and its writer's fencing token.
+/// The report, which would be a table in production. Each row has an event number and its writer's
+/// fencing token.
 static REPORT: Mutex<Vec<(usize, Fence)>> = Mutex::new(Vec::new());
 
 /// Writes the next row, unless a later leader has written one. Returns the number of rows.

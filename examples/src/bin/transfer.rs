@@ -1,4 +1,5 @@
-//! Three replicas move money between accounts, in all directions at the same time. Each transfer holds both accounts.
+//! Three replicas move money between accounts, in all directions at the same time. Each transfer
+//! holds both accounts.
 //!
 //! `cargo run --bin transfer`, or with a server:
 //! `LOCK_URL=redis://127.0.0.1:6379 cargo run --bin transfer`
@@ -14,14 +15,16 @@ use tokio::time::sleep;
 
 const TRANSFERS: usize = 10;
 
-/// In production this would be a table. A transfer reads it, computes the new balances, and writes them later.
+/// In production this would be a table. A transfer reads it, computes the new balances, and writes
+/// them later.
 static BALANCES: Mutex<[i64; 3]> = Mutex::new([100, 100, 100]);
 
 fn balances() -> MutexGuard<'static, [i64; 3]> {
     BALANCES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The order of the keys does not matter. Acquiring the two locks one after the other could deadlock.
+/// The order of the keys does not matter. Acquiring the two locks one after the other could
+/// deadlock.
 #[distributed_lock(key = ["account:<from>", "account:<to>"], on_conflict = "retry", manager = replica.locks)]
 async fn transfer(replica: &Replica, from: usize, to: usize, amount: i64) -> Result<(), LockError> {
     if from == to {

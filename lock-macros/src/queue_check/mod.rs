@@ -1,4 +1,5 @@
-//! The checks for `on_conflict = "queue"`: a worker must be able to call the function with the stored arguments and its own state.
+//! The checks for `on_conflict = "queue"`: a worker must be able to call the function with the
+//! stored arguments and its own state.
 
 use crate::args::Args;
 use crate::async_trait;
@@ -145,7 +146,8 @@ fn check_is_not_generic(item: &Item, errors: &mut Errors) {
     }
 }
 
-/// Reports `#[cfg]` on parameters, because two builds that share a queue could have different parameters for the same function.
+/// Reports `#[cfg]` on parameters, because two builds that share a queue could have different
+/// parameters for the same function.
 fn check_no_cfg(item: &Item, errors: &mut Errors) {
     for attr in item.params.iter().flat_map(Param::cfgs) {
         errors.over(
@@ -311,7 +313,9 @@ fn no_opaque() -> String {
     )
 }
 
-/// Returns the paths in `formerly` and reports invalid ones. A path consists of the crate, the modules and the function name. The macro does not know the function's current path, so a constant in the expansion checks that it is not listed.
+/// Returns the paths in `formerly` and reports invalid ones. A path consists of the crate, the
+/// modules and the function name. The macro does not know the function's current path, so a
+/// constant in the expansion checks that it is not listed.
 pub(crate) fn former_paths(args: &Args, errors: &mut Errors) -> Vec<LitStr> {
     let paths = args
         .formerly

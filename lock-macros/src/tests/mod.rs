@@ -127,8 +127,8 @@ fn compensation_of_self_by_value() {
 
 #[test]
 fn under_async_trait() {
-    // The output of `#[async_trait]` for
-    // `async fn ship(&self, id: u64, (a, _): (u8, u8)) -> Result<u8, E> { self.f(id).await }`.
+    // The output of `#[async_trait]` for `async fn ship(&self, id: u64, (a, _): (u8, u8)) ->
+    // Result<u8, E> { self.f(id).await }`.
     let item = quote! {
         #[allow(clippy::type_complexity)]
         fn ship<'life0, 'async_trait>(

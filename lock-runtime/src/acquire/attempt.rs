@@ -22,10 +22,13 @@ use crate::telemetry::Telemetry;
 
 /// Shorter failures are not reported as an outage: servers and proxies close idle connections.
 const SHORTEST_OUTAGE: Duration = Duration::from_millis(500);
-/// A single request that fails after this long counts as an outage. A dead connection is replaced sooner than that.
+/// A single request that fails after this long counts as an outage. A dead connection is replaced
+/// sooner than that.
 const LONG_SILENCE: Duration = Duration::from_secs(2);
 
-/// Creates a claim for a new lease. The owner token comes from the operating system's random number generator, so that a fork of this process or a clone of its virtual machine does not produce the same token.
+/// Creates a claim for a new lease. The owner token comes from the operating system's random number
+/// generator, so that a fork of this process or a clone of its virtual machine does not produce the
+/// same token.
 pub(crate) fn new_claim(context: &ManagerContext, keys: Keys, options: &ResolvedOptions, is_contended: bool) -> Claim {
     let value = OwnerToken {
         token: Uuid::new_v4(),
@@ -88,7 +91,8 @@ pub(crate) struct Attempt<'a> {
     caller: Caller,
     /// The index of the key that was held when the last request was refused.
     pub(crate) busy_key: Option<usize>,
-    /// The indices of all keys, in the order in which the claim reserves them while it waits. Empty if it reserves none.
+    /// The indices of all keys, in the order in which the claim reserves them while it waits. Empty
+    /// if it reserves none.
     pub(crate) reserves: Vec<usize>,
     /// How long the last request with a reply took.
     pub(crate) latency: Duration,
@@ -96,7 +100,8 @@ pub(crate) struct Attempt<'a> {
     timeout: Duration,
     /// When the current series of failures began. `None` if the last request did not fail.
     failing: Option<(BootInstant, FailureGuard)>,
-    /// A shutdown waits for this attempt even after the grace period, because a request in flight may still acquire a lock.
+    /// A shutdown waits for this attempt even after the grace period, because a request in flight
+    /// may still acquire a lock.
     _tokens: [TaskTrackerToken; 2],
 }
 
@@ -131,7 +136,8 @@ impl<'a> Attempt<'a> {
         if context.is_closed_to(self.caller) {
             return Err(NotGranted::ShutDown);
         }
-        // Read the clock before every request is sent, because the lease counts from here (Redis documentation; node-redlock#296 shows what happens otherwise).
+        // Read the clock before every request is sent, because the lease counts from here (Redis
+        // documentation; node-redlock#296 shows what happens otherwise).
         let sent = clock.now();
         let reply = if claim.keys.are_several() {
             let timeout = || self.timeout.min(until.since(clock.now()));
@@ -180,7 +186,8 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Warns if the holder uses a different number of semaphore permits than this claim. Outside a deploy, that is a mistake.
+    /// Warns if the holder uses a different number of semaphore permits than this claim. Outside a
+    /// deploy, that is a mistake.
     fn compare_permits(&self, claim: &Claim, holder: Option<&StoredLock>) {
         if let LockMode::Permits(own) = claim.value.mode
             && let Some(theirs) = holder.and_then(|holder| permits_of(&holder.value))

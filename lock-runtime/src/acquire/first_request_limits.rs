@@ -1,6 +1,9 @@
-//! Limits the first requests of calls that do not wait for each other: readers of one lock, and calls with `once`.
+//! Limits the first requests of calls that do not wait for each other: readers of one lock, and
+//! calls with `once`.
 //!
-//! In a burst, all of those requests would pile up in the backend's backlog, and building and shedding them would take time from the other requests. A call that waits here has not built a request yet.
+//! In a burst, all of those requests would pile up in the backend's backlog, and building and
+//! shedding them would take time from the other requests. A call that waits here has not built a
+//! request yet.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,13 +18,16 @@ use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
 use crate::mutex::Mutex;
 
-/// The limit per lock. It exceeds what a connection has in flight, so it does not slow down a single burst. Unit tests use a smaller limit.
+/// The limit per lock. It exceeds what a connection has in flight, so it does not slow down a
+/// single burst. Unit tests use a smaller limit.
 pub(super) const MAX_READER_REQUESTS: usize = if cfg!(test) { 256 } else { 8_192 };
-/// The limit across all locks. It allows 25,000 calls per second at a round-trip time of 80 ms, which is about what two cores can send.
+/// The limit across all locks. It allows 25,000 calls per second at a round-trip time of 80 ms,
+/// which is about what two cores can send.
 #[cfg(feature = "once")]
 pub(super) const MAX_RESULT_READS: usize = MAX_READER_REQUESTS / 4;
 
-/// If no call gets a permit for this long, the cause is not overload: the server is unreachable, or the calls that hold the permits are not being polled.
+/// If no call gets a permit for this long, the cause is not overload: the server is unreachable, or
+/// the calls that hold the permits are not being polled.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
 
 pub(crate) struct Limit {
@@ -61,7 +67,8 @@ impl Limit {
         })
     }
 
-    /// Waits for a permit, and sheds the call at `until`. Returns `None` if the limit was stuck; the call then continues without a permit.
+    /// Waits for a permit, and sheds the call at `until`. Returns `None` if the limit was stuck;
+    /// the call then continues without a permit.
     pub(super) async fn pass(
         self: Arc<Self>,
         background: &BackgroundRuntime,
@@ -81,7 +88,8 @@ impl Limit {
         }))
     }
 
-    /// Lets all calls through once no call has got a permit for a whole `interval`. This also ends the task when no calls are waiting.
+    /// Lets all calls through once no call has got a permit for a whole `interval`. This also ends
+    /// the task when no calls are waiting.
     async fn watch(self: Arc<Self>, interval: Duration) {
         loop {
             let before = self.passed.load(Ordering::Relaxed);
@@ -99,7 +107,8 @@ impl Limit {
 
 pub(crate) struct FirstRequestLimits {
     readers: Mutex<HashMap<String, Weak<Limit>>>,
-    /// A `once` call holds a permit during its first read of the cached result, but never while it waits for a lock.
+    /// A `once` call holds a permit during its first read of the cached result, but never while it
+    /// waits for a lock.
     #[cfg(feature = "once")]
     pub(crate) result_reads: Arc<Limit>,
 }
@@ -115,7 +124,8 @@ impl Default for FirstRequestLimits {
 }
 
 impl FirstRequestLimits {
-    /// Returns the limit for readers of the lock `name`, or `None` if the manager has few pending acquires.
+    /// Returns the limit for readers of the lock `name`, or `None` if the manager has few pending
+    /// acquires.
     pub(super) fn readers(&self, name: &str, pending_acquires: usize) -> Option<Arc<Limit>> {
         if pending_acquires < MAX_READER_REQUESTS {
             return None;

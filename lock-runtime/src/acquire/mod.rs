@@ -1,4 +1,5 @@
-//! Acquires a lease, either immediately or as a [waiter](wait_queues) until the lock is free or the wait times out.
+//! Acquires a lease, either immediately or as a [waiter](wait_queues) until the lock is free or the
+//! wait times out.
 
 pub(crate) mod attempt;
 pub(crate) mod first_request_limits;
@@ -35,7 +36,9 @@ use crate::telemetry::Telemetry;
 
 /// The total time for all requests of a call without `wait`. Such a call must return within 5 s.
 const NO_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Under high contention, a call with less time left than this gets no acquire task. A thousand calls are ahead of it, and tasks that end immediately would take background thread time from the task whose turn it is.
+/// Under high contention, a call with less time left than this gets no acquire task. A thousand
+/// calls are ahead of it, and tasks that end immediately would take background thread time from the
+/// task whose turn it is.
 const MIN_TASK_WAIT: Duration = Duration::from_millis(100);
 /// The minimum and maximum backoff after a failure.
 pub(crate) const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
@@ -43,7 +46,8 @@ pub(crate) const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(
 /// Cancel safe: after a drop, whatever it has locked is released in the background.
 pub(crate) type PendingAcquire = BoxFuture<'static, Result<LeaseHandle, LockError>>;
 
-/// Acquires locks. A manager has one for the real clock, and one for each test runtime with a paused clock.
+/// Acquires locks. A manager has one for the real clock, and one for each test runtime with a
+/// paused clock.
 #[derive(Clone)]
 pub(crate) struct Acquirer {
     pub(crate) active_leases: Arc<ActiveLeases>,
@@ -85,7 +89,8 @@ impl Acquirer {
         }
         let telemetry = || Telemetry::capture(context.redact_keys);
         let started = self.clock().now().minus(options.delay);
-        // The first requests of many concurrent callers would delay the call whose turn it is. Only exclusive calls skip theirs, because in other modes the lock may still have room.
+        // The first requests of many concurrent callers would delay the call whose turn it is. Only
+        // exclusive calls skip theirs, because in other modes the lock may still have room.
         let may_skip =
             keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
         let (_permit, entered) = if may_skip {
@@ -105,7 +110,8 @@ impl Acquirer {
             Some(limit) => Box::pin(self.pass_limit(limit, keys.first(), options.wait, started)).await?,
             None => None,
         };
-        // A call that may wait joins the wait queue before its first request, so that later callers queue behind it.
+        // A call that may wait joins the wait queue before its first request, so that later callers
+        // queue behind it.
         let join = |_| WaitEntry::join(self, Waiter::new(keys.clone(), *options, telemetry(), started));
         let position = options.wait.holder.map(join).transpose()?;
         let position = match position {
@@ -138,7 +144,8 @@ impl Acquirer {
         }
     }
 
-    /// Waits until `limit` admits the first requests of a call. Stops early enough to leave time for the replies, but may use up all of `wait`.
+    /// Waits until `limit` admits the first requests of a call. Stops early enough to leave time
+    /// for the replies, but may use up all of `wait`.
     pub(crate) async fn pass_limit(
         &self,
         limit: Arc<Limit>,
@@ -147,13 +154,15 @@ impl Acquirer {
         started: BootInstant,
     ) -> Result<Option<Permit>, LockError> {
         let time = wait.backend.map_or(NO_WAIT_TIMEOUT, |wait| wait + REPLY_GRACE);
-        // A shutdown needs no check here: it ends the calls ahead of this one, which frees their permits.
+        // A shutdown needs no check here: it ends the calls ahead of this one, which frees their
+        // permits.
         let until = started.plus(time - REPLY_GRACE.min(time / 4));
         let passed = limit.pass(self.background(), until).await;
         passed.map_err(|failure| failure.into_lock_error(key))
     }
 
-    /// Waits while too many calls of this process wait for one of `keys`. Keep the permit for the rest of the wait.
+    /// Waits while too many calls of this process wait for one of `keys`. Keep the permit for the
+    /// rest of the wait.
     async fn wait_for_entry(
         &self,
         keys: &Keys,
@@ -183,7 +192,8 @@ impl Acquirer {
         }
     }
 
-    /// Retries until the lock is granted, a reply is final, or the wait for the backend times out. That wait starts at `entered`.
+    /// Retries until the lock is granted, a reply is final, or the wait for the backend times out.
+    /// That wait starts at `entered`.
     async fn try_acquire(
         &self,
         keys: &Keys,
@@ -206,7 +216,8 @@ impl Acquirer {
         let mut delays = JitteredBackoff::new(FAILURE_BACKOFF.0, FAILURE_BACKOFF.1);
         let mut previous = None;
         loop {
-            // Each retry needs a new claim: the backend releases the claim of a failed request, and that release must not affect the retry.
+            // Each retry needs a new claim: the backend releases the claim of a failed request, and
+            // that release must not affect the retry.
             let claim = new_claim(self.context(), keys.clone(), options, false);
             let not_granted = match attempt.request(&claim, &request, replies_until).await {
                 Ok(granted) => {
@@ -217,7 +228,8 @@ impl Acquirer {
                     return LeaseHandle::start(&self.active_leases, lease, options.lease, options.caller, telemetry)
                         .ok_or(NotGranted::ShutDown);
                 }
-                // A call that waits can queue behind the claim being released, like behind any other holder.
+                // A call that waits can queue behind the claim being released, like behind any
+                // other holder.
                 Err(NotGranted::Failed(failure))
                     if failure.kind == BackendErrorKind::Releasing && options.wait.holder > Some(Duration::ZERO) =>
                 {
@@ -230,7 +242,8 @@ impl Acquirer {
                 return Err(not_granted);
             }
             if now >= retries_until {
-                // The last request may have had too little time for a reply. In that case the previous failure is the real cause.
+                // The last request may have had too little time for a reply. In that case the
+                // previous failure is the real cause.
                 let cause = previous.filter(|_| now >= replies_until);
                 return Err(cause.map_or(not_granted, |failure: Box<_>| NotGranted::Failed(*failure)));
             }
@@ -255,7 +268,8 @@ impl Acquirer {
     }
 }
 
-/// Returns true if a retry cannot change this reply. Even a call that does not wait for a holder retries an unavailable backend, because a restart or failover is brief.
+/// Returns true if a retry cannot change this reply. Even a call that does not wait for a holder
+/// retries an unavailable backend, because a restart or failover is brief.
 fn is_final(not_granted: &NotGranted, options: &ResolvedOptions) -> bool {
     match not_granted {
         NotGranted::Busy(_) | NotGranted::Queued(_) | NotGranted::ShutDown => true,

@@ -10,10 +10,12 @@ use crate::background::join_all::join_all;
 use crate::fence::Fence;
 use crate::lease::release::release_each;
 
-/// A release that takes longer than this may have been sent twice, unless the server is known to be slow.
+/// A release that takes longer than this may have been sent twice, unless the server is known to be
+/// slow.
 const SLOW_RELEASE: Duration = Duration::from_millis(200);
 
-/// The locks that a claim holds while it requests the rest. Dropping this releases them in the background.
+/// The locks that a claim holds while it requests the rest. Dropping this releases them in the
+/// background.
 struct Taken<'a> {
     acquirer: &'a Acquirer,
     steps: Vec<Claim>,
@@ -28,7 +30,9 @@ impl Drop for Taken<'_> {
     }
 }
 
-/// Acquires all locks of `claim`, or none. Locks that the backend can grant in one step share one request. `busy_key` is the index of the key that was held last time. `reserves` is the key order of a [reservation](super::reservation), or empty.
+/// Acquires all locks of `claim`, or none. Locks that the backend can grant in one step share one
+/// request. `busy_key` is the index of the key that was held last time. `reserves` is the key order
+/// of a [reservation](super::reservation), or empty.
 ///
 /// Cancel safe: after a drop, all locks are released in the background.
 pub(super) async fn acquire(
@@ -58,7 +62,8 @@ pub(super) async fn acquire(
         if !matches!(reply, Acquired::Granted { .. }) {
             return Ok(reply);
         }
-        // The claim now holds all locks. The next request gives them a common fencing token and the full ttl, or releases them if it fails.
+        // The claim now holds all locks. The next request gives them a common fencing token and the
+        // full ttl, or releases them if it fails.
         whole.queue = Some(QueueRequest {
             request_number: queue.request_number.max(2),
             ..queue
@@ -78,7 +83,10 @@ enum Refusal {
     KeepsEarlier,
 }
 
-/// Sends the steps in a fixed order, in two rounds of parallel requests. The first round ends with the step that contains `busy_key`, or else has only the first step. Claims with keys in common therefore wait for the first common key, and do not take the other keys from the claim that holds it.
+/// Sends the steps in a fixed order, in two rounds of parallel requests. The first round ends with
+/// the step that contains `busy_key`, or else has only the first step. Claims with keys in common
+/// therefore wait for the first common key, and do not take the other keys from the claim that
+/// holds it.
 async fn in_steps(
     acquirer: &Acquirer,
     claim: &Claim,
@@ -98,7 +106,8 @@ async fn in_steps(
     let busy_step = steps
         .iter()
         .position(|step| busy_key.is_some_and(|key| step.keys.all().contains(key)));
-    // Raising the fencing token takes a third round trip, and a call that does not wait has no time for three slow ones.
+    // Raising the fencing token takes a third round trip, and a call that does not wait has no time
+    // for three slow ones.
     let is_hurried = request.queue.is_none() && acquirer.background().latency.get() * 4 > timeout();
     let last_of_first = if is_hurried {
         steps.len() - 1
@@ -177,9 +186,11 @@ async fn acquire_each(
     join_all(steps.iter().map(|step| backend.acquire(step, &request, timeout))).await
 }
 
-/// Returns the index of the reply that decides the outcome of the whole claim, or `None` if all steps were granted.
+/// Returns the index of the reply that decides the outcome of the whole claim, or `None` if all
+/// steps were granted.
 ///
-/// A claim may be reused only after `Queued`, so `Queued` is chosen only if no step was refused in another way.
+/// A claim may be reused only after `Queued`, so `Queued` is chosen only if no step was refused in
+/// another way.
 fn worst_refusal(replies: &[BackendResult<Acquired>]) -> Option<usize> {
     let ranked = replies.iter().enumerate().filter_map(|(index, reply)| match reply {
         Err(failure) if failure.kind.is_final() => Some((0, index)),
@@ -200,7 +211,8 @@ fn for_claim(mut reply: Acquired, step: &Claim, claim: &Claim) -> Acquired {
     reply
 }
 
-/// Releases these steps and waits for the replies, so that nobody finds their locks held afterwards. Returns false if a release request may still reach the server, or after `timeout`.
+/// Releases these steps and waits for the replies, so that nobody finds their locks held
+/// afterwards. Returns false if a release request may still reach the server, or after `timeout`.
 async fn release(acquirer: &Acquirer, steps: &[Claim], ttl: Duration, timeout: Duration) -> bool {
     let (clock, sent) = (acquirer.clock(), acquirer.clock().now());
     let longest = acquirer.background().latency.at_least(SLOW_RELEASE);

@@ -1,8 +1,13 @@
 //! Keeps a call for several locks from starving.
 //!
-//! A multi-key call waits for one lock at a time and holds none in the meantime. If all its locks are contended, another one may be held each time the call's turn comes. So when the call is blocked by a lock that it has already waited for, it starts a reservation: it acquires the locks in a fixed order, and keeps the ones it has while it waits for the next.
+//! A multi-key call waits for one lock at a time and holds none in the meantime. If all its locks
+//! are contended, another one may be held each time the call's turn comes. So when the call is
+//! blocked by a lock that it has already waited for, it starts a reservation: it acquires the locks
+//! in a fixed order, and keeps the ones it has while it waits for the next.
 //!
-//! The holder of that next lock may need a reserved lock in a nested call, which would deadlock. So a reservation expires. The next reservation lasts longer and starts with the lock that blocked the previous one.
+//! The holder of that next lock may need a reserved lock in a nested call, which would deadlock. So
+//! a reservation expires. The next reservation lasts longer and starts with the lock that blocked
+//! the previous one.
 
 use std::time::Duration;
 
@@ -27,7 +32,8 @@ pub(super) struct Reservation {
 }
 
 impl Reservation {
-    /// Records that the call must wait for the key `busy`. `latency` is the duration of the refused request.
+    /// Records that the call must wait for the key `busy`. `latency` is the duration of the refused
+    /// request.
     pub(super) fn record_refusal(&mut self, keys: &Keys, busy: usize, latency: Duration, now: BootInstant) {
         if self.waited_for.last() == Some(&busy) {
             return;
@@ -36,7 +42,8 @@ impl Reservation {
         self.waited_for.retain(|key| *key != busy);
         self.waited_for.push(busy);
         if let Some(until) = &mut self.until {
-            // Each lock takes a few requests, so extend the reservation. Allow only one extension per key, so that it eventually ends.
+            // Each lock takes a few requests, so extend the reservation. Allow only one extension
+            // per key, so that it eventually ends.
             if self.extensions < keys.all().len() {
                 (*until, self.extensions) = (until.plus(latency * 4), self.extensions + 1);
             }
@@ -72,7 +79,8 @@ impl Reservation {
         kept.any(|key| self.waited_for.contains(key))
     }
 
-    /// Ends the reservation if it has expired. Returns true if so; the call must then release its reserved locks.
+    /// Ends the reservation if it has expired. Returns true if so; the call must then release its
+    /// reserved locks.
     pub(super) fn end_if_over(&mut self, now: BootInstant) -> bool {
         if self.until.take_if(|until| now >= *until).is_none() {
             return false;

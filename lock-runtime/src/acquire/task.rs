@@ -1,6 +1,8 @@
 //! The task that acquires a contended lock for all waiters of this process.
 //!
-//! The task runs on the background runtime and has its own claim. Each grant goes to the first of the [waiters](crate::acquire::wait_queues). If the backend has a wait queue, the tasks of all processes have positions in it.
+//! The task runs on the background runtime and has its own claim. Each grant goes to the first of
+//! the [waiters](crate::acquire::wait_queues). If the backend has a wait queue, the tasks of all
+//! processes have positions in it.
 
 mod admission;
 
@@ -30,16 +32,20 @@ use crate::key::Key;
 use crate::lease::release;
 use crate::options::{Caller, LockMode};
 
-/// The ttl of a lock that a release grants to the head of the wait queue, excluding request latency. It limits how long the lock stays held if the receiving process has died.
+/// The ttl of a lock that a release grants to the head of the wait queue, excluding request
+/// latency. It limits how long the lock stays held if the receiving process has died.
 const GRANT_TTL: Duration = Duration::from_millis(1_500);
-/// How long the task waits for a caller to send its own requests, or to leave with a cached result, before it continues for the other waiters.
+/// How long the task waits for a caller to send its own requests, or to leave with a cached result,
+/// before it continues for the other waiters.
 const CALLER_TIMEOUT: Duration = Duration::from_millis(100);
-/// After a grant to this process, the task waits this long before its next request, so that a short body's release is sent first.
+/// After a grant to this process, the task waits this long before its next request, so that a short
+/// body's release is sent first.
 const SHORT_BODY: Duration = Duration::from_millis(2);
 /// A wait queue position stays valid for this long after its next request is due.
 const QUEUE_POSITION_GRACE: Duration = Duration::from_secs(1);
 
-/// Acquires the lock `name` repeatedly, until no waiter needs the backend. `changed` is notified when waiters join or leave.
+/// Acquires the lock `name` repeatedly, until no waiter needs the backend. `changed` is notified
+/// when waiters join or leave.
 pub(crate) async fn run(acquirer: Acquirer, name: String, changed: Arc<Notify>) {
     let task = AcquireTask {
         acquirer,
@@ -98,7 +104,8 @@ impl AcquireTask {
         }
     }
 
-    /// Waits for the first caller's first reply, which is usually immediate. The wait is limited, because a caller that is not being polled must not block the others.
+    /// Waits for the first caller's first reply, which is usually immediate. The wait is limited,
+    /// because a caller that is not being polled must not block the others.
     async fn wait_for_first_try(&self) {
         if !self
             .wait_for_change(self.acquirer.background().latency.at_least(CALLER_TIMEOUT))
@@ -108,7 +115,8 @@ impl AcquireTask {
         }
     }
 
-    /// Fails the overdue waiters, or all waiters if the error is final. Returns `Break` if no waiter is left.
+    /// Fails the overdue waiters, or all waiters if the error is final. Returns `Break` if no
+    /// waiter is left.
     fn refuse(&self, not_granted: &NotGranted) -> ControlFlow<()> {
         let is_final = match not_granted {
             NotGranted::Busy(_) | NotGranted::Queued(_) => false,
@@ -172,7 +180,8 @@ impl<'a> TaskClaim<'a> {
         }
     }
 
-    /// Returns `None` if the backend stores nothing for the claim. The release continues if the future is dropped.
+    /// Returns `None` if the backend stores nothing for the claim. The release continues if the
+    /// future is dropped.
     fn release(&mut self) -> Option<RunToEnd<()>> {
         // While the position is valid, another holder's release may still grant it the lock.
         let (acquirer, ttl) = (self.acquirer, self.ttl + self.position_ttl);
@@ -190,7 +199,8 @@ impl Drop for TaskClaim<'_> {
 /// The series of requests that leads to one grant.
 struct Acquisition<'a> {
     task: &'a AcquireTask,
-    /// The waiter that was first when this acquisition began. The claim keeps that waiter's place in the backend's wait queue even if the waiter leaves.
+    /// The waiter that was first when this acquisition began. The claim keeps that waiter's place
+    /// in the backend's wait queue even if the waiter leaves.
     waiter: Arc<Waiter>,
     claim: TaskClaim<'a>,
     attempt: Attempt<'a>,
@@ -219,7 +229,8 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// Runs until a waiter gets the lock or no waiter needs it. `is_held_here` means that the previous waiter has just received the lock.
+    /// Runs until a waiter gets the lock or no waiter needs it. `is_held_here` means that the
+    /// previous waiter has just received the lock.
     async fn run(mut self, is_held_here: bool) -> TaskClaim<'a> {
         let needs_release = is_held_here && self.waiter.options.mode != LockMode::Shared;
         if needs_release && self.task.acquirer.context().capabilities.acquires_with_release {
@@ -304,7 +315,8 @@ impl<'a> Acquisition<'a> {
         if !self.claim.is_stored {
             self.replace_claim();
         } else if self.reservation.until().is_none() {
-            // A later grant must show when the lock was acquired, not when its holder began to wait.
+            // A later grant must show when the lock was acquired, not when its holder began to
+            // wait.
             self.claim.claim.value.since = wall_time();
         }
         Continue(())
@@ -364,7 +376,8 @@ impl<'a> Acquisition<'a> {
             }
             Err(NotGranted::Failed(failure)) => {
                 task.with_queue(|queue| queue.record_missing_reply(sent, &failure.reason));
-                // Pass the turn on. The other tasks may not need the failing server, and if they do, they must notice the outage themselves.
+                // Pass the turn on. The other tasks may not need the failing server, and if they
+                // do, they must notice the outage themselves.
                 self.turn = None;
             }
             Ok(_) | Err(NotGranted::ShutDown) => {}
@@ -386,7 +399,8 @@ impl<'a> Acquisition<'a> {
         reply
     }
 
-    /// Queues a multi-key call for its [`Turn`] at the key that was held, unless it is already queued there.
+    /// Queues a multi-key call for its [`Turn`] at the key that was held, unless it is already
+    /// queued there.
     fn queue_for_turn(&mut self) {
         let (task, keys) = (self.task, &self.waiter.keys);
         let Some(key) = self
@@ -411,7 +425,8 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// Waits until a notification arrives, the holder's ttl or a reservation expires, the next poll is due, or the waiters change.
+    /// Waits until a notification arrives, the holder's ttl or a reservation expires, the next poll
+    /// is due, or the waiters change.
     async fn wait_before_retry(&mut self, not_granted: &NotGranted, check_delay: Duration) -> Option<Notification> {
         let failure_delay = self.failures.next();
         let (delay, listens) = match not_granted {
@@ -436,13 +451,16 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// Returns the grant in a notification, if it is still usable. `request` is the most recent request.
+    /// Returns the grant in a notification, if it is still usable. `request` is the most recent
+    /// request.
     fn granted_by(&self, message: Notification, request: QueueRequest) -> Option<Granted> {
         let Notification::Granted { fence, request_number } = message else {
             return None;
         };
         let (sent, now) = (self.claim.replied_at, self.task.now());
-        // A grant for an earlier request may have expired before the latest reply. The time of the grant is unknown, so the lease counts from the last request that got a reply. Enough of the lease must remain for its first renewal.
+        // A grant for an earlier request may have expired before the latest reply. The time of the
+        // grant is unknown, so the lease counts from the last request that got a reply. Enough of
+        // the lease must remain for its first renewal.
         (request_number == request.request_number && now < sent.plus(request.grant_ttl / 2)).then_some(Granted {
             fences: Fences {
                 first: fence,
@@ -455,11 +473,13 @@ impl<'a> Acquisition<'a> {
         })
     }
 
-    /// Reads the cached result for the waiting `once` calls. If it exists, they do not need the lock.
+    /// Reads the cached result for the waiting `once` calls. If it exists, they do not need the
+    /// lock.
     #[cfg(feature = "once")]
     async fn load_result(&mut self) {
         let (task, context) = (self.task, self.task.acquirer.context());
-        // An overdue waiter has time for one more request only, and reads the result itself after a conflict.
+        // An overdue waiter has time for one more request only, and reads the result itself after a
+        // conflict.
         if !task.any(|waiter| waiter.options.awaits_result) || task.any(Waiter::is_overdue) {
             return;
         }
@@ -475,7 +495,8 @@ impl<'a> Acquisition<'a> {
             // A call without `once` still needs the wait queue position.
             return context.result_waiters.publish(&task.name, read, &record);
         }
-        // Release the claim before the calls return, because the previous holder's release may have granted it the lock.
+        // Release the claim before the calls return, because the previous holder's release may have
+        // granted it the lock.
         if let Some(release) = self.claim.release() {
             release.await;
         }

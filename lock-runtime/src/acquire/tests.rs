@@ -1,4 +1,5 @@
-//! Tests when and how long an acquire is retried, and what is released after it, on the test's own clock.
+//! Tests when and how long an acquire is retried, and what is released after it, on the test's own
+//! clock.
 
 use tokio::time::{Instant, sleep};
 
@@ -19,7 +20,8 @@ fn granted() -> Acquired {
     Acquired::granted(Fences::one(Fence::from(7)))
 }
 
-/// Options that wait this long for a holder. Polls are so rare that only a notification or an expiring ttl can wake the call.
+/// Options that wait this long for a holder. Polls are so rare that only a notification or an
+/// expiring ttl can wake the call.
 fn waiting(wait: Duration) -> CallOptions {
     CallOptions::retry().wait(wait).backoff(LONG, LONG)
 }
@@ -30,7 +32,8 @@ async fn acquire(manager: &Arc<ManagerInner>, options: &CallOptions) -> Result<L
     manager.acquirer(&key).unwrap().acquire(&key.into(), &options).await
 }
 
-/// Makes one call. Returns its result, its duration, and when its requests were sent, in milliseconds.
+/// Makes one call. Returns its result, its duration, and when its requests were sent, in
+/// milliseconds.
 async fn call(backend: MockBackend, options: &CallOptions) -> (Result<(), LockError>, Duration, Vec<u128>) {
     let (backend, manager) = backend.manager();
     let began = Instant::now();

@@ -1,6 +1,8 @@
 //! Lets only one task at a time poll a contended lock.
 //!
-//! Multi-key calls have one task per set of keys. If 1,000 sets shared one contended key, 1,000 tasks would poll it, and each request would read 1,000 wait queue positions on the server. So the tasks take turns, oldest call first.
+//! Multi-key calls have one task per set of keys. If 1,000 sets shared one contended key, 1,000
+//! tasks would poll it, and each request would read 1,000 wait queue positions on the server. So
+//! the tasks take turns, oldest call first.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -14,13 +16,16 @@ use crate::key::{Key, Keys};
 use crate::mutex::Mutex;
 use crate::options::LockMode;
 
-/// The server counts as available for this long after a reply about a lock. By default, the task whose turn it is polls every 500 ms.
+/// The server counts as available for this long after a reply about a lock. By default, the task
+/// whose turn it is polls every 500 ms.
 const REPLY_LIFETIME: Duration = Duration::from_millis(700);
 
-/// The latency from which a task sends its request right behind a local release. With a faster server, the release notification arrives just as soon.
+/// The latency from which a task sends its request right behind a local release. With a faster
+/// server, the release notification arrives just as soon.
 const FAR_AWAY: Duration = Duration::from_millis(8);
 
-/// Calls beyond this limit wait in their own futures. A task for each would overload the background thread, which also renews leases.
+/// Calls beyond this limit wait in their own futures. A task for each would overload the background
+/// thread, which also renews leases.
 const MAX_CALLS_WITH_TASKS: usize = 1_024;
 
 /// A call's start time, and a sequence number that breaks ties.
@@ -31,7 +36,8 @@ pub(super) struct Turns {
     by_name: Mutex<HashMap<String, TurnQueue>>,
 }
 
-/// The tasks waiting for their turn. The current task keeps its turn even if an older call arrives, because it has a position in the server's wait queue.
+/// The tasks waiting for their turn. The current task keeps its turn even if an older call arrives,
+/// because it has a position in the server's wait queue.
 #[derive(Default)]
 struct TurnQueue {
     /// Wakes the task whose turn it is.
@@ -44,12 +50,14 @@ struct TurnQueue {
     holder: Option<(StoredLock, BootInstant)>,
     /// The last reply took at least [`FAR_AWAY`].
     is_far_away: bool,
-    /// This process may be about to release the lock. A request sent right behind that release saves a round trip.
+    /// This process may be about to release the lock. A request sent right behind that release
+    /// saves a round trip.
     expects_release: bool,
     entry: Entry,
 }
 
-/// Limits how many new calls may start a task. The semaphore is closed when its queue is dropped, because the calls that hold its permits may be waiting for other keys by then.
+/// Limits how many new calls may start a task. The semaphore is closed when its queue is dropped,
+/// because the calls that hold its permits may be waiting for other keys by then.
 struct Entry(Arc<Semaphore>);
 
 impl Entry {
@@ -82,7 +90,8 @@ struct WaitingTask {
 /// What a task may do now.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Permission {
-    /// Join the backend's wait queue. The request also reports the calls waiting behind this task, for operators.
+    /// Join the backend's wait queue. The request also reports the calls waiting behind this task,
+    /// for operators.
     Queue {
         calls_behind: u64,
     },
@@ -98,13 +107,15 @@ pub(super) struct Turn<'a> {
     priority: Priority,
 }
 
-/// Names the turn queue of a key. It includes the mode, because a writer needs its own position on the server. Otherwise later readers could overtake it behind this process's readers.
+/// Names the turn queue of a key. It includes the mode, because a writer needs its own position on
+/// the server. Otherwise later readers could overtake it behind this process's readers.
 pub(super) fn turn_name(key: &Key, mode: LockMode) -> String {
     format!("{}\n{mode:?}", key.name())
 }
 
 impl Turns {
-    /// Returns the holder of one of `keys`, if tasks of this process take turns on that key and one of them got a reply recently.
+    /// Returns the holder of one of `keys`, if tasks of this process take turns on that key and one
+    /// of them got a reply recently.
     pub(super) fn known_holder(&self, keys: &Keys, mode: LockMode, now: BootInstant) -> Option<StoredLock> {
         let by_name = self.by_name.lock();
         if by_name.is_empty() {
@@ -122,7 +133,8 @@ impl Turns {
         })
     }
 
-    /// Returns the semaphore from which a new call needs a permit, if tasks of this process take turns on one of `keys`.
+    /// Returns the semaphore from which a new call needs a permit, if tasks of this process take
+    /// turns on one of `keys`.
     pub(super) fn entry(&self, keys: &Keys, mode: LockMode) -> Option<Arc<Semaphore>> {
         let by_name = self.by_name.lock();
         if by_name.is_empty() {
@@ -133,7 +145,8 @@ impl Turns {
         Some(Arc::clone(&longest.entry.0))
     }
 
-    /// Wakes the tasks whose turn it is at `keys`, which a lease of this process is about to release.
+    /// Wakes the tasks whose turn it is at `keys`, which a lease of this process is about to
+    /// release.
     pub(super) fn release_begins(&self, keys: &Keys, mode: LockMode) {
         if !keys.are_several() || mode != LockMode::Exclusive {
             return;
@@ -152,7 +165,8 @@ impl Turns {
         woken.iter().for_each(|task| task.notify_one());
     }
 
-    /// Queues for a turn on the lock `name`. `wake` is notified when the turn comes, unless it comes immediately.
+    /// Queues for a turn on the lock `name`. `wake` is notified when the turn comes, unless it
+    /// comes immediately.
     pub(super) fn join(&self, name: &str, started: BootInstant, wake: &Arc<Notify>) -> Turn<'_> {
         let mut by_name = self.by_name.lock();
         let priority = if let Some(queue) = by_name.get_mut(name) {
@@ -221,7 +235,8 @@ impl Turn<'_> {
         }
     }
 
-    /// Returns true, once, if it is this task's turn and its next request should follow a pending release by this process.
+    /// Returns true, once, if it is this task's turn and its next request should follow a pending
+    /// release by this process.
     pub(super) fn take_expected_release(&self) -> bool {
         let mut by_name = self.turns.by_name.lock();
         by_name

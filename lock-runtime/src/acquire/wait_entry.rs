@@ -13,16 +13,19 @@ use crate::error::LockError;
 use crate::holder::StoredLock;
 use crate::options::LockMode;
 
-/// How long a caller waits for one last backend reply after its wait times out. The call must return within 1 s of that timeout.
+/// How long a caller waits for one last backend reply after its wait times out. The call must
+/// return within 1 s of that timeout.
 pub(crate) const REPLY_GRACE: Duration = Duration::from_millis(700);
 
-/// Dropping the entry removes the caller from the wait queue. If the caller was granted a lease in the meantime, the next waiter gets it.
+/// Dropping the entry removes the caller from the wait queue. If the caller was granted a lease in
+/// the meantime, the next waiter gets it.
 pub(crate) struct WaitEntry<'a> {
     acquirer: &'a Acquirer,
     waiter: Arc<Waiter>,
     /// `None` after it has returned the result.
     outcome: Option<oneshot::Receiver<Outcome>>,
-    /// This caller came first and sends its own requests. No requests are sent for the waiters behind it in the meantime.
+    /// This caller came first and sends its own requests. No requests are sent for the waiters
+    /// behind it in the meantime.
     tries_itself: bool,
     /// The caller's own requests are for a semaphore permit, so the wait queue counts them.
     is_counted: bool,
@@ -56,7 +59,8 @@ impl<'a> WaitEntry<'a> {
         self.tries_itself
     }
 
-    /// Lets the task acquire the lock for the caller from now on. `holder` is the holder that blocked the caller's own request.
+    /// Lets the task acquire the lock for the caller from now on. `holder` is the holder that
+    /// blocked the caller's own request.
     ///
     /// # Errors
     ///
@@ -109,13 +113,15 @@ impl<'a> WaitEntry<'a> {
             }
             next = deadline.min(backend_deadline);
         }
-        // If no reply is needed, another caller in this process holds the lock or will get it by hand-off.
+        // If no reply is needed, another caller in this process holds the lock or will get it by
+        // hand-off.
         if let Some(wake) = self.with_queue(|queue| queue.request_last_reply(&waiter, clock.now())) {
             self.wake(wake);
             if let Some(outcome) = self.outcome_until(deadline.plus(REPLY_GRACE)).await {
                 return outcome;
             }
-            // A slow server may not have had time for another reply, so a recent "busy" reply still counts.
+            // A slow server may not have had time for another reply, so a recent "busy" reply still
+            // counts.
             let (patience, now) = (acquirer.background().latency.at_least(Duration::ZERO), clock.now());
             if self.with_queue(|queue| queue.awaits_reply(&waiter) && !queue.was_busy_within(patience, now)) {
                 return Err(task::no_reply_error(waiter.key()));

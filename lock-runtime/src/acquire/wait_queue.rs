@@ -1,6 +1,7 @@
 //! A FIFO wait queue of the callers in this process that want the same locks in the same mode.
 //!
-//! The methods run under a mutex, so they never wake a task themselves. They return what the caller must wake or start.
+//! The methods run under a mutex, so they never wake a task themselves. They return what the caller
+//! must wake or start.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,23 +25,29 @@ pub(super) struct WaitQueue {
     waiters: VecDeque<Arc<Waiter>>,
     /// The first waiter still sends its own first requests.
     first_tries: bool,
-    /// The number of semaphore callers whose first requests are in flight. They are not in `waiters`.
+    /// The number of semaphore callers whose first requests are in flight. They are not in
+    /// `waiters`.
     first_requests: u32,
-    /// Requests for all waiters are in flight and the lock has room for more, so a new caller need not queue behind them.
+    /// Requests for all waiters are in flight and the lock has room for more, so a new caller need
+    /// not queue behind them.
     has_room: bool,
-    /// During a batch, the start time of its last waiter. Requests are in flight for all waiters up to that one.
+    /// During a batch, the start time of its last waiter. Requests are in flight for all waiters up
+    /// to that one.
     batch_end: Option<BootInstant>,
-    /// The size limit of the next batch. Readers behind the next writer are refused, so unlimited batches would take quadratic time in a queue with many writers.
+    /// The size limit of the next batch. Readers behind the next writer are refused, so unlimited
+    /// batches would take quadratic time in a queue with many writers.
     batch_limit: Option<usize>,
     position_delay: Duration,
     busy_at: Option<BootInstant>,
     /// The last known holder, and when it was reported.
     holder: Option<(StoredLock, BootInstant)>,
-    /// When the current series of failed requests began, and the reason for the latest failure. `None` if the last request got a reply.
+    /// When the current series of failed requests began, and the reason for the latest failure.
+    /// `None` if the last request got a reply.
     missing_reply: Option<(BootInstant, String)>,
     /// Notifies the acquire task. `None` if no task is running.
     task: Option<Arc<Notify>>,
-    /// Set when the last waiter got a lease by hand-off. The release of that lease waits until this guard is dropped.
+    /// Set when the last waiter got a lease by hand-off. The release of that lease waits until this
+    /// guard is dropped.
     awaited_release: Option<DropGuard>,
 }
 
@@ -83,7 +90,9 @@ impl WaitQueue {
         self.waiters.is_empty() && self.task.is_none()
     }
 
-    /// Returns true if a new caller may send its own request. The backend would refuse requests beyond the number of semaphore permits, and in a burst those refusals would delay the useful requests.
+    /// Returns true if a new caller may send its own request. The backend would refuse requests
+    /// beyond the number of semaphore permits, and in a burst those refusals would delay the useful
+    /// requests.
     pub(super) fn may_try(&self, mode: LockMode) -> bool {
         let is_at_limit = matches!(mode, LockMode::Permits(permits) if self.first_requests >= permits);
         (self.has_room || self.is_idle()) && !is_at_limit
@@ -112,16 +121,19 @@ impl WaitQueue {
         self.wake_if(self.waiters.len() == 1)
     }
 
-    /// Records that a caller has stopped sending its own requests. The task acquires the lock for it from now on.
+    /// Records that a caller has stopped sending its own requests. The task acquires the lock for
+    /// it from now on.
     pub(super) fn end_first_try(&mut self, waiter: &Arc<Waiter>) -> Wake {
         if self.index_of(waiter) == Some(0) {
             self.first_tries = false;
         } else {
             let index = if waiter.is_plain() {
-                // The task skipped this caller in the meantime. It rejoins at the front, but behind a caller that is sending its own requests.
+                // The task skipped this caller in the meantime. It rejoins at the front, but behind
+                // a caller that is sending its own requests.
                 usize::from(self.first_tries)
             } else {
-                // The caller was never in the queue. Insert it by start time, because replies to first requests arrive in any order.
+                // The caller was never in the queue. Insert it by start time, because replies to
+                // first requests arrive in any order.
                 let earlier = self
                     .waiters
                     .iter()
@@ -144,10 +156,12 @@ impl WaitQueue {
         self.wake_if(was_trying || !self.needs_task())
     }
 
-    /// Marks a timed-out caller as overdue, so that it gets one last reply. Returns `None` if it needs no reply.
+    /// Marks a timed-out caller as overdue, so that it gets one last reply. Returns `None` if it
+    /// needs no reply.
     pub(super) fn request_last_reply(&mut self, waiter: &Arc<Waiter>, now: BootInstant) -> Option<Wake> {
         let goes_on = self.waiters.len() > 1;
-        // Under high contention, each batch serves the waiters that are about to time out. If they left, all grants would be wasted.
+        // Under high contention, each batch serves the waiters that are about to time out. If they
+        // left, all grants would be wasted.
         let is_in_batch = self.batch_end.is_some_and(|end| waiter.started() <= end);
         if !self.awaits_reply(waiter) || (goes_on && !is_in_batch && self.is_busy_at(now)) {
             return None;
@@ -173,7 +187,8 @@ impl WaitQueue {
         }
     }
 
-    /// The task drops the guard once it has released its position in the backend's wait queue, or needs that position again.
+    /// The task drops the guard once it has released its position in the backend's wait queue, or
+    /// needs that position again.
     pub(super) fn take_awaited_release(&mut self) -> Option<DropGuard> {
         self.awaited_release.take()
     }
@@ -183,13 +198,14 @@ impl WaitQueue {
         self.task.take_if(|current| Arc::ptr_eq(current, task)).is_some()
     }
 
-    /// Removes the first waiter if it is still sending its own requests, because it is slow or not being polled. It rejoins the queue later.
+    /// Removes the first waiter if it is still sending its own requests, because it is slow or not
+    /// being polled. It rejoins the queue later.
     pub(super) fn skip_first(&mut self) -> Option<Arc<Waiter>> {
         std::mem::take(&mut self.first_tries).then(|| self.waiters.pop_front())?
     }
 
-    /// Returns at most `room` waiters other than `except`. They stay in the queue. Call [`end_batch`](Self::end_batch) when their
-    /// requests have ended.
+    /// Returns at most `room` waiters other than `except`. They stay in the queue. Call
+    /// [`end_batch`](Self::end_batch) when their requests have ended.
     pub(super) fn begin_batch(&mut self, except: &Arc<Waiter>, room: usize) -> Vec<Arc<Waiter>> {
         let room = self.batch_limit.map_or(room, |limit| limit.min(room));
         let others = self.waiters.iter().filter(|waiter| !Arc::ptr_eq(waiter, except));
@@ -200,14 +216,18 @@ impl WaitQueue {
         batch
     }
 
-    /// How much to subtract from the first waiter's age when the task next joins the backend's wait queue.
+    /// How much to subtract from the first waiter's age when the task next joins the backend's wait
+    /// queue.
     ///
-    /// The server computes a call's age from `waited`, so a request delayed in a batch looks younger and is refused in favor of a writer that arrived just after it. With its true age, the position would be ahead of that writer again, and each grant would admit only one call.
+    /// The server computes a call's age from `waited`, so a request delayed in a batch looks
+    /// younger and is refused in favor of a writer that arrived just after it. With its true age,
+    /// the position would be ahead of that writer again, and each grant would admit only one call.
     pub(super) fn position_delay(&self) -> Duration {
         self.position_delay
     }
 
-    /// `admitted`: how many requests of the batch were granted. `refused_after`: how long the first refusal took.
+    /// `admitted`: how many requests of the batch were granted. `refused_after`: how long the first
+    /// refusal took.
     pub(super) fn end_batch(&mut self, admitted: usize, refused_after: Option<Duration>) {
         let is_limited = refused_after.is_some() || self.batch_limit == Some(admitted);
         self.batch_limit = is_limited.then(|| MIN_BATCH_LIMIT.max(2 * admitted));
@@ -215,7 +235,9 @@ impl WaitQueue {
         (self.has_room, self.batch_end) = (false, None);
     }
 
-    /// Removes `waiter` because it gets a lease, which the backend stores as `holder`. Returns the number of other waiters that are not overdue, up to `max`, or `None` if `waiter` has already left.
+    /// Removes `waiter` because it gets a lease, which the backend stores as `holder`. Returns the
+    /// number of other waiters that are not overdue, up to `max`, or `None` if `waiter` has already
+    /// left.
     pub(super) fn take(
         &mut self,
         waiter: &Arc<Waiter>,
@@ -234,7 +256,9 @@ impl WaitQueue {
         )
     }
 
-    /// Removes and returns the first waiter if it can use the rest of a lease. If it was the only waiter, the task must release its position in the backend's wait queue, and cancels the returned token when that is done.
+    /// Removes and returns the first waiter if it can use the rest of a lease. If it was the only
+    /// waiter, the task must release its position in the backend's wait queue, and cancels the
+    /// returned token when that is done.
     pub(super) fn take_for_hand_off(
         &mut self,
         can_use: impl Fn(&Waiter) -> bool,
@@ -307,7 +331,8 @@ impl WaitQueue {
     }
 
     fn index_of(&self, waiter: &Arc<Waiter>) -> Option<usize> {
-        // Waiters are almost sorted by start time. With many waiters, searching from the front would take quadratic time overall.
+        // Waiters are almost sorted by start time. With many waiters, searching from the front
+        // would take quadratic time overall.
         let guess = self.waiters.partition_point(|other| other.started() < waiter.started());
         let is_at = |index: &usize| self.waiters.get(*index).is_some_and(|other| Arc::ptr_eq(other, waiter));
         (0..self.waiters.len())
@@ -349,7 +374,8 @@ mod tests {
         (queue, waiters)
     }
 
-    /// Otherwise all grants are wasted under high contention, because each batch serves the calls that are about to time out.
+    /// Otherwise all grants are wasted under high contention, because each batch serves the calls
+    /// that are about to time out.
     #[test]
     fn a_waiter_whose_request_is_on_its_way_waits_for_the_reply_and_a_later_one_does_not() {
         let ((mut queue, waiters), now) = (queue_of(3), BootInstant::from_nanos(3));

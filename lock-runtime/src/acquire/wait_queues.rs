@@ -1,8 +1,13 @@
 //! The callers in this process that wait for locks, with one FIFO wait queue per [`queue_name`].
 //!
-//! One [task](super::task) per key sends requests to the backend, and the first waiter gets each grant. When that lease ends, it is handed off to the next waiter without a request. The backend still sees a single claim. The next lease gets the grant's next fencing token, the confirmed deadline, and the options of its own call. Hand-offs are limited to the waiters that were present at the grant, and to [`HAND_OFF_PERIOD`], because other processes are waiting too.
+//! One [task](super::task) per key sends requests to the backend, and the first waiter gets each
+//! grant. When that lease ends, it is handed off to the next waiter without a request. The backend
+//! still sees a single claim. The next lease gets the grant's next fencing token, the confirmed
+//! deadline, and the options of its own call. Hand-offs are limited to the waiters that were
+//! present at the grant, and to [`HAND_OFF_PERIOD`], because other processes are waiting too.
 //!
-//! If the lock has room for more holders after a grant, the task sends the requests for all waiters that fit in one write.
+//! If the lock has room for more holders after a grant, the task sends the requests for all waiters
+//! that fit in one write.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -23,7 +28,8 @@ use crate::lease::state::{HandOffBudget, LeaseInner, NewLease, next_renewal};
 use crate::mutex::Mutex;
 use crate::options::{Caller, LockMode};
 
-/// The number of fencing tokens in each grant to a waiting claim, and so the maximum number of consecutive leases from one grant.
+/// The number of fencing tokens in each grant to a waiting claim, and so the maximum number of
+/// consecutive leases from one grant.
 pub(crate) const FENCES_PER_GRANT: u64 = 64;
 /// A lease is handed off only within this time after its grant.
 const HAND_OFF_PERIOD: Duration = Duration::from_millis(100);
@@ -31,13 +37,15 @@ const MIN_REMAINING_TTL: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(crate) struct WaitQueues {
-    /// A `BTreeMap` is cheaper than hashing for few entries, and keeps simulated runs deterministic.
+    /// A `BTreeMap` is cheaper than hashing for few entries, and keeps simulated runs
+    /// deterministic.
     by_name: Mutex<BTreeMap<String, WaitQueue>>,
     pub(super) turns: Turns,
     pub(crate) limits: FirstRequestLimits,
 }
 
-/// Returns the name of a call's wait queue. Calls share a queue if they want the same locks in the same mode. Usually this is the lock name.
+/// Returns the name of a call's wait queue. Calls share a queue if they want the same locks in the
+/// same mode. Usually this is the lock name.
 pub(crate) fn queue_name(keys: &Keys, mode: LockMode) -> Cow<'_, str> {
     let name = keys.first().name();
     if mode == LockMode::Exclusive && !keys.are_several() {
@@ -121,7 +129,8 @@ impl WaitQueues {
     }
 }
 
-/// Call this under the mutex. A later shutdown takes the same mutex, so it finds every waiter that is not refused here.
+/// Call this under the mutex. A later shutdown takes the same mutex, so it finds every waiter that
+/// is not refused here.
 fn check_open(waiter: &Waiter, context: &ManagerContext) -> Result<(), LockError> {
     if context.is_closed_to(waiter.options.caller) {
         return Err(waiter.shut_down_error());
@@ -138,7 +147,8 @@ impl HandOff for WaitQueues {
             && now < until
             && lease.options.hold_at_least.is_none()
             && !lease.context.is_closed_to(Caller::Outside);
-        // A later caller may have seen a larger fencing token, if the server lost this lock and granted it again.
+        // A later caller may have seen a larger fencing token, if the server lost this lock and
+        // granted it again.
         let was_there = |waiter: &Waiter| waiter.started().plus(HAND_OFF_PERIOD) <= until;
         let can_use = |waiter: &Waiter| was_there(waiter) && is_enough_for(lease, waiter, now);
         let take = |queue: &mut WaitQueue| queue.take_for_hand_off(can_use);
@@ -173,7 +183,8 @@ impl HandOff for WaitQueues {
     }
 }
 
-/// Returns the hand-off limits for a grant with `fences` fencing tokens, while `others` callers are waiting.
+/// Returns the hand-off limits for a grant with `fences` fencing tokens, while `others` callers are
+/// waiting.
 pub(crate) fn hand_off_budget(granted_at: BootInstant, fences: u64, others: usize) -> HandOffBudget {
     HandOffBudget {
         left: (others as u64).min(fences - 1),
@@ -182,7 +193,8 @@ pub(crate) fn hand_off_budget(granted_at: BootInstant, fences: u64, others: usiz
     }
 }
 
-/// Returns true if the waiter can use the rest of the lease. A waiter that never renews cannot, because it needs its full ttl. The ttls must be equal, or a renewal could shorten the lease.
+/// Returns true if the waiter can use the rest of the lease. A waiter that never renews cannot,
+/// because it needs its full ttl. The ttls must be equal, or a renewal could shorten the lease.
 fn is_enough_for(lease: &LeaseInner, waiter: &Waiter, now: BootInstant) -> bool {
     let min_remaining = (waiter.options.lease.ttl / 4).min(MIN_REMAINING_TTL);
     waiter.options.lease.ttl == lease.options.ttl

@@ -83,7 +83,8 @@ impl Waiter {
         self.started
     }
 
-    /// Builds the error for a wait that timed out while `holder` held the lock. `None` means that the holder is unknown.
+    /// Builds the error for a wait that timed out while `holder` held the lock. `None` means that
+    /// the holder is unknown.
     pub(crate) fn conflict_error(&self, now: BootInstant, holder: Option<StoredLock>) -> LockError {
         LockError::held_by(&self.keys, now.since(self.started), holder)
     }
@@ -94,7 +95,8 @@ impl Waiter {
         }
     }
 
-    /// Starts the lease and wakes the caller. If the caller was cancelled, the lease is released immediately.
+    /// Starts the lease and wakes the caller. If the caller was cancelled, the lease is released
+    /// immediately.
     pub(crate) fn grant(&self, grant: NewLease, active_leases: &Arc<ActiveLeases>) {
         let waited = || grant.granted_at.since(self.started);
         let telemetry = self
@@ -107,7 +109,8 @@ impl Waiter {
 
     pub(crate) fn finish(&self, outcome: Outcome) {
         let sender = self.result.lock().take();
-        // If the caller was cancelled, the drop releases the lease or hands it off to the next waiter.
+        // If the caller was cancelled, the drop releases the lease or hands it off to the next
+        // waiter.
         drop(sender.map(|sender| sender.send(outcome)));
     }
 
@@ -115,7 +118,8 @@ impl Waiter {
         self.overdue.store(true, Ordering::Release);
     }
 
-    /// Returns the time at which the caller stops waiting for a backend that has not replied since `silent`.
+    /// Returns the time at which the caller stops waiting for a backend that has not replied since
+    /// `silent`.
     pub(crate) fn backend_deadline(&self, silent: BootInstant) -> BootInstant {
         silent
             .max(self.started)

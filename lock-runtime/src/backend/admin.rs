@@ -15,11 +15,14 @@ pub(crate) trait Admin: Send + Sync {
     /// Reads the lock `name`. Returns `None` if it is free.
     fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<HeldLock>>;
 
-    /// Reads the locks whose names begin with `prefix`, in pages of any size. The time for a page does not depend on the number
-    /// of locks. A lock that is acquired or released meanwhile may be missing.
+    /// Reads the locks whose names begin with `prefix`, in pages of any size. The time for a page
+    /// does not depend on the number of locks. A lock that is acquired or released meanwhile may be
+    /// missing.
     fn list(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>>;
 
-    /// Releases the lock, whoever holds it, and notifies the waiters. Returns false if it was free. `by` is the operator's owner label, for [`released_by`](Self::released_by). If `only` is set and another owner token holds the lock, nothing is released and the result is false.
+    /// Releases the lock, whoever holds it, and notifies the waiters. Returns false if it was free.
+    /// `by` is the operator's owner label, for [`released_by`](Self::released_by). If `only` is set
+    /// and another owner token holds the lock, nothing is released and the result is false.
     fn force_release<'a>(
         &'a self,
         name: &'a str,

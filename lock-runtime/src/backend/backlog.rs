@@ -1,6 +1,8 @@
 //! Load shedding: a backlog for acquires whose connection has too many requests in flight.
 //!
-//! Without it, every request of an overloaded client would reach the server just before its timeout, and would then need a release too. Keys are served round-robin, so a burst on one key does not delay the others.
+//! Without it, every request of an overloaded client would reach the server just before its
+//! timeout, and would then need a release too. Keys are served round-robin, so a burst on one key
+//! does not delay the others.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{DefaultHasher, Hasher};
@@ -76,7 +78,8 @@ impl<T> Backlog<T> {
             if requests.is_empty() {
                 self.by_key.remove(&key_hash);
             } else if is_shed {
-                // The key keeps its turn. After another round, its next request would be stale, too.
+                // The key keeps its turn. After another round, its next request would be stale,
+                // too.
                 self.turns.push_front(key_hash);
             } else {
                 self.turns.push_back(key_hash);

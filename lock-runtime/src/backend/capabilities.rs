@@ -26,16 +26,19 @@ pub(crate) struct Capabilities {
     pub(crate) has_shared_holders: bool,
     /// The application's own transactions can access the locks and jobs.
     pub(crate) has_transactions: bool,
-    /// A release wakes a waiter in the same process early enough to send the release and the acquire together.
+    /// A release wakes a waiter in the same process early enough to send the release and the
+    /// acquire together.
     pub(crate) acquires_with_release: bool,
     /// Replaces the default of [`renewal_window`](Self::renewal_window).
     pub(crate) long_renewal_window: Option<Duration>,
-    /// The manager sets the runtime of these retries, which the backend also uses, and waits for them on shutdown.
+    /// The manager sets the runtime of these retries, which the backend also uses, and waits for
+    /// them on shutdown.
     pub(crate) releases: ReleaseRetries,
 }
 
 impl Capabilities {
-    /// Leases that are due within this time are renewed together, which saves requests and timer wake-ups.
+    /// Leases that are due within this time are renewed together, which saves requests and timer
+    /// wake-ups.
     pub(crate) fn renewal_window(&self) -> Duration {
         self.long_renewal_window.unwrap_or(RENEWAL_WINDOW)
     }

@@ -1,4 +1,5 @@
-//! A claim: the locks that one caller wants or holds, and the owner token that identifies it on the server.
+//! A claim: the locks that one caller wants or holds, and the owner token that identifies it on the
+//! server.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -14,7 +15,8 @@ pub(crate) struct Claim {
     /// The keys, including the namespace.
     pub(crate) keys: Keys,
     pub(crate) value: OwnerToken,
-    /// Other callers are probably waiting, because this claim had to wait or has held the lock for a long time.
+    /// Other callers are probably waiting, because this claim had to wait or has held the lock for
+    /// a long time.
     pub(crate) is_contended: bool,
 }
 
@@ -47,7 +49,8 @@ impl Claim {
     }
 }
 
-/// The value that the backend stores for a lease. To save memory, it is only formatted as a string when it is sent.
+/// The value that the backend stores for a lease. To save memory, it is only formatted as a string
+/// when it is sent.
 ///
 /// The token alone identifies the claim. The rest is for operators.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -76,7 +79,8 @@ impl OwnerToken {
         }
     }
 
-    /// The stored string: token, space, owner label, tab, function, tab, time. A non-exclusive lock adds a tab and either `shared` or the number of semaphore permits.
+    /// The stored string: token, space, owner label, tab, function, tab, time. A non-exclusive lock
+    /// adds a tab and either `shared` or the number of semaphore permits.
     pub(crate) fn text(&self) -> String {
         self.with_parts(|parts| parts.concat())
     }

@@ -1,4 +1,5 @@
-//! Releases whatever a failed or cancelled request may have left on a server. Used by every backend that keeps a lock on a single server.
+//! Releases whatever a failed or cancelled request may have left on a server. Used by every backend
+//! that keeps a lock on a single server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,8 @@ pub(super) trait Server: Clone + Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = BackendResult<Released>> + Send;
 
-    /// Returns a function that releases one lock and is ordered after `request`, or `None` if the request was never sent.
+    /// Returns a function that releases one lock and is ordered after `request`, or `None` if the
+    /// request was never sent.
     fn cancel(&self, request: Self::Request) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>>;
 }
 
@@ -82,7 +84,8 @@ impl<S: Server> Drop for AcquireGuard<'_, S> {
                 release_behind => (false, release_behind),
             },
         };
-        // Until the wait queue position expires, another holder's release can still grant the lock to this claim.
+        // Until the wait queue position expires, another holder's release can still grant the lock
+        // to this claim.
         let ttl = self.request.ttl + self.request.queue.map_or(Duration::ZERO, |queue| queue.position_ttl);
         self.server.releases().record_released(self.claim.value.token);
         for part in self.claim.parts().iter() {
@@ -96,7 +99,8 @@ impl<S: Server> Drop for AcquireGuard<'_, S> {
     }
 }
 
-/// Implements [`Backend::release`](super::Backend::release): after a failure, the release is retried in the background.
+/// Implements [`Backend::release`](super::Backend::release): after a failure, the release is
+/// retried in the background.
 pub(super) async fn release<S: Server>(
     server: &S,
     claim: &Claim,

@@ -1,4 +1,5 @@
-//! The error of a backend operation: whether a retry can succeed, and whether the server has applied it.
+//! The error of a backend operation: whether a retry can succeed, and whether the server has
+//! applied it.
 
 use std::error::Error;
 use std::time::Duration;
@@ -25,7 +26,8 @@ impl BackendError {
         Self::new(BackendErrorKind::Transient, Applied::No, reason)
     }
 
-    /// The lock is held by an abandoned claim that runs no body, so a call with `"skip"` must not treat this as a conflict.
+    /// The lock is held by an abandoned claim that runs no body, so a call with `"skip"` must not
+    /// treat this as a conflict.
     pub(super) fn releasing() -> Self {
         let reason = "an earlier request of this process has locked the key, and its release has no reply yet";
         Self::new(BackendErrorKind::Releasing, Applied::No, reason)
@@ -73,11 +75,13 @@ impl BackendError {
 pub(crate) enum BackendErrorKind {
     /// The backend is unreachable or temporarily rejects requests. A retry may succeed.
     Transient,
-    /// A claim that this manager abandoned still holds the lock. Its release is in flight, so a retry may succeed.
+    /// A claim that this manager abandoned still holds the lock. Its release is in flight, so a
+    /// retry may succeed.
     Releasing,
     /// The Redlock servers' votes were split between several claims. A retry may succeed.
     Split,
-    /// Too few replicas confirmed the lease in time, so it was released. A retry may succeed, but can take just as long.
+    /// Too few replicas confirmed the lease in time, so it was released. A retry may succeed, but
+    /// can take just as long.
     Unconfirmed,
     /// A configuration problem on either side, such as a wrong password or a missing permission.
     Permanent,
@@ -95,12 +99,14 @@ impl BackendErrorKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Applied {
     No,
-    /// The request was not sent, because no connection with spare capacity became available in time.
+    /// The request was not sent, because no connection with spare capacity became available in
+    /// time.
     NotSent,
     Unknown,
 }
 
-/// Formats a cause for the end of a reason. The text of an operating system's error is only a detail; see [`LockError::backend`].
+/// Formats a cause for the end of a reason. The text of an operating system's error is only a
+/// detail; see [`LockError::backend`].
 pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
     match error.downcast_ref().and_then(std::io::Error::raw_os_error) {
         Some(_) => format!(" ({error})"),

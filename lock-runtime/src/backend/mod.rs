@@ -1,8 +1,11 @@
 //! The interface between the library and the servers that store its locks.
 //!
-//! Each operation is one atomic step on the backend and is safe to send twice. It checks the claim's owner token before changing anything. The outcome is applied, not applied, or unknown ([`BackendError::applied`]).
+//! Each operation is one atomic step on the backend and is safe to send twice. It checks the
+//! claim's owner token before changing anything. The outcome is applied, not applied, or unknown
+//! ([`BackendError::applied`]).
 //!
-//! A backend knows nothing about conflict policies, waiting calls or bodies. To add one, implement [`Backend`] in a new folder here and add its scheme to `url.rs`.
+//! A backend knows nothing about conflict policies, waiting calls or bodies. To add one, implement
+//! [`Backend`] in a new folder here and add its scheme to `url.rs`.
 
 mod admin;
 pub(crate) mod backlog;
@@ -49,7 +52,8 @@ use crate::error::LockError;
 use crate::fence::Fence;
 pub(crate) use crate::holder::{HeldLock, StoredLock};
 
-/// The default request timeout. Requests on a dead connection fail sooner, because the backend detects it.
+/// The default request timeout. Requests on a dead connection fail sooner, because the backend
+/// detects it.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_millis(4_500);
 
 pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -57,11 +61,14 @@ pub(crate) type BackendFuture<'a, T> = BoxFuture<'a, BackendResult<T>>;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Acquired {
-    /// The claim holds the lock. `free_permits` is the number of semaphore permits still available, or 0 for other locks.
+    /// The claim holds the lock. `free_permits` is the number of semaphore permits still available,
+    /// or 0 for other locks.
     Granted { fences: Fences, free_permits: u32 },
-    /// Another claim holds the lock (`None` if the backend did not say which). The next request needs a new claim.
+    /// Another claim holds the lock (`None` if the backend did not say which). The next request
+    /// needs a new claim.
     Busy(Option<StoredLock>),
-    /// Another claim holds the lock, and this claim is in the backend's wait queue. Reuse it for the next request.
+    /// Another claim holds the lock, and this claim is in the backend's wait queue. Reuse it for
+    /// the next request.
     Queued(Option<StoredLock>),
 }
 
@@ -75,7 +82,8 @@ impl Acquired {
     }
 }
 
-/// The consecutive fencing tokens of one grant. The claim uses the first. The rest are for hand-offs to waiters in the same process.
+/// The consecutive fencing tokens of one grant. The claim uses the first. The rest are for
+/// hand-offs to waiters in the same process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fences {
     pub(crate) first: Fence,
@@ -119,7 +127,8 @@ impl AcquireRequest {
     }
 }
 
-/// The extra parameters of an acquire that waits. If the backend has a wait queue, the claim joins it or keeps its position.
+/// The extra parameters of an acquire that waits. If the backend has a wait queue, the claim joins
+/// it or keeps its position.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QueueRequest {
     /// Counts the requests of this claim.
@@ -128,7 +137,9 @@ pub(crate) struct QueueRequest {
     pub(crate) fences: u64,
     /// How many calls of this process wait for the lock, for operators.
     pub(crate) calls: u64,
-    /// The lease ttl if a later release grants the lock to this claim. It is short because the process may have died; a live process renews the lease. If zero, a release only notifies the claim.
+    /// The lease ttl if a later release grants the lock to this claim. It is short because the
+    /// process may have died; a live process renews the lease. If zero, a release only notifies the
+    /// claim.
     pub(crate) grant_ttl: Duration,
     /// How long the claim stays in the wait queue without another request.
     pub(crate) position_ttl: Duration,
@@ -180,14 +191,17 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// Returns the optional parts of this backend for one namespace. The manager calls it once.
     fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities;
 
-    /// Connects, and checks that the server can store locks. The error names the part of the URL that is wrong.
+    /// Connects, and checks that the server can store locks. The error names the part of the URL
+    /// that is wrong.
     fn check(&self, _timeout: Duration) -> BoxFuture<'_, Result<(), LockError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Grants the lock to `claim` unless another claim holds it. If `claim` already holds it, the ttl is reset.
+    /// Grants the lock to `claim` unless another claim holds it. If `claim` already holds it, the
+    /// ttl is reset.
     ///
-    /// Do not reuse the claim after an error or a dropped future: the backend releases in the background whatever the request has locked or may still lock.
+    /// Do not reuse the claim after an error or a dropped future: the backend releases in the
+    /// background whatever the request has locked or may still lock.
     fn acquire<'a>(
         &'a self,
         claim: &'a Claim,
@@ -195,29 +209,36 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, Acquired>;
 
-    /// Splits a multi-lock claim into claims that this backend can acquire in one step each. The order of the steps is the same for all claims.
+    /// Splits a multi-lock claim into claims that this backend can acquire in one step each. The
+    /// order of the steps is the same for all claims.
     fn steps(&self, claim: &Claim) -> Vec<Claim> {
         in_order(claim.parts().into_owned())
     }
 
-    /// Ensures that future fencing tokens of the lock `name` are larger than `fence`. Used when a claim got different fencing tokens in several steps. Not needed if all locks share one counter.
+    /// Ensures that future fencing tokens of the lock `name` are larger than `fence`. Used when a
+    /// claim got different fencing tokens in several steps. Not needed if all locks share one
+    /// counter.
     fn raise_fence<'a>(&'a self, _name: &'a str, _fence: Fence, _timeout: Duration) -> BackendFuture<'a, ()> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Resets the ttl of each claim that still holds its lock, and returns one reply per claim, in order. Here and in the methods below, each claim is for a single lock.
+    /// Resets the ttl of each claim that still holds its lock, and returns one reply per claim, in
+    /// order. Here and in the methods below, each claim is for a single lock.
     fn renew<'a>(
         &'a self,
         claims: &'a [(&'a Claim, Duration)],
         timeout: Duration,
     ) -> BoxFuture<'a, Vec<BackendResult<Renewed>>>;
 
-    /// Releases the lock if `claim` holds it, removes the claim from the wait queue, and notifies the waiters. Returns within a second, unless the server is known to be slower. After a failure, the backend retries in the background until `ttl` has elapsed. Not cancel safe.
+    /// Releases the lock if `claim` holds it, removes the claim from the wait queue, and notifies
+    /// the waiters. Returns within a second, unless the server is known to be slower. After a
+    /// failure, the backend retries in the background until `ttl` has elapsed. Not cancel safe.
     fn release<'a>(&'a self, claim: &'a Claim, after: AfterRelease, ttl: Duration) -> BackendFuture<'a, Released>;
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription>;
 
-    /// Counts events that may have lost locks, such as a reconnect or a failover. On a change, the manager renews all leases immediately.
+    /// Counts events that may have lost locks, such as a reconnect or a failover. On a change, the
+    /// manager renews all leases immediately.
     fn data_loss_epoch(&self) -> Option<watch::Receiver<u64>> {
         None
     }

@@ -1,6 +1,7 @@
 //! Notifies all subscribers of one topic, in the order in which they wait.
 //!
-//! tokio's `watch` wakes its receivers in random order, which would make simulations non-deterministic.
+//! tokio's `watch` wakes its receivers in random order, which would make simulations
+//! non-deterministic.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -1,6 +1,7 @@
 //! Retries releases in the background until a server confirms them.
 //!
-//! Each backend has one instance, and each release targets one server. With Redlock, each server has its own instance.
+//! Each backend has one instance, and each release targets one server. With Redlock, each server
+//! has its own instance.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,11 +25,13 @@ use crate::mutex::Mutex;
 const RESULT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay between retries while the caller is still waiting.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
-/// How long an unanswered request may still reach the server, measured from a later reply. TCP drops a connection whose data is unacknowledged for 5 s (`TCP_USER_TIMEOUT`).
+/// How long an unanswered request may still reach the server, measured from a later reply. TCP
+/// drops a connection whose data is unacknowledged for 5 s (`TCP_USER_TIMEOUT`).
 pub(super) const LATE_REQUEST_PERIOD: Duration = Duration::from_secs(10);
 /// A burst of retries would keep a slow server overloaded and cause even more retries.
 const MAX_RETRIES_IN_FLIGHT: usize = 256;
-/// How many released owner tokens are kept. This exceeds the number of releases in flight at any time.
+/// How many released owner tokens are kept. This exceeds the number of releases in flight at any
+/// time.
 const MAX_RELEASED_TOKENS: usize = 1_024;
 
 #[derive(Clone, Default)]
@@ -64,7 +67,8 @@ enum Try {
 pub(super) enum LateRequest {
     None,
     Possible,
-    /// The acquire arrives before this release, which uses the same connection. If the release fails, the acquire may still arrive late.
+    /// The acquire arrives before this release, which uses the same connection. If the release
+    /// fails, the acquire may still arrive late.
     Before(BackendFuture<'static, Released>),
 }
 
@@ -90,7 +94,8 @@ impl ReleaseRetries {
         self.0.runtime.set(runtime);
     }
 
-    /// Releases and returns the first definite result. After a failure, retries in the background until `ttl` has elapsed.
+    /// Releases and returns the first definite result. After a failure, retries in the background
+    /// until `ttl` has elapsed.
     pub(super) async fn release(
         &self,
         after: AfterRelease,
@@ -115,7 +120,8 @@ impl ReleaseRetries {
         failure
     }
 
-    /// The first half of [`release`](Self::release), in which `send` may borrow. An error includes the remaining time of `after`.
+    /// The first half of [`release`](Self::release), in which `send` may borrow. An error includes
+    /// the remaining time of `after`.
     pub(super) async fn release_now<F: Future<Output = BackendResult<Released>>>(
         &self,
         after: AfterRelease,
@@ -182,7 +188,8 @@ impl ReleaseRetries {
         runtime.spawn(self.0.tasks.track_future(task));
     }
 
-    /// Retries a release until it gets a reply, then keeps resending it for `longer`. Stops once `ttl` has elapsed.
+    /// Retries a release until it gets a reply, then keeps resending it for `longer`. Stops once
+    /// `ttl` has elapsed.
     fn repeat(
         &self,
         runtime: &Arc<BackgroundRuntime>,
@@ -206,7 +213,8 @@ impl ReleaseRetries {
                     permit = retries.0.retry_permits.0.acquire() => permit.ok(),
                 };
                 next = Try::Retry;
-                // Read before sending, so that a release in flight when `last_call` fires is sent once more.
+                // Read before sending, so that a release in flight when `last_call` fires is sent
+                // once more.
                 let is_last = retries.0.last_call.is_cancelled();
                 let reply = send(after.later(clock.now().since(started)), REPLY_TIMEOUT).await;
                 drop((permit, in_progress.take()));
@@ -240,13 +248,15 @@ impl ReleaseRetries {
         released.push_front(token);
     }
 
-    /// Returns true if this process has released the claim `holder`, so its release is in flight. `holder` is the stored value: the owner token, a space, and the owner label.
+    /// Returns true if this process has released the claim `holder`, so its release is in flight.
+    /// `holder` is the stored value: the owner token, a space, and the owner label.
     pub(super) fn is_released(&self, holder: &[u8]) -> bool {
         let token = holder.split(|byte| *byte == b' ').next().unwrap_or_default();
         Uuid::try_parse_ascii(token).is_ok_and(|token| self.0.released_tokens.lock().contains(&token))
     }
 
-    /// Waits for all background releases. When `last_call` is cancelled, each is sent one last time. Cancel safe.
+    /// Waits for all background releases. When `last_call` is cancelled, each is sent one last
+    /// time. Cancel safe.
     pub(crate) async fn finish(&self, last_call: &CancellationToken) {
         let tasks = &self.0.tasks;
         tasks.close();

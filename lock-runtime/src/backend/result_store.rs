@@ -6,7 +6,9 @@ use super::{AfterRelease, BackendFuture, Claim};
 use crate::cached_result::NewResult;
 
 pub(crate) trait ResultStore: Send + Sync {
-    /// Caches the result of a call. With `release`, also releases the lock, either atomically or afterwards. Returns false and changes nothing if the claim does not hold the lock and no earlier request cached the result. `ttl` is the lease's ttl.
+    /// Caches the result of a call. With `release`, also releases the lock, either atomically or
+    /// afterwards. Returns false and changes nothing if the claim does not hold the lock and no
+    /// earlier request cached the result. `ttl` is the lease's ttl.
     fn store<'a>(
         &'a self,
         claim: &'a Claim,
@@ -19,7 +21,8 @@ pub(crate) trait ResultStore: Send + Sync {
     /// Returns the cached result for the lock `name`.
     fn load<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>>;
 
-    /// Like [`load`](Self::load), for a call whose acquire has completed. Under overload, it has priority over new calls.
+    /// Like [`load`](Self::load), for a call whose acquire has completed. Under overload, it has
+    /// priority over new calls.
     fn load_after_acquire<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
         self.load(name, timeout)
     }

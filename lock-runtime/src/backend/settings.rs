@@ -26,7 +26,8 @@ pub(crate) struct BackendSettings {
     pub(crate) turns_for_pollers: Option<bool>,
     /// True if the backend opens a connection on each runtime that acquires locks.
     pub(crate) runtime_connections: bool,
-    /// True if the manager never acquires locks. Its server account may then have fewer permissions than an application needs.
+    /// True if the manager never acquires locks. Its server account may then have fewer permissions
+    /// than an application needs.
     pub(crate) is_operator: bool,
     /// If `None`, the operating system's network is used.
     pub(crate) network: Option<Arc<dyn Network>>,
@@ -43,8 +44,8 @@ impl Default for BackendSettings {
             notifications_url: None,
             min_replicas: 0,
             turns_for_pollers: None,
-            // A runtime without I/O panics when a connection is opened on it. With `panic = "abort"` that would end the
-            // process.
+            // A runtime without I/O panics when a connection is opened on it. With
+            // `panic = "abort"` that would end the process.
             runtime_connections: cfg!(panic = "unwind"),
             is_operator: false,
             network: None,
@@ -57,8 +58,8 @@ impl BackendSettings {
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidUrl`] if TLS is not compiled in or there is no crypto provider, [`LockError::InvalidOption`]
-    /// if the certificates cannot be used.
+    /// [`LockError::InvalidUrl`] if TLS is not compiled in or there is no crypto provider,
+    /// [`LockError::InvalidOption`] if the certificates cannot be used.
     pub(crate) fn tls_client(&self) -> Result<TlsClient, LockError> {
         if let Some(client) = self.tls_client.get() {
             return Ok(client.clone());

@@ -30,7 +30,8 @@ impl<'a> SubscribeTo<'a> {
 
 /// Notifies a waiter. Notifications can be spurious or lost, so waiters also poll on a timer.
 pub(crate) trait Subscription: Send {
-    /// Resolves when the subscription is active, after which the current holder's release cannot be missed. Call it again after each notification. Cancel safe.
+    /// Resolves when the subscription is active, after which the current holder's release cannot be
+    /// missed. Call it again after each notification. Cancel safe.
     fn ready(&mut self) -> BoxFuture<'_, ()>;
     /// Resolves at the next notification. Cancel safe.
     fn notified(&mut self) -> BoxFuture<'_, Notification>;
@@ -68,7 +69,8 @@ impl Subscription for AnyOf {
 pub(crate) enum Notification {
     /// Something may have changed: the waiter should send another request.
     Changed,
-    /// The claim was granted the lock for [`QueueRequest::grant_ttl`]. That ttl is already running, and the lock may have been released since.
+    /// The claim was granted the lock for [`QueueRequest::grant_ttl`]. That ttl is already running,
+    /// and the lock may have been released since.
     Granted {
         fence: Fence,
         /// The [`QueueRequest::request_number`] of the claim's last request before the grant.

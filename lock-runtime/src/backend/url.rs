@@ -31,8 +31,8 @@ pub(crate) enum BackendAddress {
 ///
 /// # Errors
 ///
-/// [`LockError::InvalidUrl`] with the part that is wrong, or [`LockError::InvalidOption`]. No error contains the URL,
-/// because it may have a password.
+/// [`LockError::InvalidUrl`] with the part that is wrong, or [`LockError::InvalidOption`]. No error
+/// contains the URL, because it may have a password.
 pub(crate) fn open(
     address: &BackendAddress,
     settings: &BackendSettings,

@@ -55,14 +55,17 @@ pub(crate) enum ClockSource {
     Real,
     /// Tokio's clock, if the caller's test has paused it. For the in-process backend.
     PausedOrReal,
-    /// Everything runs on the runtime and the clock of the callers, because the network is simulated.
+    /// Everything runs on the runtime and the clock of the callers, because the network is
+    /// simulated.
     Simulated,
 }
 
 impl Clock {
     /// Returns the clock that the caller follows: tokio's if it is paused on the current runtime.
     ///
-    /// Tokio does not expose whether its clock is paused. A running clock reads between two readings of the real clock. A paused clock reads earlier than both, or later if a test has advanced it.
+    /// Tokio does not expose whether its clock is paused. A running clock reads between two
+    /// readings of the real clock. A paused clock reads earlier than both, or later if a test has
+    /// advanced it.
     pub(crate) fn for_caller() -> Self {
         let before = Instant::now();
         let tokio = tokio::time::Instant::now().into_std();
@@ -89,7 +92,8 @@ impl Clock {
         }
     }
 
-    /// Returns a function that reads this clock: the time since an origin that only this process knows.
+    /// Returns a function that reads this clock: the time since an origin that only this process
+    /// knows.
     pub(crate) fn reader(self) -> fn() -> Duration {
         match self {
             Self::Real => || Self::Real.now().since_origin(),
@@ -99,8 +103,9 @@ impl Clock {
 
     /// Waits until `moment` on this clock, with the timers of the current runtime.
     ///
-    /// Tokio's timers stop while the machine sleeps, but the lease clock does not. So the clock is read again at least
-    /// every two seconds (`Instant` does not count a suspend on Linux and macOS, rust-lang/rust#79462).
+    /// Tokio's timers stop while the machine sleeps, but the lease clock does not. So the clock is
+    /// read again at least every two seconds (`Instant` does not count a suspend on Linux and
+    /// macOS, rust-lang/rust#79462).
     pub(crate) async fn sleep_until(self, moment: BootInstant) {
         const LONGEST: Duration = Duration::from_secs(2);
         if moment == BootInstant::NEVER {
@@ -132,7 +137,8 @@ pub(crate) fn nanos(duration: Duration) -> u64 {
 /// This clock keeps running during a suspend, unlike the one that `Instant` reads.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const CLOCK_ID: rustix::time::ClockId = rustix::time::ClockId::Boottime;
-/// Unlike on Linux, `CLOCK_MONOTONIC` keeps running during a suspend. `Instant` and tokio read `CLOCK_UPTIME_RAW`, which stops.
+/// Unlike on Linux, `CLOCK_MONOTONIC` keeps running during a suspend. `Instant` and tokio read
+/// `CLOCK_UPTIME_RAW`, which stops.
 #[cfg(target_vendor = "apple")]
 const CLOCK_ID: rustix::time::ClockId = rustix::time::ClockId::Monotonic;
 
@@ -144,7 +150,8 @@ fn real_now() -> BootInstant {
     BootInstant(seconds.saturating_mul(1_000_000_000).saturating_add(nanos))
 }
 
-/// On Windows, `Instant` keeps running during a suspend (QueryPerformanceCounter). FreeBSD has no clock that does.
+/// On Windows, `Instant` keeps running during a suspend (QueryPerformanceCounter). FreeBSD has no
+/// clock that does.
 #[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
 fn real_now() -> BootInstant {
     // One day after zero, so that no subtraction underflows.

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 /// The bounds of [`Latency::stall_timeout`] for a server that replies quickly.
 pub(crate) const STALL_TIMEOUT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
-/// How long a stalled connection may still take after another connection got a reply. A server that was paused replies to both at the same time.
+/// How long a stalled connection may still take after another connection got a reply. A server that
+/// was paused replies to both at the same time.
 pub(crate) const STALL_GRACE: Duration = Duration::from_millis(50);
-/// A latency below this affects no timeout. It is stored as zero, so that threads do not contend on the value.
+/// A latency below this affects no timeout. It is stored as zero, so that threads do not contend on
+/// the value.
 const NEGLIGIBLE: Duration = Duration::from_millis(50);
 
 /// How long the last reply took.
@@ -35,7 +37,8 @@ impl Latency {
         timeout.max(self.get() * 2)
     }
 
-    /// Returns how long to wait for a reply before suspecting a dead connection. `left` is the request's remaining time, part of which is kept for a reconnect and a retry.
+    /// Returns how long to wait for a reply before suspecting a dead connection. `left` is the
+    /// request's remaining time, part of which is kept for a reconnect and a retry.
     pub(crate) fn stall_timeout(&self, left: Duration) -> Duration {
         let least = (left / 3).clamp(STALL_TIMEOUT.0, STALL_TIMEOUT.1);
         // One slow reply, perhaps long ago, must not use up the time kept for the retry.

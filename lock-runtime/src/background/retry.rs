@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use crate::background::runtime::Deadline;
 
-/// Retries `operation`, which must be idempotent. `policy` returns the delay before the next attempt, or `None` if the error is final.
+/// Retries `operation`, which must be idempotent. `policy` returns the delay before the next
+/// attempt, or `None` if the error is final.
 ///
 /// Works on every executor, and is as cancel safe as `operation`.
 pub(crate) async fn retry<T, E, F: Future<Output = Result<T, E>>>(

@@ -1,6 +1,7 @@
 //! A tokio runtime for background work, and timers that work on every executor.
 //!
-//! Each manager has one on a dedicated thread. In tests with a paused clock, the in-process backend has one per test runtime.
+//! Each manager has one on a dedicated thread. In tests with a paused clock, the in-process backend
+//! has one per test runtime.
 
 use std::future::{Future, pending, poll_fn};
 use std::io;
@@ -19,7 +20,8 @@ use crate::background::thread::BackgroundThread;
 use crate::background::thread_exit;
 use crate::background::timer::{DriverGuard, Timer, TimerKey};
 
-// Each call changes the reference count, which must not share a cache line with fields that other threads read.
+// Each call changes the reference count, which must not share a cache line with fields that other
+// threads read.
 #[repr(align(64))]
 pub(crate) struct BackgroundRuntime {
     pub(crate) clock: Clock,
@@ -71,8 +73,8 @@ impl BackgroundRuntime {
         self.handle.spawn(boxed(future))
     }
 
-    /// Waits for `future` until `limit`. Works on every executor: the caller's runtime may have no timers, or a paused
-    /// clock.
+    /// Waits for `future` until `limit`. Works on every executor: the caller's runtime may have no
+    /// timers, or a paused clock.
     ///
     /// As cancel safe as `future`.
     pub(crate) async fn timeout_at<F: Future>(&self, limit: BootInstant, future: F) -> Result<F::Output, Elapsed> {
@@ -105,7 +107,8 @@ impl BackgroundRuntime {
         let _ = self.timeout_at(self.clock.now().plus(time), pending::<()>()).await;
     }
 
-    /// Returns true after [`stop`](Self::stop). From then on every timeout expires immediately, so callers must not retry after one.
+    /// Returns true after [`stop`](Self::stop). From then on every timeout expires immediately, so
+    /// callers must not retry after one.
     pub(crate) fn is_stopped(&self) -> bool {
         self.wakers.is_stopped()
     }
@@ -127,7 +130,8 @@ impl Drop for BackgroundRuntime {
     }
 }
 
-/// Boxes a future before it is spawned, so that tokio's task code is compiled once per output type instead of once per future.
+/// Boxes a future before it is spawned, so that tokio's task code is compiled once per output type
+/// instead of once per future.
 pub(crate) fn boxed<F: Future + Send + 'static>(future: F) -> Pin<Box<dyn Future<Output = F::Output> + Send>> {
     Box::pin(future)
 }
@@ -235,7 +239,8 @@ impl Deadline {
     }
 }
 
-/// A backend's reference to the background runtime. It is weak because the runtime's tasks hold the backend, so a strong reference would keep the thread alive forever.
+/// A backend's reference to the background runtime. It is weak because the runtime's tasks hold the
+/// backend, so a strong reference would keep the thread alive forever.
 #[derive(Clone, Default)]
 pub(crate) struct RuntimeRef(Arc<OnceLock<Weak<BackgroundRuntime>>>);
 
@@ -251,7 +256,8 @@ impl RuntimeRef {
     }
 }
 
-/// A future that must run to completion. The caller polls it; if the caller drops it, the background runtime takes over.
+/// A future that must run to completion. The caller polls it; if the caller drops it, the
+/// background runtime takes over.
 pub(crate) struct RunToEnd<T: Send + 'static> {
     future: Option<Pin<Box<dyn Future<Output = T> + Send>>>,
     background: Arc<BackgroundRuntime>,

@@ -1,8 +1,9 @@
 //! The background thread. It has its own tokio runtime for renewals, releases and connections.
 //!
-//! The application's runtime is not used, for three reasons. Renewals stop when it is blocked (measured with both
-//! workers blocked for 3 s, and a renewal every 0.2 s: the longest gap is 3.1 s there, and 0.2 s here). Connections die
-//! with the runtime that made them, which may be only one of several. A guard may be dropped where there is no runtime.
+//! The application's runtime is not used, for three reasons. Renewals stop when it is blocked
+//! (measured with both workers blocked for 3 s, and a renewal every 0.2 s: the longest gap is 3.1 s
+//! there, and 0.2 s here). Connections die with the runtime that made them, which may be only one
+//! of several. A guard may be dropped where there is no runtime.
 
 use std::sync::mpsc;
 use std::{io, thread};
@@ -12,7 +13,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::background::thread_exit;
 
-/// Stops the thread when dropped, which happens once the last manager, guard, lease and running release are gone.
+/// Stops the thread when dropped, which happens once the last manager, guard, lease and running
+/// release are gone.
 pub(crate) struct BackgroundThread {
     stop: CancellationToken,
 }
@@ -27,7 +29,8 @@ impl BackgroundThread {
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         let (report, started) = mpsc::sync_channel(1);
-        // The runtime is created and dropped on its own thread, because tokio panics if a runtime is dropped inside a task.
+        // The runtime is created and dropped on its own thread, because tokio panics if a runtime
+        // is dropped inside a task.
         let run = move || {
             let runtime = match Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => runtime,
@@ -46,7 +49,8 @@ impl BackgroundThread {
 }
 
 impl BackgroundThread {
-    /// Tells the thread to stop, even if tasks are still running. Does not join it, because the last release may call this from that same thread.
+    /// Tells the thread to stop, even if tasks are still running. Does not join it, because the
+    /// last release may call this from that same thread.
     pub(crate) fn stop(&self) {
         self.stop.cancel();
     }

@@ -1,6 +1,10 @@
 //! Makes an exiting thread wait for the releases that it left to the background thread.
 //!
-//! Without this, an application whose `main` returns right after dropping a guard would leave its lock held, because the background thread dies with the process. The main thread waits for the releases of all threads. The wait happens in a thread-local destructor, because the standard library runs nothing else after `main` returns or `std::process::exit` is called. With musl and on Android, the main thread does not run these destructors.
+//! Without this, an application whose `main` returns right after dropping a guard would leave its
+//! lock held, because the background thread dies with the process. The main thread waits for the
+//! releases of all threads. The wait happens in a thread-local destructor, because the standard
+//! library runs nothing else after `main` returns or `std::process::exit` is called. With musl and
+//! on Android, the main thread does not run these destructors.
 
 use std::sync::{Arc, LazyLock, Weak};
 use std::thread;
@@ -36,8 +40,8 @@ pub(crate) fn begin_release() -> ReleaseInProgress {
     }
 }
 
-/// Makes this thread wait for releases when it ends, even if it drops no guard itself. The main thread waits for the releases of
-/// all threads.
+/// Makes this thread wait for releases when it ends, even if it drops no guard itself. The main
+/// thread waits for the releases of all threads.
 pub(crate) fn wait_at_thread_exit() {
     // An error means that the thread is ending.
     let _ = THIS_THREAD.try_with(|_| ());

@@ -18,7 +18,8 @@ const MAX_UNSORTED: usize = 1_024;
 /// `T` is what the driver needs for an entry that is due: a lease, or the waker of a task.
 pub(crate) struct Timer<T> {
     state: Mutex<TimerState<T>>,
-    /// Notified when an entry is due before the driver wakes by itself, and when the timer is stopped.
+    /// Notified when an entry is due before the driver wakes by itself, and when the timer is
+    /// stopped.
     changed: Notify,
     stopped: AtomicBool,
 }
@@ -27,11 +28,12 @@ struct TimerState<T> {
     entries: Slab<Entry<T>>,
     /// The scheduled entries, ordered by due time.
     times: BTreeSet<(BootInstant, TimerKey)>,
-    /// Recent entries that are not in `times` yet. Under load, most are removed before they are sorted.
+    /// Recent entries that are not in `times` yet. Under load, most are removed before they are
+    /// sorted.
     unsorted: Vec<TimerKey>,
     last_id: u64,
-    /// The time at which the driver wakes by itself. Removing the first entry does not change it, so that short-lived
-    /// entries never wake the driver.
+    /// The time at which the driver wakes by itself. Removing the first entry does not change it,
+    /// so that short-lived entries never wake the driver.
     next_wake: BootInstant,
     /// A driver task runs. It ends with its runtime.
     has_driver: bool,
@@ -75,8 +77,8 @@ impl<T: Clone> Timer<T> {
         self.state.lock()
     }
 
-    /// Adds an entry with the value that `make` returns for its key. Returns the key, and true if the caller must start
-    /// a driver.
+    /// Adds an entry with the value that `make` returns for its key. Returns the key, and true if
+    /// the caller must start a driver.
     #[must_use]
     pub(crate) fn insert(&self, at: BootInstant, make: impl FnOnce(TimerKey) -> T) -> (TimerKey, bool) {
         let mut state = self.state();
@@ -100,7 +102,8 @@ impl<T: Clone> Timer<T> {
         (key, !std::mem::replace(&mut state.has_driver, true))
     }
 
-    /// Reschedules entries, and ignores removed ones. Consumes the iterator under the mutex, so that the last of several concurrent updates has the newest time.
+    /// Reschedules entries, and ignores removed ones. Consumes the iterator under the mutex, so
+    /// that the last of several concurrent updates has the newest time.
     pub(crate) fn update(&self, entries: impl IntoIterator<Item = (TimerKey, BootInstant)>) {
         let mut state = self.state();
         for (key, at) in entries {
@@ -110,7 +113,8 @@ impl<T: Clone> Timer<T> {
         }
     }
 
-    /// Replaces an entry's value and reschedules it. Returns the old value, which must be dropped outside the mutex.
+    /// Replaces an entry's value and reschedules it. Returns the old value, which must be dropped
+    /// outside the mutex.
     #[must_use]
     pub(crate) fn replace(&self, key: TimerKey, at: BootInstant, value: T) -> Option<T> {
         let mut state = self.state();
@@ -119,7 +123,8 @@ impl<T: Clone> Timer<T> {
         Some(former)
     }
 
-    /// Removes an entry and returns its value. The value must be dropped outside the mutex, because dropping it may use this timer.
+    /// Removes an entry and returns its value. The value must be dropped outside the mutex, because
+    /// dropping it may use this timer.
     #[must_use]
     pub(crate) fn remove(&self, key: TimerKey) -> Option<T> {
         let mut state = self.state();
@@ -147,8 +152,8 @@ impl<T: Clone> Timer<T> {
             .collect()
     }
 
-    /// Returns the values of the entries that are due at `now`. The entries stay, but are not due again until the next
-    /// [`update`](Self::update).
+    /// Returns the values of the entries that are due at `now`. The entries stay, but are not due
+    /// again until the next [`update`](Self::update).
     pub(crate) fn take_due(&self, now: BootInstant) -> Vec<T> {
         let mut state = self.state();
         state.sort();
@@ -178,8 +183,8 @@ impl<T: Clone> Timer<T> {
         state.next_wake
     }
 
-    /// Resolves when an entry is due before the last [`next_wake`](Self::next_wake), or the timer was stopped. Cancel
-    /// safe.
+    /// Resolves when an entry is due before the last [`next_wake`](Self::next_wake), or the timer
+    /// was stopped. Cancel safe.
     pub(crate) async fn changed(&self) {
         self.changed.notified().await;
     }

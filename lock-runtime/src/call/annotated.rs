@@ -19,18 +19,22 @@ use crate::options::{CallOptions, OnConflict};
 
 /// One call of an annotated function.
 ///
-/// The generated code declares it before the body, so the body and the parameters are dropped before the lock is released, even if the caller drops the future.
+/// The generated code declares it before the body, so the body and the parameters are dropped
+/// before the lock is released, even if the caller drops the future.
 pub struct Call<R> {
     options: &'static CallOptions,
     returns: Returns<R>,
-    /// Set once the lock is granted. Dropping it releases the lock, and tells a surrounding shield that the call has ended.
+    /// Set once the lock is granted. Dropping it releases the lock, and tells a surrounding shield
+    /// that the call has ended.
     pub(super) handle: Option<LeaseHandle>,
     phase: CallPhase<R>,
 }
 
 /// The progress of a call.
 ///
-/// Large variants are boxed, because this type is part of the future of every annotated function and of all its callers. The manager is a trait object for the same reason as in a [`Lease`](crate::Lease).
+/// Large variants are boxed, because this type is part of the future of every annotated function
+/// and of all its callers. The manager is a trait object for the same reason as in a
+/// [`Lease`](crate::Lease).
 enum CallPhase<R> {
     /// The key and the manager are being set.
     NotStarted {
@@ -98,7 +102,8 @@ impl<R> Call<R> {
         }
     }
 
-    /// Appends literal text and the encoded value of the placeholder that follows it. The two are combined because most keys consist of exactly one such pair.
+    /// Appends literal text and the encoded value of the placeholder that follows it. The two are
+    /// combined because most keys consist of exactly one such pair.
     pub fn part<V: KeyValue + ?Sized>(&mut self, text: &str, value: &V) {
         if let Some(key) = self.template() {
             key.part(text, value);
@@ -177,7 +182,8 @@ impl<R> Call<R> {
         self.poll_release(context)
     }
 
-    /// Releases the lock after the body was dropped. Moves `output` into the phase if the call must wait for the release.
+    /// Releases the lock after the body was dropped. Moves `output` into the phase if the call must
+    /// wait for the release.
     fn release_after(&mut self, end: BodyEnd, output: &mut Poll<R>) {
         let lost = match end {
             BodyEnd::Lost(reason) => self.lost(reason),
@@ -227,7 +233,8 @@ impl<R> Call<R> {
         poll_fn(|context| self.poll_acquire(context)).await
     }
 
-    /// Returns the options of a call that has not started, including the values computed at run time.
+    /// Returns the options of a call that has not started, including the values computed at run
+    /// time.
     #[cfg(feature = "once")]
     pub(crate) fn options(&self) -> CallOptions {
         match &self.phase {
@@ -330,7 +337,8 @@ impl<R> Call<R> {
         }
     }
 
-    /// Releases the lock and returns the output of the function. If the lease was lost, this is an error.
+    /// Releases the lock and returns the output of the function. If the lease was lost, this is an
+    /// error.
     pub fn end(&mut self, outcome: BodyOutcome<R>) -> impl Future<Output = R> {
         let refused = self.returns.refused;
         self.release(outcome, move |outcome| match outcome {
@@ -339,7 +347,8 @@ impl<R> Call<R> {
         })
     }
 
-    /// Releases the lock. Returns the function's output, or the reason the lease was lost, in which case the compensation must run.
+    /// Releases the lock. Returns the function's output, or the reason the lease was lost, in which
+    /// case the compensation must run.
     pub fn end_or_lost(&mut self, outcome: BodyOutcome<R>) -> impl Future<Output = Result<R, LostReason>> {
         self.release(outcome, |outcome| match outcome {
             BodyOutcome::Finished(output) | BodyOutcome::Refused(output) => Ok(output),
@@ -394,8 +403,8 @@ fn no_key() -> LockError {
     }
 }
 
-/// Acquires the lock, polls the body, drops it together with the parameters, and releases the lock. If the lease was lost,
-/// the output is an error.
+/// Acquires the lock, polls the body, drops it together with the parameters, and releases the lock.
+/// If the lease was lost, the output is an error.
 ///
 /// The fields are public because a constructor would be monomorphized for each body.
 pub struct Complete<'a, R, F> {
@@ -414,7 +423,8 @@ impl<R, F: Future<Output = R>> Future for Complete<'_, R, F> {
     }
 }
 
-/// A body that can be dropped in place. As a trait object it erases the body's type, so the polling code is compiled only once per output type.
+/// A body that can be dropped in place. As a trait object it erases the body's type, so the polling
+/// code is compiled only once per output type.
 pub(crate) trait BodySlot<R> {
     fn running(&mut self) -> Option<Pin<&mut dyn Future<Output = R>>>;
     fn clear(&mut self);

@@ -1,4 +1,5 @@
-//! The types that the attribute's `key` and `manager` accept. Dedicated traits check them, so that a wrong type causes one clear error.
+//! The types that the attribute's `key` and `manager` accept. Dedicated traits check them, so that
+//! a wrong type causes one clear error.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -49,7 +50,8 @@ impl Default for Template {
     }
 }
 
-/// A value of a placeholder. Every type with `Display` implements this; the trait exists for its error message.
+/// A value of a placeholder. Every type with `Display` implements this; the trait exists for its
+/// error message.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be part of a lock key, because it does not implement `Display`",
     label = "this placeholder's value has no text form",
@@ -67,7 +69,8 @@ impl<T: Display + ?Sized> KeyValue for T {
     }
 }
 
-/// An expression for `key`. Every type with `Into<Key>` implements this; the trait exists for its error message.
+/// An expression for `key`. Every type with `Into<Key>` implements this; the trait exists for its
+/// error message.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a lock key",
     label = "`key` takes a template such as \"order:<id>\", or an expression that is a `Key`, `String` or `&str`",
@@ -90,8 +93,8 @@ pub fn key<K: IntoKey>(key: K) -> Key {
     key.into_key()
 }
 
-/// An expression for `manager`. Every type with `AsRef<LockManager>` implements this; the trait exists for its error
-/// message.
+/// An expression for `manager`. Every type with `AsRef<LockManager>` implements this; the trait
+/// exists for its error message.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a lock manager",
     label = "`manager` takes an expression that is a `LockManager`, `&LockManager` or `AsRef<LockManager>`",
@@ -109,7 +112,8 @@ impl<M: AsRef<LockManager> + ?Sized> ManagerRef for M {
     }
 }
 
-/// A manager as a trait object. It hides the manager's fields from the compiler, which would otherwise check them again for each annotated function.
+/// A manager as a trait object. It hides the manager's fields from the compiler, which would
+/// otherwise check them again for each annotated function.
 pub(crate) trait AnyManager: Send + Sync {
     fn manager(self: Arc<Self>) -> LockManager;
 }

@@ -1,4 +1,5 @@
-//! The functions and types used by the attribute's generated code. They are hidden from users and may change in any version.
+//! The functions and types used by the attribute's generated code. They are hidden from users and
+//! may change in any version.
 
 pub(crate) mod annotated;
 pub(crate) mod key_template;

@@ -1,4 +1,5 @@
-//! Support for the option `once`: cacheable return types, and a call that returns a cached result instead of running again.
+//! Support for the option `once`: cacheable return types, and a call that returns a cached result
+//! instead of running again.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -14,7 +15,8 @@ use crate::call::return_type::Fallible;
 use crate::encoding::{self, EncodingError, Value};
 use crate::manager::run_once::ResultCodec;
 
-/// A value that can be cached. Every type with `Serialize` and `DeserializeOwned` implements this; the trait exists for its error message.
+/// A value that can be cached. Every type with `Serialize` and `DeserializeOwned` implements this;
+/// the trait exists for its error message.
 #[diagnostic::on_unimplemented(
     message = "a result of type `{Self}` cannot be cached",
     label = "`once` stores the result, so `{Self}` must be `serde::Serialize` and `serde::Deserialize`",
@@ -44,7 +46,8 @@ impl<T: Serialize + DeserializeOwned> Cacheable for T {
     }
 }
 
-/// Creates the [`ResultCodec`] of a return type. `T` is a separate parameter, so that an unsuitable return type causes a single compile error.
+/// Creates the [`ResultCodec`] of a return type. `T` is a separate parameter, so that an unsuitable
+/// return type causes a single compile error.
 #[must_use]
 pub const fn result_codec<R: Fallible<Value = T>, T: Cacheable>() -> ResultCodec<R> {
     ResultCodec {
@@ -68,7 +71,8 @@ pub struct Once {
 }
 
 impl<R> Call<R> {
-    /// Like [`run`](Self::run), but returns the cached result if there is one. A new successful result is cached when the lock is released.
+    /// Like [`run`](Self::run), but returns the cached result if there is one. A new successful
+    /// result is cached when the lock is released.
     pub async fn run_once<F: Future<Output = R>>(
         &mut self,
         result_codec: ResultCodec<R>,

@@ -2,9 +2,11 @@
 
 use crate::error::LockError;
 
-/// The value that an annotated function with `on_conflict = "skip"` returns when the lock is already held.
+/// The value that an annotated function with `on_conflict = "skip"` returns when the lock is
+/// already held.
 ///
-/// `()` and `Option<_>` implement it. Implement it for your own type to use that as the `T` of `Result<T, E>`.
+/// `()` and `Option<_>` implement it. Implement it for your own type to use that as the `T` of
+/// `Result<T, E>`.
 ///
 /// ```
 /// enum Nightly { Done { rows: u64 }, Elsewhere }
@@ -75,8 +77,8 @@ impl<T: Skipped, E: CarriesLockError> Skippable for Result<T, E> {
     }
 }
 
-/// An error type that can be made from a [`LockError`]. Every type with `From<LockError>` implements this; the trait exists
-/// for its error message.
+/// An error type that can be made from a [`LockError`]. Every type with `From<LockError>`
+/// implements this; the trait exists for its error message.
 #[diagnostic::on_unimplemented(
     message = "the error type `{Self}` cannot be made from a `LockError`",
     label = "needs `{Self}: From<lock_runtime::LockError>`, or the option `error`",
@@ -106,7 +108,8 @@ pub trait Fallible: Sized {
     type Value;
     /// `E`
     type Error;
-    /// Returns `by` unchanged. The two function types are identical, but the compiler only knows that inside the impl.
+    /// Returns `by` unchanged. The two function types are identical, but the compiler only knows
+    /// that inside the impl.
     fn refused(by: fn(LockError) -> Result<Self::Value, Self::Error>) -> fn(LockError) -> Self;
     /// `Ok(value)`
     fn success(value: Self::Value) -> Self;
@@ -153,14 +156,17 @@ pub fn convert<E>(error: LockError, by: impl FnOnce(LockError) -> E) -> E {
     by(error)
 }
 
-/// Creates the output of a refused call. The generated code avoids a plain `Err(…)`, because the compile error for a wrong error type would then quote the source of `core` on machines where it is installed.
+/// Creates the output of a refused call. The generated code avoids a plain `Err(…)`, because the
+/// compile error for a wrong error type would then quote the source of `core` on machines where it
+/// is installed.
 pub fn failed<T, E>(error: E) -> Result<T, E> {
     Err(error)
 }
 
 /// Makes the output of a function whose body did not run.
 ///
-/// The generated code creates it once, at the span of the return type, so that an unsuitable return type causes a single compile error.
+/// The generated code creates it once, at the span of the return type, so that an unsuitable return
+/// type causes a single compile error.
 pub struct Returns<R> {
     pub(crate) refused: fn(LockError) -> R,
     /// Makes the output for "skipped"; `None` under the other policies.
@@ -185,7 +191,8 @@ pub const fn returns_or_skips<R: Skippable>() -> Returns<R> {
     }
 }
 
-/// Like [`returns`], with the option `error`. `T` and `E` are separate parameters, so that a return type other than `Result` causes a single compile error.
+/// Like [`returns`], with the option `error`. `T` and `E` are separate parameters, so that a return
+/// type other than `Result` causes a single compile error.
 pub fn returns_by<R: Fallible<Value = T, Error = E>, T, E>(refused: fn(LockError) -> Result<T, E>) -> Returns<R> {
     Returns {
         refused: R::refused(refused),

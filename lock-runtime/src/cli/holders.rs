@@ -10,7 +10,8 @@ use super::{CliError, Outcome};
 use crate::holder::{HeldLock, Holder};
 use crate::key::{Key, RESERVED_PREFIX};
 
-/// Locks are sorted and printed in batches of this size, so that output starts before all of them are read.
+/// Locks are sorted and printed in batches of this size, so that output starts before all of them
+/// are read.
 const LOCKS_PER_PART: usize = 1_000;
 const TITLES: [&str; 7] = [
     "NAMESPACE",
@@ -42,14 +43,17 @@ impl Held {
         Self::new(namespace, Holder::new(key, held, |_| None))
     }
 
-    /// Returns false for a string key that is probably not a lock. In the empty namespace, all of the application's string keys look like locks. So do the helper keys of a longer namespace that starts with this one. `is_named` is true if the operator specified the namespace.
+    /// Returns false for a string key that is probably not a lock. In the empty namespace, all of
+    /// the application's string keys look like locks. So do the helper keys of a longer namespace
+    /// that starts with this one. `is_named` is true if the operator specified the namespace.
     pub(super) fn is_lock(&self, is_named: bool) -> bool {
         let is_any_text = self.namespace.is_empty() && !is_named;
         let may_be_text = is_any_text || self.holder.key().as_str().contains(RESERVED_PREFIX);
         !may_be_text || self.holder.since().is_some()
     }
 
-    /// Returns `None` if the holder is another client library, which does not store the acquisition time.
+    /// Returns `None` if the holder is another client library, which does not store the acquisition
+    /// time.
     pub(super) fn duration(&self) -> Option<Duration> {
         self.holder.since().map(age)
     }

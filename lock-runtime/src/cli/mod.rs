@@ -1,4 +1,5 @@
-//! The `distributed-lock` CLI for operators. It shows which locks are held, by whom, since when, and who waits.
+//! The `distributed-lock` CLI for operators. It shows which locks are held, by whom, since when,
+//! and who waits.
 
 mod holders;
 mod output;

@@ -7,7 +7,8 @@ use serde_json::Value;
 
 pub(super) struct Output {
     pub(super) json: bool,
-    /// The widths of the columns so far: a table is printed in batches, while its rows are still being read.
+    /// The widths of the columns so far: a table is printed in batches, while its rows are still
+    /// being read.
     widths: Vec<usize>,
 }
 

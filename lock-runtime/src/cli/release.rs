@@ -23,7 +23,8 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Outp
         }
     };
     if yes && held.holder.key().as_str() != key {
-        // Ambiguous: the lock `shop:1` may be free, while the match is the lock `1` in the namespace `shop:`.
+        // Ambiguous: the lock `shop:1` may be free, while the match is the lock `1` in the
+        // namespace `shop:`.
         return Err(CliError::Usage(format!(
             "{key:?} includes the namespace; use `--namespace {:?} release {:?}`",
             held.namespace,

@@ -1,11 +1,13 @@
 //! The `serve` command: a web page that shows locks and jobs.
 //!
-//! It listens on 127.0.0.1 only. Pages of other sites, which run in the same browser, can neither read nor change anything:
+//! It listens on 127.0.0.1 only. Pages of other sites, which run in the same browser, can neither
+//! read nor change anything:
 //!
-//! - The `Host` header is checked, which rejects other names that resolve to 127.0.0.1 (DNS rebinding).
+//! - The `Host` header is checked, which rejects other names that resolve to 127.0.0.1 (DNS
+//!   rebinding).
 //! - Cross-site requests are rejected (`Sec-Fetch-Site`).
-//! - A change needs the content type `application/json`. Browsers send it to another site only with that site's permission (CORS),
-//!   which this server never grants.
+//! - A change needs the content type `application/json`. Browsers send it to another site only with
+//!   that site's permission (CORS), which this server never grants.
 
 use std::fmt::Display;
 use std::hash::{BuildHasher, RandomState};
@@ -40,7 +42,9 @@ use crate::queue::Ticket;
 const PAGE: &str = include_str!("page.html");
 const MOST_LOCKS: usize = 200;
 const MOST_DEAD_LETTERS: u32 = 100;
-/// The minimum interval between reads. The interval is also at least ten times the duration of the last read, so that even with millions of locks the server spends only a tenth of its time on the page.
+/// The minimum interval between reads. The interval is also at least ten times the duration of the
+/// last read, so that even with millions of locks the server spends only a tenth of its time on the
+/// page.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
 /// A browser gets the previous state if a refresh takes longer than this.
 const STATE_TIMEOUT: Duration = Duration::from_secs(5);

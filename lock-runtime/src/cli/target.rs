@@ -16,7 +16,8 @@ use crate::key::RESERVED_PREFIX;
 use crate::manager::LockManager;
 
 const DEFAULT_NAMESPACE: &str = "lock:";
-/// The number of keys scanned before the first locks are shown. Most servers have fewer, so all namespaces are known by then.
+/// The number of keys scanned before the first locks are shown. Most servers have fewer, so all
+/// namespaces are known by then.
 const FIRST_KEYS: usize = 10_000;
 const LOCKS_PER_READ: usize = 500;
 
@@ -41,7 +42,8 @@ pub(super) struct Target {
 }
 
 impl TargetArgs {
-    /// An empty environment variable counts as unset, because many tools set missing values to the empty string.
+    /// An empty environment variable counts as unset, because many tools set missing values to the
+    /// empty string.
     pub(super) async fn connect(self) -> Result<Target, CliError> {
         let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
         let Some(url) = self.url.or_else(|| variable("LOCK_URL")) else {
@@ -69,7 +71,9 @@ impl TargetArgs {
 }
 
 impl Target {
-    /// Rejects an unknown namespace that is a prefix of an existing one, such as `shop` instead of `shop:`. The scan is slow with millions of keys, so it only runs for names that end with a letter or digit, which is rare.
+    /// Rejects an unknown namespace that is a prefix of an existing one, such as `shop` instead of
+    /// `shop:`. The scan is slow with millions of keys, so it only runs for names that end with a
+    /// letter or digit, which is rare.
     async fn check_namespace(&self) -> Result<(), CliError> {
         let named = self.named.as_deref();
         let Some(named) = named.filter(|name| name.ends_with(char::is_alphanumeric)) else {
@@ -111,9 +115,11 @@ impl Target {
         Ok(locks.unwrap_or_else(|| self.first.clone()))
     }
 
-    /// Calls `visit` for each held lock whose key starts with `prefix`. The first locks are visited immediately, even if there are millions.
+    /// Calls `visit` for each held lock whose key starts with `prefix`. The first locks are visited
+    /// immediately, even if there are millions.
     ///
-    /// Locks in a namespace that the scan discovers late come last. If an earlier namespace is a prefix of the late one, they are attributed to the earlier namespace.
+    /// Locks in a namespace that the scan discovers late come last. If an earlier namespace is a
+    /// prefix of the late one, they are attributed to the earlier namespace.
     pub(super) async fn visit_held(
         &self,
         prefix: &str,
@@ -165,7 +171,8 @@ impl Target {
         failure.map_or(Ok(()), |(_, error)| Err(error.into()))
     }
 
-    /// Returns the holders of `key`, at most one per namespace. The key may include the namespace prefix, as it does in Redis.
+    /// Returns the holders of `key`, at most one per namespace. The key may include the namespace
+    /// prefix, as it does in Redis.
     pub(super) async fn find(&self, key: &str) -> Result<Vec<Held>, CliError> {
         let used = self.namespaces().await?;
         let namespaces = match self.named {

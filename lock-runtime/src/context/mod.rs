@@ -24,7 +24,8 @@ use crate::telemetry;
 const CANCELLED_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Shared by all clones of a manager, and by its leases.
-// Each call changes the reference count, which must not share a cache line with fields that other threads read.
+// Each call changes the reference count, which must not share a cache line with fields that other
+// threads read.
 #[repr(align(64))]
 pub(crate) struct ManagerContext {
     pub(crate) backend: Arc<dyn Backend>,
@@ -37,7 +38,8 @@ pub(crate) struct ManagerContext {
     pub(crate) default_wait: Option<Duration>,
     /// Whether spans and events show a hash instead of the key.
     pub(crate) redact_keys: bool,
-    /// Whether leases are handed off to the next waiter in this process, without a request to the backend.
+    /// Whether leases are handed off to the next waiter in this process, without a request to the
+    /// backend.
     pub(crate) hand_off: bool,
     #[cfg(feature = "queue")]
     pub(crate) queue: crate::queue_settings::QueueSettings,
@@ -53,13 +55,15 @@ pub(crate) struct ManagerContext {
     pub(crate) shutdown_started: CancellationToken,
     /// Cancelled when a shutdown's grace period ends.
     pub(crate) grace_over: CancellationToken,
-    /// Cancelled shortly before the end of a shutdown: background releases send one last deletion, and end.
+    /// Cancelled shortly before the end of a shutdown: background releases send one last deletion,
+    /// and end.
     pub(crate) last_deletion: CancellationToken,
     /// Has a token for each acquire that is not finished.
     pub(crate) pending_acquires: TaskTracker,
     /// Has a token for each lease until it is lost or released. Closed when a shutdown begins.
     pub(crate) held_leases: TaskTracker,
-    /// Has a token for each lease until its release starts. Closed when a shutdown's grace period ends.
+    /// Has a token for each lease until its release starts. Closed when a shutdown's grace period
+    /// ends.
     pub(crate) unreleased_leases: TaskTracker,
     /// Has a token for each release that is not finished.
     pub(crate) releases: TaskTracker,
@@ -95,7 +99,8 @@ impl ManagerContext {
         }
     }
 
-    /// Returns true if a shutdown refuses this caller. Cheap, because each call checks it several times.
+    /// Returns true if a shutdown refuses this caller. Cheap, because each call checks it several
+    /// times.
     pub(crate) fn is_closed_to(&self, caller: Caller) -> bool {
         match caller {
             Caller::Outside => self.held_leases.is_closed(),
@@ -111,7 +116,8 @@ impl ManagerContext {
         }
     }
 
-    /// Logs, with rate limiting, that two callers of one lock use different numbers of semaphore permits.
+    /// Logs, with rate limiting, that two callers of one lock use different numbers of semaphore
+    /// permits.
     pub(crate) fn permits_differ(&self, now: BootInstant, key: &Key, permits: u32, others: u32) {
         let mut throttle = self.differing_permits.lock();
         let is_due = throttle.is_due(now);

@@ -62,7 +62,8 @@ impl Outage {
 }
 
 impl ManagerContext {
-    /// Records a failed operation, and logs the outage if an event is due. An operation that will be retried must already have its [`FailureGuard`].
+    /// Records a failed operation, and logs the outage if an event is due. An operation that will
+    /// be retried must already have its [`FailureGuard`].
     pub(crate) fn backend_failed(&self, now: BootInstant, telemetry: &Telemetry, key: Option<&Key>, reason: &str) {
         let outage = &self.outage;
         outage.has_failures.store(true, Ordering::Relaxed);
@@ -118,7 +119,8 @@ impl ManagerContext {
         };
         if let Some(since) = since {
             let (lasted_ms, held_leases) = (millis(now.since(since)), self.held_leases.len());
-            // Logged as a warning, like the outage itself, so that the same subscribers get both events.
+            // Logged as a warning, like the outage itself, so that the same subscribers get both
+            // events.
             telemetry.in_subscriber(|| warn!(lasted_ms, held_leases, "the lock backend is available again"));
         }
     }
@@ -149,7 +151,8 @@ impl Drop for FailureGuard {
     }
 }
 
-/// Rate-limits the events about a persistent problem, with growing intervals. `None` before the first event.
+/// Rate-limits the events about a persistent problem, with growing intervals. `None` before the
+/// first event.
 #[derive(Debug, Default)]
 pub(crate) struct LogThrottle(Option<(BootInstant, Duration)>);
 

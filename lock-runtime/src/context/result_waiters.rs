@@ -1,4 +1,5 @@
-//! The `once` calls that wait for a cached result. When one read finds the result, they all return it.
+//! The `once` calls that wait for a cached result. When one read finds the result, they all return
+//! it.
 
 use std::collections::HashMap;
 
@@ -31,7 +32,8 @@ struct Found {
     read: Read,
 }
 
-/// The number of calls that had subscribed when a read was sent. Later subscribers must ignore that read, because they may have started after a `forget`.
+/// The number of calls that had subscribed when a read was sent. Later subscribers must ignore that
+/// read, because they may have started after a `forget`.
 #[derive(Default, Clone, Copy, PartialEq, PartialOrd)]
 pub(crate) struct Read(u64);
 
@@ -89,7 +91,8 @@ impl ResultWaiters {
 }
 
 impl ResultWaiter<'_> {
-    /// Resolves to the record found by a read that was sent after this subscription began. Cancel safe.
+    /// Resolves to the record found by a read that was sent after this subscription began. Cancel
+    /// safe.
     pub(crate) fn record(&self) -> impl Future<Output = String> + use<> {
         let (mut found, number) = (self.found.clone(), self.number);
         async move {

@@ -1,11 +1,14 @@
-//! The stored form of results and of job arguments: JSON, or RON inside JSON for a value that JSON would change.
+//! The stored form of results and of job arguments: JSON, or RON inside JSON for a value that JSON
+//! would change.
 //!
 //! ```text
 //! Some(7)                       7
 //! Patch { note: Some(None) }    {"$ron":"{\"note\":Some(None)}"}
 //! ```
 //!
-//! RON serializes a [`Value`] rather than the user's type, because RON's struct syntax rejects field names such as `@type`, and tagged enums cannot read RON's newtypes (see the README of ron 0.12).
+//! RON serializes a [`Value`] rather than the user's type, because RON's struct syntax rejects
+//! field names such as `@type`, and tagged enums cannot read RON's newtypes (see the README of ron
+//! 0.12).
 
 mod to_value;
 mod value;
@@ -22,7 +25,8 @@ pub(crate) use self::value::Value;
 
 pub(crate) type EncodingError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The fields of a JSON object, kept as raw text because a `serde_json::Value` would sort maps and round large integers.
+/// The fields of a JSON object, kept as raw text because a `serde_json::Value` would sort maps and
+/// round large integers.
 pub(crate) type Fields = BTreeMap<String, Box<RawValue>>;
 
 /// [`read_back`] for the type that will read a value.
@@ -44,7 +48,8 @@ pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> R
         Ok((found, text)) if found == expected => return Ok(text),
         json => json,
     };
-    // True if the format lost nothing, and the value differs only because the type does not read everything it writes, as with `skip_deserializing`.
+    // True if the format lost nothing, and the value differs only because the type does not read
+    // everything it writes, as with `skip_deserializing`.
     let is_intact = |found: &Value| found.ambiguous_nulls() == expected.ambiguous_nulls() && !found.is_null();
     match (json, as_ron()) {
         (Ok((found, text)), Ok((same, _))) if found == same && is_intact(&found) => Ok(text),
@@ -67,7 +72,8 @@ pub(crate) fn decode<T: DeserializeOwned>(text: &str) -> Result<T, EncodingError
     Ok(serde_json::from_str(text)?)
 }
 
-/// Decodes `text` as `T`, and converts it to a sorted [`Value`] for comparison, so that stored types need not be `PartialEq`.
+/// Decodes `text` as `T`, and converts it to a sorted [`Value`] for comparison, so that stored
+/// types need not be `PartialEq`.
 pub(crate) fn read_back<T: Serialize + DeserializeOwned>(text: &str) -> Result<Value, EncodingError> {
     Ok(to_value(&decode::<T>(text)?)?.sorted())
 }

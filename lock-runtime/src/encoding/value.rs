@@ -7,7 +7,9 @@ use serde::de::{self, Deserialize, Deserializer, IntoDeserializer, Visitor};
 use serde::{Serialize, Serializer};
 use serde_json::Error;
 
-/// JSON's data model, extended with the values that JSON cannot represent. As in JSON, a struct is a map, a variant is its name or a map with one entry, and a newtype is its content, because serde's tagged, untagged and flattened types cannot read other shapes.
+/// JSON's data model, extended with the values that JSON cannot represent. As in JSON, a struct is
+/// a map, a variant is its name or a map with one entry, and a newtype is its content, because
+/// serde's tagged, untagged and flattened types cannot read other shapes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Value {
     /// `()`, and a struct without fields.
@@ -69,7 +71,8 @@ impl Value {
         }
     }
 
-    /// Sorts the elements for comparison, because equal hash maps and sets can iterate in different orders.
+    /// Sorts the elements for comparison, because equal hash maps and sets can iterate in different
+    /// orders.
     pub(super) fn sorted(self) -> Self {
         fn sort<T: Ord>(parts: impl Iterator<Item = T>) -> Vec<T> {
             let mut parts: Vec<T> = parts.collect();
@@ -194,7 +197,8 @@ impl<'de> Deserializer<'de> for Value {
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Result<V::Value, Error> {
-        // serde_json's `RawValue` writes a struct with one field, and asks for a newtype of that field's name.
+        // serde_json's `RawValue` writes a struct with one field, and asks for a newtype of that
+        // field's name.
         if name.starts_with('$')
             && let Self::Map(entries) = &self
             && matches!(&entries[..], [(Self::String(field), _)] if field == name)

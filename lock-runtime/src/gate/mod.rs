@@ -1,8 +1,12 @@
-//! Checks [fencing tokens](Fence) where data is written, so that a former holder of a lock cannot overwrite newer data.
+//! Checks [fencing tokens](Fence) where data is written, so that a former holder of a lock cannot
+//! overwrite newer data.
 //!
-//! A process can be paused after its last check of the lease, and then write when another process already holds the lock. No lock can prevent this; only the resource can reject the write. To do so, the resource stores the largest fencing token it has seen, and rejects smaller ones.
+//! A process can be paused after its last check of the lease, and then write when another process
+//! already holds the lock. No lock can prevent this; only the resource can reject the write. To do
+//! so, the resource stores the largest fencing token it has seen, and rejects smaller ones.
 //!
-//! This module provides the check for three kinds of resource: memory in this process ([`Gate`]), a Redis key ([`REDIS_SCRIPT`]), and a row in an SQL database ([`SQL`]).
+//! This module provides the check for three kinds of resource: memory in this process ([`Gate`]), a
+//! Redis key ([`REDIS_SCRIPT`]), and a row in an SQL database ([`SQL`]).
 //!
 //! ```
 //! # use lock_runtime::{Fence, gate::Gate};
@@ -21,9 +25,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::fence::Fence;
 use crate::mutex::Mutex;
 
-/// Rejects stale fencing tokens for resources in this process. Share it by reference or in an `Arc`.
+/// Rejects stale fencing tokens for resources in this process. Share it by reference or in an
+/// `Arc`.
 ///
-/// It keeps the name and the largest fencing token of each resource until [`forget`](Self::forget) removes them.
+/// It keeps the name and the largest fencing token of each resource until [`forget`](Self::forget)
+/// removes them.
 #[derive(Debug, Default)]
 pub struct Gate {
     seen: Mutex<HashMap<String, Fence>>,
@@ -52,11 +58,13 @@ impl Gate {
 
     /// Accepts `fence` for `resource`, unless it is stale.
     ///
-    /// Hold one mutex across both this call and the write. Otherwise another holder may write in between.
+    /// Hold one mutex across both this call and the write. Otherwise another holder may write in
+    /// between.
     ///
     /// # Errors
     ///
-    /// [`StaleFence`] if the resource has seen a larger fencing token. In that case do not write: a later holder has already used the resource.
+    /// [`StaleFence`] if the resource has seen a larger fencing token. In that case do not write: a
+    /// later holder has already used the resource.
     pub fn admit(&self, resource: &str, fence: Fence) -> Result<(), StaleFence> {
         let mut all = self.seen.lock();
         match all.get_mut(resource) {
@@ -77,24 +85,32 @@ impl Gate {
         }
     }
 
-    /// Forgets a resource that no longer exists. If the resource is recreated later, the gate accepts stale fencing tokens for it.
+    /// Forgets a resource that no longer exists. If the resource is recreated later, the gate
+    /// accepts stale fencing tokens for it.
     pub fn forget(&self, resource: &str) {
         self.seen.lock().remove(resource);
     }
 
-    /// Returns how many fencing tokens were rejected. Each one is a write that would have overwritten newer data.
+    /// Returns how many fencing tokens were rejected. Each one is a write that would have
+    /// overwritten newer data.
     #[must_use]
     pub fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
     }
 }
 
-/// A script for `EVAL` that atomically writes a value and its fencing token to Redis, unless the token is stale.
+/// A script for `EVAL` that atomically writes a value and its fencing token to Redis, unless the
+/// token is stale.
 ///
-/// `KEYS[1]` is the resource, a hash with the fields `fence`, `value` and `refused`. `ARGV[1]` is the fencing token, and `ARGV[2]` the new value. The script returns 1 if it wrote the value. If the token is stale, it only increments `refused`, the number of rejected writes, and returns 0.
+/// `KEYS[1]` is the resource, a hash with the fields `fence`, `value` and `refused`. `ARGV[1]` is
+/// the fencing token, and `ARGV[2]` the new value. The script returns 1 if it wrote the value. If
+/// the token is stale, it only increments `refused`, the number of rejected writes, and returns 0.
 pub const REDIS_SCRIPT: &str = include_str!("gate.lua");
 
-/// An SQL `UPDATE` that writes a row and its fencing token, or changes nothing if the token is stale.
+/// An SQL `UPDATE` that writes a row and its fencing token, or changes nothing if the token is
+/// stale.
 ///
-/// The table needs a column `fence BIGINT NOT NULL DEFAULT 0`. If no row was changed, the token was stale or the row does not exist. The comparison is `<=`, because one holder may write more than once.
+/// The table needs a column `fence BIGINT NOT NULL DEFAULT 0`. If no row was changed, the token was
+/// stale or the row does not exist. The comparison is `<=`, because one holder may write more than
+/// once.
 pub const SQL: &str = include_str!("gate.sql");

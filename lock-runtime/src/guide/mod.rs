@@ -85,7 +85,8 @@ pub mod choosing {}
 #[doc = include_str!("production.md")]
 pub mod production {}
 
-// The first definition of a link wins, so rustdoc embeds the image, while the Markdown file links to `page.png`.
+// The first definition of a link wins, so rustdoc embeds the image, while the Markdown file links
+// to `page.png`.
 #[doc = concat!("[page]: data:image/png;base64,", include_str!("page.png.base64"))]
 #[doc = ""]
 #[doc = include_str!("operating.md")]

@@ -14,7 +14,8 @@ use crate::lease::state::LeaseInner;
 use crate::lease::timer::LeaseTimer;
 use crate::telemetry::metrics::HoldEnd;
 
-// Each call changes the reference count, which must not share a cache line with fields that other threads read.
+// Each call changes the reference count, which must not share a cache line with fields that other
+// threads read.
 #[repr(align(64))]
 pub(crate) struct ActiveLeases {
     pub(crate) context: Arc<ManagerContext>,
@@ -25,7 +26,8 @@ pub(crate) struct ActiveLeases {
 
 /// Finds the next holder of a lease among the waiters of this process.
 pub(crate) trait HandOff: Send + Sync {
-    /// Hands the lease off to the next waiter. Returns false if the caller must release it instead. A lease with a `loss` is never handed off.
+    /// Hands the lease off to the next waiter. Returns false if the caller must release it instead.
+    /// A lease with a `loss` is never handed off.
     fn hand_off(&self, lease: &LeaseInner, active_leases: &Arc<ActiveLeases>, loss: Option<LostReason>) -> bool;
 }
 
@@ -88,7 +90,8 @@ impl ActiveLeases {
         self.background.stop();
     }
 
-    /// Releases the lease or hands it off to the next waiter. Returns `None` if it was already released.
+    /// Releases the lease or hands it off to the next waiter. Returns `None` if it was already
+    /// released.
     pub(crate) fn release(self: &Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd) -> Option<PendingRelease> {
         if !lease.start_release() {
             return None;

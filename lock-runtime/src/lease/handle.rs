@@ -1,4 +1,5 @@
-//! The handles of a lease: one for the call that acquired it, and one for each re-entered call. The last handle releases the lease.
+//! The handles of a lease: one for the call that acquired it, and one for each re-entered call. The
+//! last handle releases the lease.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,7 +19,8 @@ pub(crate) struct LeaseHandle {
     lease: Lease,
     active_leases: Arc<dyn AnyActiveLeases>,
     kind: HandleKind,
-    /// Held from the start of the body until its call ends. With a compensation, that is after the lease ends.
+    /// Held from the start of the body until its call ends. With a compensation, that is after the
+    /// lease ends.
     shield: Option<ShieldToken>,
 }
 
@@ -33,8 +35,8 @@ enum HandleKind {
     Released,
 }
 
-/// Hides the fields of [`ActiveLeases`] from the compiler. Otherwise it checks them for `Send` in each annotated
-/// function.
+/// Hides the fields of [`ActiveLeases`] from the compiler. Otherwise it checks them for `Send` in
+/// each annotated function.
 trait AnyActiveLeases: Send + Sync {
     fn release(self: Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd) -> Option<PendingRelease>;
     fn store_result(&self, lease: &Arc<LeaseInner>) -> Option<PendingRelease>;
@@ -60,7 +62,8 @@ impl LeaseHandle {
         }
     }
 
-    /// Creates the lease for a grant and starts renewing it. If a shutdown refuses the caller, releases the lease and returns `None`.
+    /// Creates the lease for a grant and starts renewing it. If a shutdown refuses the caller,
+    /// releases the lease and returns `None`.
     pub(crate) fn start(
         active_leases: &Arc<ActiveLeases>,
         grant: NewLease,
@@ -102,7 +105,8 @@ impl LeaseHandle {
         &self.lease
     }
 
-    /// Releases the lease if this is its last handle. Otherwise only caches the body's result, if any. Returns `None` if there is nothing to wait for.
+    /// Releases the lease if this is its last handle. Otherwise only caches the body's result, if
+    /// any. Returns `None` if there is nothing to wait for.
     pub(crate) fn release(&mut self) -> Option<PendingRelease> {
         self.release_after(HoldEnd::Completed)
     }

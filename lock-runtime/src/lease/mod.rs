@@ -1,4 +1,5 @@
-//! The public view of a held lock, or of several locks held together. [`state`] defines the states of a lease, [`renewal`] renews it, and [`release`] releases it.
+//! The public view of a held lock, or of several locks held together. [`state`] defines the states
+//! of a lease, [`renewal`] renews it, and [`release`] releases it.
 
 pub(crate) mod active_leases;
 pub(crate) mod handle;
@@ -18,14 +19,15 @@ use crate::fence::Fence;
 use crate::key::Key;
 use crate::lease::state::{LeaseInner, LeaseState};
 
-/// A held lock: its key, its fencing token, and how long it remains valid. Cheap to clone. A clone does not keep the lock held.
+/// A held lock: its key, its fencing token, and how long it remains valid. Cheap to clone. A clone
+/// does not keep the lock held.
 ///
 /// All methods read local state and send no request to the backend.
 #[derive(Clone)]
 pub struct Lease(Arc<dyn AnyLease>);
 
-/// Hides the fields of [`LeaseInner`] from the compiler. Otherwise it checks them for `Send` and for drop order in each
-/// function that keeps a lease over an `await`.
+/// Hides the fields of [`LeaseInner`] from the compiler. Otherwise it checks them for `Send` and
+/// for drop order in each function that keeps a lease over an `await`.
 trait AnyLease: Send + Sync {
     fn inner(&self) -> &LeaseInner;
     fn into_inner(self: Arc<Self>) -> Arc<LeaseInner>;
@@ -54,13 +56,15 @@ impl Lease {
         Arc::clone(&self.0).into_inner()
     }
 
-    /// Returns the lock's key, without the namespace. For a lease on several locks, returns the first key that the call lists.
+    /// Returns the lock's key, without the namespace. For a lease on several locks, returns the
+    /// first key that the call lists.
     #[must_use]
     pub fn key(&self) -> &Key {
         self.inner().key()
     }
 
-    /// Returns the keys of all locks that this lease holds, without duplicates, in the order in which the call lists them.
+    /// Returns the keys of all locks that this lease holds, without duplicates, in the order in
+    /// which the call lists them.
     #[must_use]
     pub fn keys(&self) -> &[Key] {
         self.inner().claim.keys.all()
@@ -72,19 +76,22 @@ impl Lease {
         self.inner().fence()
     }
 
-    /// Returns how much longer the lease is valid if no renewal is confirmed. Zero if it was lost or released.
+    /// Returns how much longer the lease is valid if no renewal is confirmed. Zero if it was lost
+    /// or released.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.inner().remaining()
     }
 
-    /// Returns true if the lease is valid now, according to the local clock. It may be lost a moment later, so a resource that needs certainty must compare [fencing tokens](Self::fence).
+    /// Returns true if the lease is valid now, according to the local clock. It may be lost a
+    /// moment later, so a resource that needs certainty must compare [fencing tokens](Self::fence).
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.inner().state() == LeaseState::Held
     }
 
-    /// Returns an error if the lease is not valid any more. Use it with `?` before a step that needs the lock.
+    /// Returns an error if the lease is not valid any more. Use it with `?` before a step that
+    /// needs the lock.
     ///
     /// # Errors
     ///

@@ -1,4 +1,5 @@
-//! The leases held by the bodies around the current code. Only the nesting of futures counts, not tasks or threads.
+//! The leases held by the bodies around the current code. Only the nesting of futures counts, not
+//! tasks or threads.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -16,11 +17,12 @@ thread_local! {
     static HELD_LEASES: RefCell<HeldLeases> = const { RefCell::new(HeldLeases { handles: Vec::new(), tasks: Vec::new() }) };
 }
 
-/// Two lists, because a list of pairs stalls the processor's store forwarding in each poll of a body.
+/// Two lists, because a list of pairs stalls the processor's store forwarding in each poll of a
+/// body.
 struct HeldLeases {
     handles: Vec<LeaseHandle>,
-    /// The task in which each body was polled. An executor inside a body (for example a `LocalSet`) polls other tasks
-    /// on the same thread; these must not see the lease.
+    /// The task in which each body was polled. An executor inside a body (for example a `LocalSet`)
+    /// polls other tasks on the same thread; these must not see the lease.
     tasks: Vec<Option<task::Id>>,
 }
 
@@ -43,9 +45,11 @@ impl HeldLeases {
     }
 }
 
-/// Returns the lease of the innermost annotated body, or [`run`](crate::LockRequest::run), around the caller.
+/// Returns the lease of the innermost annotated body, or [`run`](crate::LockRequest::run), around
+/// the caller.
 ///
-/// Returns `None` outside such a body, in a task spawned by a body, and in a `compensate` call, because only the nesting of futures counts.
+/// Returns `None` outside such a body, in a task spawned by a body, and in a `compensate` call,
+/// because only the nesting of futures counts.
 #[must_use]
 pub fn current() -> Option<Lease> {
     let task = task::try_id();
@@ -54,7 +58,8 @@ pub fn current() -> Option<Lease> {
 
 /// Moves `handle` into the list of held leases, calls `poll`, and moves the handle back.
 pub(crate) fn enter<T>(handle: &mut Option<LeaseHandle>, poll: impl FnOnce() -> T) -> T {
-    /// Moves the handle back even if `poll` panics, because the call must release the lock after the body is dropped.
+    /// Moves the handle back even if `poll` panics, because the call must release the lock after
+    /// the body is dropped.
     struct LeaveBody<'a>(&'a mut Option<LeaseHandle>);
 
     impl Drop for LeaveBody<'_> {
@@ -80,12 +85,13 @@ pub(crate) fn enter<T>(handle: &mut Option<LeaseHandle>, poll: impl FnOnce() -> 
 pub(crate) enum SurroundingLease {
     /// The lease holds everything that the call wants, so the call can re-enter it.
     Covers(LeaseHandle),
-    /// The lease holds this lock, but the call needs more locks or exclusive access, so it would deadlock with itself.
+    /// The lease holds this lock, but the call needs more locks or exclusive access, so it would
+    /// deadlock with itself.
     Overlaps(Key),
 }
 
-/// Finds the innermost lease of this manager around the caller that holds one of these locks. Also returns [`Caller::InBody`] if
-/// any lease of this manager surrounds the caller.
+/// Finds the innermost lease of this manager around the caller that holds one of these locks. Also
+/// returns [`Caller::InBody`] if any lease of this manager surrounds the caller.
 pub(crate) fn find_held(
     context: &Arc<ManagerContext>,
     keys: &Keys,

@@ -34,7 +34,8 @@ pub(crate) enum PendingRelease {
 }
 
 impl PendingRelease {
-    /// Waits for the outcome for at most one second, plus one ttl if a result is being cached. Cancel safe.
+    /// Waits for the outcome for at most one second, plus one ttl if a result is being cached.
+    /// Cancel safe.
     pub(crate) async fn wait(self) -> ReleaseOutcome {
         match self {
             Self::Done(outcome) => outcome,
@@ -44,7 +45,8 @@ impl PendingRelease {
     }
 }
 
-/// Starts the release of a lease after its last handle has ended. `lost` is the reason if the lease was already lost.
+/// Starts the release of a lease after its last handle has ended. `lost` is the reason if the lease
+/// was already lost.
 pub(crate) fn start(
     lease: &Arc<LeaseInner>,
     background: &Arc<BackgroundRuntime>,
@@ -61,7 +63,8 @@ pub(crate) fn start(
     PendingRelease::Running(RunToEnd::new(background, releases, release))
 }
 
-/// Like [`start`], but also caches the body's result. Returns `None` if there is no result to cache.
+/// Like [`start`], but also caches the body's result. Returns `None` if there is no result to
+/// cache.
 #[cfg(feature = "once")]
 pub(crate) fn start_with_result(
     lease: &Arc<LeaseInner>,
@@ -91,7 +94,8 @@ pub(crate) fn start_with_result(
     Some(PendingRelease::Running(RunToEnd::new(background, releases, release)))
 }
 
-/// Caches the body's result now, while a re-entered guard still keeps the lease. Returns `None` if there is no result.
+/// Caches the body's result now, while a re-entered guard still keeps the lease. Returns `None` if
+/// there is no result.
 #[cfg(feature = "once")]
 pub(crate) fn start_storing(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) -> Option<PendingRelease> {
     let result = lease.result.get()?.get()?;
@@ -136,7 +140,8 @@ async fn store_result(
         let release = must_release.then(|| after_release(lease));
         let stored = results.store(claim, result, release, ttl, timeout()).await;
         if stored.is_err() && lease.options.renew_every.is_some() {
-            // A server that is out of memory rejects the result but still accepts renewals. The next attempt shows whether the renewal worked.
+            // A server that is out of memory rejects the result but still accepts renewals. The
+            // next attempt shows whether the renewal worked.
             drop(backend.renew(&[(claim, ttl)], timeout()).await);
         }
         stored
@@ -144,7 +149,8 @@ async fn store_result(
     .await
 }
 
-/// Marks the claim as contended after a long hold, so that the first release request already checks for waiters. That costs the server a few extra microseconds.
+/// Marks the claim as contended after a long hold, so that the first release request already checks
+/// for waiters. That costs the server a few extra microseconds.
 fn claim_to_release(lease: &LeaseInner) -> Cow<'_, Claim> {
     let mut claim = Cow::Borrowed(&lease.claim);
     if !claim.is_contended && lease.held_until_release() >= LONG_HOLD {
@@ -163,7 +169,8 @@ async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: 
     let claim = claim_to_release(lease);
     let reply = release_each(&lease.context, &claim, after_release(lease), lease.options.ttl).await;
     if let (Ok(_), Some(released)) = (&reply, &lease.hand_offs.position_released) {
-        // This release may have granted the lock to our own leftover wait queue position. Wait until that is released, so that the caller's next call finds the lock free.
+        // This release may have granted the lock to our own leftover wait queue position. Wait
+        // until that is released, so that the caller's next call finds the lock free.
         let limit = lease.clock.now().plus(background.latency.at_least(STALL_TIMEOUT.1));
         let _released_or_slow = Box::pin(background.timeout_at(limit, released.cancelled())).await;
     }
@@ -190,7 +197,8 @@ async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: 
     }
 }
 
-/// Releases all locks of the claim concurrently. Returns the first failure, or else the reply for the first lock that the claim did not hold.
+/// Releases all locks of the claim concurrently. Returns the first failure, or else the reply for
+/// the first lock that the claim did not hold.
 pub(crate) fn release_each<'a>(
     context: &'a ManagerContext,
     claim: &'a Claim,
@@ -214,7 +222,8 @@ pub(crate) fn release_each<'a>(
     })
 }
 
-/// Logs who force-released the lock, if anyone did. Call this when the backend no longer has the claim's lease.
+/// Logs who force-released the lock, if anyone did. Call this when the backend no longer has the
+/// claim's lease.
 pub(crate) fn explain_loss(lease: &Arc<LeaseInner>, background: &BackgroundRuntime) {
     let lease = Arc::clone(lease);
     background.spawn(async move {
@@ -247,7 +256,8 @@ pub(crate) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<Backgr
     drop(start(lease, background, Some(LostReason::Missing)));
 }
 
-/// Releases the lock or wait queue position of a claim that is no longer needed. If the future is dropped, the release continues in the background.
+/// Releases the lock or wait queue position of a claim that is no longer needed. If the future is
+/// dropped, the release continues in the background.
 pub(crate) fn give_up(
     context: &Arc<ManagerContext>,
     background: &Arc<BackgroundRuntime>,

@@ -16,12 +16,13 @@ use crate::lease::release;
 use crate::lease::state::LeaseInner;
 use crate::lease::timer::LeaseTimer;
 
-/// Limits the keys of one renewal script. 250 keys block a server for about half a millisecond; its own search for
-/// expired keys takes up to 1 ms at a time.
+/// Limits the keys of one renewal script. 250 keys block a server for about half a millisecond; its
+/// own search for expired keys takes up to 1 ms at a time.
 const LEASES_PER_RENEWAL: usize = 250;
 
 /// Renews the leases of `timer` until its runtime ends or the manager is shut down.
-/// [`ActiveLeases::watch`](crate::lease::active_leases::ActiveLeases::watch) starts it with the first lease.
+/// [`ActiveLeases::watch`](crate::lease::active_leases::ActiveLeases::watch) starts it with the
+/// first lease.
 pub(crate) fn run(
     timer: Arc<LeaseTimer>,
     background: &Arc<BackgroundRuntime>,
@@ -40,7 +41,8 @@ pub(crate) fn run(
             // Run in a separate task, so that renewals continue after a panic (Redisson#6483).
             match tokio::spawn(boxed(run_loop(renewals.clone()))).await {
                 Err(error) if error.is_panic() => {
-                    // Log from another task, because the tracing subscriber may have caused the panic.
+                    // Log from another task, because the tracing subscriber may have caused the
+                    // panic.
                     tokio::spawn(boxed(async move {
                         tracing::error!(%error, "the lease renewal task panicked and was restarted; please report this");
                     }));
@@ -85,7 +87,8 @@ async fn run_loop(renewals: Renewals) {
     let mut data_loss = backend.data_loss_epoch();
     while !timer.inner.is_stopped() {
         let now = clock.now();
-        // Grouped by timeout, in powers of two, so that a short lease does not shorten the timeout of long ones.
+        // Grouped by timeout, in powers of two, so that a short lease does not shorten the timeout
+        // of long ones.
         let mut batches: Vec<RenewalBatch> = Vec::new();
         for lease in timer.inner.take_due(now.plus(renewals.window)) {
             if !lease.begin_renewal(now) {
@@ -93,7 +96,8 @@ async fn run_loop(renewals: Renewals) {
                 continue;
             }
             let timeout = renewals.retry_after(&lease, now);
-            // While the renewal is in flight, the timer is needed only if the lease may end before the renewal does.
+            // While the renewal is in flight, the timer is needed only if the lease may end before
+            // the renewal does.
             if lease.next_event() < now.plus(timeout * 2) {
                 timer.update([&lease]);
             }
@@ -225,7 +229,8 @@ fn apply_replies(
     }
 }
 
-/// The server may have applied a renewal after the release, and so extended a key that `hold_at_least` keeps.
+/// The server may have applied a renewal after the release, and so extended a key that
+/// `hold_at_least` keeps.
 fn undo_if_released(renewals: &Renewals, leases: &[Arc<LeaseInner>]) {
     if let Some(background) = renewals.background.upgrade() {
         for lease in leases.iter().filter(|lease| lease.is_released()) {
@@ -251,7 +256,8 @@ fn first_loss(replies: impl Iterator<Item = BackendResult<Renewed>>) -> Option<B
     })
 }
 
-/// Leases that are being renewed. Dropping the batch reschedules them, even after a panic or a runtime shutdown.
+/// Leases that are being renewed. Dropping the batch reschedules them, even after a panic or a
+/// runtime shutdown.
 struct RenewalBatch {
     leases: Vec<Arc<LeaseInner>>,
     renewals: Renewals,
@@ -300,7 +306,8 @@ mod tests {
         CallOptions::fail().ttl(LONG)
     }
 
-    /// Renews leases with these options after a possible data loss. Returns the size of each request, and its timeout in whole seconds.
+    /// Renews leases with these options after a possible data loss. Returns the size of each
+    /// request, and its timeout in whole seconds.
     async fn renewals_after_data_loss(options: &[CallOptions]) -> Vec<(usize, u64)> {
         let (backend, manager) = MockBackend::default().manager();
         let leases: Vec<_> = options.iter().map(|options| lease(&manager, options)).collect();

@@ -18,12 +18,13 @@ pub(crate) enum LossWatch {
     New,
     /// The task's waker is registered with the lease.
     Registered,
-    /// As `Registered`, for a re-entered call. Boxed, because it would make the future of every annotated function
-    /// larger.
+    /// As `Registered`, for a re-entered call. Boxed, because it would make the future of every
+    /// annotated function larger.
     Waiting(BoxFuture<'static, ()>),
 }
 
-/// Polls `body` to completion. Returns `Err` if the lease was lost first; the caller must then drop the body.
+/// Polls `body` to completion. Returns `Err` if the lease was lost first; the caller must then drop
+/// the body.
 ///
 /// With [`OnLost::Continue`], the body is always polled to completion.
 ///
@@ -44,7 +45,9 @@ pub(crate) async fn run_while_held<F: Future>(
     .await
 }
 
-/// Polls `body` once, like [`run_while_held`]. `Ready(None)` means that `output` holds the body's output, and `Ready(Some(_))` that the lease was lost. Takes a `dyn Future` so that it is compiled once per output type. Writes to `output` because the value may be too large to move.
+/// Polls `body` once, like [`run_while_held`]. `Ready(None)` means that `output` holds the body's
+/// output, and `Ready(Some(_))` that the lease was lost. Takes a `dyn Future` so that it is
+/// compiled once per output type. Writes to `output` because the value may be too large to move.
 pub(crate) fn poll<T>(
     handle: &mut Option<LeaseHandle>,
     on_lost: OnLost,
@@ -76,7 +79,8 @@ pub(crate) fn poll<T>(
     };
     let lease = handle.inner();
     match output {
-        // The lease is checked again: a body that blocked its thread past the deadline did not finish under the lock.
+        // The lease is checked again: a body that blocked its thread past the deadline did not
+        // finish under the lock.
         Poll::Ready(_) => {
             if let LossWatch::Registered = watch {
                 // A clone of the lease may be long-lived and must not keep the task alive.
@@ -122,8 +126,8 @@ impl LossWatch {
 
 /// Runs the body of [`LockRequest::run`](crate::LockRequest::run), then releases the lease.
 pub(crate) async fn run<F: Future>(handle: LeaseHandle, on_lost: OnLost, body: F) -> Result<F::Output, LockError> {
-    // Declared before the body, so that the body is dropped before the lock is released, also when this future is
-    // dropped.
+    // Declared before the body, so that the body is dropped before the lock is released, also when
+    // this future is dropped.
     let mut handle = Some(handle);
     let outcome = {
         let body = std::pin::pin!(body);
@@ -168,8 +172,8 @@ pub(crate) fn release_to_await(pending: Option<PendingRelease>, end: BodyEnd) ->
     }
 }
 
-/// Waits for the first reply to the release. A failure was logged, is retried in the background, and never replaces the
-/// body's output.
+/// Waits for the first reply to the release. A failure was logged, is retried in the background,
+/// and never replaces the body's output.
 pub(crate) async fn wait_released(pending: PendingRelease) {
     drop(pending.wait().await);
 }

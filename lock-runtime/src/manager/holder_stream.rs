@@ -18,7 +18,8 @@ use crate::key::Key;
 use crate::manager::LockManager;
 use crate::options::Caller;
 
-/// The held locks, from [`LockManager::holders`]. Implements [`Stream`], so it works with the combinators of the `futures` crate.
+/// The held locks, from [`LockManager::holders`]. Implements [`Stream`], so it works with the
+/// combinators of the `futures` crate.
 #[must_use = "nothing is read before the first `next`"]
 pub struct Holders {
     holders: BoxStream<'static, Result<Holder, LockError>>,

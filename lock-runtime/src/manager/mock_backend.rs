@@ -1,4 +1,5 @@
-//! A backend for tests that sends scripted replies, on the test's own clock, and records the requests.
+//! A backend for tests that sends scripted replies, on the test's own clock, and records the
+//! requests.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -46,7 +46,9 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(4);
 ///
 /// Cheap to clone, `Send + Sync`, and usable from several runtimes concurrently.
 ///
-/// All clones share the backend connections and one background thread, which renews leases and retries releases. The thread stops and the connections close once the last clone, guard, lease and running call are gone.
+/// All clones share the backend connections and one background thread, which renews leases and
+/// retries releases. The thread stops and the connections close once the last clone, guard, lease
+/// and running call are gone.
 ///
 /// | backend | connections of one manager |
 /// | --- | --- |
@@ -57,14 +59,16 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(4);
 pub struct LockManager(pub(crate) Arc<ManagerInner>);
 
 /// Shared by all clones of a manager, but not by its leases.
-// Each call changes the reference count, which must not share a cache line with fields that other threads read.
+// Each call changes the reference count, which must not share a cache line with fields that other
+// threads read.
 #[repr(align(64))]
 pub(crate) struct ManagerInner {
     pub(crate) context: Arc<ManagerContext>,
     clock_source: ClockSource,
     /// Runs on the background thread, which is started by the first call that needs it.
     background: OnceLock<Acquirer>,
-    /// For tests: one acquirer per runtime with a paused clock (in-process backend), or per runtime (simulated network).
+    /// For tests: one acquirer per runtime with a paused clock (in-process backend), or per runtime
+    /// (simulated network).
     on_caller_runtimes: Mutex<HashMap<runtime::Id, Acquirer>>,
 }
 
@@ -72,7 +76,9 @@ pub(crate) struct ManagerInner {
 static INSTALLED: OnceLock<LockManager> = OnceLock::new();
 
 impl LockManager {
-    /// Creates a manager whose locks exist only in this process, for development and tests. Each manager created this way has its own locks. To share locks between managers, connect them to the same `memory://name` URL.
+    /// Creates a manager whose locks exist only in this process, for development and tests. Each
+    /// manager created this way has its own locks. To share locks between managers, connect them to
+    /// the same `memory://name` URL.
     ///
     /// If a test has paused tokio's clock, leases follow that clock.
     #[must_use]
@@ -82,7 +88,8 @@ impl LockManager {
         Self(Arc::new(ManagerInner::new(context, ClockSource::PausedOrReal)))
     }
 
-    /// Makes this the process-wide manager. Annotated functions without the option `manager` use it.
+    /// Makes this the process-wide manager. Annotated functions without the option `manager` use
+    /// it.
     ///
     /// # Errors
     ///
@@ -91,18 +98,21 @@ impl LockManager {
         INSTALLED.set(self.clone()).map_err(|_| LockError::AlreadyInstalled)
     }
 
-    /// Returns the process-wide manager, or `None` if [`install`](Self::install) has not been called.
+    /// Returns the process-wide manager, or `None` if [`install`](Self::install) has not been
+    /// called.
     #[must_use]
     pub fn installed() -> Option<Self> {
         INSTALLED.get().cloned()
     }
 
-    /// Returns the holder of the lock `key`, or `None` if the lock is free. Intended for operators and diagnostics.
+    /// Returns the holder of the lock `key`, or `None` if the lock is free. Intended for operators
+    /// and diagnostics.
     ///
     /// # Errors
     ///
-    /// [`LockError::Unavailable`] if the backend does not reply, after 5 s at most. [`LockError::WrongType`] if the key
-    /// has another type in the backend. [`LockError::InvalidKey`]. [`LockError::ShutDown`] after a shutdown.
+    /// [`LockError::Unavailable`] if the backend does not reply, after 5 s at most.
+    /// [`LockError::WrongType`] if the key has another type in the backend.
+    /// [`LockError::InvalidKey`]. [`LockError::ShutDown`] after a shutdown.
     pub async fn inspect(&self, key: impl Into<Key>) -> Result<Option<Holder>, LockError> {
         let key = key.into();
         let admin = self.0.context.capabilities.admin(Some(&key))?;
@@ -112,10 +122,11 @@ impl LockManager {
         Ok(held.map(|held| Holder::new(key, held, |token| self.own_fence(token))))
     }
 
-    /// Lists the holders of all locks whose keys begin with `prefix`, in no particular order. Intended for operators and diagnostics.
+    /// Lists the holders of all locks whose keys begin with `prefix`, in no particular order.
+    /// Intended for operators and diagnostics.
     ///
-    /// The list is read page by page, while you read the stream, so it can be used with millions of locks. A lock that is
-    /// acquired or released meanwhile may be missing.
+    /// The list is read page by page, while you read the stream, so it can be used with millions of
+    /// locks. A lock that is acquired or released meanwhile may be missing.
     ///
     /// ```
     /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), lock_runtime::LockError> {
@@ -128,12 +139,13 @@ impl LockManager {
     /// # }
     /// ```
     ///
-    /// With the empty namespace, unrelated string keys in the Redis database are listed too, because a call for such a key would find it held.
+    /// With the empty namespace, unrelated string keys in the Redis database are listed too,
+    /// because a call for such a key would find it held.
     ///
     /// # Errors
     ///
-    /// The stream ends after an error. [`LockError::Unavailable`] if the backend does not reply, after 5 s at most.
-    /// [`LockError::ShutDown`] after a shutdown.
+    /// The stream ends after an error. [`LockError::Unavailable`] if the backend does not reply,
+    /// after 5 s at most. [`LockError::ShutDown`] after a shutdown.
     pub fn holders(&self, prefix: impl Into<String>) -> Holders {
         Holders::new(self.clone(), prefix.into())
     }
@@ -155,7 +167,11 @@ impl LockManager {
         leases.map(|lease| (lease.claim.value.token, lease.fence())).collect()
     }
 
-    /// Deletes the lock `key`, whoever holds it, and wakes its waiters. Returns true if the lock was held. Intended for operators: the holder only notices the loss at its next renewal, and may keep writing until then. The holder logs this manager's owner label. With PostgreSQL, a transaction that is already tied to the lease keeps the lock held until the transaction ends.
+    /// Deletes the lock `key`, whoever holds it, and wakes its waiters. Returns true if the lock
+    /// was held. Intended for operators: the holder only notices the loss at its next renewal, and
+    /// may keep writing until then. The holder logs this manager's owner label. With PostgreSQL, a
+    /// transaction that is already tied to the lease keeps the lock held until the transaction
+    /// ends.
     ///
     /// # Errors
     ///
@@ -165,7 +181,8 @@ impl LockManager {
         self.force_release_from(key, None).await
     }
 
-    /// Like [`force_release`](Self::force_release). If `only` is set, only the holder with that owner token loses the lock.
+    /// Like [`force_release`](Self::force_release). If `only` is set, only the holder with that
+    /// owner token loses the lock.
     pub(crate) async fn force_release_from(&self, key: Key, only: Option<String>) -> Result<bool, LockError> {
         let (active_leases, context) = (self.0.acquirer(&key)?.into_owned().active_leases, &self.0.context);
         let admin = context.capabilities.admin(Some(&key))?;
@@ -179,7 +196,8 @@ impl LockManager {
         self.request(key, release).await
     }
 
-    /// Returns a manager for another namespace that uses the same connections, for admin requests only. Returns `None` if the backend does not support this.
+    /// Returns a manager for another namespace that uses the same connections, for admin requests
+    /// only. Returns `None` if the backend does not support this.
     #[cfg(feature = "cli-core")]
     pub(crate) fn in_namespace(&self, namespace: &str) -> Result<Option<Self>, LockError> {
         let own = &self.0.context;
@@ -195,17 +213,26 @@ impl LockManager {
         Ok(Some(Self(Arc::new(inner))))
     }
 
-    /// Closes this manager, and releases all its locks. Call it as the last step when a service stops, because requests that arrive later are refused. A body that never finishes delays the shutdown by the whole `grace` period.
+    /// Closes this manager, and releases all its locks. Call it as the last step when a service
+    /// stops, because requests that arrive later are refused. A body that never finishes delays the
+    /// shutdown by the whole `grace` period.
     ///
-    /// First, new and waiting calls get [`LockError::ShutDown`]. Calls made inside a body that holds one of this manager's locks still work, because the body may need them to finish. Then `shutdown` waits up to `grace` for running bodies and guards. Leases that are still held after that are lost with the reason [`Shutdown`](crate::LostReason::Shutdown).
+    /// First, new and waiting calls get [`LockError::ShutDown`]. Calls made inside a body that
+    /// holds one of this manager's locks still work, because the body may need them to finish. Then
+    /// `shutdown` waits up to `grace` for running bodies and guards. Leases that are still held
+    /// after that are lost with the reason [`Shutdown`](crate::LostReason::Shutdown).
     ///
-    /// Finally, all locks are released, which takes at most 2.5 s. If the backend does not reply in that time, a lock stays held until its ttl expires.
+    /// Finally, all locks are released, which takes at most 2.5 s. If the backend does not reply in
+    /// that time, a lock stays held until its ttl expires.
     ///
-    /// An acquire that timed out may still reach the server and lock a key. If an acquire timed out in the last few seconds, `shutdown` waits 1.5 s for it and deletes any lock it creates. If the request arrives even later, its lock stays held until its ttl expires.
+    /// An acquire that timed out may still reach the server and lock a key. If an acquire timed out
+    /// in the last few seconds, `shutdown` waits 1.5 s for it and deletes any lock it creates. If
+    /// the request arrives even later, its lock stays held until its ttl expires.
     ///
     /// # Panics
     ///
-    /// If the manager uses the in-process backend, and the caller is not on a tokio runtime with timers.
+    /// If the manager uses the in-process backend, and the caller is not on a tokio runtime with
+    /// timers.
     ///
     /// # Cancel safety
     ///
@@ -214,12 +241,14 @@ impl LockManager {
         unconstrained(shutdown(&self.0, grace)).await;
     }
 
-    /// Starts to acquire a lock. A re-entrant call joins the surrounding lease. Call it in the caller's first poll.
+    /// Starts to acquire a lock. A re-entrant call joins the surrounding lease. Call it in the
+    /// caller's first poll.
     pub(crate) fn acquire(&self, keys: impl Into<Keys>, options: &CallOptions) -> PendingAcquire {
         self.acquire_unless(keys.into(), options, Duration::ZERO, None::<Pending<LockError>>)
     }
 
-    /// Like [`acquire`](Self::acquire), but if `result` completes first, stops and returns its output as the error. `delay` is how much of its wait the call has already used.
+    /// Like [`acquire`](Self::acquire), but if `result` completes first, stops and returns its
+    /// output as the error. `delay` is how much of its wait the call has already used.
     fn acquire_unless<E: From<LockError> + Send + 'static>(
         &self,
         mut keys: Keys,
@@ -251,11 +280,13 @@ impl LockManager {
         (resolved.caller, resolved.awaits_result, resolved.delay) = (caller, result.is_some(), delay);
         let manager = Arc::clone(&self.0);
         let (lock, on_conflict) = (resolved.lease.metrics, options.on_conflict);
-        // Unconstrained, because tokio's channels may never become ready when another executor polls this inside one
-        // poll of a tokio task: the task's cooperative budget is not renewed there.
+        // Unconstrained, because tokio's channels may never become ready when another executor
+        // polls this inside one poll of a tokio task: the task's cooperative budget is not renewed
+        // there.
         Box::pin(unconstrained(async move {
             if scope::is_finished() {
-                // Lets the shield drop this call, which it does unless something else also polls the call.
+                // Lets the shield drop this call, which it does unless something else also polls
+                // the call.
                 tokio::task::yield_now().await;
             }
             let acquirer = manager.acquirer(keys.first())?;
@@ -292,7 +323,8 @@ impl LockManager {
         if context.is_closed_to(Caller::InBody) {
             return Err(LockError::ShutDown { key: Some(key) });
         }
-        // Starts the background runtime, which the backend needs whichever executor polls the request.
+        // Starts the background runtime, which the backend needs whichever executor polls the
+        // request.
         self.0.acquirer(&key)?;
         let reply = unconstrained(request(key.name())).await;
         reply.map_err(|failure| failure.into_lock_error(&key))
@@ -331,7 +363,8 @@ impl ManagerInner {
         Ok(self.acquirer(key)?.active_leases.background.clone())
     }
 
-    /// Returns the acquirer for the caller's clock, and starts the background thread if necessary. `key` is only used in error messages.
+    /// Returns the acquirer for the caller's clock, and starts the background thread if necessary.
+    /// `key` is only used in error messages.
     pub(crate) fn acquirer(&self, key: &Key) -> Result<Cow<'_, Acquirer>, LockError> {
         let is_on_caller_runtime = match self.clock_source {
             ClockSource::Real => false,
@@ -374,11 +407,13 @@ impl ManagerInner {
     }
 }
 
-/// How long a shutdown waits for bodies with lost leases to be dropped before it releases their locks anyway. An abortable body is dropped at its next poll.
+/// How long a shutdown waits for bodies with lost leases to be dropped before it releases their
+/// locks anyway. An abortable body is dropped at its next poll.
 const BODY_DROP_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a shutdown waits for the final releases. Any remaining locks expire with their ttl.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long background releases wait before they send their final deletion. Until then, an acquire that timed out may still reach the server, even if all releases were confirmed.
+/// How long background releases wait before they send their final deletion. Until then, an acquire
+/// that timed out may still reach the server, even if all releases were confirmed.
 const LAST_DELETION_AFTER: Duration = Duration::from_millis(1_500);
 
 pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
@@ -393,7 +428,8 @@ pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
         // On the background runtime: the caller's clock may be paused, and would skip all waiting.
         Some(acquirer) => {
             if let Err(error) = acquirer.active_leases.background.spawn(work).await {
-                // A concurrent shutdown has stopped the thread, so it has already done all the work.
+                // A concurrent shutdown has stopped the thread, so it has already done all the
+                // work.
                 tracing::debug!(%error, "the shutdown was finished by a concurrent shutdown");
             }
         }

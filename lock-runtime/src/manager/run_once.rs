@@ -26,7 +26,8 @@ use crate::telemetry::metrics::LockMetrics;
 /// How long a call waits for its first cache read before it also starts to acquire the lock.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Stores and reads the output `R` of a body. The generated code creates it at the span of the return type, so that an unsuitable type causes a single compile error there.
+/// Stores and reads the output `R` of a body. The generated code creates it at the span of the
+/// return type, so that an unsuitable type causes a single compile error there.
 pub struct ResultCodec<R> {
     pub(crate) is_success: fn(&R) -> bool,
     /// Encodes the value of a success.
@@ -56,7 +57,8 @@ impl From<LockError> for NotAcquired {
 }
 
 impl LockManager {
-    /// Removes the cached result for `key`, so that the next call with `once` runs its body. Returns true if a result was cached.
+    /// Removes the cached result for `key`, so that the next call with `once` runs its body.
+    /// Returns true if a result was cached.
     ///
     /// # Errors
     ///
@@ -68,9 +70,11 @@ impl LockManager {
             .await
     }
 
-    /// Returns the cached result, or runs `body` under the lock. The inner error means that the lease was lost.
+    /// Returns the cached result, or runs `body` under the lock. The inner error means that the
+    /// lease was lost.
     ///
-    /// The lease is placed in `handle`. Releasing or dropping the handle caches a new successful result.
+    /// The lease is placed in `handle`. Releasing or dropping the handle caches a new successful
+    /// result.
     pub(crate) async fn run_once<R, F: Future<Output = R>>(
         &self,
         key: Key,
@@ -91,7 +95,8 @@ impl LockManager {
         };
         let pending = lease.inner().result.get_or_init(|| Box::new(PendingResult::new(spec)));
         let outcome = run_while_held(handle, options.on_lost, body).await;
-        // There is no await from here on, so the call cannot be cancelled between the body's `Ok` and setting the record.
+        // There is no await from here on, so the call cannot be cancelled between the body's `Ok`
+        // and setting the record.
         if let Ok(output) = &outcome
             && (result_codec.is_success)(output)
         {
@@ -108,7 +113,8 @@ impl LockManager {
 
     /// Returns a permit for the first read of a result, and how long the call has waited for it.
     async fn permit_to_read(&self, key: &Key, wait: WaitLimits) -> Result<(Option<Permit>, Duration), LockError> {
-        // The limit counts keys, not calls, so that a burst of calls for one key does not delay other keys.
+        // The limit counts keys, not calls, so that a burst of calls for one key does not delay
+        // other keys.
         if self.0.context.result_waiters.has_subscribers(key.name()) {
             return Ok((None, Duration::ZERO));
         }
@@ -191,7 +197,9 @@ impl LockManager {
                 }
                 Err(NotAcquired::Error(error)) => return Err(error),
             };
-            // The previous holder may have succeeded since the first read. Keep the lock while a failed read is retried, because other replicas have skipped their calls on finding it held.
+            // The previous holder may have succeeded since the first read. Keep the lock while a
+            // failed read is retried, because other replicas have skipped their calls on finding it
+            // held.
             let (look, read) = (
                 Deadline::after(background, timeout()),
                 context.result_waiters.begin_read(),

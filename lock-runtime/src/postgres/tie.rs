@@ -14,7 +14,10 @@ use crate::lease::reentrancy::current;
 
 /// The two parameters of the statement that ties your transaction to a lease.
 ///
-/// Run [`Tie::SQL`] as the first statement of the transaction. If another holder has taken over the lock, the statement fails and the transaction cannot commit. Otherwise nobody can take over the lock until the transaction ends. [`guide::transactions`](crate::guide::transactions) has the code for sqlx, tokio-postgres and diesel-async.
+/// Run [`Tie::SQL`] as the first statement of the transaction. If another holder has taken over the
+/// lock, the statement fails and the transaction cannot commit. Otherwise nobody can take over the
+/// lock until the transaction ends. [`guide::transactions`](crate::guide::transactions) has the
+/// code for sqlx, tokio-postgres and diesel-async.
 #[derive(Clone)]
 #[must_use = "a tie does nothing before `Tie::SQL` runs in the transaction"]
 pub struct Tie {
@@ -23,14 +26,16 @@ pub struct Tie {
 }
 
 impl Tie {
-    /// The statement. `$1` is [`locks`](Self::locks) (`text`), and `$2` is [`fence`](Self::fence) (`bigint`).
+    /// The statement. `$1` is [`locks`](Self::locks) (`text`), and `$2` is [`fence`](Self::fence)
+    /// (`bigint`).
     pub const SQL: &str = "SELECT distributed_lock.tie($1, $2)";
 
-    /// The SQLSTATE with which the statement fails if the lease is lost. Under `REPEATABLE READ` and `SERIALIZABLE` it can also
-    /// fail with `40001`.
+    /// The SQLSTATE with which the statement fails if the lease is lost. Under `REPEATABLE READ`
+    /// and `SERIALIZABLE` it can also fail with `40001`.
     pub const LOST: &str = "DL001";
 
-    /// Returns the tie for the lease of the enclosing locked body. Shorthand for [`current`] followed by [`Lease::tie`].
+    /// Returns the tie for the lease of the enclosing locked body. Shorthand for [`current`]
+    /// followed by [`Lease::tie`].
     ///
     /// # Errors
     ///
@@ -46,7 +51,8 @@ impl Tie {
         current().ok_or_else(outside)?.tie()
     }
 
-    /// The value for `$1`. It contains the names of the lease's locks, and any value passed to [`with_result`](Self::with_result).
+    /// The value for `$1`. It contains the names of the lease's locks, and any value passed to
+    /// [`with_result`](Self::with_result).
     #[must_use]
     pub fn locks(&self) -> &str {
         &self.locks
@@ -58,13 +64,18 @@ impl Tie {
         self.lease.fence().into()
     }
 
-    /// Returns a tie whose statement also caches `value` as the result of this `once` call. Run it right before the commit. Your changes and the result are then committed atomically, even if the process is killed.
+    /// Returns a tie whose statement also caches `value` as the result of this `once` call. Run it
+    /// right before the commit. Your changes and the result are then committed atomically, even if
+    /// the process is killed.
     ///
-    /// `value` is the `T` that the function returns in `Ok`. Once it is committed, later calls get it, whatever the body returns afterwards. The statement fails if this call has already cached a different value.
+    /// `value` is the `T` that the function returns in `Ok`. Once it is committed, later calls get
+    /// it, whatever the body returns afterwards. The statement fails if this call has already
+    /// cached a different value.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] if the call does not use `once`, or if `value` cannot be deserialized as the function's `T`.
+    /// [`LockError::InvalidOption`] if the call does not use `once`, or if `value` cannot be
+    /// deserialized as the function's `T`.
     pub fn with_result<T: Serialize + ?Sized>(&self, value: &T) -> Result<Self, LockError> {
         let invalid = |reason| LockError::invalid_option(Some(self.lease.key()), "with_result", reason);
         let Some(pending) = self.lease.inner().result.get() else {
@@ -107,7 +118,8 @@ impl fmt::Debug for Tie {
 }
 
 impl Lease {
-    /// Returns the parameters that tie a PostgreSQL transaction to this lease. No request is sent: the server checks the lease when you run [`Tie::SQL`].
+    /// Returns the parameters that tie a PostgreSQL transaction to this lease. No request is sent:
+    /// the server checks the lease when you run [`Tie::SQL`].
     ///
     /// # Errors
     ///

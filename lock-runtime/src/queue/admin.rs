@@ -51,7 +51,8 @@ pub struct Queue {
 }
 
 impl LockManager {
-    /// Returns the job queue, to which calls are added when their lock is held (`on_conflict = "queue"`).
+    /// Returns the job queue, to which calls are added when their lock is held
+    /// (`on_conflict = "queue"`).
     #[must_use]
     pub fn queue(&self) -> Queue {
         Queue { manager: self.clone() }
@@ -70,12 +71,15 @@ impl Queue {
 
     /// Returns one page of the jobs in `state`. The first `offset` jobs are skipped.
     ///
-    /// The page has at most `limit` jobs, and never more than 1,000. On a server it also ends after about 8 MiB of
-    /// arguments. So a short page is not always the last one; only an empty page means that there are no more jobs.
+    /// The page has at most `limit` jobs, and never more than 1,000. On a server it also ends after
+    /// about 8 MiB of arguments. So a short page is not always the last one; only an empty page
+    /// means that there are no more jobs.
     ///
-    /// Jobs are sorted by time, earliest first, except for dead letters, which are sorted latest first.
+    /// Jobs are sorted by time, earliest first, except for dead letters, which are sorted latest
+    /// first.
     ///
-    /// Pages are not a consistent snapshot: if jobs finish between two requests, the next page can skip some jobs.
+    /// Pages are not a consistent snapshot: if jobs finish between two requests, the next page can
+    /// skip some jobs.
     ///
     /// # Errors
     ///
@@ -88,7 +92,8 @@ impl Queue {
         Ok(page.into_iter().map(Job::new).collect())
     }
 
-    /// Returns one page of the dead letters. The same as [`list`](Self::list) with [`JobState::Dead`].
+    /// Returns one page of the dead letters. The same as [`list`](Self::list) with
+    /// [`JobState::Dead`].
     ///
     /// # Errors
     ///
@@ -128,7 +133,8 @@ impl Queue {
         let client = JobStoreClient::new(&self.manager, None)?;
         let channel = client.store().end_channel(ticket.0);
         let mut subscription = client.backend().subscribe(SubscribeTo::Jobs(&channel));
-        // Subscribe before reading the state, or a job that finishes in between is missed. If the subscription fails, the loop falls back to polling.
+        // Subscribe before reading the state, or a job that finishes in between is missed. If the
+        // subscription fails, the loop falls back to polling.
         let _subscribed = unconstrained(timeout(WAIT_POLL_INTERVAL / 4, subscription.ready())).await;
         loop {
             match self.find(ticket).await? {
@@ -147,7 +153,8 @@ impl Queue {
         }
     }
 
-    /// Deletes a job, so that no worker runs it. Deletes dead letters, too. A job that is running is left alone.
+    /// Deletes a job, so that no worker runs it. Deletes dead letters, too. A job that is running
+    /// is left alone.
     ///
     /// # Errors
     ///
@@ -157,10 +164,11 @@ impl Queue {
             .await
     }
 
-    /// Moves a dead letter back into the queue, so that a worker runs it again. Returns true if there was a dead letter
-    /// with this ticket.
+    /// Moves a dead letter back into the queue, so that a worker runs it again. Returns true if
+    /// there was a dead letter with this ticket.
     ///
-    /// The job runs after all jobs that are already enqueued for its lock. Its attempt count is reset to zero.
+    /// The job runs after all jobs that are already enqueued for its lock. Its attempt count is
+    /// reset to zero.
     ///
     /// # Errors
     ///
@@ -171,7 +179,8 @@ impl Queue {
             .await
     }
 
-    /// Moves all current dead letters back into the queue, in the order in which they died. Returns their number.
+    /// Moves all current dead letters back into the queue, in the order in which they died. Returns
+    /// their number.
     ///
     /// # Errors
     ///
@@ -189,7 +198,8 @@ impl Queue {
         self.sweep_dead(DeadJobAction::Forget, older_than).await
     }
 
-    /// Tells the workers what an operator changed, so that they log it. A failure loses only that log line.
+    /// Tells the workers what an operator changed, so that they log it. A failure loses only that
+    /// log line.
     #[cfg(feature = "cli-core")]
     pub(crate) async fn announce(&self, change: &str) -> Result<(), LockError> {
         let change = format!("{}: {change}", self.manager.0.context.owner);

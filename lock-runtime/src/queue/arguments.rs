@@ -8,7 +8,8 @@ use super::job::FailureReason;
 use super::registry::{Input, StateType, missing_state_text};
 use crate::encoding::{self, EncodingError, Fields};
 
-/// A parameter type that can be stored in a job. Equivalent to `Serialize + DeserializeOwned`; the trait exists for its compile error.
+/// A parameter type that can be stored in a job. Equivalent to `Serialize + DeserializeOwned`; the
+/// trait exists for its compile error.
 #[diagnostic::on_unimplemented(
     message = "a parameter of type `{Self}` cannot be stored in a job",
     label = "`on_conflict = \"queue\"` stores the arguments, so this type must be `serde::Serialize` and `serde::Deserialize`",
@@ -32,8 +33,8 @@ impl<T: Serialize + DeserializeOwned> Argument for T {
     }
 }
 
-/// A parameter of an annotated function. The expansion names its type only once, so that a type that cannot be stored is one
-/// compile error and not two.
+/// A parameter of an annotated function. The expansion names its type only once, so that a type
+/// that cannot be stored is one compile error and not two.
 pub struct Parameter<T> {
     name: &'static str,
     /// The parameter's names in earlier versions of the application.
@@ -93,7 +94,8 @@ impl<T> Parameter<T> {
         match found {
             Some(text) => (self.restore)(text)
                 .map_err(|error| Unreadable::argument(format!("the argument `{name}` cannot be read: {error}"))),
-            // serde does the same for a missing field: `null` becomes `None` for an `Option`, and an error for most others.
+            // serde does the same for a missing field: `null` becomes `None` for an `Option`, and
+            // an error for most others.
             None => (self.restore)("null").map_err(|_| {
                 Unreadable::argument(format!(
                     "the argument `{name}` is missing: the job was enqueued by another version of the application, where this parameter did not exist or had another name; write `#[serde(default)]` or `#[serde(alias = \"former name\")]` on the parameter"

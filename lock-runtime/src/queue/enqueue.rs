@@ -33,7 +33,8 @@ pub(super) async fn key_with_unfinished_jobs(
     let resolved = context.resolve_options(options, &key)?;
     let client = JobStoreClient::new(manager, Some(&key))?;
     let (surrounding, caller) = find_held(context, &key.clone().into(), resolved.mode);
-    // Leave it to the acquire, which either re-enters the enclosing lease (possibly held by one of these jobs) or rejects the call.
+    // Leave it to the acquire, which either re-enters the enclosing lease (possibly held by one of
+    // these jobs) or rejects the call.
     if surrounding.is_some() || context.is_closed_to(caller) {
         return Ok(None);
     }
@@ -63,7 +64,9 @@ pub(super) async fn key_with_unfinished_jobs(
 
 /// Enqueues a job, and returns its ticket once the backend has confirmed it.
 ///
-/// The ticket is generated before the first request, so that a retry does not enqueue the job twice. If this future is dropped or the request times out, a background request withdraws the job.
+/// The ticket is generated before the first request, so that a retry does not enqueue the job
+/// twice. If this future is dropped or the request times out, a background request withdraws the
+/// job.
 pub(super) async fn enqueue(
     manager: &LockManager,
     key: Key,
@@ -139,7 +142,8 @@ pub(super) fn new_job(
         id: Ticket::random().0,
         group: key.as_str().to_owned(),
         payload,
-        // Backends count whole milliseconds, and a delay of zero would stay zero when it is doubled.
+        // Backends count whole milliseconds, and a delay of zero would stay zero when it is
+        // doubled.
         delay: delay.unwrap_or(function.delay).max(Duration::from_millis(1)),
         max_attempts: function.attempts,
         limit: settings.max_calls,

@@ -14,7 +14,8 @@ use crate::key::Key;
 pub enum JobOutcome {
     /// The body returned `Ok`, or the compensation did.
     Done,
-    /// [`Queue::cancel`](crate::Queue::cancel) or [`Queue::purge`](crate::Queue::purge) deleted the job.
+    /// [`Queue::cancel`](crate::Queue::cancel) or [`Queue::purge`](crate::Queue::purge) deleted the
+    /// job.
     Cancelled,
     /// The job is a dead letter.
     Dead {
@@ -23,7 +24,8 @@ pub enum JobOutcome {
         /// The human-readable error of the last attempt.
         error: String,
     },
-    /// No job with this ticket is known: it was never enqueued, or it finished more than ten minutes ago.
+    /// No job with this ticket is known: it was never enqueued, or it finished more than ten
+    /// minutes ago.
     Unknown,
 }
 
@@ -35,7 +37,8 @@ pub enum FailureReason {
     Failed,
     /// In the last attempt, the body panicked.
     Panicked,
-    /// In the last attempt, the body did not run to completion: the lease was lost, or the worker stopped.
+    /// In the last attempt, the body did not run to completion: the lease was lost, or the worker
+    /// stopped.
     Exhausted,
     /// For an hour, no worker had the job's function.
     UnknownFunction,
@@ -43,8 +46,8 @@ pub enum FailureReason {
     Unreadable,
     /// For an hour, no worker had a value for each `#[state]` parameter of the function.
     MissingState,
-    /// The lock cannot be acquired, and waiting does not help: for example, its key is invalid, or the key holds a value
-    /// that is not a lock.
+    /// The lock cannot be acquired, and waiting does not help: for example, its key is invalid, or
+    /// the key holds a value that is not a lock.
     Refused,
     /// Another version of this library stored a cause that this version does not know.
     Unknown,
@@ -127,14 +130,16 @@ impl Job {
         &self.key
     }
 
-    /// Returns the path of the function, such as `shop::orders::ship`, or `None` if the payload cannot be read.
+    /// Returns the path of the function, such as `shop::orders::ship`, or `None` if the payload
+    /// cannot be read.
     #[must_use]
     pub fn function(&self) -> Option<&str> {
         self.function.as_deref()
     }
 
-    /// Returns the arguments as a JSON object keyed by name, or the whole payload if it cannot be read. A value that
-    /// JSON cannot represent exactly is written in RON: `{"note":{"$ron":"Some(None)"}}`.
+    /// Returns the arguments as a JSON object keyed by name, or the whole payload if it cannot be
+    /// read. A value that JSON cannot represent exactly is written in RON:
+    /// `{"note":{"$ron":"Some(None)"}}`.
     #[must_use]
     pub fn arguments(&self) -> &str {
         &self.arguments
@@ -154,7 +159,8 @@ impl Job {
         self.time_in_state(&[JobState::Due, JobState::Delayed])
     }
 
-    /// Returns the time at which other workers may take over the job. Its worker keeps extending this deadline while it runs the job.
+    /// Returns the time at which other workers may take over the job. Its worker keeps extending
+    /// this deadline while it runs the job.
     ///
     /// `None` unless the state is [`JobState::Running`].
     #[must_use]
@@ -162,8 +168,8 @@ impl Job {
         self.time_in_state(&[JobState::Running])
     }
 
-    /// Returns the time at which the first worker found that it cannot run the job. An hour later, the job becomes a dead
-    /// letter.
+    /// Returns the time at which the first worker found that it cannot run the job. An hour later,
+    /// the job becomes a dead letter.
     ///
     /// `None` unless the state is [`JobState::Unsupported`].
     #[must_use]
@@ -189,7 +195,8 @@ impl Job {
         self.record.attempts_made
     }
 
-    /// Returns the option `attempts` of the attribute. After this many attempts, the job becomes a dead letter.
+    /// Returns the option `attempts` of the attribute. After this many attempts, the job becomes a
+    /// dead letter.
     ///
     /// If the last attempt ended because its worker was killed, the limit is at least three.
     #[must_use]
@@ -197,19 +204,22 @@ impl Job {
         self.record.max_attempts
     }
 
-    /// Returns the owner label of the worker's manager. `None` unless the state is [`JobState::Running`].
+    /// Returns the owner label of the worker's manager. `None` unless the state is
+    /// [`JobState::Running`].
     #[must_use]
     pub fn worker(&self) -> Option<&str> {
         self.record.worker.as_deref()
     }
 
-    /// Returns the reason why the job is a dead letter. For an unsupported job: the reason why it will become one.
+    /// Returns the reason why the job is a dead letter. For an unsupported job: the reason why it
+    /// will become one.
     #[must_use]
     pub fn cause(&self) -> Option<FailureReason> {
         self.record.cause.as_deref().map(FailureReason::of)
     }
 
-    /// Returns the error of the last attempt. For an unsupported job: the reason why the worker could not run it.
+    /// Returns the error of the last attempt. For an unsupported job: the reason why the worker
+    /// could not run it.
     #[must_use]
     pub fn last_error(&self) -> Option<&str> {
         self.record.error.as_deref()

@@ -20,12 +20,14 @@ use crate::key::Key;
 use crate::manager::LockManager;
 use crate::options::{CallOptions, MAX_DURATION};
 
-/// How long a worker waits for the lock at a job's scheduled time. The job occupies one of the worker's slots meanwhile.
+/// How long a worker waits for the lock at a job's scheduled time. The job occupies one of the
+/// worker's slots meanwhile.
 const MAX_WAIT_IN_QUEUE: Duration = Duration::from_secs(1);
 
 /// One call of an annotated function, made by the user's code or by a worker.
 ///
-/// The expansion declares it before the body, like every [`Call`], so that the body is dropped before the lock is released.
+/// The expansion declares it before the body, like every [`Call`], so that the body is dropped
+/// before the lock is released.
 pub struct JobCall<R> {
     inner: Call<R>,
     returns: QueueReturns<R>,
@@ -78,7 +80,8 @@ impl<R> JobCall<R> {
         self.delay = Some(delay);
     }
 
-    /// Tries once to acquire the lock. A worker waits briefly for the lock if the job's scheduled time has come.
+    /// Tries once to acquire the lock. A worker waits briefly for the lock if the job's scheduled
+    /// time has come.
     pub async fn enter(&mut self) -> Entered<R> {
         match Box::pin(self.try_enter()).await {
             Ok(entered) => entered,
@@ -113,7 +116,8 @@ impl<R> JobCall<R> {
         match (self.inner.acquire().await, &self.job) {
             (Ok(()), None) => Ok(Entered::Held),
             (Ok(()), Some(job)) => {
-                // The job lease may have expired during the wait, and another worker may have run the job.
+                // The job lease may have expired during the wait, and another worker may have run
+                // the job.
                 if job.lease().start().await? {
                     // The lock's lease may have been lost during that request.
                     self.inner.ensure_held()?;
@@ -155,7 +159,8 @@ impl<R> JobCall<R> {
         Ok(PreparedJob::of_job(key.namespace(), &job))
     }
 
-    /// Returns the key if this direct call would overtake earlier jobs, and so must be enqueued even if its lock is free.
+    /// Returns the key if this direct call would overtake earlier jobs, and so must be enqueued
+    /// even if its lock is free.
     fn key_with_unfinished_jobs(&self) -> impl Future<Output = Result<Option<Key>, LockError>> + use<R> {
         let manager = self.manager.clone().or_else(LockManager::installed);
         let (key, options) = (self.inner.requested_key().cloned(), self.inner.options());
@@ -207,14 +212,14 @@ impl<R> JobCall<R> {
         self.inner.end(ended)
     }
 
-    /// Releases the lock and returns the output of the function, or the reason if the lease was lost and the compensation must
-    /// run.
+    /// Releases the lock and returns the output of the function, or the reason if the lease was
+    /// lost and the compensation must run.
     pub fn end_or_lost(&mut self, ended: BodyOutcome<R>) -> impl Future<Output = Result<R, LostReason>> {
         self.inner.end_or_lost(ended)
     }
 
-    /// Returns the output for a call whose body does not run. A worker gets the error through its [`JobRun`] and ignores the
-    /// output.
+    /// Returns the output for a call whose body does not run. A worker gets the error through its
+    /// [`JobRun`] and ignores the output.
     fn refuse(&self, error: LockError) -> R {
         match &self.job {
             None => (self.returns.refused)(error),

@@ -1,4 +1,5 @@
-//! The job lease: a worker's right to run one job. It is extended while the job runs, and ends when the result is stored.
+//! The job lease: a worker's right to run one job. It is extended while the job runs, and ends when
+//! the result is stored.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +34,8 @@ pub(super) struct JobLeases {
     stopping: AtomicBool,
     /// True if more jobs were due than the last poll could lease.
     has_backlog: AtomicBool,
-    /// The number of runs that freed their slot early: the body succeeded, and only releasing the lock and storing the result remain.
+    /// The number of runs that freed their slot early: the body succeeded, and only releasing the
+    /// lock and storing the result remain.
     finishing: AtomicUsize,
     slot_freed: Notify,
 }
@@ -41,8 +43,8 @@ pub(super) struct JobLeases {
 impl JobLeases {
     /// Returns the leases, and the task that extends them. Dropping its handle ends the task.
     ///
-    /// The task runs on the background thread, so that a body that blocks the worker's runtime does not cost the worker its
-    /// leases.
+    /// The task runs on the background thread, so that a body that blocks the worker's runtime does
+    /// not cost the worker its leases.
     pub(super) fn new(client: JobStoreClient, lease: Duration) -> (Arc<Self>, AbortOnDropHandle<()>) {
         let leases = Arc::new(Self {
             client,
@@ -67,7 +69,8 @@ impl JobLeases {
         self.lease
     }
 
-    /// From now on, storing a result notifies the other workers, because this one leases no more jobs.
+    /// From now on, storing a result notifies the other workers, because this one leases no more
+    /// jobs.
     pub(super) fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
     }
@@ -149,7 +152,8 @@ impl JobLeases {
         }
     }
 
-    /// Stores the result of a job, and retries indefinitely, because the job would run again without a result. The lease is extended meanwhile, so that no other worker starts the job.
+    /// Stores the result of a job, and retries indefinitely, because the job would run again
+    /// without a result. The lease is extended meanwhile, so that no other worker starts the job.
     fn settle(
         self: &Arc<Self>,
         id: Uuid,
@@ -157,7 +161,8 @@ impl JobLeases {
         result: JobResult,
         has_left_slot: bool,
     ) -> oneshot::Receiver<BackendResult<SettleReply>> {
-        // After `Done` and `Dead`, this worker polls anyway if a slot becomes free, so no notification is needed.
+        // After `Done` and `Dead`, this worker polls anyway if a slot becomes free, so no
+        // notification is needed.
         let gets_room = !has_left_slot && !self.stopping.load(Ordering::Acquire);
         let notify = !gets_room || !matches!(result, JobResult::Done | JobResult::Dead { .. });
         let (sender, receiver) = oneshot::channel();
@@ -179,7 +184,8 @@ impl JobLeases {
     }
 }
 
-/// The lease of one job. Dropping it without a result hands the job back, unless its body has succeeded.
+/// The lease of one job. Dropping it without a result hands the job back, unless its body has
+/// succeeded.
 pub(super) struct JobLease {
     leases: Arc<JobLeases>,
     id: Uuid,
@@ -218,7 +224,8 @@ impl JobLease {
         Ticket(self.id)
     }
 
-    /// Records that the body is starting, so that an expired lease counts as an attempt. Returns false if this worker has lost the lease.
+    /// Records that the body is starting, so that an expired lease counts as an attempt. Returns
+    /// false if this worker has lost the lease.
     pub(super) async fn start(&self) -> Result<bool, LockError> {
         let (id, token, lease, client) = (self.id, self.token, self.leases.lease, &self.leases.client);
         let started = client.request(
@@ -229,7 +236,9 @@ impl JobLease {
         started.await.map_err(|failure| client.error(None, failure))
     }
 
-    /// Marks the job as done, even if its run is dropped while releasing the lock. With a backlog, this also frees the slot, so that the next job does not wait for the release or for the result to be stored.
+    /// Marks the job as done, even if its run is dropped while releasing the lock. With a backlog,
+    /// this also frees the slot, so that the next job does not wait for the release or for the
+    /// result to be stored.
     pub(super) fn record_success(&self) {
         if !self.has_succeeded.swap(true, Ordering::AcqRel) && self.leases.has_backlog() {
             self.has_left_slot.store(true, Ordering::Release);
@@ -254,7 +263,8 @@ impl JobLease {
 }
 
 impl Drop for JobLease {
-    /// Hands the job back if the run was dropped before it succeeded. A panic counts as an attempt, because it would probably recur.
+    /// Hands the job back if the run was dropped before it succeeded. A panic counts as an attempt,
+    /// because it would probably recur.
     fn drop(&mut self) {
         let has_left_slot = *self.has_left_slot.get_mut();
         self.leases.finishing.fetch_sub(has_left_slot.into(), Ordering::AcqRel);

@@ -1,8 +1,9 @@
 //! One run of a job: its input, and its result.
 //!
-//! A worker calls the annotated function itself, so that other attributes around it apply. The function's
-//! [`JobCall`](super::job_call::JobCall) learns from a task-local that a worker called it. This is safe because an annotated function
-//! creates its `JobCall` in its first poll, before any user code runs.
+//! A worker calls the annotated function itself, so that other attributes around it apply. The
+//! function's [`JobCall`](super::job_call::JobCall) learns from a task-local that a worker called
+//! it. This is safe because an annotated function creates its `JobCall` in its first poll, before
+//! any user code runs.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -100,7 +101,8 @@ impl JobRun {
             };
             STARTING.sync_scope(RefCell::new(Some(run)), || {
                 let polled = call.as_mut().poll(context);
-                // If a wrapper around the function has not called it yet, the next poll offers the run again.
+                // If a wrapper around the function has not called it yet, the next poll offers the
+                // run again.
                 pending_run = STARTING.with(RefCell::take);
                 polled
             })
@@ -115,8 +117,8 @@ impl JobRun {
 
     /// Reports the output of the function.
     ///
-    /// If the function did not create its `JobCall`, it did not run: a wrapper returned without calling it, or moved it to
-    /// another task.
+    /// If the function did not create its `JobCall`, it did not run: a wrapper returned without
+    /// calling it, or moved it to another task.
     pub fn ended(&self, output: Result<(), String>) {
         let started = self.0.started.load(Ordering::Acquire);
         self.set_report(RunReport::Ended(if started {
@@ -163,10 +165,11 @@ impl JobRun {
     }
 }
 
-/// Converts a function's output to `Result<(), String>`. An error is formatted with `Display` if possible, otherwise with `Debug`, otherwise as its type name.
+/// Converts a function's output to `Result<(), String>`. An error is formatted with `Display` if
+/// possible, otherwise with `Debug`, otherwise as its type name.
 ///
-/// The expansion calls `(&&&&Shown(&output)).result()`. The compiler then chooses the first of the four traits below that
-/// fits the type.
+/// The expansion calls `(&&&&Shown(&output)).result()`. The compiler then chooses the first of the
+/// four traits below that fits the type.
 pub struct Shown<'a, R>(pub &'a R);
 
 /// For a `Result` whose error has `Display`.
@@ -218,7 +221,8 @@ impl<T, E> ShownByType for &Shown<'_, Result<T, E>> {
     }
 }
 
-/// For all other types. They already cause a compile error at the return type, and must not cause a second one here.
+/// For all other types. They already cause a compile error at the return type, and must not cause a
+/// second one here.
 pub trait ShownOtherwise {
     /// Returns `Ok`.
     ///

@@ -1,6 +1,9 @@
 //! The job queue behind `on_conflict = "queue"`.
 //!
-//! `job_call` runs the body, or uses `enqueue` to turn the call into a job if the lock is held. A `worker` leases the job (`job_lease`), calls the function again (`job_run`), and stores the result. All backend requests go through `store_client`. `admin` is the public API for inspecting and managing jobs.
+//! `job_call` runs the body, or uses `enqueue` to turn the call into a job if the lock is held. A
+//! `worker` leases the job (`job_lease`), calls the function again (`job_run`), and stores the
+//! result. All backend requests go through `store_client`. `admin` is the public API for inspecting
+//! and managing jobs.
 
 mod admin;
 mod arguments;

@@ -1,4 +1,5 @@
-//! The stored form of a job. It is JSON, so that operators and other versions of the application can read it.
+//! The stored form of a job. It is JSON, so that operators and other versions of the application
+//! can read it.
 //!
 //! ```json
 //! {"version": 1, "function": "shop::ship", "arguments": {"id": 42}, "trace": {"traceparent": "00-…"}}
@@ -15,7 +16,8 @@ const VERSION: u64 = 1;
 
 #[derive(Debug)]
 pub(super) enum Undecodable {
-    /// A newer version of this library enqueued the job, so another worker may be able to decode it.
+    /// A newer version of this library enqueued the job, so another worker may be able to decode
+    /// it.
     Newer(String),
     /// No version can read it.
     Broken(String),

@@ -17,8 +17,8 @@ tokio::task_local! {
 
 /// A call of a function with `on_conflict = "queue"`, ready to be enqueued by your own transaction.
 ///
-/// Run [`PreparedJob::SQL`] inside the transaction. If it commits, a worker runs the job; otherwise the job is never enqueued.
-/// [`guide::transactions`](crate::guide::transactions) has an example.
+/// Run [`PreparedJob::SQL`] inside the transaction. If it commits, a worker runs the job; otherwise
+/// the job is never enqueued. [`guide::transactions`](crate::guide::transactions) has an example.
 #[derive(Clone)]
 #[must_use = "the job is not enqueued until `PreparedJob::SQL` runs in a transaction"]
 pub struct PreparedJob {
@@ -30,17 +30,19 @@ impl PreparedJob {
     /// The statement. `$1` is [`value`](Self::value) (`text`).
     pub const SQL: &str = "SELECT distributed_lock.store_call($1)";
 
-    /// Takes the key and the arguments of a call that was not awaited: `PreparedJob::new(send_mail(id))`. The body does not run,
-    /// and nothing is sent.
+    /// Takes the key and the arguments of a call that was not awaited:
+    /// `PreparedJob::new(send_mail(id))`. The body does not run, and nothing is sent.
     ///
-    /// Pass the annotated function itself. Any other code in `call` runs immediately, until it first has to wait.
+    /// Pass the annotated function itself. Any other code in `call` runs immediately, until it
+    /// first has to wait.
     ///
     /// # Errors
     ///
-    /// - [`LockError::InvalidOption`] unless `call` makes exactly one call with `on_conflict = "queue"`, and waits for nothing.
+    /// - [`LockError::InvalidOption`] unless `call` makes exactly one call with
+    ///   `on_conflict = "queue"`, and waits for nothing.
     /// - [`LockError::Unsupported`] if the URL of its manager is not `postgres://`.
-    /// - [`LockError::NoManager`], [`LockError::InvalidKey`], [`LockError::Unstorable`] and [`LockError::CallTooLarge`], as for
-    ///   every job.
+    /// - [`LockError::NoManager`], [`LockError::InvalidKey`], [`LockError::Unstorable`] and
+    ///   [`LockError::CallTooLarge`], as for every job.
     pub fn new<T: Queued, E>(call: impl Future<Output = Result<T, E>>) -> Result<Self, LockError> {
         let prepared = PREPARED.sync_scope(Cell::new(None), || {
             let has_ended = pin!(call).poll(&mut Context::from_waker(Waker::noop())).is_ready();
@@ -83,7 +85,8 @@ pub(super) fn is_wanted() -> bool {
     PREPARED.try_with(|_| ()).is_ok()
 }
 
-/// Passes the result to [`PreparedJob::new`]. Returns the ticket for the output of the call, which `new` drops. Call it only if [`is_wanted`].
+/// Passes the result to [`PreparedJob::new`]. Returns the ticket for the output of the call, which
+/// `new` drops. Call it only if [`is_wanted`].
 pub(super) fn finish(prepared: Result<PreparedJob, LockError>) -> Ticket {
     let ticket = prepared.as_ref().map_or_else(|_| Ticket::random(), PreparedJob::ticket);
     PREPARED.with(|slot| slot.set(Some(slot.take().map_or(prepared, |_| Err(not_one_call())))));

@@ -1,4 +1,5 @@
-//! The registry of functions with `on_conflict = "queue"`, in which a worker looks up the function of a job.
+//! The registry of functions with `on_conflict = "queue"`, in which a worker looks up the function
+//! of a job.
 
 use std::any::{Any, TypeId, type_name};
 use std::collections::{BTreeMap, HashSet};
@@ -50,7 +51,8 @@ impl Function {
     ///
     /// # Panics
     ///
-    /// Panics if `paths` contains the current path. The expansion calls this in a constant, where the panic is a compile error.
+    /// Panics if `paths` contains the current path. The expansion calls this in a constant, where
+    /// the panic is a compile error.
     #[must_use]
     pub const fn formerly(mut self, paths: &'static [&'static str]) -> Self {
         let mut index = 0;
@@ -104,16 +106,18 @@ pub trait Input: Sync {
     fn check(&self, arguments: &Stored) -> Result<(), Unreadable>;
 }
 
-/// Boxes the future of a run. Using a function for this makes a non-`Send` future produce a single compile error, at the annotated function's name.
+/// Boxes the future of a run. Using a function for this makes a non-`Send` future produce a single
+/// compile error, at the annotated function's name.
 pub fn run_by_worker<F: Future<Output = ()> + Send + 'static>(run: F) -> Running {
     Box::pin(run)
 }
 
-/// A `#[state]` parameter. The expansion names its type only once, as with [`Parameter`](super::arguments::Parameter).
+/// A `#[state]` parameter. The expansion names its type only once, as with
+/// [`Parameter`](super::arguments::Parameter).
 pub struct State<T>(PhantomData<fn() -> T>);
 
-/// Returns the `#[state]` parameter of the type `&T`. Only `Worker::state` requires `T: Sync`, so that a type without it produces a single
-/// compile error.
+/// Returns the `#[state]` parameter of the type `&T`. Only `Worker::state` requires `T: Sync`, so
+/// that a type without it produces a single compile error.
 #[must_use]
 pub const fn state<T: Any>() -> State<T> {
     State(PhantomData)
@@ -166,8 +170,9 @@ pub static DISTRIBUTED_LOCK_FUNCTIONS: [Registered];
 
 /// Adds an entry to the list of functions.
 ///
-/// The expansion is compiled in the user's crate, with the user's lints. So it must not name a platform that the compiler does
-/// not know: that is a warning, and an `#[allow]` below the crate's root does not switch it off (rustc 1.95).
+/// The expansion is compiled in the user's crate, with the user's lints. So it must not name a
+/// platform that the compiler does not know: that is a warning, and an `#[allow]` below the crate's
+/// root does not switch it off (rustc 1.95).
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __submit {
@@ -186,11 +191,12 @@ pub(super) struct Functions(BTreeMap<&'static str, &'static Function>);
 impl Functions {
     /// # Errors
     ///
-    /// [`LockError::InvalidWorker`] if two functions have the same path (`formerly` included), or a function has two `#[state]`
-    /// parameters of the same type.
+    /// [`LockError::InvalidWorker`] if two functions have the same path (`formerly` included), or a
+    /// function has two `#[state]` parameters of the same type.
     pub(super) fn of_this_program() -> Result<Self, LockError> {
         let functions = DISTRIBUTED_LOCK_FUNCTIONS.iter().map(|registered| registered.0);
-        // The `unsafe_code` lint rejects a linker entry in this crate. In other crates, it ignores code that the macro generates.
+        // The `unsafe_code` lint rejects a linker entry in this crate. In other crates, it ignores
+        // code that the macro generates.
         #[cfg(test)]
         let functions = functions.chain([&super::tests::FUNCTION]);
         Self::of(functions)
@@ -215,7 +221,8 @@ impl Functions {
         Ok(Self(by_path))
     }
 
-    /// Returns a warning for each `#[state]` parameter without a value. This is not an error, because other workers may have the value.
+    /// Returns a warning for each `#[state]` parameter without a value. This is not an error,
+    /// because other workers may have the value.
     pub(super) fn missing_states<'a>(&'a self, state: &'a WorkerState) -> impl Iterator<Item = String> + 'a {
         // Leave out the entries for former paths.
         let functions = self.0.iter().filter(|(path, function)| **path == function.path);

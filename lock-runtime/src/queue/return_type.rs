@@ -6,8 +6,8 @@ use crate::error::LockError;
 
 /// A return value that can represent a call that was enqueued as a job, for a worker to run later.
 ///
-/// A function with `on_conflict = "queue"` returns `Result<T, E>`, where `T` implements this trait. If somebody else holds the
-/// lock, the function returns `Ok(T::queued(ticket))`.
+/// A function with `on_conflict = "queue"` returns `Result<T, E>`, where `T` implements this trait.
+/// If somebody else holds the lock, the function returns `Ok(T::queued(ticket))`.
 ///
 /// `()` and [`Outcome<_>`](Outcome) implement it. You can implement it for your own types.
 ///
@@ -47,7 +47,8 @@ impl<T> Queued for Outcome<T> {
 pub enum Outcome<T> {
     /// The lock was free, and the body returned this value.
     Done(T),
-    /// Somebody else held the lock. The call was enqueued as a job, and a worker will run it. Pass the ticket to [`Queue`](crate::Queue) to track the job.
+    /// Somebody else held the lock. The call was enqueued as a job, and a worker will run it. Pass
+    /// the ticket to [`Queue`](crate::Queue) to track the job.
     Queued(Ticket),
 }
 
@@ -69,7 +70,8 @@ impl<T> Outcome<T> {
     }
 }
 
-/// The return types for `on_conflict = "queue"`: `Result<T, E>` where `T: Queued` and `E: From<LockError>`.
+/// The return types for `on_conflict = "queue"`: `Result<T, E>` where `T: Queued` and
+/// `E: From<LockError>`.
 #[diagnostic::on_unimplemented(
     message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
     label = "this type cannot carry a `LockError`",
@@ -115,7 +117,8 @@ pub const fn returns_or_queues<R: Queueable>() -> QueueReturns<R> {
     }
 }
 
-/// The return types for `on_conflict = "queue"` with the option `error`: `Result<T, E>` where `T: Queued`, with any `E`.
+/// The return types for `on_conflict = "queue"` with the option `error`: `Result<T, E>` where
+/// `T: Queued`, with any `E`.
 #[diagnostic::on_unimplemented(
     message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
     label = "this type cannot carry an error",

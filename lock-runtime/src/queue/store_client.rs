@@ -1,4 +1,5 @@
-//! Sends requests to the job store of the backend, on the background thread, and retries them until the backend replies.
+//! Sends requests to the job store of the backend, on the background thread, and retries them until
+//! the backend replies.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use crate::key::Key;
 use crate::manager::LockManager;
 use crate::telemetry::Telemetry;
 
-/// The timeout of a request that a caller awaits: an unavailable backend must produce an error within 5 s.
+/// The timeout of a request that a caller awaits: an unavailable backend must produce an error
+/// within 5 s.
 pub(super) const CALLER_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone)]
@@ -71,7 +73,8 @@ impl JobStoreClient {
             .backend_replied(self.background.clock.now(), &Telemetry::DISABLED);
     }
 
-    /// Sends `request` until there is a reply, a permanent failure, or a timeout. The request must be idempotent.
+    /// Sends `request` until there is a reply, a permanent failure, or a timeout. The request must
+    /// be idempotent.
     ///
     /// Dropping this future does not cancel the request on a server: `read` still gets the reply.
     pub(super) async fn request<T, R, Q>(
@@ -86,7 +89,8 @@ impl JobStoreClient {
         Q: StoreRequest<T>,
     {
         let retrying = self.retry_request(timeout, request, read);
-        // If another executor runs inside a tokio task, the task's cooperative budget could stay exhausted forever.
+        // If another executor runs inside a tokio task, the task's cooperative budget could stay
+        // exhausted forever.
         unconstrained(self.background.spawn(retrying))
             .await
             .unwrap_or_else(|error| {

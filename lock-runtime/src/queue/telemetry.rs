@@ -99,7 +99,8 @@ pub(super) fn not_settled(job: &LeasedJob, reason: &str) {
     warn!(ticket = %job.id, reason, "the result of a job could not be stored; the job runs again when its `job_ttl` has expired");
 }
 
-/// Logs dead letters that the backend found: the worker of their last attempt stopped, or no worker could run them.
+/// Logs dead letters that the backend found: the worker of their last attempt stopped, or no worker
+/// could run them.
 pub(super) fn dead_lettered(calls: &[Uuid]) {
     for ticket in calls {
         error!(%ticket, "job became a dead letter, because its workers stopped or no worker could run it; see `distributed-lock queue`");
@@ -117,7 +118,8 @@ pub(super) fn state_missing(missing: &str) {
     warn!("{missing}; if no other worker can run its jobs, they become dead letters after an hour");
 }
 
-/// Logs the first unsupported job of a function. `run_settled` logs each of them at the level debug.
+/// Logs the first unsupported job of a function. `run_settled` logs each of them at the level
+/// debug.
 pub(super) fn unsupported(function: &str, reason: &str, redact: bool) {
     let reason = unless_redacted(reason, redact);
     warn!(

@@ -8,8 +8,9 @@ use uuid::Uuid;
 
 /// The identifier of a job: a random version 4 UUID.
 ///
-/// `Display`, `FromStr` and serde use the standard UUID format, such as `67e55044-10b1-426f-9247-bb680e5fe0c8`.
-/// [`Queue::get`](crate::Queue::get) and [`Queue::wait`](crate::Queue::wait) return the state of the job.
+/// `Display`, `FromStr` and serde use the standard UUID format, such as
+/// `67e55044-10b1-426f-9247-bb680e5fe0c8`. [`Queue::get`](crate::Queue::get) and
+/// [`Queue::wait`](crate::Queue::wait) return the state of the job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub(crate) Uuid);
 

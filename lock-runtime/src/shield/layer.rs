@@ -8,7 +8,8 @@ use tower_service::Service;
 
 use super::{DEFAULT_LIMIT, Shield, shield};
 
-/// Wraps each request of a tower service in a [`shield`]. If the client disconnects, a handler that holds a lock keeps running until it has released the lock. Requires the `tower` feature.
+/// Wraps each request of a tower service in a [`shield`]. If the client disconnects, a handler that
+/// holds a lock keeps running until it has released the lock. Requires the `tower` feature.
 ///
 /// Add it before a timeout layer, so that the timeout is outside the shield:
 ///
@@ -55,7 +56,8 @@ impl<S> Layer<S> for ShieldLayer {
     }
 }
 
-/// The service created by [`ShieldLayer`]. It returns the inner service's responses and errors unchanged.
+/// The service created by [`ShieldLayer`]. It returns the inner service's responses and errors
+/// unchanged.
 #[derive(Debug, Clone)]
 pub struct ShieldService<S> {
     inner: S,

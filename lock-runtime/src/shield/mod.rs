@@ -21,9 +21,13 @@ use crate::telemetry::millis;
 
 const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
 
-/// Lets work under a lock in `future` run to completion even if the caller is dropped, for example when an HTTP client disconnects.
+/// Lets work under a lock in `future` run to completion even if the caller is dropped, for example
+/// when an HTTP client disconnects.
 ///
-/// Without a shield, a dropped call stops its body and releases its lock immediately. A `COMMIT` that is still in flight can then arrive after the next holder has read the row, and an update is lost. To shield all requests of a tower service, use `ShieldLayer` (feature `tower`). See [`guide::cancellation`](crate::guide::cancellation).
+/// Without a shield, a dropped call stops its body and releases its lock immediately. A `COMMIT`
+/// that is still in flight can then arrive after the next holder has read the row, and an update is
+/// lost. To shield all requests of a tower service, use `ShieldLayer` (feature `tower`). See
+/// [`guide::cancellation`](crate::guide::cancellation).
 ///
 /// ```
 /// use std::time::Duration;
@@ -50,12 +54,18 @@ const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
 ///
 /// # Cancel safety
 ///
-/// `future` is polled in place, not spawned. What happens when the shield is dropped depends on the state of `future`:
+/// `future` is polled in place, not spawned. What happens when the shield is dropped depends on the
+/// state of `future`:
 ///
-/// - If `future` holds a lease that it acquired, or is in a call whose body has started (including the call's compensation), it continues in a task on its tokio runtime, in the same span. It is dropped when neither is true any more, or after the [`limit`](Shield::limit).
-/// - Otherwise `future` is dropped immediately, for example while it is still waiting for its first lock. It is also dropped immediately if there is no tokio runtime.
+/// - If `future` holds a lease that it acquired, or is in a call whose body has started (including
+///   the call's compensation), it continues in a task on its tokio runtime, in the same span. It is
+///   dropped when neither is true any more, or after the [`limit`](Shield::limit).
+/// - Otherwise `future` is dropped immediately, for example while it is still waiting for its first
+///   lock. It is also dropped immediately if there is no tokio runtime.
 ///
-/// A lost lease still stops its body, and [`shutdown`](crate::LockManager::shutdown) waits for a shielded body like for any other. Leases acquired outside the shield or by [`lead`](crate::LockRequest::lead) do not keep the future running.
+/// A lost lease still stops its body, and [`shutdown`](crate::LockManager::shutdown) waits for a
+/// shielded body like for any other. Leases acquired outside the shield or by
+/// [`lead`](crate::LockRequest::lead) do not keep the future running.
 ///
 /// # Panics
 ///
@@ -72,12 +82,14 @@ pub fn shield<F: Future + Send + 'static>(future: F) -> Shield<F> {
 /// The future returned by [`shield`].
 #[must_use = "futures do nothing unless you `.await` or poll them"]
 pub struct Shield<F: Future + Send + 'static> {
-    /// Boxed, because it may move into a task after it was polled. `None` after it completes or panics.
+    /// Boxed, because it may move into a task after it was polled. `None` after it completes or
+    /// panics.
     future: Option<Pin<Box<F>>>,
     limit: Duration,
     /// Set by the first poll.
     scope: Option<Arc<Scope>>,
-    /// Set by the first poll that leaves work to finish. The drop may happen on another thread, and outside the span.
+    /// Set by the first poll that leaves work to finish. The drop may happen on another thread, and
+    /// outside the span.
     caller: Option<Caller>,
 }
 
@@ -89,7 +101,8 @@ struct Caller {
 }
 
 impl<F: Future + Send + 'static> Shield<F> {
-    /// Sets how long the future may keep running after the shield is dropped. After that, the future is dropped and a warning is logged. Default: 30 s.
+    /// Sets how long the future may keep running after the shield is dropped. After that, the
+    /// future is dropped and a warning is logged. Default: 30 s.
     pub fn limit(mut self, limit: Duration) -> Self {
         self.limit = limit;
         self

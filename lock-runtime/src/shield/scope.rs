@@ -55,7 +55,8 @@ impl Scope {
     }
 }
 
-/// While this token exists, the shields around the code that created it keep running after they are dropped.
+/// While this token exists, the shields around the code that created it keep running after they are
+/// dropped.
 pub(crate) struct ShieldToken(Arc<Scope>);
 
 impl ShieldToken {
@@ -79,7 +80,8 @@ impl Drop for ShieldToken {
     }
 }
 
-/// Returns true if a shield will drop the calling code after this poll, because its caller is gone and its work is done. Starting a new call now would keep it alive needlessly.
+/// Returns true if a shield will drop the calling code after this poll, because its caller is gone
+/// and its work is done. Starting a new call now would keep it alive needlessly.
 pub(crate) fn is_finished() -> bool {
     let is_finished = |scope: &Scope| scope.is_detached.load(Ordering::Acquire) && scope.is_idle();
     CURRENT

@@ -1,8 +1,13 @@
-//! Metrics for locks and jobs. Without the feature `metrics`, all types here are empty, and nothing is measured.
+//! Metrics for locks and jobs. Without the feature `metrics`, all types here are empty, and nothing
+//! is measured.
 //!
-//! Metrics go through the [`metrics`](https://docs.rs/metrics) facade, which most exporters support. An exporter sees them only if it uses the same version of that crate. OpenTelemetry's own API would make this problem worse: it has had a breaking release every three months, and its Prometheus exporter was discontinued.
+//! Metrics go through the [`metrics`](https://docs.rs/metrics) facade, which most exporters
+//! support. An exporter sees them only if it uses the same version of that crate. OpenTelemetry's
+//! own API would make this problem worse: it has had a breaking release every three months, and its
+//! Prometheus exporter was discontinued.
 //!
-//! The label `lock` is known at compile time, so the number of time series does not grow with the number of keys.
+//! The label `lock` is known at compile time, so the number of time series does not grow with the
+//! number of keys.
 
 use std::time::Duration;
 
@@ -113,7 +118,8 @@ mod recorded {
     #[cfg(feature = "queue")]
     const QUEUE_STATES: [&str; 5] = ["due", "delayed", "running", "unsupported", "dead"];
 
-    /// Registers the units and descriptions. Every new manager does this again, because a recorder that was installed after the previous manager would not know them.
+    /// Registers the units and descriptions. Every new manager does this again, because a recorder
+    /// that was installed after the previous manager would not know them.
     pub(crate) fn describe() {
         describe_histogram!(
             ACQUIRE_DURATION,
@@ -139,9 +145,11 @@ mod recorded {
         }
     }
 
-    /// `counts` holds the number of jobs in each state of [`QUEUE_STATES`], and how long the oldest due job has been due.
+    /// `counts` holds the number of jobs in each state of [`QUEUE_STATES`], and how long the oldest
+    /// due job has been due.
     ///
-    /// It is `None` once no worker in this process reports counts. The gauges are then set to NaN, so that alerts do not mistake them for real values.
+    /// It is `None` once no worker in this process reports counts. The gauges are then set to NaN,
+    /// so that alerts do not mistake them for real values.
     #[cfg(feature = "queue")]
     pub(crate) fn queue(counts: Option<([u64; 5], Duration)>) {
         for (index, state) in QUEUE_STATES.into_iter().enumerate() {
@@ -153,9 +161,11 @@ mod recorded {
             .set(counts.map_or(f64::NAN, |(_, oldest_due)| oldest_due.as_secs_f64()));
     }
 
-    /// The metric keys that every call for a lock needs. They are built once, because building them costs more than using them.
+    /// The metric keys that every call for a lock needs. They are built once, because building them
+    /// costs more than using them.
     ///
-    /// The metric handles are not kept, because an exporter may delete series that have been idle for a while.
+    /// The metric handles are not kept, because an exporter may delete series that have been idle
+    /// for a while.
     #[derive(Debug)]
     pub(crate) struct Series {
         lock: &'static str,
@@ -218,7 +228,8 @@ mod recorded {
             }
         }
 
-        /// Records a call that ended before it requested its lock, because it found a cached result or was enqueued behind earlier jobs.
+        /// Records a call that ended before it requested its lock, because it found a cached result
+        /// or was enqueued behind earlier jobs.
         #[cfg(feature = "once")]
         pub(crate) fn not_acquired(self, outcome: &'static str, took: Duration) {
             histogram!(ACQUIRE_DURATION, "lock" => self.series.lock, "outcome" => outcome).record(took);

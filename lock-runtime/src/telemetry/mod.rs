@@ -51,7 +51,9 @@ impl Telemetry {
         }
     }
 
-    /// Opens the span of a newly granted lease. `waited` returns how long the acquire took. If the subscriber panics, the lease gets no span: nothing else knows about the grant yet, so unwinding would leave the lock held.
+    /// Opens the span of a newly granted lease. `waited` returns how long the acquire took. If the
+    /// subscriber panics, the lease gets no span: nothing else knows about the grant yet, so
+    /// unwinding would leave the lock held.
     pub(crate) fn granted(&self, key: &Key, owner: &str, fence: Fence, waited: impl FnOnce() -> Duration) -> Self {
         let Some(subscriber) = &self.subscriber else {
             return Self::DISABLED;

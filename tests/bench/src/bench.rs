@@ -38,7 +38,8 @@ impl Bench {
         self.options.only.as_deref().is_none_or(|only| row.starts_with(only))
     }
 
-    /// Whether this row is asked for and can be had: a pinned one needs `taskset`, two processors, and loopback.
+    /// Whether this row is asked for and can be had: a pinned one needs `taskset`, two processors,
+    /// and loopback.
     pub(crate) fn wants_pinned(&self, row: &str, pinned: bool) -> Result<bool> {
         if !pinned {
             return Ok(self.wants(row));
@@ -97,8 +98,8 @@ impl Bench {
         if self.options.quick { quick } else { full }
     }
 
-    /// How many sequential steps of so many round trips to run: `count`, or fewer if the delay would add up to more
-    /// than a few seconds.
+    /// How many sequential steps of so many round trips to run: `count`, or fewer if the delay
+    /// would add up to more than a few seconds.
     pub(crate) fn steps(&self, count: u32, round_trips: u32) -> u32 {
         let Some(rtt) = self.rtt() else {
             return count;
@@ -108,7 +109,8 @@ impl Bench {
         affordable.max(MIN_STEPS).min(count)
     }
 
-    /// How many calls warm a client up. Behind the proxy only connections and scripts matter, not the caches.
+    /// How many calls warm a client up. Behind the proxy only connections and scripts matter, not
+    /// the caches.
     pub(crate) fn warm_up(&self, count: u32) -> u32 {
         if self.rtt().is_some() { 2 } else { count }
     }
@@ -119,7 +121,8 @@ impl Bench {
         Duration::from_millis(self.size(1000, 500)).max(calls)
     }
 
-    /// Runs each variant once in each round. One that fails is left out from then on, and the row says so.
+    /// Runs each variant once in each round. One that fails is left out from then on, and the row
+    /// says so.
     pub(crate) fn rounds(
         &self,
         row: &mut Row,

@@ -20,7 +20,8 @@ pub(crate) struct Job {
 }
 
 impl Job {
-    /// How much longer than on loopback a lock must be held, so that a new waiter has reached the server by then.
+    /// How much longer than on loopback a lock must be held, so that a new waiter has reached the
+    /// server by then.
     pub(crate) fn time_to_enqueue(&self) -> Duration {
         self.rtt * 4
     }
@@ -45,7 +46,8 @@ impl Aborted {
 /// With which library, and how.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Kind {
-    /// SET NX PX and EVALSHA over one connection; polls each 10 ms. With several servers: asks all, waits for all.
+    /// SET NX PX and EVALSHA over one connection; polls each 10 ms. With several servers: asks all,
+    /// waits for all.
     Raw,
     /// The attribute.
     Ours,
@@ -113,7 +115,8 @@ pub(crate) struct Outcome {
     pub(crate) violations: u64,
     /// Warnings that a renewal is late, or that a lease is lost.
     pub(crate) late: u64,
-    /// The calls that failed. The peers in other languages end at their first error, and do not send this.
+    /// The calls that failed. The peers in other languages end at their first error, and do not
+    /// send this.
     #[serde(default)]
     pub(crate) failures: Failures,
 }

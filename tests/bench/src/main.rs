@@ -1,7 +1,8 @@
 //! Locks on Redis and PostgreSQL, side by side: this library, the raw client, and other libraries.
 //!
-//! The driver (`run`) starts servers and one process of its own program (`work`) for each variant in each round, one
-//! after the other; `table` prints the results. BENCHMARKS.md says what each row is.
+//! The driver (`run`) starts servers and one process of its own program (`work`) for each variant
+//! in each round, one after the other; `table` prints the results. BENCHMARKS.md says what each row
+//! is.
 
 mod bench;
 mod calls;

@@ -30,8 +30,8 @@ pub(crate) struct Server {
 /// What a server has done, since it started or since another moment.
 #[derive(Clone, Copy)]
 pub(crate) struct Usage {
-    /// Nanoseconds of processor time: with what it takes to read requests and to write answers, which the times in
-    /// `INFO commandstats` leave out.
+    /// Nanoseconds of processor time: with what it takes to read requests and to write answers,
+    /// which the times in `INFO commandstats` leave out.
     pub(crate) processor: f64,
     /// How often it has read from a socket. What a client sends in one write is one.
     pub(crate) reads: f64,

@@ -1,5 +1,5 @@
-//! Crates that use the library. Those whose compile time is measured have many functions of a few lines, each made a
-//! `Pin<Box<dyn Future>>`.
+//! Crates that use the library. Those whose compile time is measured have many functions of a few
+//! lines, each made a `Pin<Box<dyn Future>>`.
 
 use std::fmt::Write;
 use std::fs;

@@ -37,7 +37,8 @@ impl Worker {
         Worker::start_program(&[program, "work".into()], &serde_json::to_string(job)?, pinned, limit)
     }
 
-    /// Starts any program that keeps to the same protocol: the job as a line, `ready`, a moment, an outcome.
+    /// Starts any program that keeps to the same protocol: the job as a line, `ready`, a moment, an
+    /// outcome.
     pub(crate) fn start_program(
         words: &[std::ffi::OsString],
         job: &str,

@@ -1,4 +1,5 @@
-//! A client process: tasks that take locks and update counters under them, until standard input ends.
+//! A client process: tasks that take locks and update counters under them, until standard input
+//! ends.
 
 mod body;
 mod calls;
@@ -63,7 +64,8 @@ pub(crate) fn name(key: u64) -> String {
 
 /// Says something to the parent.
 fn say(line: &Line) {
-    // In one piece, so that it cannot be torn by a kill. Without a parent there is nothing left to do.
+    // In one piece, so that it cannot be torn by a kill. Without a parent there is nothing left to
+    // do.
     if std::io::stdout()
         .lock()
         .write_all(format!("{line}\n").as_bytes())

@@ -16,8 +16,8 @@ use crate::flags::Plan;
 use crate::protocol;
 use crate::record::Shared;
 
-/// The longest that a client may take to finish what it is doing: its calls wait 2 s at most, bodies take 4 s, an
-/// acquire may take 5 s to fail, and a shutdown has 4 s.
+/// The longest that a client may take to finish what it is doing: its calls wait 2 s at most,
+/// bodies take 4 s, an acquire may take 5 s to fail, and a shutdown has 4 s.
 const FINISH: Duration = Duration::from_secs(40);
 
 /// All clients of a run.

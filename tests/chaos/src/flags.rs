@@ -8,7 +8,8 @@ use lock_tests::Proxy;
 use crate::servers::{Fault, Topology};
 use crate::{payments, postgres, soak};
 
-/// Break real servers under real processes; print what it cost, and fail if anything was lost for good.
+/// Break real servers under real processes; print what it cost, and fail if anything was lost for
+/// good.
 ///
 /// Without a command, the locks are on Redis.
 #[derive(Parser)]
@@ -104,7 +105,8 @@ pub(crate) struct Distance {
 }
 
 impl Distance {
-    /// None without a distance: clients then also meet refused connections, which a proxy turns into closed ones.
+    /// None without a distance: clients then also meet refused connections, which a proxy turns
+    /// into closed ones.
     pub(crate) fn proxy_to(&self, port: u16) -> Option<Proxy> {
         (!self.rtt.is_zero()).then(|| Proxy::with_rtt(port, self.rtt))
     }

@@ -1,4 +1,5 @@
-//! All holds of a run, compared with each other: did two of one key overlap, did fencing tokens grow?
+//! All holds of a run, compared with each other: did two of one key overlap, did fencing tokens
+//! grow?
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +26,8 @@ pub(crate) struct Verdict {
     pub(crate) overlaps: u64,
     /// The longest time that two of them had in common.
     pub(crate) longest: Duration,
-    /// Holds whose fencing token is not larger than that of one that was granted before they were asked for.
+    /// Holds whose fencing token is not larger than that of one that was granted before they were
+    /// asked for.
     pub(crate) backwards: u64,
 }
 

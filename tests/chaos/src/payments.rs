@@ -1,7 +1,9 @@
-//! Sends payments to three replicas of `examples/accounts/src/bin/payments.rs`: `cargo xtask payments`.
+//! Sends payments to three replicas of `examples/accounts/src/bin/payments.rs`:
+//! `cargo xtask payments`.
 //!
-//! Clients hang up at random, and send each payment again until they have two receipts for it. The table of bookings has no unique
-//! key on the payment, so only the lock keeps it from being booked twice.
+//! Clients hang up at random, and send each payment again until they have two receipts for it. The
+//! table of bookings has no unique key on the payment, so only the lock keeps it from being booked
+//! twice.
 
 use std::collections::HashMap;
 use std::io::{Read, Write};
@@ -48,7 +50,8 @@ enum Setup {
 }
 
 /// # Errors
-/// When a payment is not booked exactly once, a repeat gets another receipt, or the run without protections does no harm.
+/// When a payment is not booked exactly once, a repeat gets another receipt, or the run without
+/// protections does no harm.
 pub(crate) fn run(plan: &Plan) -> Result<()> {
     println!("setup        payments  hang-ups  kills  booked twice  wrong receipts  seconds");
     for setup in [Setup::Postgres, Setup::Redis] {

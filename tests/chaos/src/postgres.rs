@@ -1,7 +1,9 @@
-//! Breaks PostgreSQL and its clients while they count under locks in the same database: `cargo xtask chaos postgres`.
+//! Breaks PostgreSQL and its clients while they count under locks in the same database:
+//! `cargo xtask chaos postgres`.
 //!
-//! There is a counter for each isolation level, with and without the tie. A transaction reads the largest value and inserts the
-//! next one. A value that is there twice is a lost update. The clients never look at their leases, so only the tie protects them.
+//! There is a counter for each isolation level, with and without the tie. A transaction reads the
+//! largest value and inserts the next one. A value that is there twice is a lost update. The
+//! clients never look at their leases, so only the tie protects them.
 
 use std::collections::BTreeMap;
 use std::thread::sleep;
@@ -211,7 +213,8 @@ async fn count(locks: &LockManager, url: &str, ttl: Duration, level: &str, kind:
         // Half of the leases have a second lock, which comes first.
         let keys = [format!("other {}", fastrand::u32(..50)), counter.clone()];
         let request = locks.lock_all(&keys[fastrand::usize(..2)..]);
-        // Some holders outstay their lease. A random pause hits one at the right moment too seldom for a short run.
+        // Some holders outstay their lease. A random pause hits one at the right moment too seldom
+        // for a short run.
         let stalls = fastrand::u32(..30) == 0;
         let request = if stalls { request.never_renew() } else { request };
         let guard = request

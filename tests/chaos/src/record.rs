@@ -123,7 +123,8 @@ impl Record {
         self.pauses.push((client, from, until));
     }
 
-    /// From each loss to the end of its body, in nanoseconds, without the time that the client was paused.
+    /// From each loss to the end of its body, in nanoseconds, without the time that the client was
+    /// paused.
     pub(crate) fn reactions(&self) -> Vec<u64> {
         let reaction = |loss: &Loss| {
             let pauses = self.pauses.iter().filter(|(client, ..)| *client == loss.client);

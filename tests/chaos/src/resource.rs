@@ -1,9 +1,10 @@
 //! What the locks protect: a counter for each key, on a server of its own that nobody disturbs.
 //!
-//! A holder reads a counter, takes some milliseconds, and writes one more. Both steps carry the fencing token and are refused
-//! when the counter has seen a larger one; the read too, or a write of the old holder could come between the new
-//! holder's two steps. A write that is accepted but was made from another value than the present one is an update
-//! lost, in spite of the fencing tokens.
+//! A holder reads a counter, takes some milliseconds, and writes one more. Both steps carry the
+//! fencing token and are refused when the counter has seen a larger one; the read too, or a write
+//! of the old holder could come between the new holder's two steps. A write that is accepted but
+//! was made from another value than the present one is an update lost, in spite of the fencing
+//! tokens.
 
 use std::time::Duration;
 

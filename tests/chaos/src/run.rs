@@ -1,4 +1,5 @@
-//! A whole run: servers and clients come up, are broken for some time, are healed, and come to rest.
+//! A whole run: servers and clients come up, are broken for some time, are healed, and come to
+//! rest.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -103,7 +104,8 @@ fn broken_for(
     })
 }
 
-/// Dropped when one hand is done, by its time, an error or a panic: the other one then begins nothing new.
+/// Dropped when one hand is done, by its time, an error or a panic: the other one then begins
+/// nothing new.
 struct StopsBoth<'a>(&'a AtomicBool);
 
 impl Drop for StopsBoth<'_> {
@@ -112,7 +114,8 @@ impl Drop for StopsBoth<'_> {
     }
 }
 
-/// The locks that are still there when each that was held in the end must have been released, or have expired.
+/// The locks that are still there when each that was held in the end must have been released, or
+/// have expired.
 fn left_over(servers: &dyn Servers) -> Result<Vec<String>> {
     let rest = Instant::now();
     loop {

@@ -121,10 +121,12 @@ pub(crate) trait Servers: Send {
     /// What may happen to them; what stands here more than once happens more often.
     fn faults(&self) -> &'static [Fault];
 
-    /// Those after which they may have forgotten locks that are still claimed. Without them, no two holds may overlap.
+    /// Those after which they may have forgotten locks that are still claimed. Without them, no two
+    /// holds may overlap.
     fn forgetful(&self) -> &'static [Fault];
 
-    /// Lets `fault` happen for about `length`, and returns when its cause is over. What it was, for a reader.
+    /// Lets `fault` happen for about `length`, and returns when its cause is over. What it was, for
+    /// a reader.
     ///
     /// # Errors
     /// When a server of ours does not do what it is told.
@@ -140,7 +142,8 @@ pub(crate) trait Servers: Send {
     fn all(&self) -> Vec<&RedisServer>;
 }
 
-/// The locks that are held, as the servers know them, and how long each is still to live; `None`: forever.
+/// The locks that are held, as the servers know them, and how long each is still to live; `None`:
+/// forever.
 ///
 /// # Errors
 /// When a server does not answer.

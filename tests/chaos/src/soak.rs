@@ -1,5 +1,6 @@
-//! Jobs by the hundred thousand, worker processes that are killed, and a judge of what happened: `cargo xtask chaos soak`.
-//! And what a step of the queue costs with a million jobs: `cargo xtask chaos scale`.
+//! Jobs by the hundred thousand, worker processes that are killed, and a judge of what happened:
+//! `cargo xtask chaos soak`. And what a step of the queue costs with a million jobs:
+//! `cargo xtask chaos scale`.
 
 pub(crate) mod flags;
 mod functions;

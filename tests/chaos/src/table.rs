@@ -11,7 +11,8 @@ use crate::resource::Counted;
 pub(crate) struct Findings {
     pub(crate) counted: Counted,
     pub(crate) holds: Verdict,
-    /// What happened after which servers may have forgotten locks: without it, no two holds may overlap.
+    /// What happened after which servers may have forgotten locks: without it, no two holds may
+    /// overlap.
     pub(crate) forgetful: Vec<&'static str>,
     /// The locks that were still held when a ttl was over since the last client had ended.
     pub(crate) left_over: Vec<String>,

@@ -1,5 +1,5 @@
-//! Stored values and answers of servers, whatever is in them: no panic, every operation ends in time with a value or an
-//! error, and an operator sees of a stored value what is in it.
+//! Stored values and answers of servers, whatever is in them: no panic, every operation ends in
+//! time with a value or an error, and an operator sees of a stored value what is in it.
 #![no_main]
 
 mod heard;

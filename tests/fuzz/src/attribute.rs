@@ -1,4 +1,5 @@
-//! The attribute on whatever is written: it never panics, and the function is always there afterwards.
+//! The attribute on whatever is written: it never panics, and the function is always there
+//! afterwards.
 #![no_main]
 #![allow(dead_code, reason = "the modules have more than is called here")]
 
@@ -12,8 +13,8 @@ use syn::{Attribute, Signature, Visibility};
 
 use error::Errors;
 
-// A crate of procedural macros exports nothing else, so its modules are compiled in: here, at the root, where they look
-// for each other.
+// A crate of procedural macros exports nothing else, so its modules are compiled in: here, at the
+// root, where they look for each other.
 #[path = "../../../lock-macros/src/args.rs"]
 mod args;
 #[path = "../../../lock-macros/src/async_trait.rs"]
@@ -136,7 +137,8 @@ fn must_be_errors(errors: TokenStream) {
     );
 }
 
-/// Checks that the function beside the errors has no `#[state]` and `#[serde(..)]` on its parameters.
+/// Checks that the function beside the errors has no `#[state]` and `#[serde(..)]` on its
+/// parameters.
 fn must_have_no_queue_attributes(item: TokenStream) {
     let written = param_attributes::without(item.clone());
     match (head(item), head(written)) {
@@ -203,7 +205,8 @@ fn with_metavariables(tokens: TokenStream) -> TokenStream {
     out.into_iter().collect()
 }
 
-/// Counts what parsers are recursive in, roughly: brackets, and operators in front of an expression.
+/// Counts what parsers are recursive in, roughly: brackets, and operators in front of an
+/// expression.
 fn too_deep(text: &str) -> bool {
     let (mut depth, mut deepest, mut run, mut longest) = (0_usize, 0, 0_usize, 0);
     for character in text.chars() {

@@ -1,5 +1,5 @@
-//! Templates: read by the attribute, filled by the runtime. What is read is what was written, and two different lists of
-//! values never make one key.
+//! Templates: read by the attribute, filled by the runtime. What is read is what was written, and
+//! two different lists of values never make one key.
 #![no_main]
 #![allow(dead_code, reason = "the module has more than is called here")]
 

@@ -1,4 +1,5 @@
-//! URLs, whatever is in them: connecting never panics, ends in time, and says the password to nobody.
+//! URLs, whatever is in them: connecting never panics, ends in time, and says the password to
+//! nobody.
 #![no_main]
 
 mod heard;
@@ -65,8 +66,8 @@ async fn connect(builder: LockManagerBuilder) -> Result<(), LockError> {
     Ok(())
 }
 
-/// The URL, where the password stands at a place that is one: after the user's colon, or as a value of the query.
-/// Elsewhere it would be somebody's host or path.
+/// The URL, where the password stands at a place that is one: after the user's colon, or as a value
+/// of the query. Elsewhere it would be somebody's host or path.
 fn with_password(text: &str) -> Option<String> {
     let mut url = String::new();
     for (index, piece) in text.split(PASSWORD).enumerate() {

@@ -1,5 +1,5 @@
-//! Every state of a few claims that share a lock or want two: nothing goes wrong with all rules in place, and something
-//! known does with each rule taken out.
+//! Every state of a few claims that share a lock or want two: nothing goes wrong with all rules in
+//! place, and something known does with each rule taken out.
 
 use std::time::Instant;
 

@@ -1,5 +1,5 @@
-//! Every state of a few claims on three servers: nothing goes wrong with all rules in place, and something known does
-//! with each rule taken out, within the same bounds.
+//! Every state of a few claims on three servers: nothing goes wrong with all rules in place, and
+//! something known does with each rule taken out, within the same bounds.
 
 use std::time::Instant;
 

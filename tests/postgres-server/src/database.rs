@@ -19,7 +19,8 @@ static PORT: LazyLock<u16> = LazyLock::new(|| {
     }
 });
 
-/// The server for all [`TestDatabase`]s. nextest runs each test in a process of its own, so its caller starts one for all.
+/// The server for all [`TestDatabase`]s. nextest runs each test in a process of its own, so its
+/// caller starts one for all.
 #[derive(Debug)]
 pub struct SharedServer(PostgresServer);
 
@@ -35,7 +36,8 @@ impl SharedServer {
         Self(server)
     }
 
-    /// The environment variables that make test processes use this server, and copy its template for servers of their own.
+    /// The environment variables that make test processes use this server, and copy its template
+    /// for servers of their own.
     #[must_use]
     pub fn environment(&self) -> [(&'static str, OsString); 2] {
         [
@@ -45,7 +47,8 @@ impl SharedServer {
     }
 }
 
-/// A database for one test. A test that changes its settings, or breaks its server, needs a [`PostgresServer`].
+/// A database for one test. A test that changes its settings, or breaks its server, needs a
+/// [`PostgresServer`].
 #[derive(Debug)]
 pub struct TestDatabase {
     name: String,
@@ -67,8 +70,9 @@ impl TestDatabase {
         }
     }
 
-    /// A database that may have the library's schema from an earlier test, with empty tables. That is much cheaper than a new
-    /// one. The test must not create or alter anything by SQL of its own.
+    /// A database that may have the library's schema from an earlier test, with empty tables. That
+    /// is much cheaper than a new one. The test must not create or alter anything by SQL of its
+    /// own.
     #[must_use]
     pub fn recycled() -> Self {
         let name = unique_name();
@@ -147,7 +151,8 @@ impl Drop for TestDatabase {
     }
 }
 
-/// Has an empty file for each database of the server at `port` that can be recycled. A table would cost each test a connection.
+/// Has an empty file for each database of the server at `port` that can be recycled. A table would
+/// cost each test a connection.
 fn unused_folder(port: u16) -> PathBuf {
     TEMPLATE.with_file_name(format!("unused-{port}"))
 }

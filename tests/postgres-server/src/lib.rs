@@ -1,4 +1,5 @@
-//! PostgreSQL and PgBouncer that a test owns and may break. A crate of its own, because the library's unit tests need it, too.
+//! PostgreSQL and PgBouncer that a test owns and may break. A crate of its own, because the
+//! library's unit tests need it, too.
 //!
 //! `POSTGRES_BIN` names the folder with the programs of another version.
 

@@ -29,12 +29,14 @@ pub(crate) static TEMPLATE: LazyLock<PathBuf> = LazyLock::new(|| {
         })
 });
 
-/// A PostgreSQL server on 127.0.0.1. Only the role `guarded` needs a password. All methods panic if they fail.
+/// A PostgreSQL server on 127.0.0.1. Only the role `guarded` needs a password. All methods panic if
+/// they fail.
 #[derive(Debug)]
 pub struct PostgresServer(Service);
 
 impl PostgresServer {
-    /// Starts a server that does not flush its disk. A killed process still loses what it has not written.
+    /// Starts a server that does not flush its disk. A killed process still loses what it has not
+    /// written.
     #[must_use]
     pub fn start() -> Self {
         let service = Service::new();
@@ -136,7 +138,8 @@ impl PostgresServer {
     }
 }
 
-/// A PgBouncer in transaction mode. Each transaction gets another server connection than the one before, if there is one.
+/// A PgBouncer in transaction mode. Each transaction gets another server connection than the one
+/// before, if there is one.
 #[derive(Debug)]
 pub struct PgBouncer(Service);
 

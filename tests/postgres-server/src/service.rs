@@ -1,4 +1,5 @@
-//! A server process with its folder and its port. All three end with the test process, however that ends.
+//! A server process with its folder and its port. All three end with the test process, however that
+//! ends.
 
 use std::fs::{self, File};
 use std::net::{TcpStream, UdpSocket};
@@ -13,7 +14,8 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, geteuid, kill_process,
 /// Neither PostgreSQL nor PgBouncer runs as root.
 const NOBODY: u32 = 65_534;
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Waits until its input is closed. A server in a static is never dropped, and a killed test drops nothing.
+/// Waits until its input is closed. A server in a static is never dropped, and a killed test drops
+/// nothing.
 const CLEAN_UP: &str = r#"read -r _
 if pid=$(cat "$1/pid"); then
     kill -CONT $pid $(pgrep -P $pid); kill -QUIT $pid
@@ -86,7 +88,8 @@ impl Service {
         }
     }
 
-    /// Starts the server, and waits until it accepts connections. It refuses to start while killed processes are still there.
+    /// Starts the server, and waits until it accepts connections. It refuses to start while killed
+    /// processes are still there.
     pub(crate) fn start(&mut self, name: &str, arguments: &[&str]) {
         let started = Instant::now();
         loop {
@@ -128,7 +131,8 @@ impl Service {
     /// Sends a signal to the server and to its children, which are each in a group of their own.
     pub(crate) fn signal(&self, signal: Signal) {
         let Some(process) = &self.process else { return };
-        // It must start no further child meanwhile. A fork that has begun continues after the signal, hence the wait.
+        // It must start no further child meanwhile. A fork that has begun continues after the
+        // signal, hence the wait.
         kill_process(Pid::from_child(process), Signal::STOP).unwrap();
         let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
         waitid(WaitId::Pid(Pid::from_child(process)), stopped).unwrap();

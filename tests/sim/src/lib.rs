@@ -1,4 +1,5 @@
-//! The real runtime and the real client library in a simulated world: one seed, one run, again and again the same.
+//! The real runtime and the real client library in a simulated world: one seed, one run, again and
+//! again the same.
 //!
 //! - [`server`]: a Redis server, which runs the library's Lua scripts.
 //! - [`conformance`]: what holds that server to the answers of a real one.

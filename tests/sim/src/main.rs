@@ -1,4 +1,5 @@
-//! Runs seeds: `lock-sim --seeds N [--start S] [--servers 1|5]`, or prints one: `lock-sim --seed S --servers 1 --trace`.
+//! Runs seeds: `lock-sim --seeds N [--start S] [--servers 1|5]`, or prints one:
+//! `lock-sim --seed S --servers 1 --trace`.
 
 use std::process::ExitCode;
 

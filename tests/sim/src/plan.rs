@@ -33,7 +33,8 @@ pub struct Plan {
     pub rates: Vec<i64>,
     /// How far each server's clock is ahead, in microseconds.
     pub ahead: Vec<i64>,
-    /// True if clocks or data are worse than the library promises to bear. Then overlaps are counted, and are no violations.
+    /// True if clocks or data are worse than the library promises to bear. Then overlaps are
+    /// counted, and are no violations.
     pub beyond: bool,
     /// The faults, in the order of time.
     pub faults: Vec<Fault>,
@@ -55,7 +56,8 @@ pub struct Fault {
 /// The kinds of faults. Machines and servers are numbered from 0.
 #[derive(Debug, Clone)]
 pub enum Kind {
-    /// Messages between a machine and a server are held back, and arrive together at the end of the fault.
+    /// Messages between a machine and a server are held back, and arrive together at the end of the
+    /// fault.
     Hold(usize, usize),
     /// Messages between a machine and a server are lost.
     Cut(usize, usize),
@@ -92,8 +94,8 @@ pub enum Kind {
     Jump(usize, i64),
 }
 
-/// The library sends other requests to each of them. The first two have a conditional delete, each its own. The third one
-/// needs a script for a release, and the last one also for an acquire.
+/// The library sends other requests to each of them. The first two have a conditional delete, each
+/// its own. The third one needs a script for a release, and the last one also for an acquire.
 const VERSIONS: [Version; 4] = [
     Version::VALKEY_9_1,
     Version::REDIS_8_6,
@@ -158,8 +160,9 @@ impl Plan {
         self.ttls.iter().copied().max().unwrap_or_default()
     }
 
-    /// Adds three times: a machine reaches only just a majority of the servers, and some of these lose their data. Then these
-    /// and the other servers are a majority without its lease, so a server must not vote for some time after it lost its data.
+    /// Adds three times: a machine reaches only just a majority of the servers, and some of these
+    /// lose their data. Then these and the other servers are a majority without its lease, so a
+    /// server must not vote for some time after it lost its data.
     fn a_bare_majority_forgets(&mut self, rng: &mut Rng, minority: usize) {
         let longest = u64::try_from(self.longest().as_millis()).unwrap_or(1_000);
         for _ in 0..3 {

@@ -1,4 +1,5 @@
-//! What happened in a run, as lines, and a hash over all of them: two runs of one seed must have the same.
+//! What happened in a run, as lines, and a hash over all of them: two runs of one seed must have
+//! the same.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -93,8 +93,8 @@ impl Event {
         })
     }
 
-    /// All records in a folder, by lock, and for each client in its order. A process that was killed may have left half
-    /// a line, which counts as not written.
+    /// All records in a folder, by lock, and for each client in its order. A process that was
+    /// killed may have left half a line, which counts as not written.
     ///
     /// # Panics
     /// When the folder cannot be read, or a whole line is no event.

@@ -13,13 +13,14 @@ struct Hold {
     end: Option<Operation>,
 }
 
-/// Whether all operations can have happened in the order of the holds' fencing tokens, one hold after the other, each operation
-/// at some moment between its beginning and its end. Fencing tokens leave no other order, so this is exact for the fenced
-/// models; and a history that has this order is allowed by all five.
+/// Whether all operations can have happened in the order of the holds' fencing tokens, one hold
+/// after the other, each operation at some moment between its beginning and its end. Fencing tokens
+/// leave no other order, so this is exact for the fenced models; and a history that has this order
+/// is allowed by all five.
 ///
 /// # Errors
-/// The first operation that does not fit, and why. Also a release without a hold: an unknown acquire must have been
-/// done, which only [`search`](super::search) can judge.
+/// The first operation that does not fit, and why. Also a release without a hold: an unknown
+/// acquire must have been done, which only [`search`](super::search) can judge.
 pub fn in_the_order_of_fences(history: &History) -> Result<(), String> {
     let mut holds = holds(history)?;
     holds.sort_by_key(|hold| hold.fence);
@@ -60,8 +61,9 @@ pub fn in_the_order_of_fences(history: &History) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether no two clients hold the lock for certain at one time: from the answer to an acquire until the release began,
-/// or the lease was last seen valid. Every model demands that, and not more than that is demanded here.
+/// Whether no two clients hold the lock for certain at one time: from the answer to an acquire
+/// until the release began, or the lease was last seen valid. Every model demands that, and not
+/// more than that is demanded here.
 ///
 /// # Errors
 /// Two holds that overlap, or what [`in_the_order_of_fences`] cannot judge either.
@@ -84,7 +86,8 @@ fn holds(history: &History) -> Result<Vec<Hold>, String> {
     for operation in &history.operations {
         let current = inside.get(&operation.client).copied();
         match (operation.action, current) {
-            // Unknown, so it needs no place. What is entered without a fencing token is not judged here.
+            // Unknown, so it needs no place. What is entered without a fencing token is not judged
+            // here.
             (Action::Acquire(None), _) if operation.is_optional => {}
             (Action::Acquire(Some(fence)), None) => {
                 inside.insert(operation.client, (holds.len(), 1));

@@ -58,8 +58,8 @@ impl History {
         History { operations }
     }
 
-    /// The history without re-entries and their ends, for models that have none. An operation that may be a re-entry,
-    /// because it is unknown what came before, is taken for none.
+    /// The history without re-entries and their ends, for models that have none. An operation that
+    /// may be a re-entry, because it is unknown what came before, is taken for none.
     #[must_use]
     pub fn outermost(&self) -> History {
         let mut depths: BTreeMap<usize, usize> = BTreeMap::new();
@@ -95,8 +95,8 @@ struct Client {
     open: Option<Operation>,
     /// How often it has entered, as far as it knows.
     depth: usize,
-    /// The last moment when its lease was seen valid; before that, when it asked for it. That the answer was recorded
-    /// shows nothing: between the two the process may have been paused.
+    /// The last moment when its lease was seen valid; before that, when it asked for it. That the
+    /// answer was recorded shows nothing: between the two the process may have been paused.
     valid: u64,
     /// Since when it may hold the lock without knowing it.
     doubtful: Option<u64>,
@@ -171,7 +171,8 @@ impl Client {
         }
     }
 
-    /// The lease has not ended before this moment. A re-entry came before its end, however late that was asked for.
+    /// The lease has not ended before this moment. A re-entry came before its end, however late
+    /// that was asked for.
     fn held_until(&self) -> u64 {
         self.operations
             .last()

@@ -1,5 +1,6 @@
-//! The search for an order of all operations that a model allows (Wing and Gong 1993; with a memory of what was tried,
-//! Lowe 2017). Its time grows with how much happened concurrently, and it is for short histories.
+//! The search for an order of all operations that a model allows (Wing and Gong 1993; with a memory
+//! of what was tried, Lowe 2017). Its time grows with how much happened concurrently, and it is for
+//! short histories.
 
 use std::collections::HashSet;
 
@@ -85,7 +86,8 @@ pub fn search(history: &History, model: Model, most_steps: usize) -> Judgement {
     }
 }
 
-/// The operations that may come next, by their ends: none that begins after another one must have happened.
+/// The operations that may come next, by their ends: none that begins after another one must have
+/// happened.
 fn open(operations: &[Operation], place: &Place) -> Vec<usize> {
     let mut must_be_over = u64::MAX;
     let mut open = place.waiting.clone();

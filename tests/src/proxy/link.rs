@@ -123,7 +123,8 @@ async fn read<'a>(from: &mut OwnedReadHalf, buffer: &'a mut [u8]) -> Option<&'a 
 }
 
 async fn write(to: &mut OwnedWriteHalf, bytes: &[u8]) {
-    // What a closed peer has sent may still be in flight. The other direction delivers it, and then ends the connection.
+    // What a closed peer has sent may still be in flight. The other direction delivers it, and then
+    // ends the connection.
     let _peer_has_closed = to.write_all(bytes).await;
 }
 

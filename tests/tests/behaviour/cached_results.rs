@@ -243,7 +243,8 @@ struct Report {
     #[serde(skip_deserializing)]
     draft: Option<u8>,
     pages: f64,
-    /// JSON's keys are texts, which serde cannot read as numbers here. It would take that for `None`.
+    /// JSON's keys are texts, which serde cannot read as numbers here. It would take that for
+    /// `None`.
     #[serde(flatten)]
     index: Option<Index>,
 }

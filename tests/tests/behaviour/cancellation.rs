@@ -1,4 +1,5 @@
-//! Cancellation at each await point, for each mode and policy, with and without a shield: it leaves no lock or waiter and causes no second success.
+//! Cancellation at each await point, for each mode and policy, with and without a shield: it leaves
+//! no lock or waiter and causes no second success.
 
 use std::pin::Pin;
 use std::time::Duration;

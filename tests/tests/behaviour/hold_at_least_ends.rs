@@ -76,8 +76,8 @@ async fn no_renewal_in_the_moment_of_a_release_keeps_the_lock_for_longer() {
             let request = locks.lock(name(hold)).ttl(TTL).hold_at_least(LEAST);
             guards.push(request.renew_every(ms(1)).acquire().await.unwrap());
         }
-        // All are renewed together, every other millisecond; in each round they are released at another
-        // moment of that.
+        // All are renewed together, every other millisecond; in each round they are released at
+        // another moment of that.
         let (until, begun) = (Duration::from_micros(2000 + round * 100 % 2000), Instant::now());
         while begun.elapsed() < until {
             tokio::task::yield_now().await;

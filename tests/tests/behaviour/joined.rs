@@ -1,4 +1,5 @@
-//! Which calls count as nested. Joined branches, spawned tasks and `LocalSet` tasks do not, whichever thread polls them.
+//! Which calls count as nested. Joined branches, spawned tasks and `LocalSet` tasks do not,
+//! whichever thread polls them.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

@@ -1,8 +1,8 @@
 //! The public guarantees of the library, tested on every backend.
 //!
-//! The tests are written from the outside: they know the public names, what the documentation says about
-//! them and, in `redis_layout`, what other clients of the same server see. A test is named as the
-//! sentence that it holds the library to.
+//! The tests are written from the outside: they know the public names, what the documentation says
+//! about them and, in `redis_layout`, what other clients of the same server see. A test is named as
+//! the sentence that it holds the library to.
 
 #![allow(
     clippy::unwrap_used,

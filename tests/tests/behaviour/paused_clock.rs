@@ -1,7 +1,7 @@
 //! The in-process backend follows tokio's paused clock.
 //!
-//! A test of a user's code that pauses the clock would otherwise never see a renewal or an expiry. No
-//! test here takes any time.
+//! A test of a user's code that pauses the clock would otherwise never see a renewal or an expiry.
+//! No test here takes any time.
 
 use std::time::Duration;
 
@@ -19,8 +19,8 @@ async fn an_hour(locks: &LockManager) -> LockGuard {
     locks.lock("job").ttl(HOUR).never_renew().acquire().await.unwrap()
 }
 
-/// How far off a moment of virtual time may be: timers have a resolution of one millisecond, and some
-/// stand behind others.
+/// How far off a moment of virtual time may be: timers have a resolution of one millisecond, and
+/// some stand behind others.
 const CLOSE: Duration = SECOND;
 
 fn assert_at(begun: Instant, expected: Duration) {

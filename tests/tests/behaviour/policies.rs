@@ -1,5 +1,4 @@
-//! What `"fail"` and `"skip"` do when somebody else holds the lock. For `"retry"` see
-//! `waiting`.
+//! What `"fail"` and `"skip"` do when somebody else holds the lock. For `"retry"` see `waiting`.
 
 use std::time::Instant;
 

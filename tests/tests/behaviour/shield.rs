@@ -70,7 +70,8 @@ impl Drop for Dropped {
     }
 }
 
-/// Shields `work`, and drops it after 100 ms. Returns what was logged `later`. Needs a paused clock.
+/// Shields `work`, and drops it after 100 ms. Returns what was logged `later`. Needs a paused
+/// clock.
 async fn hang_up<F>(shop: &Shop, later: Duration, work: impl FnOnce(Shop) -> F) -> Vec<String>
 where
     F: Future + Send + 'static,

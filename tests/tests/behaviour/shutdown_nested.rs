@@ -9,8 +9,8 @@ use crate::support::{Gate, held, ms, soon};
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// Runs `body` under the lock `first`, and in the middle of it a shutdown with this grace. Gives its output when both have
-/// ended.
+/// Runs `body` under the lock `first`, and in the middle of it a shutdown with this grace. Gives
+/// its output when both have ended.
 async fn in_a_shutdown<F>(locks: &LockManager, grace: Duration, body: impl FnOnce(LockManager) -> F) -> F::Output
 where
     F: Future<Output: Send> + Send + 'static,

@@ -1,4 +1,5 @@
-//! A misbehaving tracing subscriber does not prevent bodies from being stopped or leases from being renewed.
+//! A misbehaving tracing subscriber does not prevent bodies from being stopped or leases from being
+//! renewed.
 
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -56,7 +57,8 @@ fn panics_at_warnings() -> (DefaultGuard, Count) {
     let count = panics.clone();
     let here = at_a_warning(move || {
         count.add();
-        // Without the panic hook: printing a backtrace would hold up the library's thread until its requests time out.
+        // Without the panic hook: printing a backtrace would hold up the library's thread until its
+        // requests time out.
         std::panic::resume_unwind(Box::new("this subscriber panics because the test wants it to"));
     });
     (here, panics)

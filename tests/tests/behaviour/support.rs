@@ -197,8 +197,8 @@ pub(crate) async fn end(end: End) -> Result<(), BodyError> {
     }
 }
 
-/// Runs a call in a task until the body ended in the way it was told; a body that is to be cancelled
-/// is, once it is at the gate.
+/// Runs a call in a task until the body ended in the way it was told; a body that is to be
+/// cancelled is, once it is at the gate.
 pub(crate) async fn run_to_end<F>(call: F, gate: &Gate, end: End)
 where
     F: Future<Output = Result<(), BodyError>> + Send + 'static,

@@ -1,4 +1,5 @@
-//! Tracing of a hold: a span with its key, owner, fencing token, times and outcome, and events for failures.
+//! Tracing of a hold: a span with its key, owner, fencing token, times and outcome, and events for
+//! failures.
 
 use std::time::Duration;
 

@@ -5,7 +5,8 @@ use lock_tests::RedisServer;
 use crate::neighbour::{Hold, Neighbour, holds};
 use crate::support::median;
 
-/// A process with many tasks and one with a single task, which all want one lock until the single one had it so often.
+/// A process with many tasks and one with a single task, which all want one lock until the single
+/// one had it so often.
 async fn crowd_and_single(body: &str, times: usize) -> Vec<Hold> {
     let server = RedisServer::start();
     let mut crowd = Neighbour::start(&server.url(), true).await;
@@ -37,7 +38,8 @@ fn longest_row(holds: &[Hold]) -> usize {
 
 #[tokio::test]
 async fn a_single_waiter_is_served_after_a_bounded_number_of_the_others_holds() {
-    // With an empty body, the many waiters have dozens of holds before a request of the single one has reached the server.
+    // With an empty body, the many waiters have dozens of holds before a request of the single one
+    // has reached the server.
     let holds = crowd_and_single("1", 10).await;
     let borne = borne(&holds);
     let typical = median(borne.clone());
@@ -51,7 +53,8 @@ async fn a_single_waiter_is_served_after_a_bounded_number_of_the_others_holds() 
         longest_row(&holds) > 1,
         "no lease was handed on, so this showed nothing"
     );
-    // The lease of now, and the one of a claim that came before: each for the 32 that waited at its grant.
+    // The lease of now, and the one of a claim that came before: each for the 32 that waited at its
+    // grant.
     assert!(typical <= 2 * 32, "the single one bore {typical} holds of the others");
 }
 
@@ -63,7 +66,8 @@ async fn a_single_waiter_is_served_within_a_tenth_of_a_second_and_a_body() {
         longest_row(&holds) > 1,
         "no lease was handed on, so this showed nothing"
     );
-    // The lease of now, and the one of a claim that came before: at most four bodies of 30 ms begin in the 100 ms of each.
+    // The lease of now, and the one of a claim that came before: at most four bodies of 30 ms begin
+    // in the 100 ms of each.
     assert!(median(borne.clone()) <= 2 * 4, "{borne:?}");
     assert!(
         borne.iter().all(|others| *others < 32),

@@ -14,7 +14,8 @@ use crate::support::{LATE, LONG, Waiting, ask, hold, job, ms};
 
 const RTT: Duration = ms(100);
 const CROWD: usize = 150;
-/// A third of what a burst of waiters needs if each waiter takes a round trip. The rest of it is room for a busy machine.
+/// A third of what a burst of waiters needs if each waiter takes a round trip. The rest of it is
+/// room for a busy machine.
 const TOGETHER: Duration = Duration::from_secs(5);
 const SERVERS: [Topology; 2] = [Topology::Redis, Topology::Postgres];
 
@@ -225,7 +226,8 @@ async fn all_calls_with_a_busy_key_in_common_notice_an_outage() {
     until_calls_wait(locks, 3).await;
     let requests = || ["lock:a", "lock:b", "lock:c"].map(|own| proxy.requests_with(own));
     let before = requests();
-    // A server without memory refuses to acquire, as one that is unavailable does, and its proxy still counts the requests.
+    // A server without memory refuses to acquire, as one that is unavailable does, and its proxy
+    // still counts the requests.
     fixture.server().unwrap().cli(&["CONFIG", "SET", "maxmemory", "1"]);
     fixture.server().unwrap().cli(&["FLUSHALL"]);
     let all_ask = async || requests().iter().zip(before).all(|(now, before)| *now > before + 2);

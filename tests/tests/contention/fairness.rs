@@ -7,7 +7,8 @@ use crate::support::{Room, Waiting, ask, ask_all, hold, job, manager, served, un
 
 const PROCESSES: usize = 4;
 
-/// All holds of four processes with eight tasks each, from when all were there to when the first stopped.
+/// All holds of four processes with eight tasks each, from when all were there to when the first
+/// stopped.
 async fn together(hand_off: bool) -> Vec<Hold> {
     let server = RedisServer::start();
     let mut neighbours = Vec::new();
@@ -119,7 +120,8 @@ async fn with_hand_off_the_waiters_of_a_process_may_go_together_and_the_next_pro
     waiting.extend((0..10).map(|_| ask(job(&one))));
     guard.release().await.unwrap();
     let order = served(waiting.into(), &Room::default()).await;
-    // Those of one process keep their order, and the other's caller comes after those who were there before it.
+    // Those of one process keep their order, and the other's caller comes after those who were
+    // there before it.
     let ours: Vec<_> = order.iter().copied().filter(|who| *who != 10).collect();
     assert!(ours.is_sorted(), "{order:?}");
     let theirs = order.iter().position(|who| *who == 10).unwrap();

@@ -1,4 +1,5 @@
-//! A client that ignores the wait queue and uses plain `SET key token NX PX` and compare-and-delete.
+//! A client that ignores the wait queue and uses plain `SET key token NX PX` and
+//! compare-and-delete.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,5 @@
-//! Hand-off inside a process: how often, for how long, to whom, and what happens if the lease is lost.
+//! Hand-off inside a process: how often, for how long, to whom, and what happens if the lease is
+//! lost.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
@@ -11,8 +12,8 @@ use crate::support::{
     LATE, Room, SOON, Visit, Waiting, ask, hold, job, manager, ms, served, soon, until_queued, until_they_wait, usual,
 };
 
-/// The token that the server has for each hold, hold by hold, when many calls wait for a lock that another process
-/// gives free, each with a body as long as this.
+/// The token that the server has for each hold, hold by hold, when many calls wait for a lock that
+/// another process gives free, each with a body as long as this.
 async fn tokens(hand_off: bool, waiters: usize, body: Duration) -> Vec<String> {
     let fixture = Fixture::redis().await;
     let locks = manager(&fixture, hand_off).await;
@@ -119,7 +120,8 @@ async fn after_a_loss_of_data_a_new_caller_gets_no_older_fence_in_place_of_a_wai
     assert!(within(LATE, "the newcomer", newcomer).await.unwrap().lease().fence() > fence);
 }
 
-/// A lease of `ttl` that was handed off at least three times, its present hold, and calls that wait behind it.
+/// A lease of `ttl` that was handed off at least three times, its present hold, and calls that wait
+/// behind it.
 async fn handed_on(
     server: &RedisServer,
     locks: &LockManager,

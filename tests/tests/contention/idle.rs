@@ -12,7 +12,8 @@ use crate::neighbour::Neighbour;
 /// What is looked at.
 const WINDOW: Duration = Duration::from_secs(20);
 
-/// How often each thread of the process went to sleep by itself, and so how often it had been awake.
+/// How often each thread of the process went to sleep by itself, and so how often it had been
+/// awake.
 fn switches(process: u32) -> HashMap<String, u64> {
     let tasks = std::fs::read_dir(format!("/proc/{process}/task")).unwrap();
     let of = |task: std::io::Result<std::fs::DirEntry>| {

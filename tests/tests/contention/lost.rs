@@ -1,4 +1,5 @@
-//! A lease is lost while others wait: its holder is notified, and the waiters get the lock with higher fencing tokens.
+//! A lease is lost while others wait: its holder is notified, and the waiters get the lock with
+//! higher fencing tokens.
 
 use std::time::{Duration, Instant};
 
@@ -9,8 +10,8 @@ use crate::support::{
     DEAD_CLAIM, LATE, LONG, Room, SOON, Waiting, all_served, ask, manager, ms, soon, until_queued, until_they_wait,
 };
 
-/// A request that is renewed ten times a second, so that what happens to the key is noticed soon, and looks again as
-/// often as is usual, because who tampers with a key wakes nobody.
+/// A request that is renewed ten times a second, so that what happens to the key is noticed soon,
+/// and looks again as often as is usual, because who tampers with a key wakes nobody.
 fn watched(locks: &LockManager) -> lock_runtime::LockRequest {
     locks
         .lock("job")

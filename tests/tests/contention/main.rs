@@ -1,8 +1,10 @@
-//! High contention on one lock: turns, order, fairness, and the effect of failed or cancelled waiters.
+//! High contention on one lock: turns, order, fairness, and the effect of failed or cancelled
+//! waiters.
 //!
-//! Written from the outside, as `behaviour` is. "Another process" is another manager where that is the same to the
-//! library, and a real process where something is killed or counted. The documented time limits have room for a loaded
-//! machine on top, and stay far below what the fault would cost if it were not handled.
+//! Written from the outside, as `behaviour` is. "Another process" is another manager where that is
+//! the same to the library, and a real process where something is killed or counted. The documented
+//! time limits have room for a loaded machine on top, and stay far below what the fault would cost
+//! if it were not handled.
 
 #![allow(
     clippy::unwrap_used,

@@ -44,7 +44,8 @@ impl Neighbour {
         found.unwrap()
     }
 
-    /// Waits until its loops have held the lock so many more times. Each number can be waited for once.
+    /// Waits until its loops have held the lock so many more times. Each number can be waited for
+    /// once.
     pub(crate) async fn until_more_holds(&mut self, more: usize) {
         self.tell(&format!("count {more}"));
         self.says(&format!("counted {more}.")).await;
@@ -70,7 +71,8 @@ impl Neighbour {
     }
 }
 
-/// Stops the loops of all neighbours, and gives all their holds in the order of fencing tokens. Two of them never overlap.
+/// Stops the loops of all neighbours, and gives all their holds in the order of fencing tokens. Two
+/// of them never overlap.
 pub(crate) async fn holds(neighbours: &mut [&mut Neighbour]) -> Vec<Hold> {
     for neighbour in neighbours.iter_mut() {
         neighbour.tell("stop");

@@ -1,4 +1,5 @@
-//! Waiters of one lock with different options: each gets its own options, regardless of the previous holder.
+//! Waiters of one lock with different options: each gets its own options, regardless of the
+//! previous holder.
 
 use std::time::{Duration, Instant};
 
@@ -27,8 +28,8 @@ const WISHES: &[Wish] = &[
     (|lock| lock.ttl(ms(2000)), ms(2000)),
 ];
 
-/// Lets them all have the lock, one after the other, each for 15 ms at least; `look` sees each in its first moment, with
-/// the moment in which the one before it ended.
+/// Lets them all have the lock, one after the other, each for 15 ms at least; `look` sees each in
+/// its first moment, with the moment in which the one before it ended.
 async fn one_after_the_other(
     fixture: &Fixture,
     locks: &LockManager,
@@ -57,7 +58,8 @@ async fn the_remaining_time_is_right_from_the_first_moment() {
                 let (ttl, left) = (WISHES[number].1, guard.lease().remaining());
                 assert!(guard.lease().is_held());
                 assert!(left <= ttl - drift(ttl), "{number}: {left:?} of {ttl:?} are left");
-                // A server that gives the lock on may give a short time first, which is renewed immediately.
+                // A server that gives the lock on may give a short time first, which is renewed
+                // immediately.
                 let least = ttl.min(ms(2000)) / 3;
                 assert!(left >= least, "{number}: {left:?} of {ttl:?} are left");
             })
@@ -287,7 +289,8 @@ async fn hold_at_least_of_one_call_does_not_count_for_the_next() {
         for call in waiting.drain(..) {
             soon("the next", call).await.unwrap().release().await.unwrap();
         }
-        // Not immediately: for a moment, the lock can belong to a queue position of these callers that nobody needs any more.
+        // Not immediately: for a moment, the lock can belong to a queue position of these callers
+        // that nobody needs any more.
         let free = locks.lock("job").ttl(LONG).wait(ms(100)).acquire().await;
         assert!(free.is_ok(), "the lock is kept: {free:?}");
     })

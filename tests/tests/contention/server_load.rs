@@ -10,7 +10,8 @@ use crate::support::{LONG, ask, hold, job, ms, until_queued};
 /// What is looked at.
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// How many scripts the server ran since this was asked last. (It is asked over another connection, by other commands.)
+/// How many scripts the server ran since this was asked last. (It is asked over another connection,
+/// by other commands.)
 fn scripts(server: &RedisServer) -> u64 {
     let stats = server.cli(&["INFO", "commandstats"]);
     server.cli(&["CONFIG", "RESETSTAT"]);

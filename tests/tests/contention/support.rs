@@ -1,4 +1,5 @@
-//! Shared helpers: time limits, waiters in a known order, and a critical section that detects overlaps.
+//! Shared helpers: time limits, waiters in a known order, and a critical section that detects
+//! overlaps.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -35,8 +36,8 @@ pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     within(SOON, what, future).await
 }
 
-/// The lock that all want, with a long ttl and a long wait, and re-checks so far apart that only a wake-up can be the
-/// reason of being on time.
+/// The lock that all want, with a long ttl and a long wait, and re-checks so far apart that only a
+/// wake-up can be the reason of being on time.
 pub(crate) fn job(locks: &LockManager) -> LockRequest {
     let request = locks.lock("job").ttl(LONG).wait(LONG);
     request.backoff(Duration::from_secs(50), Duration::from_secs(55))
@@ -69,7 +70,8 @@ impl Drop for Waiting {
     }
 }
 
-/// A call that has asked, and was not answered yet. Those who are made one after the other have asked in that order.
+/// A call that has asked, and was not answered yet. Those who are made one after the other have
+/// asked in that order.
 pub(crate) fn ask(request: LockRequest) -> Waiting {
     let mut call = request.acquire().boxed();
     assert!(call.as_mut().now_or_never().is_none(), "the lock is held");
@@ -91,8 +93,8 @@ pub(crate) async fn until_they_wait(fixture: &Fixture, processes: usize) {
     }
 }
 
-/// Calls of one process that came one after the other. The first is in the queue when the second comes: a process opens
-/// its connections with its first call, and that may be overtaken.
+/// Calls of one process that came one after the other. The first is in the queue when the second
+/// comes: a process opens its connections with its first call, and that may be overtaken.
 pub(crate) async fn ask_all(fixture: &Fixture, requests: impl IntoIterator<Item = LockRequest>) -> VecDeque<Waiting> {
     let mut waiting = VecDeque::new();
     for request in requests {
@@ -190,7 +192,8 @@ impl Drop for Visit {
     }
 }
 
-/// Lets the waiters continue, each into the room when it has the lock, and out immediately; gives the order in which they came.
+/// Lets the waiters continue, each into the room when it has the lock, and out immediately; gives
+/// the order in which they came.
 pub(crate) async fn served(waiting: Vec<Waiting>, room: &Room) -> Vec<usize> {
     let before = room.visits().len();
     let calls: Vec<_> = waiting

@@ -1,4 +1,5 @@
-//! Waiters that time out or are cancelled: they end on time, with a conflict, and leave nothing behind.
+//! Waiters that time out or are cancelled: they end on time, with a conflict, and leave nothing
+//! behind.
 
 use std::time::{Duration, Instant};
 

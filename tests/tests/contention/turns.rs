@@ -1,4 +1,5 @@
-//! Many tasks on one lock: they run one at a time, each gets its turns, and fencing tokens increase in that order.
+//! Many tasks on one lock: they run one at a time, each gets its turns, and fencing tokens increase
+//! in that order.
 
 use lock_runtime::{LockManager, current};
 use lock_tests::{Fixture, RedisServer, each_backend, spawn, within};

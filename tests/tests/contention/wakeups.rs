@@ -52,7 +52,8 @@ impl Scene {
     /// Releases the lock, and waits until the proxy has kept back what the server says of it.
     async fn released_in_silence(self) -> (RedisServer, Proxy, Vec<Waiting>) {
         let lost = self.proxy.lost_replies();
-        // A re-check between the delete and the grant would take the lock, and no message would be sent.
+        // A re-check between the delete and the grant would take the lock, and no message would be
+        // sent.
         self.proxy.freeze();
         self.guard.release().await.unwrap();
         lock_tests::eventually("the word of it is lost", SOON, async || {
@@ -201,7 +202,8 @@ async fn subscriptions_grow_neither_with_the_keys_nor_with_the_waiters() {
         for (which, runtime) in runtimes.iter().enumerate() {
             let locks = locks.clone();
             let wait = async move {
-                // Calls one after the other, so that this runtime has a connection of its own where there may be one.
+                // Calls one after the other, so that this runtime has a connection of its own where
+                // there may be one.
                 for _ in 0..5 {
                     locks.lock("own").run(async {}).await.unwrap();
                 }

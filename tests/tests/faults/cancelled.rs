@@ -101,7 +101,8 @@ async fn a_call_given_up_anywhere_over_a_slow_network_leaves_the_lock_free() {
     each_topology(Duration::from_millis(20), async |fixture| {
         let runs = AtomicUsize::new(0);
         let locks = fixture.builder().default_ttl(LONG).connect().await.unwrap();
-        // It waits, because a dropped request may still be in flight; but not for the ttl of a lock that was left behind.
+        // It waits, because a dropped request may still be in flight; but not for the ttl of a lock
+        // that was left behind.
         let is_free = async || {
             fixture
                 .another_manager()

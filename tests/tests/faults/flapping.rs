@@ -100,7 +100,8 @@ async fn two_are_never_inside_while_everything_is_held_back_now_and_then() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_are_never_inside_while_everything_is_held_back_for_longer_than_calls_wait() {
-    // Calls are cancelled meanwhile; what they sent arrives later, from several connections concurrently.
+    // Calls are cancelled meanwhile; what they sent arrives later, from several connections
+    // concurrently.
     two_are_never_inside(|proxy, round| match round {
         10 => proxy.freeze(),
         170 => proxy.thaw(),

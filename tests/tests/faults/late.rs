@@ -1,4 +1,5 @@
-//! Late events: a request that arrives after its caller has left, a shutdown that overtakes an attempt, and an address that has moved.
+//! Late events: a request that arrives after its caller has left, a shutdown that overtakes an
+//! attempt, and an address that has moved.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -8,8 +9,8 @@ use lock_tests::{RedisServer, eventually, spawn, until_renewed, within};
 
 use crate::support::{ANSWER, LATE, LONG, SOON, behind_proxy, read_only, wakeup_channel};
 
-/// The request of the first attempt is held back; the second one, on another connection, is granted;
-/// `end` ends that hold; then the first request arrives.
+/// The request of the first attempt is held back; the second one, on another connection, is
+/// granted; `end` ends that hold; then the first request arrives.
 async fn the_first_attempt_arrives_after(end: impl AsyncFnOnce(&RedisServer, LockGuard)) {
     let (server, proxy, manager) = behind_proxy().await;
     proxy.hold_back();

@@ -13,7 +13,8 @@ async fn far_away() -> (RedisServer, Proxy, LockManager) {
     // One connection, so that nobody opens another one meanwhile.
     let builder = LockManager::builder().url(proxy.url()).connection_per_runtime(false);
     let manager = builder.connect().await.unwrap();
-    // A busy machine may take its time for the first answers: the waiting is what `run` does by itself.
+    // A busy machine may take its time for the first answers: the waiting is what `run` does by
+    // itself.
     manager.lock("warm-up").run(async {}).await.unwrap();
     (server, proxy, manager)
 }

@@ -28,8 +28,9 @@ async fn is_lost_soon(guard: &LockGuard) -> LostReason {
     reason
 }
 
-/// Takes the lock, then lets `fault` happen. The loss is told, not before the lease's time, and nobody
-/// who looks when one ttl is over finds it held, however late this test itself gets the processor.
+/// Takes the lock, then lets `fault` happen. The loss is told, not before the lease's time, and
+/// nobody who looks when one ttl is over finds it held, however late this test itself gets the
+/// processor.
 async fn is_lost_on_time(fault: impl FnOnce(&mut RedisServer)) {
     let (mut server, manager) = redis().await;
     let guard = manager.lock("job").ttl(TTL).acquire().await.unwrap();

@@ -1,4 +1,5 @@
-//! Requests that were applied but whose reply was lost: they are cleaned up or fail, and never count as a success.
+//! Requests that were applied but whose reply was lost: they are cleaned up or fail, and never
+//! count as a success.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -196,8 +197,8 @@ async fn a_lost_reply_to_a_release_leaves_the_lock_free() {
     let (server, proxy, manager) = behind_proxy().await;
     let guard = manager.lock("job").ttl(LONG).acquire().await.unwrap();
     proxy.lose_reply_to("lock:job");
-    // That the key is gone when the release is sent again says that one of the two removed it; it is
-    // no sign that the lease was lost.
+    // That the key is gone when the release is sent again says that one of the two removed it; it
+    // is no sign that the lease was lost.
     if let Err(error) = within(ANSWER, "release", guard.release()).await {
         assert!(error.is_unavailable(), "{error:?}");
     }

@@ -1,8 +1,8 @@
 //! Real faults on real servers that the tests own.
 //!
-//! Numbers are the documented limits: "within 5 s" is 5 s here; "immediately" and "within milliseconds" are
-//! [`support::SOON`], which leaves room for a loaded machine and is far below every ttl it is
-//! compared with.
+//! Numbers are the documented limits: "within 5 s" is 5 s here; "immediately" and "within
+//! milliseconds" are [`support::SOON`], which leaves room for a loaded machine and is far below
+//! every ttl it is compared with.
 
 #![allow(
     clippy::unwrap_used,

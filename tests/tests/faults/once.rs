@@ -11,7 +11,8 @@ use crate::support::LATE;
 
 const NIGHTS: usize = 100;
 const REMEMBERED: Duration = Duration::from_secs(3 * 24 * 60 * 60);
-/// Shorter than the default wait, and than the default ttl, for which a call tries to store its result.
+/// Shorter than the default wait, and than the default ttl, for which a call tries to store its
+/// result.
 const OUTAGE: Duration = Duration::from_secs(8);
 
 /// How often the job of each night ended well.
@@ -115,7 +116,8 @@ async fn with_hold_at_least_the_reply_to_a_late_renewal_does_not_free_the_lock_b
         let request = locks.lock(key).renew_every(Duration::from_millis(100));
         request.hold_at_least(Duration::from_millis(1))
     };
-    // The server knows the scripts of a renewal and of a plain release from now on. The one that stores takes two requests.
+    // The server knows the scripts of a renewal and of a plain release from now on. The one that
+    // stores takes two requests.
     let holding = locks.lock("known").hold_at_least(LATE);
     holding.run(async {}).await.unwrap();
     let guard = request("renewed").acquire().await.unwrap();

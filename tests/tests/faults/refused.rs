@@ -1,4 +1,5 @@
-//! A server that rejects requests is reported as unavailable, never as a conflict. Renewals and releases continue if Redis allows them.
+//! A server that rejects requests is reported as unavailable, never as a conflict. Renewals and
+//! releases continue if Redis allows them.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Transient server errors are retried while the call has time left, even if the call does not wait for a holder.
+//! Transient server errors are retried while the call has time left, even if the call does not wait
+//! for a holder.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use crate::support::{ANSWER, LATE, LONG, read_only, redis};
 
 /// The server has given an error with this code since its counters were reset.
 async fn until_refused(server: &RedisServer, code: &str) {
-    // Redis 6 takes the first word of a script's error for the code, unless it refuses the script itself.
+    // Redis 6 takes the first word of a script's error for the code, unless it refuses the script
+    // itself.
     let counted = if server.needs_scripts() && code != "MASTERDOWN" {
         "@user_script_"
     } else {
@@ -66,7 +68,8 @@ async fn a_call_outlives_the_restart_of_its_server() {
     assert!(within(ANSWER, "the call", call).await.unwrap().unwrap().is_some());
 }
 
-/// As managed services have it: the old primary is there, and refuses; the address leads to its successor.
+/// As managed services have it: the old primary is there, and refuses; the address leads to its
+/// successor.
 async fn moved() -> (RedisServer, RedisServer, Proxy, LockManager) {
     let (old, new) = (RedisServer::start(), RedisServer::start());
     let proxy = Proxy::to(&old);

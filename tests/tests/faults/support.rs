@@ -89,7 +89,8 @@ pub(crate) enum Policy {
 impl Policy {
     pub(crate) const ALL: [Policy; 3] = [Policy::Fail, Policy::Skip, Policy::Retry];
 
-    /// The longest that a call of an [`impatient`] manager may take when the backend does not answer.
+    /// The longest that a call of an [`impatient`] manager may take when the backend does not
+    /// answer.
     pub(crate) fn answers_within(self) -> Duration {
         match self {
             Policy::Fail => ANSWER,
@@ -134,7 +135,8 @@ async fn retrying(locks: &LockManager, runs: &AtomicUsize) -> Result<(), LockErr
     Ok(())
 }
 
-/// Calls of an [`impatient`] manager under every policy, at the same time: no body runs, and each is unavailable in its time.
+/// Calls of an [`impatient`] manager under every policy, at the same time: no body runs, and each
+/// is unavailable in its time.
 pub(crate) async fn is_unavailable_under_every_policy(manager: &LockManager) {
     let call = async |policy: Policy| {
         let runs = AtomicUsize::new(0);

@@ -11,7 +11,8 @@ use lock_tests::{Authority, RedisServer, process};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use tempfile::TempDir;
 
-/// A server with a certificate for 127.0.0.1 and localhost, and the folder with the CA that signed it.
+/// A server with a certificate for 127.0.0.1 and localhost, and the folder with the CA that signed
+/// it.
 fn server_with_tls() -> (RedisServer, TempDir) {
     let folder = tempfile::tempdir().unwrap();
     let mut authority = CertificateParams::new(Vec::new()).unwrap();
@@ -155,7 +156,8 @@ fn user_password_and_database_work_over_tls() {
     assert_eq!(client(&url, Some(&folder.path().join("ca.pem"))).trim(), "ok");
 }
 
-/// A certificate that a server signed itself, as `openssl req -x509` makes it: also one of an authority.
+/// A certificate that a server signed itself, as `openssl req -x509` makes it: also one of an
+/// authority.
 fn self_signed(names: &[&str]) -> (RedisServer, TempDir, String) {
     let folder = tempfile::tempdir().unwrap();
     let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();

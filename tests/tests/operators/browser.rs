@@ -62,7 +62,8 @@ impl Browser {
             !address.is_empty()
         });
 
-        // With port 0, the driver takes a port that is free on ::1, and ends if 127.0.0.1 has that one in use.
+        // With port 0, the driver takes a port that is free on ::1, and ends if 127.0.0.1 has that
+        // one in use.
         let port = unused_port();
         let mut driver = command("chromedriver");
         driver.arg(format!("--port={port}")).stderr(Stdio::null());

@@ -21,7 +21,8 @@ fn locks() -> LockManager {
     LockManager::in_memory()
 }
 
-/// The value of this metric with these labels, or 0. `labels`: as in Prometheus, such as `lock="a",outcome="lost"`.
+/// The value of this metric with these labels, or 0. `labels`: as in Prometheus, such as
+/// `lock="a",outcome="lost"`.
 fn value(name: &str, labels: &str) -> f64 {
     let series = format!("distributed_lock_{name}{{{labels}}} ");
     let rendered = RECORDER.render();

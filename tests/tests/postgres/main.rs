@@ -1,4 +1,5 @@
-//! What only PostgreSQL has: tied transactions, its schema, its faults. The suites for every backend run on it, too.
+//! What only PostgreSQL has: tied transactions, its schema, its faults. The suites for every
+//! backend run on it, too.
 
 #![allow(
     clippy::unwrap_used,

@@ -32,7 +32,8 @@ async fn all_killed_waiters_lose_their_positions_together() {
         let guard = hold(fixture.manager(), "a").await;
         let waiters = [(); 5].map(|()| {
             let mut child = command(env!("CARGO_BIN_EXE_test-child"));
-            // A short ttl: the server may run the last request of a killed process after the release, and grant it.
+            // A short ttl: the server may run the last request of a killed process after the
+            // release, and grant it.
             child.args(["lock", "hold", fixture.url(), "a", "1000"]);
             Piped::spawn(child)
         });

@@ -1,4 +1,5 @@
-//! Workers refuse to start if two functions have the same path. This affects the whole test binary, so no other test in it can use a worker.
+//! Workers refuse to start if two functions have the same path. This affects the whole test binary,
+//! so no other test in it can use a worker.
 
 use lock_runtime::{LockError, LockManager, Outcome};
 

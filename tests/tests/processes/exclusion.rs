@@ -1,4 +1,5 @@
-//! Several processes share locks while some are killed or paused for longer than the ttl. The resource checks fencing tokens and loses no update.
+//! Several processes share locks while some are killed or paused for longer than the ttl. The
+//! resource checks fencing tokens and loses no update.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -56,7 +57,8 @@ impl Child {
         eventually_blocking("the process stands still", LATE, stands_still);
     }
 
-    /// Ends its standard input, waits until it is gone, and gives what it said since the last [`Child::line`].
+    /// Ends its standard input, waits until it is gone, and gives what it said since the last
+    /// [`Child::line`].
     fn finish(self) -> String {
         let (status, lines) = self.0.finish();
         let text = lines.join("\n");

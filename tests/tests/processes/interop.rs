@@ -1,4 +1,5 @@
-//! With an empty namespace, our locks and those of clients that follow the Redis documentation's pattern exclude each other.
+//! With an empty namespace, our locks and those of clients that follow the Redis documentation's
+//! pattern exclude each other.
 
 use std::ffi::OsString;
 use std::process::{Command, Stdio};
@@ -62,7 +63,8 @@ async fn a_waiter_gets_the_lock_that_a_plain_client_released() {
     let builder = LockManager::builder().url(proxy.url()).namespace("");
     let manager = builder.connect().await.unwrap();
     let waiting = spawn(async move { manager.lock("order:42").wait(LONG).acquire().await });
-    // Nobody tells us of a plain client's release: the re-check finds it, every 500 ms at the latest.
+    // Nobody tells us of a plain client's release: the re-check finds it, every 500 ms at the
+    // latest.
     eventually("the waiter asked", LATE, async || proxy.requests_with("order:42") > 0).await;
     assert!(plain_release(&server, "order:42", "theirs"));
     let _guard = tokio::time::timeout(SOON, waiting)

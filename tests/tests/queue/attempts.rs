@@ -1,4 +1,6 @@
-//! A failing job is retried with increasing backoff until its attempts are used up, and then becomes a dead letter. A held lock uses no attempt. Tested in-process under tokio's paused clock, and briefly on every backend.
+//! A failing job is retried with increasing backoff until its attempts are used up, and then
+//! becomes a dead letter. A held lock uses no attempt. Tested in-process under tokio's paused
+//! clock, and briefly on every backend.
 
 use std::time::Duration;
 
@@ -11,7 +13,8 @@ use crate::support::{Act, SOON, Shop, ShopError, Working, counts, done, hold, ho
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// The moments (since now, in virtual time) at which the call was seen to have been tried once more, until it is dead.
+/// The moments (since now, in virtual time) at which the call was seen to have been tried once
+/// more, until it is dead.
 async fn tries(locks: &LockManager, ticket: Ticket) -> (Vec<Duration>, Job) {
     let (begun, mut moments) = (Instant::now(), Vec::new());
     loop {
@@ -119,7 +122,8 @@ async fn the_pauses_between_attempts_have_a_cap() {
     let locks = LockManager::in_memory();
     let shop = Shop::on(&locks);
     let guard = hold_for_days(&locks).await;
-    // Twenty attempts from a second on: if each pause were twice the one before, it would be a week.
+    // Twenty attempts from a second on: if each pause were twice the one before, it would be a
+    // week.
     crate::functions::fail_by_default(&shop, 7).await.unwrap();
     guard.release().await.unwrap();
     let worker = shop.work(&locks);

@@ -1,4 +1,5 @@
-//! Callers that enqueue: cancelled callers, runtimes that end, and unusual characters in keys and namespaces.
+//! Callers that enqueue: cancelled callers, runtimes that end, and unusual characters in keys and
+//! namespaces.
 
 use lock_runtime::{LockManager, shield};
 use lock_tests::{DropPoint, Fixture, drop_at, each_backend, eventually, poll_until, spawn};

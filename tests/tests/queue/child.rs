@@ -17,8 +17,8 @@ impl Child {
         Child(Piped::spawn(command))
     }
 
-    /// Stores calls for one order, whose lock must be taken, by that way; the bodies of calls that run write down what
-    /// they do on `record`.
+    /// Stores calls for one order, whose lock must be taken, by that way; the bodies of calls that
+    /// run write down what they do on `record`.
     pub(crate) fn store(url: &str, record: &RedisServer, namespace: &str, order: u64, names: &[&str]) -> Child {
         let (record, order) = (record.url(), order.to_string());
         let mut arguments = vec!["store", url, &record, namespace, &order];

@@ -1,7 +1,7 @@
 //! Jobs on Redis use only the server's clock, so a wrong client clock has no effect.
 //!
-//! No test can turn this machine's clock. So these hold the two facts that make it not matter: what is stored follows
-//! the server's `TIME`, and no client sends a time of its own.
+//! No test can turn this machine's clock. So these hold the two facts that make it not matter: what
+//! is stored follows the server's `TIME`, and no client sends a time of its own.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -46,7 +46,8 @@ async fn no_client_sends_a_time_of_its_own() {
     let locks = LockManager::connect(&proxy.url()).await.unwrap();
     let shop = Shop::on(&locks);
     let worker = Working::start(shop.worker(&locks).job_ttl(ms(500)));
-    // Enqueued, woken, leased, kept for longer than its lease, settled; tried in vain, exhausted, retried, cancelled.
+    // Enqueued, woken, leased, kept for longer than its lease, settled; tried in vain, exhausted,
+    // retried, cancelled.
     let good = shop.store_free(1, "good", Act::Linger { ms: 900 }).await;
     done(&locks, good).await;
     let guard = hold_key(&locks, "hasty:2").await;
@@ -63,7 +64,8 @@ async fn no_client_sends_a_time_of_its_own() {
     locks.queue().counts().await.unwrap();
     worker.stop().await;
 
-    // Seconds, milliseconds and microseconds begin with the same digits; six of them stand for three hours.
+    // Seconds, milliseconds and microseconds begin with the same digits; six of them stand for
+    // three hours.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     for clock in [now, now - 3_600, now + 3_600] {
         let digits = (clock / 10_000).to_string();

@@ -1,4 +1,5 @@
-//! Jobs enqueued by another version of the application, with changed arguments or removed or renamed functions. The tests write those jobs directly into Redis.
+//! Jobs enqueued by another version of the application, with changed arguments or removed or
+//! renamed functions. The tests write those jobs directly into Redis.
 
 use lock_runtime::{FailureReason, JobState, LockManager, Ticket};
 use lock_tests::{Fixture, eventually};
@@ -38,8 +39,8 @@ async fn ran_as(change: impl FnOnce(&mut Value)) -> String {
     shop.ended().remove(0)
 }
 
-/// Why the call of another version waits for a worker that knows it: the cause, and the error. That costs no attempt, and a
-/// later call for its key waits behind it until it is mended.
+/// Why the call of another version waits for a worker that knows it: the cause, and the error. That
+/// costs no attempt, and a later call for its key waits behind it until it is mended.
 async fn left_because(change: impl FnOnce(&mut Value)) -> (FailureReason, String) {
     let fixture = Fixture::redis().await;
     let (locks, shop) = (fixture.manager(), Shop::on(fixture.manager()));

@@ -6,7 +6,8 @@ use lock_tests::{Fixture, eventually};
 
 use crate::support::{Act, SOON, Shop, counts, dead, done, end, no_violation};
 
-/// Evicts these keys beside a running job, waiting ones and a dead letter. Returns how many of the four waiting jobs died.
+/// Evicts these keys beside a running job, waiting ones and a dead letter. Returns how many of the
+/// four waiting jobs died.
 async fn evict(keys: &[&str]) -> usize {
     println!("without {keys:?}");
     let fixture = Fixture::redis().await;

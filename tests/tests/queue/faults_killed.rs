@@ -1,4 +1,5 @@
-//! Processes are killed at every step of a job's lifecycle: no job is lost or reordered, and a job runs twice only if its worker was killed.
+//! Processes are killed at every step of a job's lifecycle: no job is lost or reordered, and a job
+//! runs twice only if its worker was killed.
 
 use std::thread;
 use std::time::Instant;

@@ -1,4 +1,5 @@
-//! A server that rejects requests: enqueuing fails as unavailable, and running jobs can still be settled.
+//! A server that rejects requests: enqueuing fails as unavailable, and running jobs can still be
+//! settled.
 
 use lock_runtime::{JobOutcome, LockManager};
 use lock_tests::server::unused_port;

@@ -1,4 +1,5 @@
-//! A lost reply at each request of a job's lifecycle and of each admin operation: the job is still enqueued once and run once, with the same outcome.
+//! A lost reply at each request of a job's lifecycle and of each admin operation: the job is still
+//! enqueued once and run once, with the same outcome.
 
 use std::time::Duration;
 
@@ -32,8 +33,8 @@ impl Ways {
         }
     }
 
-    /// Everything that an operator does, once: from now on the server knows all scripts, and a reply that is lost is one
-    /// to something that was done.
+    /// Everything that an operator does, once: from now on the server knows all scripts, and a
+    /// reply that is lost is one to something that was done.
     async fn warm_up(&self) {
         let (queue, nobody) = (
             self.direct.queue(),
@@ -47,8 +48,8 @@ impl Ways {
     }
 }
 
-/// A call is stored, waits, runs to this end; all of it by a way on which the reply to the request of this number is
-/// lost (if there are so many). Gives how many requests there were.
+/// A call is stored, waits, runs to this end; all of it by a way on which the reply to the request
+/// of this number is lost (if there are so many). Gives how many requests there were.
 async fn life(server: &RedisServer, number: usize, act: Act, good: bool) -> usize {
     let namespace = format!("life-{number}-{good}:");
     let ways = Ways::to(server, &namespace).await;

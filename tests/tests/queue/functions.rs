@@ -35,7 +35,8 @@ pub(crate) async fn ship_soon(
     shop.perform(order, &name, &act).await.map(Outcome::Done)
 }
 
-/// The same lock, for a backend that is unavailable for a while: there is always another attempt soon.
+/// The same lock, for a backend that is unavailable for a while: there is always another attempt
+/// soon.
 #[distributed_lock(key = "order:<order>", on_conflict = "queue", delay = "100ms", attempts = 1000, manager = shop)]
 pub(crate) async fn ship_stubbornly(
     #[state] shop: &Shop,
@@ -46,7 +47,8 @@ pub(crate) async fn ship_stubbornly(
     shop.perform(order, &name, &act).await.map(Outcome::Done)
 }
 
-/// What a worker is lent that knows [`bill`] and no other function: one of another version of the program, as it were.
+/// What a worker is lent that knows [`bill`] and no other function: one of another version of the
+/// program, as it were.
 #[derive(Clone)]
 pub(crate) struct Ledger(pub(crate) Shop);
 

@@ -1,4 +1,5 @@
-//! Jobs for one key run in enqueue order. Jobs for different keys run concurrently, up to the worker's limit.
+//! Jobs for one key run in enqueue order. Jobs for different keys run concurrently, up to the
+//! worker's limit.
 
 use lock_tests::{Fixture, each_backend};
 

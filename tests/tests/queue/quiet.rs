@@ -1,4 +1,5 @@
-//! An idle worker sends almost no requests, and an application without workers or jobs has no overhead.
+//! An idle worker sends almost no requests, and an application without workers or jobs has no
+//! overhead.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Workers of two application versions, as in a rolling deploy, or of two applications in one namespace. The old worker has the state for only one function, [`bill`].
+//! Workers of two application versions, as in a rolling deploy, or of two applications in one
+//! namespace. The old worker has the state for only one function, [`bill`].
 
 use std::time::{Duration, SystemTime};
 

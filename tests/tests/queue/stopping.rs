@@ -1,4 +1,5 @@
-//! A worker is stopped, dropped, or shut down with its manager: running jobs finish or return to the queue, and none is lost.
+//! A worker is stopped, dropped, or shut down with its manager: running jobs finish or return to
+//! the queue, and none is lost.
 
 use lock_runtime::{JobOutcome, LockManager, Outcome, Ticket, distributed_lock};
 use lock_tests::{Fixture, Topology, each_backend, eventually};

@@ -12,8 +12,8 @@ use tokio::task::JoinHandle;
 
 use crate::functions::{self, Ledger};
 
-/// The longest that something may take which happens immediately, on a machine with other work. Far below every ttl and
-/// every delay that it is compared with.
+/// The longest that something may take which happens immediately, on a machine with other work. Far
+/// below every ttl and every delay that it is compared with.
 pub(crate) const SOON: Duration = Duration::from_secs(8);
 /// For what only has to happen some time.
 pub(crate) const LATE: Duration = Duration::from_secs(30);
@@ -64,7 +64,8 @@ pub(crate) enum Act {
     Hang,
 }
 
-/// The one state of all functions: the manager of direct callers, and what the bodies did. Clones share what they saw.
+/// The one state of all functions: the manager of direct callers, and what the bodies did. Clones
+/// share what they saw.
 #[derive(Clone)]
 pub(crate) struct Shop {
     locks: LockManager,
@@ -129,8 +130,8 @@ impl Shop {
         Working::start(self.worker(locks))
     }
 
-    /// Calls [`functions::ship`], whose lock somebody else must hold; [`functions::ship_once`] if the body is to fail, so that
-    /// it is dead then.
+    /// Calls [`functions::ship`], whose lock somebody else must hold; [`functions::ship_once`] if
+    /// the body is to fail, so that it is dead then.
     pub(crate) async fn store(&self, order: u64, name: &str, act: Act) -> Ticket {
         let outcome = match act {
             Act::Fail(_) | Act::Panic(_) => functions::ship_once(self, order, name.to_owned(), act).await,
@@ -195,7 +196,8 @@ impl Shop {
         self.seen.journal.lock().unwrap().violations.clone()
     }
 
-    /// From now on (`true`) the test holds the lock of this order: a body that is there is a violation.
+    /// From now on (`true`) the test holds the lock of this order: a body that is there is a
+    /// violation.
     pub(crate) fn closed(&self, order: u64, closed: bool) {
         let mut journal = self.seen.journal.lock().unwrap();
         if closed {

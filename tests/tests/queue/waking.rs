@@ -1,4 +1,5 @@
-//! What makes a job run: the release of its lock, the expiry of its lock, or otherwise its due time.
+//! What makes a job run: the release of its lock, the expiry of its lock, or otherwise its due
+//! time.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,7 +11,8 @@ use tokio::sync::Notify;
 use crate::functions::{ship, ship_soon};
 use crate::support::{Act, LATE, Shop, Working, done, hold, key, ms, soon};
 
-/// A call with a delay of an hour, for which a worker of the first manager waits, and who holds its lock.
+/// A call with a delay of an hour, for which a worker of the first manager waits, and who holds its
+/// lock.
 struct Scene {
     fixture: Fixture,
     shop: Shop,
@@ -184,7 +186,8 @@ async fn no_release_is_missed_that_falls_into_the_moment_of_storing() {
             let caller = shop.clone();
             let name = format!("call {round}");
             let call = spawn(async move { ship(&caller, 7, name, Act::Note).await });
-            // The release falls into every moment between the refusal, the storing and the worker's watch.
+            // The release falls into every moment between the refusal, the storing and the worker's
+            // watch.
             let begun = Instant::now();
             while begun.elapsed() < Duration::from_micros(round * 100) {
                 tokio::task::yield_now().await;

@@ -1,4 +1,5 @@
-//! Function shapes that often break attribute macros. The attribute's documentation and the test names list them.
+//! Function shapes that often break attribute macros. The attribute's documentation and the test
+//! names list them.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::todo, reason = "a test may")]
 
@@ -42,8 +43,8 @@ use lock_runtime::LockManager;
 use std::pin::Pin;
 use std::sync::{Mutex, Once, PoisonError};
 
-/// Runs a future to its end, with an in-process manager installed: one at a time, because there is one such manager and
-/// two tests may lock the same key.
+/// Runs a future to its end, with an in-process manager installed: one at a time, because there is
+/// one such manager and two tests may lock the same key.
 fn run<T>(future: impl Future<Output = T>) -> T {
     static ALONE: Mutex<()> = Mutex::new(());
     install();

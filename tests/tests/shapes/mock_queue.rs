@@ -1,5 +1,6 @@
-//! A queue without a store, for functions with `crate = crate::mock_runtime` and `on_conflict = "queue"`. A test gets hold
-//! of the function by calling it, and runs it with arguments of its own.
+//! A queue without a store, for functions with `crate = crate::mock_runtime` and
+//! `on_conflict = "queue"`. A test gets hold of the function by calling it, and runs it with
+//! arguments of its own.
 
 #![allow(unreachable_pub, missing_docs)] // as in `double`
 

@@ -1,4 +1,5 @@
-//! A runtime without locks, for `crate = crate::mock_runtime`. It records the expansion's calls and when the lock would be released.
+//! A runtime without locks, for `crate = crate::mock_runtime`. It records the expansion's calls and
+//! when the lock would be released.
 
 #![allow(unreachable_pub, missing_docs)] // it stands where a public crate would
 

@@ -133,8 +133,8 @@ fn needed<'a>(features: &str, packages: &[&'a str]) -> Vec<&'a str> {
     packages.iter().copied().filter(named).collect()
 }
 
-/// From the root; or a bare path, without a version that could differ: under another name, or where only
-/// that keeps a dependency of the tests out of the package.
+/// From the root; or a bare path, without a version that could differ: under another name, or where
+/// only that keeps a dependency of the tests out of the package.
 fn declared_once(line: &str) -> bool {
     line.contains("workspace = true") || line.contains(" path = ") && !line.contains("version")
 }

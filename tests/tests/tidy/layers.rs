@@ -6,8 +6,9 @@ use crate::{File, assert_none, files};
 
 const SOURCES: &str = "lock-runtime/src";
 
-/// From the top. A name is a file or a folder of `lock-runtime/src`, and a file belongs to the longest name that fits. The names of one
-/// layer do not import each other. So there is no cycle between folders.
+/// From the top. A name is a file or a folder of `lock-runtime/src`, and a file belongs to the
+/// longest name that fits. The names of one layer do not import each other. So there is no cycle
+/// between folders.
 const LAYERS: [&[&str]; 22] = [
     &["bin"],
     &["cli", "postgres"],
@@ -97,7 +98,8 @@ fn no_cycle_of_imports_goes_through_the_leases_or_the_background() {
             imports.entry(own.clone()).or_default().extend(others);
         }
         assert!(imports.len() > 3, "{folder}: nothing was read");
-        // Takes away the files that import nothing any more: what is left are cycles, and who imports them.
+        // Takes away the files that import nothing any more: what is left are cycles, and who
+        // imports them.
         while let Some(done) = imports
             .iter()
             .find_map(|(name, to)| to.is_empty().then(|| name.clone()))

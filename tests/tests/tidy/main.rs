@@ -1,4 +1,5 @@
-//! Text checks of the repository: the invariants in ARCHITECTURE.md, links in documents, and manifests.
+//! Text checks of the repository: the invariants in ARCHITECTURE.md, links in documents, and
+//! manifests.
 
 #![allow(
     clippy::unwrap_used,

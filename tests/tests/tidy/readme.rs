@@ -1,4 +1,5 @@
-//! The README and the guide against the code and each other: tables, links, the Redis script, and the texts that users search for.
+//! The README and the guide against the code and each other: tables, links, the Redis script, and
+//! the texts that users search for.
 
 use lock_tests::RedisServer;
 use redis::Commands;

@@ -27,6 +27,36 @@ fn no_file_is_longer_than_700_lines() {
 }
 
 #[test]
+fn the_comments_of_the_libraries_are_wrapped_at_100_columns() {
+    let mut findings = Vec::new();
+    for (folder, extension) in [
+        ("lock-macros/src", ".rs"),
+        ("lock-runtime/src", ".rs"),
+        ("lock-runtime/src", ".lua"),
+        ("lock-runtime/src", ".sql"),
+    ] {
+        for file in files(folder, extension) {
+            let mut is_code = false;
+            for (index, line) in file.text.lines().enumerate() {
+                let Some(comment) = line
+                    .trim_start()
+                    .strip_prefix("//")
+                    .or(line.trim_start().strip_prefix("--"))
+                else {
+                    continue;
+                };
+                is_code ^= comment.contains("```");
+                let is_table = comment.ends_with('|');
+                if line.chars().count() > 100 && !is_code && !is_table {
+                    findings.push(format!("{}:{}", file.path, index + 1));
+                }
+            }
+        }
+    }
+    assert_none("wrap this comment", findings);
+}
+
+#[test]
 fn nothing_is_left_undone_ignored_or_expected_to_panic() {
     // In pieces, so that this file is not its own finding.
     let undone = ["to", "do!("].concat();

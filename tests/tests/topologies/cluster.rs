@@ -131,7 +131,8 @@ async fn the_leases_of_each_slot_are_renewed_in_one_request() {
     assert!(guards.iter().all(|guard| guard.lease().is_held()));
     let (requests, renewed) = (calls("evalsha"), calls("pexpire"));
     println!("{requests} requests renewed {renewed} times a lease");
-    // Each look once more where its connection was dead, and each slot where the script was unknown.
+    // Each look once more where its connection was dead, and each slot where the script was
+    // unknown.
     let looks = tags.len() * 3;
     assert!(
         requests <= renewed / LEASES + looks,

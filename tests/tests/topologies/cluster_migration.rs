@@ -205,7 +205,8 @@ async fn a_free_lock_can_be_had_again_when_its_slot_has_moved() {
     }
 }
 
-/// What may have moved of a lock with several holders, by a part of the key's name. No key has the first.
+/// What may have moved of a lock with several holders, by a part of the key's name. No key has the
+/// first.
 const MOVED: [&str; 4] = ["nothing", LOCK, ":holders:", "lock:"];
 
 #[tokio::test]

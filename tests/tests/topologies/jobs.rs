@@ -1,4 +1,5 @@
-//! `on_conflict = "queue"` on several servers: jobs are enqueued, follow the master, and run in order.
+//! `on_conflict = "queue"` on several servers: jobs are enqueued, follow the master, and run in
+//! order.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,4 +1,5 @@
-//! Several locks in one call, and several holders of one lock, where the locks are on several servers.
+//! Several locks in one call, and several holders of one lock, where the locks are on several
+//! servers.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use crate::support::{LATE, SOON, sharded, two_managers, works};
 
 const ACCOUNTS: usize = 12;
 
-/// The locks of two accounts, in the order of the arguments. In a cluster, most pairs are in different slots.
+/// The locks of two accounts, in the order of the arguments. In a cluster, most pairs are in
+/// different slots.
 fn accounts(locks: &LockManager, from: usize, to: usize) -> LockRequest {
     locks.lock_all([from, to].map(|account| format!("account:{account}")))
 }

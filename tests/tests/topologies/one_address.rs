@@ -1,4 +1,5 @@
-//! `redis://` to several servers behind one address, as managed services have it: a script may only use keys of one slot.
+//! `redis://` to several servers behind one address, as managed services have it: a script may only
+//! use keys of one slot.
 
 use std::time::Duration;
 

@@ -11,8 +11,8 @@ use redis::{Parser, Value};
 
 use crate::support::{ANSWER, manager, works};
 
-/// The URL of a proxy that sends each command to the server of its first key, as Envoy does. It closes the connection at the
-/// `unknown` commands, as twemproxy does.
+/// The URL of a proxy that sends each command to the server of its first key, as Envoy does. It
+/// closes the connection at the `unknown` commands, as twemproxy does.
 fn routing(servers: &[RedisServer], unknown: &'static [&'static str]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("redis://{}", listener.local_addr().unwrap());

@@ -16,7 +16,8 @@ async fn managers(group: &RedlockGroup) -> [LockManager; 2] {
     managers
 }
 
-/// Freezes all, begins `call`, and waits until each member was sent something about `key` once more.
+/// Freezes all, begins `call`, and waits until each member was sent something about `key` once
+/// more.
 async fn all_are_asked<T: Send + 'static>(
     group: &RedlockGroup,
     key: &str,

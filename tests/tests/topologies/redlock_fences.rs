@@ -1,4 +1,5 @@
-//! `redlock://`: fencing tokens strictly increase whichever majority grants them, and holders never overlap.
+//! `redlock://`: fencing tokens strictly increase whichever majority grants them, and holders never
+//! overlap.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -58,7 +59,8 @@ async fn fences_grow_while_the_majority_goes_round_and_each_member_was_ahead_onc
             last = fence;
         }
         group.members[absent].resume();
-        // Otherwise it votes for a lock that was released while it was absent, and the next one is absent already.
+        // Otherwise it votes for a lock that was released while it was absent, and the next one is
+        // absent already.
         eventually("the member has released the lock", LATE, async || {
             group.members[absent].get("lock:job").is_none()
         })
@@ -86,7 +88,8 @@ async fn the_counter_of_a_majority_is_no_lower_than_the_fence_before_the_body_st
     }
 }
 
-/// Where nobody else counts, the proposals are above all counters, as soon as the manager has heard of all of these.
+/// Where nobody else counts, the proposals are above all counters, as soon as the manager has heard
+/// of all of these.
 #[tokio::test]
 async fn an_acquire_and_a_release_ask_each_member_once() {
     let group = RedlockGroup::start(5);
@@ -101,7 +104,8 @@ async fn an_acquire_and_a_release_ask_each_member_once() {
             assert!(fence > last, "{fence} after {last}");
             last = fence;
         }
-        // While some members have no runtime connection yet, a member that was too late gets no request.
+        // While some members have no runtime connection yet, a member that was too late gets no
+        // request.
         let all = tokio::time::timeout(Duration::from_secs(1), until_released(&group, 20)).await;
         let scripts = |member| calls(member, "evalsha") + calls(member, "eval");
         all.is_ok() && group.members.iter().all(|member| scripts(member) == 40)
@@ -109,7 +113,8 @@ async fn an_acquire_and_a_release_ask_each_member_once() {
     .await;
 }
 
-/// Waits until each member has done so many releases, each of which publishes: then nothing more is under way.
+/// Waits until each member has done so many releases, each of which publishes: then nothing more is
+/// under way.
 async fn until_released(group: &RedlockGroup, count: u64) {
     eventually("each member has released", LATE, async || {
         group.members.iter().all(|member| calls(member, "publish") == count)
@@ -150,8 +155,8 @@ async fn a_renewal_does_not_change_the_fence() {
     assert_eq!(guard.lease().fence(), fence);
 }
 
-/// Many who want the same lock: one at a time, each with a higher fencing token than the one before, and all
-/// get it although votes are split.
+/// Many who want the same lock: one at a time, each with a higher fencing token than the one
+/// before, and all get it although votes are split.
 async fn they_take_turns(group: &RedlockGroup, tasks: usize, turns: usize) {
     let inside = Arc::new(AtomicUsize::new(0));
     let last = Arc::new(AtomicU64::new(0));

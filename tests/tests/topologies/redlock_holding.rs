@@ -211,8 +211,8 @@ async fn a_release_counts_each_member_once_however_often_it_fails() {
     until_no_lock_is_left(&group.members[2..]).await;
 }
 
-/// A grant comes with the majority, and the release is there before the others have answered: on each member it goes
-/// behind the acquire.
+/// A grant comes with the majority, and the release is there before the others have answered: on
+/// each member it goes behind the acquire.
 #[tokio::test]
 async fn a_release_goes_behind_its_acquire_on_every_member() {
     let group = RedlockGroup::behind_proxies(5);

@@ -187,7 +187,8 @@ async fn a_backend_without_replicas_refuses_the_option() {
     }
 }
 
-/// From Redis 8.0 and in Valkey, WAIT goes by the last write of its own connection: a repeated request has to write.
+/// From Redis 8.0 and in Valkey, WAIT goes by the last write of its own connection: a repeated
+/// request has to write.
 #[tokio::test]
 async fn a_repeated_request_is_confirmed_by_a_replica_too() {
     let replication = Replication::start(1);

@@ -57,7 +57,8 @@ pub(crate) fn of_version(version: &'static str) -> impl Fn(String) -> String + C
     }
 }
 
-/// The replies with a clock that is so many seconds behind: the first element of the answer to TIME.
+/// The replies with a clock that is so many seconds behind: the first element of the answer to
+/// TIME.
 pub(crate) fn behind_by(seconds: u64) -> impl Fn(String) -> String + Clone + Send + 'static {
     move |reply| {
         let Some(start) = reply.find("*2\r\n$10\r\n").map(|start| start + "*2\r\n$10\r\n".len()) else {

@@ -26,7 +26,8 @@ enum PaymentError {
 #[derive(Clone)]
 struct Bank {
     pool: PgPool,
-    /// Whether the locks are in the same database as the bookings. With locks on Redis, a payment is booked twice if a replica is killed after its commit.
+    /// Whether the locks are in the same database as the bookings. With locks on Redis, a payment
+    /// is booked twice if a replica is killed after its commit.
     is_tied: bool,
     /// How long the locks of a killed replica stay held.
     ttl: Duration,

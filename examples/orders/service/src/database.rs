@@ -1,4 +1,5 @@
-//! An orders table that rejects stale fencing tokens, as a real one would with `UPDATE orders SET state = ?, fence = ? WHERE id = ? AND fence <= ?`.
+//! An orders table that rejects stale fencing tokens, as a real one would with `UPDATE orders SET
+//! state = ?, fence = ? WHERE id = ? AND fence <= ?`.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -18,7 +19,8 @@ pub enum State {
     Cancelled,
 }
 
-/// An in-memory table, so that the example needs no database. In a real deployment, all processes share the database as well as the locks.
+/// An in-memory table, so that the example needs no database. In a real deployment, all processes
+/// share the database as well as the locks.
 #[derive(Debug, Default)]
 pub struct Database {
     /// Each order's state and the fencing token of its last write.
@@ -38,7 +40,8 @@ impl Database {
         self.orders().values().filter(|(found, _)| *found == state).count()
     }
 
-    /// Writes an order's state. A holder may write more than once, so an equal fencing token is accepted.
+    /// Writes an order's state. A holder may write more than once, so an equal fencing token is
+    /// accepted.
     ///
     /// # Errors
     /// Returns [`ShopError::Stale`] if a later holder of the order's lock has already written.

@@ -1,4 +1,5 @@
-//! The service layer of the `orders` example. Only one replica at a time works on an order. This crate does not depend on HTTP.
+//! The service layer of the `orders` example. Only one replica at a time works on an order. This
+//! crate does not depend on HTTP.
 
 mod database;
 mod error;
@@ -46,7 +47,8 @@ impl Shop {
         }
     }
 
-    /// Ships an order, at most once. Fails immediately if another caller is working on the same order, so that a customer who clicks twice does not have to wait.
+    /// Ships an order, at most once. Fails immediately if another caller is working on the same
+    /// order, so that a customer who clicks twice does not have to wait.
     ///
     /// # Errors
     /// Returns [`ShopError::Shipped`], [`ShopError::Cancelled`] or a lock error.
@@ -64,7 +66,8 @@ impl Shop {
         Ok(Shipment { order: id, fence })
     }
 
-    /// Cancels an order that has not been shipped. If another caller is working on the order, waits for that caller, because the result depends on what it does.
+    /// Cancels an order that has not been shipped. If another caller is working on the order, waits
+    /// for that caller, because the result depends on what it does.
     ///
     /// # Errors
     /// Returns [`ShopError::Shipped`] or a lock error.
@@ -85,7 +88,8 @@ impl Shop {
         Ok(Some(self.database.count(State::Shipped)))
     }
 
-    /// Reports the number of shipped orders every minute. One replica does this until it stops, and then another one takes over.
+    /// Reports the number of shipped orders every minute. One replica does this until it stops, and
+    /// then another one takes over.
     ///
     /// # Errors
     /// Returns an error if the lock cannot be acquired or is lost.
@@ -103,7 +107,8 @@ impl Shop {
         self.database.state(id)
     }
 
-    /// Runs after the lease was lost and packing was aborted. Another replica may hold the order's lock by now, so this function has no valid fencing token and does not write to the database.
+    /// Runs after the lease was lost and packing was aborted. Another replica may hold the order's
+    /// lock by now, so this function has no valid fencing token and does not write to the database.
     async fn unpack(&self, id: u64, reason: LostReason) -> Result<Shipment, ShopError> {
         Err(ShopError::Stopped { id, reason })
     }

@@ -1,4 +1,5 @@
-//! Customer emails. An email must be sent even though nobody waits for it, so it is enqueued as a job if it cannot be sent immediately.
+//! Customer emails. An email must be sent even though nobody waits for it, so it is enqueued as a
+//! job if it cannot be sent immediately.
 
 use std::time::Duration;
 
@@ -9,7 +10,9 @@ use crate::{Shop, ShopError};
 /// How long the provider takes to send an email.
 const SENDING: Duration = Duration::from_millis(50);
 
-/// Tells the customer what happened to an order. The provider accepts one email at a time across all replicas. If the lock is held, the call enqueues a job, and a worker sends the queued emails in order.
+/// Tells the customer what happened to an order. The provider accepts one email at a time across
+/// all replicas. If the lock is held, the call enqueues a job, and a worker sends the queued emails
+/// in order.
 ///
 /// # Errors
 /// Returns an error if the lock or the job queue fails.

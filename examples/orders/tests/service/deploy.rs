@@ -45,7 +45,8 @@ struct Balancer {
 }
 
 impl Balancer {
-    /// Sends a request to one of these replicas. Any response other than success or a rejection due to the order's state counts as a failure.
+    /// Sends a request to one of these replicas. Any response other than success or a rejection due
+    /// to the order's state counts as a failure.
     fn send(&self, replicas: &RwLock<Vec<String>>, path: &str) -> Option<Answer> {
         let (address, connection) = {
             // Removing a replica blocks until this request has connected.
@@ -74,7 +75,8 @@ impl Balancer {
             .push(format!("mail for order {order}: {text}"));
     }
 
-    /// Simulates a customer who orders and then cancels. The second request waits for the first request's lock.
+    /// Simulates a customer who orders and then cancels. The second request waits for the first
+    /// request's lock.
     fn order(&self) {
         while !self.is_over.load(Ordering::Relaxed) {
             let order = self.orders.fetch_add(1, Ordering::Relaxed);
@@ -137,7 +139,8 @@ async fn three_replicas_survive_a_rolling_deploy_under_load() {
             new.push(next);
             // Old workers are still running and do not know the function of these jobs.
             balancer.ask_for_reviews(8);
-            // As in Kubernetes, the replica is told to stop and is removed from the load balancer at the same time.
+            // As in Kubernetes, the replica is told to stop and is removed from the load balancer
+            // at the same time.
             let told = Instant::now();
             replica.tell_to_stop();
             balancer
@@ -145,7 +148,8 @@ async fn three_replicas_survive_a_rolling_deploy_under_load() {
                 .write()
                 .unwrap()
                 .retain(|address| *address != replica.address);
-            // The service only guarantees responses if the load balancer reacts in time, which this one may not do on a busy machine.
+            // The service only guarantees responses if the load balancer reacts in time, which this
+            // one may not do on a busy machine.
             if told.elapsed() > DRAIN / 2 {
                 late.push(replica.address.clone());
             }

@@ -1,4 +1,5 @@
-//! Tests `examples/monitoring` with a real Prometheus, by causing the problem that each alert detects.
+//! Tests `examples/monitoring` with a real Prometheus, by causing the problem that each alert
+//! detects.
 
 use std::process::Stdio;
 use std::thread;

@@ -22,7 +22,8 @@ pub(crate) const NEXT: &str = env!("CARGO_BIN_EXE_orders-next");
 pub(crate) struct Orders {
     process: Owned,
     pub(crate) address: String,
-    /// The output so far and its reader. If nothing read the output, the service would fail when it prints its next line.
+    /// The output so far and its reader. If nothing read the output, the service would fail when it
+    /// prints its next line.
     output: Arc<Mutex<String>>,
     reader: JoinHandle<()>,
 }

@@ -1,6 +1,8 @@
-//! A request that finds the lock held enqueues a job. A worker runs the jobs later, in order and at least once, even though a worker is killed along the way.
+//! A request that finds the lock held enqueues a job. A worker runs the jobs later, in order and at
+//! least once, even though a worker is killed along the way.
 //!
-//! `cargo run --bin queue_orders` needs no server. With a server, the worker is a separate process: `LOCK_URL=redis://127.0.0.1:6379 cargo run --bin queue_orders`
+//! `cargo run --bin queue_orders` needs no server. With a server, the worker is a separate process:
+//! `LOCK_URL=redis://127.0.0.1:6379 cargo run --bin queue_orders`
 
 mod orders;
 mod worker;
@@ -107,7 +109,8 @@ async fn run() -> Result<(), Failure> {
     }
 }
 
-/// Acts like an HTTP handler: responds with 200 if the change was made, or with 202 and a ticket if a job was enqueued.
+/// Acts like an HTTP handler: responds with 200 if the change was made, or with 202 and a ticket if
+/// a job was enqueued.
 async fn request(web: &Replica, asked: Change) -> Result<Option<Ticket>, Failure> {
     let what = asked.to_string();
     match change(web, ORDER, asked).await? {

@@ -55,7 +55,9 @@ impl From<LockError> for ShopError {
     }
 }
 
-/// This function may run twice if a worker dies while running it, so it is idempotent: it sets values and never increments them. An error causes a retry, so return `Ok` if a retry cannot help. This example returns an error anyway, to show what happens.
+/// This function may run twice if a worker dies while running it, so it is idempotent: it sets
+/// values and never increments them. An error causes a retry, so return `Ok` if a retry cannot
+/// help. This example returns an error anyway, to show what happens.
 #[distributed_lock(
     key = "order:<order>",
     ttl = "2s",

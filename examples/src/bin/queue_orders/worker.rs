@@ -1,4 +1,5 @@
-//! The worker. If the jobs are on a server, it is a separate process, so that it can really be killed. With the in-memory backend, it is a task.
+//! The worker. If the jobs are on a server, it is a separate process, so that it can really be
+//! killed. With the in-memory backend, it is a task.
 
 use std::env;
 use std::process::{Child, Command, Stdio};
@@ -12,7 +13,8 @@ use tokio::time::sleep;
 
 use crate::Failure;
 
-/// The environment variable that makes a process a worker. It contains the worker's name and the id of the run.
+/// The environment variable that makes a process a worker. It contains the worker's name and the id
+/// of the run.
 const ROLE: &str = "QUEUE_ORDERS_WORKER";
 /// The job lease: how soon another worker may claim the job of a killed worker.
 const LEASE: Duration = Duration::from_secs(2);

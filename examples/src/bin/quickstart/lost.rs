@@ -32,7 +32,8 @@ async fn put_back(replica: &Replica, order: u64, reason: LostReason) -> Result<&
     Ok("put back")
 }
 
-/// The holder detects the loss at its next renewal, which here is at most a third of a second later.
+/// The holder detects the loss at its next renewal, which here is at most a third of a second
+/// later.
 pub(crate) async fn compensated([a, b, _]: &[Replica; 3]) -> Result<(), Failure> {
     println!("\n4. A lease is lost while the body runs: the body is stopped, `compensate` cleans up.");
     let at_work = Notify::new();

@@ -1,6 +1,8 @@
-//! Three replicas compete for the lock of an order. Shows what each policy does, what happens when a lease is lost, and how a fencing token stops a late write.
+//! Three replicas compete for the lock of an order. Shows what each policy does, what happens when
+//! a lease is lost, and how a fencing token stops a late write.
 //!
-//! `cargo run --bin quickstart` needs no server. With a server: `LOCK_URL=redis://127.0.0.1:6379 cargo run --bin quickstart`
+//! `cargo run --bin quickstart` needs no server. With a server:
+//! `LOCK_URL=redis://127.0.0.1:6379 cargo run --bin quickstart`
 
 mod conflict;
 mod lost;

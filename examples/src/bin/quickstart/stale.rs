@@ -1,4 +1,5 @@
-//! A holder that sleeps past its lease and then writes. A lock cannot prevent that, but a fencing token can.
+//! A holder that sleeps past its lease and then writes. A lock cannot prevent that, but a fencing
+//! token can.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -10,7 +11,8 @@ use crate::{Failure, check};
 
 const ORDER: u64 = 44;
 
-/// The protected resource. It keeps the fencing token of the last write and rejects older tokens. In a database this is `UPDATE … SET label = ?, fence = ? WHERE id = ? AND fence < ?`.
+/// The protected resource. It keeps the fencing token of the last write and rejects older tokens.
+/// In a database this is `UPDATE … SET label = ?, fence = ? WHERE id = ? AND fence < ?`.
 #[derive(Default)]
 struct Label(Mutex<Option<(Fence, &'static str)>>);
 
@@ -26,7 +28,8 @@ impl Label {
     }
 }
 
-/// `renew = false` and `on_lost = "continue"` simulate a paused process, which continues without noticing that its lease has expired.
+/// `renew = false` and `on_lost = "continue"` simulate a paused process, which continues without
+/// noticing that its lease has expired.
 #[distributed_lock(
     key = "order:<order>", ttl = "500ms", renew = false, on_lost = "continue",
     on_conflict = "retry", wait = "10s", manager = replica.locks,
@@ -67,7 +70,8 @@ pub(crate) async fn refused([a, b, _]: &[Replica; 3]) -> Result<(), Failure> {
 
     let late = async {
         let asleep = async {
-            // The receiver is only dropped if the other replica failed, and then that error is returned.
+            // The receiver is only dropped if the other replica failed, and then that error is
+            // returned.
             let _ = holds.send(());
             let _ = woken.await;
         };

@@ -1,4 +1,5 @@
-//! Gives a grant to the first waiter, and acquires the lock for as many other waiters as it has room for.
+//! Gives a grant to the first waiter, and acquires the lock for as many other waiters as it has
+//! room for.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::pin::pin;
@@ -17,9 +18,11 @@ use crate::holder::StoredLock;
 use crate::lease::state::deadline;
 use crate::options::{Caller, LockMode};
 
-/// The delay before the first renewal of a grant that arrived as a notification. A body that finishes sooner needs no renewal.
+/// The delay before the first renewal of a grant that arrived as a notification. A body that
+/// finishes sooner needs no renewal.
 const FIRST_RENEWAL_DELAY: Duration = Duration::from_millis(50);
-/// The maximum number of waiters admitted together with the first one. All their requests must get a reply within one timeout.
+/// The maximum number of waiters admitted together with the first one. All their requests must get
+/// a reply within one timeout.
 const MAX_BATCH: u32 = 1_000;
 
 /// How a grant arrived.
@@ -56,7 +59,8 @@ impl Acquisition<'_> {
         }
         let replies: FuturesUnordered<_> = batch.iter().map(|waiter| task.request_for(waiter)).collect();
         let mut replies = pin!(replies.peekable());
-        // Delay the first waiter's lease until the batch has reached the server. If its release arrived first, the lock would go to a later writer.
+        // Delay the first waiter's lease until the batch has reached the server. If its release
+        // arrived first, the lock would go to a later writer.
         let remaining = deadline(granted.sent, granted.ttl).since(granted.granted_at);
         let limit = granted.granted_at.plus(remaining / 4);
         let _arrived_or_slow = task
@@ -77,7 +81,8 @@ impl Acquisition<'_> {
             if let Err(NotGranted::Busy(_)) = reply {
                 refused_after.get_or_insert_with(|| task.now().since(granted.granted_at));
             }
-            // After a refusal or a failure the waiter stays in the queue, and the next request finds the reason.
+            // After a refusal or a failure the waiter stays in the queue, and the next request
+            // finds the reason.
             if let Ok(granted) = reply
                 && !task.grant_to(waiter, &claim, granted, Grant::InBatch)
             {
@@ -86,7 +91,8 @@ impl Acquisition<'_> {
         }
         task.with_queue(|queue| queue.end_batch(admitted, refused_after));
         if !self.is_shared() && batch.len() == room {
-            // The batch took the last permit. Under high contention every request is granted, so overdue waiters would never get a "busy" reply.
+            // The batch took the last permit. Under high contention every request is granted, so
+            // overdue waiters would never get a "busy" reply.
             let (now, holder) = (task.now(), task.with_queue(|queue| queue.holder(task.now())));
             task.with_queue(|queue| queue.record_busy(holder.as_ref(), now));
             let _whether_any_is_left = task.refuse(&NotGranted::Busy(holder));
@@ -98,7 +104,8 @@ impl Acquisition<'_> {
         self.claim.claim.value.mode == LockMode::Shared
     }
 
-    /// Returns the waiter that may receive the claim's lease. A later reader must not inherit the place of a reader that left, because a writer may have queued between them.
+    /// Returns the waiter that may receive the claim's lease. A later reader must not inherit the
+    /// place of a reader that left, because a writer may have queued between them.
     fn receiver(&self) -> Option<Arc<Waiter>> {
         self.task.with_queue(|queue| {
             if self.is_shared() {
@@ -111,11 +118,13 @@ impl Acquisition<'_> {
         })
     }
 
-    /// Gives the claim's lease to its [receiver](Self::receiver), if any. Returns `Continue` if the receiver needs a different ttl.
+    /// Gives the claim's lease to its [receiver](Self::receiver), if any. Returns `Continue` if the
+    /// receiver needs a different ttl.
     pub(super) fn grant_to_first(&mut self, granted: Granted, how: Grant) -> ControlFlow<()> {
         while let Some(waiter) = self.receiver() {
             let options = &waiter.options.lease;
-            // Even a longer lease is unusable: a renewal would shorten it, and its holder would notice too late.
+            // Even a longer lease is unusable: a renewal would shorten it, and its holder would
+            // notice too late.
             if self.claim.ttl != options.ttl || (how == Grant::ByMessage && options.renew_every.is_none()) {
                 self.claim.ttl = options.ttl;
                 return Continue(());

@@ -1,4 +1,5 @@
-//! Tests who sends the waiters' requests, who gets the lock, and which leases are handed off, on a paused clock.
+//! Tests who sends the waiters' requests, who gets the lock, and which leases are handed off, on a
+//! paused clock.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -23,7 +24,8 @@ fn granted(fence: u64) -> Acquired {
     Acquired::granted(Fences::one(Fence::from(fence)))
 }
 
-/// Options with a long wait. Polls are so rare that only a notification or a hand-off can wake the call.
+/// Options with a long wait. Polls are so rare that only a notification or a hand-off can wake the
+/// call.
 fn options() -> CallOptions {
     CallOptions::retry().wait(LONG).backoff(LONG, LONG)
 }
@@ -61,7 +63,8 @@ async fn callers(
     (holder, log, callers)
 }
 
-/// Lets callers with these options get the lock in turn. Returns the differences between consecutive fencing tokens: 1 means a hand-off.
+/// Lets callers with these options get the lock in turn. Returns the differences between
+/// consecutive fencing tokens: 1 means a hand-off.
 async fn fence_steps(manager: &LockManager, options: &[CallOptions], held_for: Duration) -> Vec<u64> {
     let (holder, log, callers) = callers(&manager.0, options, held_for).await;
     drop(holder);
@@ -287,7 +290,8 @@ async fn a_burst_that_is_too_large_for_its_permits_gets_conflicts_although_every
     );
 }
 
-/// Each call wants its own key and a common key, which is held. One call starts 100 ms before the others and waits longer.
+/// Each call wants its own key and a common key, which is held. One call starts 100 ms before the
+/// others and waits longer.
 fn crowd_at_a_common_key(count: u64, options: CallOptions) -> (Arc<MockBackend>, impl Future<Output = Vec<LockError>>) {
     let holder = StoredLock {
         value: "other".to_owned(),

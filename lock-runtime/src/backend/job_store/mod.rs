@@ -14,11 +14,16 @@
 //! | waiting, unsupported, dead | ended | `cancel` |
 //! | dead | waiting | `retry` |
 //!
-//! Jobs that need the same lock form a *group* and run in the order in which they were enqueued. Only the first job of a group can be leased, and it stays first until it ends or dies.
+//! Jobs that need the same lock form a *group* and run in the order in which they were enqueued.
+//! Only the first job of a group can be leased, and it stays first until it ends or dies.
 //!
-//! A job becomes *unsupported* if its worker does not have its function or cannot deserialize its arguments. It stays first in its group. Every worker checks it once without leasing it, and a worker that can run it leases it by id. The job dies once all workers have checked it and [`MAX_UNSUPPORTED_TIME`] has elapsed.
+//! A job becomes *unsupported* if its worker does not have its function or cannot deserialize its
+//! arguments. It stays first in its group. Every worker checks it once without leasing it, and a
+//! worker that can run it leases it by id. The job dies once all workers have checked it and
+//! [`MAX_UNSUPPORTED_TIME`] has elapsed.
 //!
-//! Every operation is atomic and idempotent, so a client may send it twice. All times use the store's clock.
+//! Every operation is atomic and idempotent, so a client may send it twice. All times use the
+//! store's clock.
 
 #[cfg(test)]
 pub(in crate::backend) mod tests;
@@ -31,16 +36,21 @@ use crate::backend::BackendFuture;
 
 /// The longest delay between two attempts, unless the first delay is longer.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// The minimum number of attempts for a job whose worker is killed, even if `attempts` is lower. The worker may have been killed after [`JobStore::start`] but before the body began.
+/// The minimum number of attempts for a job whose worker is killed, even if `attempts` is lower.
+/// The worker may have been killed after [`JobStore::start`] but before the body began.
 pub(crate) const MAX_WORKER_DEATHS: u32 = 3;
-/// A job dies after this many stalls, which are job leases that expire before [`JobStore::start`]. Stalls do not count as attempts, so without this limit a job whose arguments abort the process would kill workers forever.
+/// A job dies after this many stalls, which are job leases that expire before [`JobStore::start`].
+/// Stalls do not count as attempts, so without this limit a job whose arguments abort the process
+/// would kill workers forever.
 pub(crate) const MAX_STALLS: u32 = 20;
-/// How long the store keeps the outcome of an ended job. Waiting callers read it, and it stops a late retry of `enqueue` from adding the job again.
+/// How long the store keeps the outcome of an ended job. Waiting callers read it, and it stops a
+/// late retry of `enqueue` from adding the job again.
 pub(crate) const ENDED_JOB_MEMORY: Duration = Duration::from_secs(600);
 
 /// An unsupported job dies this long after the first worker reports it.
 pub(crate) const MAX_UNSUPPORTED_TIME: Duration = Duration::from_secs(3_600);
-/// The error prefix for a job that died after [`MAX_UNSUPPORTED_TIME`]. The first worker's error is appended.
+/// The error prefix for a job that died after [`MAX_UNSUPPORTED_TIME`]. The first worker's error is
+/// appended.
 pub(crate) const UNSUPPORTED_ERROR: &str = "for an hour, no worker could run this call; the first one reported: ";
 
 #[derive(Debug, Clone)]
@@ -72,7 +82,8 @@ pub(crate) struct LeaseJobsRequest {
     pub(crate) lease: Duration,
     /// The human-readable owner label.
     pub(crate) worker: String,
-    /// Which jobs that are waiting for their lock to include in the reply, if there are fewer due jobs than tokens.
+    /// Which jobs that are waiting for their lock to include in the reply, if there are fewer due
+    /// jobs than tokens.
     pub(crate) upcoming: LookAhead,
     pub(crate) worker_id: Uuid,
     /// The position of the last unsupported job that this worker has checked.
@@ -91,7 +102,8 @@ pub(crate) enum LookAhead {
     Nothing,
     /// Up to this many jobs, earliest due time first.
     Soonest(usize),
-    /// Up to this many jobs with the latest due times. If all delays are equal, these are the newest jobs.
+    /// Up to this many jobs with the latest due times. If all delays are equal, these are the
+    /// newest jobs.
     Latest(usize),
 }
 
@@ -100,13 +112,16 @@ pub(crate) struct LeasedJobs {
     pub(crate) leased: Vec<LeasedJob>,
     /// The requested [`LookAhead`], limited to jobs that are waiting for their lock.
     pub(crate) upcoming: Vec<UpcomingJob>,
-    /// The jobs that died during this request, because their worker stopped during the last attempt or no worker could run them.
+    /// The jobs that died during this request, because their worker stopped during the last attempt
+    /// or no worker could run them.
     pub(crate) dead: Vec<Uuid>,
     /// The requested unsupported jobs, sorted by position.
     pub(crate) unsupported: Vec<UnsupportedJob>,
-    /// The time until there may be another job to lease. `None` if no job will become due without a new request.
+    /// The time until there may be another job to lease. `None` if no job will become due without a
+    /// new request.
     pub(crate) next: Option<Duration>,
-    /// `Some` if the server has evicted part of the store since the last request. Contains the number of jobs that died as a result.
+    /// `Some` if the server has evicted part of the store since the last request. Contains the
+    /// number of jobs that died as a result.
     pub(crate) lost_to_eviction: Option<u64>,
 }
 
@@ -120,7 +135,8 @@ pub(crate) struct LeasedJob {
     pub(crate) attempts_made: u32,
     pub(crate) max_attempts: u32,
     pub(crate) delay: Duration,
-    /// The time until the planned attempt, if the job was leased early because its lock may be free. Zero if it was due.
+    /// The time until the planned attempt, if the job was leased early because its lock may be
+    /// free. Zero if it was due.
     pub(crate) early: Duration,
     /// The time since the job was enqueued.
     pub(crate) age: Duration,
@@ -148,7 +164,8 @@ pub(crate) enum JobResult {
     Done,
     /// The job failed permanently.
     Dead { cause: String, error: String },
-    /// The attempt failed. The next one follows after `delay`. If there is none left, the job dies with `cause`.
+    /// The attempt failed. The next one follows after `delay`. If there is none left, the job dies
+    /// with `cause`.
     ///
     /// If `for_lock` is set, the job is waiting for its lock, and a release makes it due earlier.
     Retry {
@@ -157,7 +174,8 @@ pub(crate) enum JobResult {
         cause: String,
         error: String,
     },
-    /// The body did not run, because its lock was held or the backend was unavailable. Like `Retry`, but does not count as an attempt.
+    /// The body did not run, because its lock was held or the backend was unavailable. Like
+    /// `Retry`, but does not count as an attempt.
     Postponed {
         delay: Duration,
         for_lock: bool,
@@ -165,7 +183,8 @@ pub(crate) enum JobResult {
     },
     /// The worker cannot run the job. Does not count as an attempt.
     Unsupported { cause: String, error: String },
-    /// The worker did not finish the job. Does not count as an attempt, and the scheduled time is unchanged.
+    /// The worker did not finish the job. Does not count as an attempt, and the scheduled time is
+    /// unchanged.
     HandedBack,
 }
 
@@ -174,7 +193,8 @@ pub(crate) enum SettleReply {
     Settled,
     /// The job is dead, because that was its last attempt.
     Exhausted,
-    /// The worker no longer holds the job lease, or the job has ended. Nothing changes, except that [`JobResult::Postponed`] refunds the attempt that was counted when a started lease expired.
+    /// The worker no longer holds the job lease, or the job has ended. Nothing changes, except that
+    /// [`JobResult::Postponed`] refunds the attempt that was counted when a started lease expired.
     NotLeased,
 }
 
@@ -182,17 +202,23 @@ pub(crate) enum SettleReply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum JobState {
-    /// The next attempt is due. The job is waiting for a free worker, or for an earlier job that needs the same lock.
+    /// The next attempt is due. The job is waiting for a free worker, or for an earlier job that
+    /// needs the same lock.
     Due,
-    /// The next attempt is not due yet. If the job is waiting for its lock, it starts early when the lock is released.
+    /// The next attempt is not due yet. If the job is waiting for its lock, it starts early when
+    /// the lock is released.
     Delayed,
     /// A worker is running the job.
     Running,
-    /// No worker has been able to run the job, because another application or another version of this one enqueued it.
+    /// No worker has been able to run the job, because another application or another version of
+    /// this one enqueued it.
     ///
-    /// The job waits for a worker that has its function and can deserialize its arguments. This uses no attempts. After an hour, the job becomes a dead letter. [`Job::cause`](crate::Job::cause) says why no worker can run it.
+    /// The job waits for a worker that has its function and can deserialize its arguments. This
+    /// uses no attempts. After an hour, the job becomes a dead letter.
+    /// [`Job::cause`](crate::Job::cause) says why no worker can run it.
     Unsupported,
-    /// A dead letter: the job failed, and only runs again if you call [`Queue::retry`](crate::Queue::retry).
+    /// A dead letter: the job failed, and only runs again if you call
+    /// [`Queue::retry`](crate::Queue::retry).
     Dead,
 }
 
@@ -210,7 +236,8 @@ pub struct QueueCounts {
     pub unsupported: u64,
     /// Dead letters: jobs in [`JobState::Dead`].
     pub dead: u64,
-    /// How long the oldest due job has been due, or `None` if no job is due. If it keeps growing, there are too few workers.
+    /// How long the oldest due job has been due, or `None` if no job is due. If it keeps growing,
+    /// there are too few workers.
     pub oldest_due: Option<Duration>,
 }
 
@@ -229,7 +256,8 @@ pub(crate) struct JobRecord {
     pub(crate) group: String,
     pub(crate) payload: String,
     pub(crate) stored: u64,
-    /// Depending on the state: when the job is due, when its lease expires, when it became unsupported, or when it died.
+    /// Depending on the state: when the job is due, when its lease expires, when it became
+    /// unsupported, or when it died.
     pub(crate) at: u64,
     pub(crate) attempts_made: u32,
     pub(crate) max_attempts: u32,
@@ -272,7 +300,8 @@ pub(crate) enum DeadJobAction {
 ///
 /// Every operation returns a [`BackendError`] if there is no reply within `timeout`.
 pub(crate) trait JobStore: Send + Sync + 'static {
-    /// The channel for [`Backend::subscribe`](crate::backend::Backend::subscribe). A message means: there may be jobs to lease.
+    /// The channel for [`Backend::subscribe`](crate::backend::Backend::subscribe). A message means:
+    /// there may be jobs to lease.
     fn channel(&self) -> &str;
 
     /// The channel that announces when one job ends or dies.
@@ -286,14 +315,18 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Returns true if `group` has a job that has neither ended nor died.
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BackendFuture<'a, bool>;
 
-    /// Leases jobs to a worker: first the unsupported jobs that it can run, then jobs that are due or whose lock may be free.
+    /// Leases jobs to a worker: first the unsupported jobs that it can run, then jobs that are due
+    /// or whose lock may be free.
     ///
-    /// Expired job leases are ended first. An expired lease counts as a failed attempt if the body was [started](Self::start). Otherwise the job is handed back.
+    /// Expired job leases are ended first. An expired lease counts as a failed attempt if the body
+    /// was [started](Self::start). Otherwise the job is handed back.
     ///
-    /// If the payloads are large, the reply has fewer jobs than there are tokens, and its `next` is zero.
+    /// If the payloads are large, the reply has fewer jobs than there are tokens, and its `next` is
+    /// zero.
     fn lease<'a>(&'a self, request: &'a LeaseJobsRequest, timeout: Duration) -> BackendFuture<'a, LeasedJobs>;
 
-    /// Extends job leases, given as job id and token, to last `lease` from now. Returns whether each was still valid.
+    /// Extends job leases, given as job id and token, to last `lease` from now. Returns whether
+    /// each was still valid.
     fn extend<'a>(
         &'a self,
         leases: &'a [(Uuid, Uuid)],
@@ -301,12 +334,16 @@ pub(crate) trait JobStore: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, Vec<bool>>;
 
-    /// Extends a lease, and records that the body of its job begins. Returns false if the lease is not valid.
+    /// Extends a lease, and records that the body of its job begins. Returns false if the lease is
+    /// not valid.
     fn start(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BackendFuture<'_, bool>;
 
-    /// Stores the result of a job and ends its lease. If `notify` is set, notifies the workers when there may be another job to lease.
+    /// Stores the result of a job and ends its lease. If `notify` is set, notifies the workers when
+    /// there may be another job to lease.
     ///
-    /// When a job leaves its group, the lock has probably just been released. If the next job is waiting for that lock, it can be leased immediately. It is also rescheduled to at least its delay from now, so this first try counts as early and does not wait for the lock.
+    /// When a job leaves its group, the lock has probably just been released. If the next job is
+    /// waiting for that lock, it can be leased immediately. It is also rescheduled to at least its
+    /// delay from now, so this first try counts as early and does not wait for the lock.
     fn settle<'a>(
         &'a self,
         id: Uuid,
@@ -316,7 +353,8 @@ pub(crate) trait JobStore: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, SettleReply>;
 
-    /// Allows a job to be leased immediately, because its lock may be free. Does nothing unless the job is first in its group and is waiting for its lock.
+    /// Allows a job to be leased immediately, because its lock may be free. Does nothing unless the
+    /// job is first in its group and is waiting for its lock.
     fn make_due(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()>;
 
     /// Tells all workers what an operator has changed, for their logs.
@@ -327,7 +365,8 @@ pub(crate) trait JobStore: Send + Sync + 'static {
 
     fn count(&self, timeout: Duration) -> BackendFuture<'_, JobCounts>;
 
-    /// Returns the jobs in `state`, earliest first (dead jobs: latest first). The page can be shorter than `limit` if the payloads are large.
+    /// Returns the jobs in `state`, earliest first (dead jobs: latest first). The page can be
+    /// shorter than `limit` if the payloads are large.
     fn list(&self, state: JobState, offset: u64, limit: u32, timeout: Duration) -> BackendFuture<'_, Vec<JobRecord>>;
 
     fn find(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, FindReply>;
@@ -338,16 +377,20 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Cancels a job whose `enqueue` got no reply. If that request arrives later, it is ignored.
     fn withdraw(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()>;
 
-    /// Moves a dead job to the end of its group, resets its attempts, and makes it due immediately. Returns true if it was dead.
+    /// Moves a dead job to the end of its group, resets its attempts, and makes it due immediately.
+    /// Returns true if it was dead.
     ///
-    /// `request` deduplicates a resent request, because the job may have died again in the meantime.
+    /// `request` deduplicates a resent request, because the job may have died again in the
+    /// meantime.
     fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> BackendFuture<'_, bool>;
 
-    /// Applies `action` to at most `limit` jobs that died at or before `until` (Unix milliseconds), earliest first. Returns the number of jobs, which is zero when none are left.
+    /// Applies `action` to at most `limit` jobs that died at or before `until` (Unix milliseconds),
+    /// earliest first. Returns the number of jobs, which is zero when none are left.
     fn sweep_dead(&self, until: u64, limit: u32, action: DeadJobAction, timeout: Duration) -> BackendFuture<'_, u64>;
 }
 
-/// Returns the delay after `attempts_made` failed attempts, without jitter: `delay`, doubled each time, up to [`MAX_RETRY_DELAY`].
+/// Returns the delay after `attempts_made` failed attempts, without jitter: `delay`, doubled each
+/// time, up to [`MAX_RETRY_DELAY`].
 pub(crate) fn retry_delay(delay: Duration, attempts_made: u32) -> Duration {
     let cap = MAX_RETRY_DELAY.max(delay);
     delay

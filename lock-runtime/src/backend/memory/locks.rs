@@ -56,7 +56,8 @@ struct LockHolder {
     expires: BootInstant,
 }
 
-/// A process that waits for a lock. Later shared or semaphore claims never overtake it, and at most [`MAX_PASSES`] exclusive claims do.
+/// A process that waits for a lock. Later shared or semaphore claims never overtake it, and at most
+/// [`MAX_PASSES`] exclusive claims do.
 struct WaitEntry {
     value: OwnerToken,
     calls: u64,
@@ -67,7 +68,8 @@ struct WaitEntry {
     passes: u32,
 }
 
-/// Nonzero, so that a call can acquire a free lock even if a cancelled waiter has not left the wait queue yet.
+/// Nonzero, so that a call can acquire a free lock even if a cancelled waiter has not left the wait
+/// queue yet.
 const MAX_PASSES: u32 = 3;
 
 const LOCKS_PER_PAGE: usize = 500;
@@ -98,7 +100,8 @@ fn micros(duration: Duration) -> u64 {
 }
 
 impl FenceCounter {
-    /// Reserves `count` fencing tokens. The first is the time in microseconds, or the last token plus one if that is larger.
+    /// Reserves `count` fencing tokens. The first is the time in microseconds, or the last token
+    /// plus one if that is larger.
     fn next(&mut self, now: BootInstant, count: u64) -> Fences {
         let (wall, moment) = self.origin;
         // A paused clock may be before `origin`.
@@ -235,7 +238,8 @@ impl LockTable {
         self.state().locks.get(name)?.held(name, now)
     }
 
-    /// Returns a sorted page of the locks whose names begin with `prefix`, and the cursor for the next page. Returns `None` after the last page.
+    /// Returns a sorted page of the locks whose names begin with `prefix`, and the cursor for the
+    /// next page. Returns `None` after the last page.
     pub(super) fn list(&self, prefix: &str, after: Bound<&str>, now: BootInstant) -> Option<(Vec<HeldLock>, String)> {
         let state = self.state();
         let page = state.locks.range::<str, _>((after, Bound::Unbounded));
@@ -325,7 +329,8 @@ impl LockTableState {
         (!lock.holders.is_empty()).then_some(lock)
     }
 
-    /// Adds a holder, or replaces the one with the same owner token. `since` is when its call began.
+    /// Adds a holder, or replaces the one with the same owner token. `since` is when its call
+    /// began.
     fn add_holder(&mut self, name: &str, holder: LockHolder, since: BootInstant) {
         match self.locks.get_mut(name) {
             Some(lock) => {
@@ -355,7 +360,8 @@ impl LockTableState {
         permits.saturating_sub(u32::try_from(holders).unwrap_or(u32::MAX))
     }
 
-    /// Refuses a claim that is blocked on the key at `key_index`. A waiting claim joins the wait queue or keeps its position.
+    /// Refuses a claim that is blocked on the key at `key_index`. A waiting claim joins the wait
+    /// queue or keeps its position.
     fn refuse(&mut self, claim: &Claim, key_index: usize, request: AcquireRequest, now: BootInstant) -> Acquired {
         let lock = self
             .locks
@@ -407,12 +413,14 @@ impl LockTableState {
         }
     }
 
-    /// Returns the notifier for `name`, or a new one if there are no subscribers. Release the mutex before notifying, because wakers run executor code.
+    /// Returns the notifier for `name`, or a new one if there are no subscribers. Release the mutex
+    /// before notifying, because wakers run executor code.
     fn topic(&self, name: &str) -> Arc<Notifier> {
         self.topics.get(name).and_then(Weak::upgrade).unwrap_or_default()
     }
 
-    /// Removes expired locks and unused notifiers whenever the table has doubled in size, which keeps the amortized cost constant.
+    /// Removes expired locks and unused notifiers whenever the table has doubled in size, which
+    /// keeps the amortized cost constant.
     fn sweep(&mut self, now: BootInstant) {
         if self.locks.len().max(self.topics.len()) >= self.sweep_at {
             self.locks.retain(|_, lock| lock.is_used(now));
@@ -432,7 +440,8 @@ impl Lock {
         self.holders(now).next().is_some() || self.waiting.iter().any(|waiting| waiting.valid_until > now)
     }
 
-    /// Returns true if this claim holds the lock or can acquire it now. `since` is when its call began.
+    /// Returns true if this claim holds the lock or can acquire it now. `since` is when its call
+    /// began.
     fn admits(&mut self, value: &OwnerToken, since: BootInstant, now: BootInstant) -> bool {
         self.holders.retain(|holder| holder.expires > now);
         self.waiting.retain(|waiting| waiting.valid_until > now);

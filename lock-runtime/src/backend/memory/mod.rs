@@ -1,4 +1,5 @@
-//! Locks inside one process (`memory://`), for development and tests. The other backends behave like this one.
+//! Locks inside one process (`memory://`), for development and tests. The other backends behave
+//! like this one.
 
 #[cfg(feature = "queue")]
 mod jobs;
@@ -32,14 +33,16 @@ static NAMED: LazyLock<Mutex<NamedStores>> = LazyLock::new(Mutex::default);
 #[derive(Default)]
 struct NamedStores {
     stores: HashMap<String, NamedStore>,
-    /// The largest fencing token of any dropped table. A new table continues from here, because an earlier table with the same name may have been ahead of the clock.
+    /// The largest fencing token of any dropped table. A new table continues from here, because an
+    /// earlier table with the same name may have been ahead of the clock.
     fence: u64,
 }
 
 #[derive(Default)]
 struct NamedStore {
     store: Weak<LockTable>,
-    /// Keeps the table alive after its last manager is dropped, so that its jobs can wait for a worker for as long as the process lives.
+    /// Keeps the table alive after its last manager is dropped, so that its jobs can wait for a
+    /// worker for as long as the process lives.
     #[cfg(feature = "queue")]
     kept_for_jobs: Option<Arc<LockTable>>,
 }

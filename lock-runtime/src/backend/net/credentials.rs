@@ -12,11 +12,13 @@ use crate::backend::BoxFuture;
 
 type Login = Result<(String, String), Box<dyn Error + Send + Sync>>;
 
-/// The callback passed to [`LockManagerBuilder::credentials`](crate::LockManagerBuilder::credentials).
+/// The callback passed to
+/// [`LockManagerBuilder::credentials`](crate::LockManagerBuilder::credentials).
 #[derive(Clone)]
 pub(crate) struct Credentials(Arc<dyn Fn() -> BoxFuture<'static, Login> + Send + Sync>);
 
-/// Why the callback returned no credentials. It contains no password, unless the callback's own error does.
+/// Why the callback returned no credentials. It contains no password, unless the callback's own
+/// error does.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CredentialsError {
     #[error("the `credentials` callback failed: {0}")]

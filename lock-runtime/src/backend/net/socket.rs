@@ -16,7 +16,8 @@ pub(crate) enum TcpError {
     Unreachable(io::Error),
 }
 
-/// Connects to all addresses of `host` concurrently, and returns the first connection that succeeds.
+/// Connects to all addresses of `host` concurrently, and returns the first connection that
+/// succeeds.
 pub(crate) async fn tcp(host: &str, port: u16) -> Result<Box<dyn Stream>, TcpError> {
     let addresses = lookup_host((host, port)).await.map_err(TcpError::UnknownHost)?;
     let connecting: Vec<_> = addresses.map(|address| Box::pin(TcpStream::connect(address))).collect();

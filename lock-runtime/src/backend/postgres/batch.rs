@@ -29,9 +29,11 @@ pub(super) struct Encoded {
     pub(super) json: String,
     /// The advisory locks that it takes.
     pub(super) names: Vec<String>,
-    /// A release wakes the local waiters for its lock, so that their acquires join the same statement.
+    /// A release wakes the local waiters for its lock, so that their acquires join the same
+    /// statement.
     pub(super) is_release: bool,
-    /// `Some` if `run_one_lock` can run it: the token, the namespace of a release or the value of an acquire, and the ttl of an acquire.
+    /// `Some` if `run_one_lock` can run it: the token, the namespace of a release or the value of
+    /// an acquire, and the ttl of an acquire.
     parameters: Option<(String, String, Option<i64>)>,
 }
 
@@ -106,7 +108,8 @@ impl Batch {
     }
 }
 
-/// Returns `None` unless the requests are a release, an acquire, or both in this order, for one lock.
+/// Returns `None` unless the requests are a release, an acquire, or both in this order, for one
+/// lock.
 fn one_lock(requests: Vec<Encoded>) -> Option<([Option<String>; 5], Option<i64>)> {
     let (mut texts, mut ttl_ms) = ([const { None }; 5], None);
     for mut request in requests {

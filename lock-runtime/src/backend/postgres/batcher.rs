@@ -1,6 +1,8 @@
 //! Sends requests in order over one connection, and replaces the connection when it fails.
 //!
-//! Requests that arrive while a statement is running are batched into the next statement. They share one disk flush, so a few connections do the work of a pool. When latency is high, statements are pipelined.
+//! Requests that arrive while a statement is running are batched into the next statement. They
+//! share one disk flush, so a few connections do the work of a pool. When latency is high,
+//! statements are pipelined.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,19 +29,23 @@ use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, runtime_en
 use crate::background::latency::{Latency, STALL_GRACE, STALL_TIMEOUT};
 use crate::background::runtime::{Deadline, RuntimeRef};
 
-/// Each name in a request takes an advisory lock, and a server has room for 64 for each of its connections (`max_locks_per_transaction`).
+/// Each name in a request takes an advisory lock, and a server has room for 64 for each of its
+/// connections (`max_locks_per_transaction`).
 const MAX_BATCH_NAMES: usize = 64;
-/// Applies even to a single name, so that a burst waits in the backlog, where other requests can overtake it.
+/// Applies even to a single name, so that a burst waits in the backlog, where other requests can
+/// overtake it.
 const MAX_BATCH_REQUESTS: usize = 128;
 /// A batch is closed once it exceeds this size, so that it runs in milliseconds.
 const MAX_BATCH_BYTES: usize = 64 * 1024;
-/// Renewals of short leases have shorter timeouts, but missing those does not mean that the connection is dead.
+/// Renewals of short leases have shorter timeouts, but missing those does not mean that the
+/// connection is dead.
 const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Statements are pipelined once one takes longer than this.
 const FAR_AWAY: Duration = Duration::from_millis(8);
 /// A pipelined batch is sent when it is full, or this many times per network round trip.
 const STATEMENTS_PER_ROUND_TRIP: u32 = 12;
-/// Limits partial batches to this many per server execution time. More would only queue up on the server, for example behind a slow disk.
+/// Limits partial batches to this many per server execution time. More would only queue up on the
+/// server, for example behind a slow disk.
 const STATEMENTS_PER_SERVER_TIME: u32 = 4;
 /// The maximum number of statements in flight.
 const MAX_PIPELINED: usize = 16;
@@ -112,7 +118,8 @@ impl Connector {
         registered.and(prepared)
     }
 
-    /// Returns a new connection once it proves that `stalled` is dead: the server replies, and is not working on the stalled request.
+    /// Returns a new connection once it proves that `stalled` is dead: the server replies, and is
+    /// not working on the stalled request.
     async fn replacement(&self, stalled: &Connection) -> Connection {
         loop {
             if let Ok(connection) = self.connect().await {
@@ -131,16 +138,19 @@ impl Connector {
 
 pub(super) struct Batcher {
     connector: Arc<Connector>,
-    /// The first request spawns the task that owns the connection. Dropping this sender stops the task.
+    /// The first request spawns the task that owns the connection. Dropping this sender stops the
+    /// task.
     requests: OnceLock<mpsc::UnboundedSender<Queued>>,
 }
 
 struct Queued {
     request: Encoded,
     timeout: Duration,
-    /// If `Some`, the request waits in the backlog under overload. Requests with `None` overtake it, because they finish work that has already started.
+    /// If `Some`, the request waits in the backlog under overload. Requests with `None` overtake
+    /// it, because they finish work that has already started.
     sheddable: Option<Sheddable>,
-    /// Set by the batcher when it sends the request, or by the caller when it times out or is cancelled. Whoever sets it first wins.
+    /// Set by the batcher when it sends the request, or by the caller when it times out or is
+    /// cancelled. Whoever sets it first wins.
     is_taken: Arc<AtomicBool>,
     reply: oneshot::Sender<BackendResult<Value>>,
 }
@@ -160,7 +170,8 @@ impl Batcher {
         }
     }
 
-    /// Queues a request, which is sent even if nobody awaits the reply. `backlog` is the key under which it may wait in the backlog, and for how long.
+    /// Queues a request, which is sent even if nobody awaits the reply. `backlog` is the key under
+    /// which it may wait in the backlog, and for how long.
     pub(super) fn send(
         &self,
         request: Encoded,
@@ -292,7 +303,8 @@ impl RequestQueue {
                 if !std::mem::take(&mut has_woken) {
                     break;
                 }
-                // Let the woken waiters, which run on this thread, add their requests to this batch.
+                // Let the woken waiters, which run on this thread, add their requests to this
+                // batch.
                 tokio::task::yield_now().await;
                 continue;
             };
@@ -310,7 +322,8 @@ impl RequestQueue {
                 ..
             } = &request.request;
             has_woken |= *is_release && own.iter().any(|name| topics.release_is_sent(name));
-            // Consecutive requests for the same names share their advisory locks, so count them once.
+            // Consecutive requests for the same names share their advisory locks, so count them
+            // once.
             if own.is_empty() || batch.last().is_none_or(|last| last.request.names != *own) {
                 names += own.len().max(1);
             }
@@ -346,7 +359,8 @@ impl<'a> Statements<'a> {
         }
     }
 
-    /// Uses the connection until it fails, and returns its replacement if one is already open. Reconnecting finds the current primary and checks the schema.
+    /// Uses the connection until it fails, and returns its replacement if one is already open.
+    /// Reconnecting finds the current primary and checks the schema.
     async fn run(mut self, connection: Connection, queue: &mut RequestQueue) -> Option<Connection> {
         let replacement = self.until_failure(&connection, queue).await;
         if !self.running.is_empty() {
@@ -410,7 +424,8 @@ impl<'a> Statements<'a> {
         })
     }
 
-    /// Returns when the connection counts as stalled and when the last request times out, or `None` if no statement is running.
+    /// Returns when the connection counts as stalled and when the last request times out, or `None`
+    /// if no statement is running.
     fn timeouts(&self) -> Option<(Instant, Instant)> {
         let longest = |batch: &[Queued]| {
             batch
@@ -448,7 +463,8 @@ impl<'a> Statements<'a> {
             // An error means that the caller timed out or was cancelled.
             drop(request.reply.send(Ok(reply)));
         }
-        // Signal only after a success. Otherwise each failed renewal would immediately trigger another.
+        // Signal only after a success. Otherwise each failed renewal would immediately trigger
+        // another.
         if std::mem::take(&mut self.is_replaced) {
             self.connector.data_loss_epoch.send_modify(|count| *count += 1);
         }

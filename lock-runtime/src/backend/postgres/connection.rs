@@ -1,4 +1,5 @@
-//! One connection to the primary. Behind a pooler it keeps no state on the server, so it works in transaction mode.
+//! One connection to the primary. Behind a pooler it keeps no state on the server, so it works in
+//! transaction mode.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -28,12 +29,15 @@ const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time that the server needs to start the next statement after a cancellation.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Checks whether the server has been running one of this library's statements for a while, in the server process `$1`, or anywhere in this database if `$1` is NULL. A role can always see its own statements.
+/// Checks whether the server has been running one of this library's statements for a while, in the
+/// server process `$1`, or anywhere in this database if `$1` is NULL. A role can always see its own
+/// statements.
 const IS_SERVER_SLOW: &str = "SELECT EXISTS (SELECT FROM pg_stat_activity
     WHERE datname = current_database() AND pid = coalesce($1, pid) AND state = 'active' AND wait_event_type IS DISTINCT FROM 'Client'
     AND starts_with(query, 'CALL distributed_lock.') AND query_start < now() - interval '50 ms')";
 
-/// Returns why the server cannot store locks, or NULL; whether it has the schema; and the id of the server process.
+/// Returns why the server cannot store locks, or NULL; whether it has the schema; and the id of the
+/// server process.
 const CHECK_SERVER: &str = "SELECT CASE
     WHEN pg_is_in_recovery() THEN 'this PostgreSQL server is a standby; the URL must lead to the primary'
     WHEN current_setting('server_version_num')::int < 140000 THEN 'this PostgreSQL server is too old; use version 14 or later'
@@ -106,7 +110,8 @@ impl Connection {
                     AsyncMessage::Notification(message) => {
                         subscribers.deliver(serde_json::from_str(message.payload()).unwrap_or_default());
                     }
-                    // Match on the routine, because the message is localized and the SQLSTATE is the generic one for warnings.
+                    // Match on the routine, because the message is localized and the SQLSTATE is
+                    // the generic one for warnings.
                     AsyncMessage::Notice(notice)
                         if notice.routine() == Some("SyncRepWaitForLSN")
                             && *notice.code() != SqlState::SUCCESSFUL_COMPLETION =>
@@ -140,7 +145,8 @@ impl Connection {
         })
     }
 
-    /// Prepares the statements and session settings, which saves server time in each [`run`](Self::run).
+    /// Prepares the statements and session settings, which saves server time in each
+    /// [`run`](Self::run).
     pub(super) async fn prepare(&self) -> BackendResult<()> {
         if !self.is_pooled {
             let prepared = STATEMENTS.map(|(text, types)| self.client.prepare_typed(text, types));
@@ -151,8 +157,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns true if the server is busy with a request of `stalled`, so that a missing reply does not prove a dead connection. Behind
-    /// a pooler, the request may be that of any client of this database.
+    /// Returns true if the server is busy with a request of `stalled`, so that a missing reply does
+    /// not prove a dead connection. Behind a pooler, the request may be that of any client of this
+    /// database.
     pub(super) async fn is_server_slow(&self, stalled: &Self) -> BackendResult<bool> {
         let process = (!stalled.is_pooled).then_some(stalled.process);
         let row = self
@@ -167,8 +174,8 @@ impl Connection {
         row.try_get(0).map_err(classify)
     }
 
-    /// Runs requests in one transaction, and returns their replies.
-    /// Statements are sent in the order of their first polls.
+    /// Runs requests in one transaction, and returns their replies. Statements are sent in the
+    /// order of their first polls.
     pub(super) async fn run(&self, batch: Batch) -> BackendResult<Vec<Value>> {
         let (index, parameters) = batch.statement();
         let row = match self.prepared.get() {
@@ -199,7 +206,9 @@ impl Connection {
         }
     }
 
-    /// Cancels `statements` running statements and closes the connection. A server process that is waiting for a standby does not notice a closed connection, so our retries would otherwise exhaust `max_connections`.
+    /// Cancels `statements` running statements and closes the connection. A server process that is
+    /// waiting for a standby does not notice a closed connection, so our retries would otherwise
+    /// exhaust `max_connections`.
     pub(super) fn abandon(self, statements: usize) {
         tokio::spawn(timeout(REPLY_TIMEOUT, async move {
             for _ in 0..statements {
@@ -207,7 +216,8 @@ impl Connection {
                 let mut stream = self.endpoint.open_stream().await.ok()?;
                 stream.write_all(&cancel_request(&self.client).await.ok()?).await.ok()?;
                 stream.flush().await.ok()?;
-                // The server closes the stream once it has received the request. Until then, a pooler needs both connections to stay open.
+                // The server closes the stream once it has received the request. Until then, a
+                // pooler needs both connections to stay open.
                 drop(stream.read_u8().await);
                 sleep(CANCEL_INTERVAL).await;
             }

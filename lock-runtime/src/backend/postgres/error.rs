@@ -1,4 +1,5 @@
-//! Converts PostgreSQL errors into errors that say what to do. The codes are from appendix A of the PostgreSQL manual.
+//! Converts PostgreSQL errors into errors that say what to do. The codes are from appendix A of the
+//! PostgreSQL manual.
 
 use std::error::Error as _;
 

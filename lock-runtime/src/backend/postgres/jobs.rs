@@ -56,7 +56,8 @@ impl PostgresJobStore {
         Box::pin(self.database.reports.request(Encoded::new(&request, &[]), timeout))
     }
 
-    /// Sends a request that modifies jobs. These all use the same advisory lock name, so the server serializes them.
+    /// Sends a request that modifies jobs. These all use the same advisory lock name, so the server
+    /// serializes them.
     fn change<T: DeserializeOwned + 'static>(&self, mut request: Value, timeout: Duration) -> Reply<T> {
         self.database.sweep_if_due();
         request["names"] = json!([self.channel]);
@@ -98,7 +99,8 @@ impl JobStore for PostgresJobStore {
 
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> Reply<bool> {
         let request = json!({"do": "has_unfinished", "namespace": self.namespace, "key": group});
-        // Every direct call sends this request, so it must not wait behind worker requests or listings.
+        // Every direct call sends this request, so it must not wait behind worker requests or
+        // listings.
         let (request, backlog) = (Encoded::new(&request, &[]), Some((group, timeout)));
         Box::pin(reply(self.database.locks.send(request, timeout, backlog)))
     }

@@ -1,5 +1,5 @@
-//! The connection that receives the messages of other processes (`LISTEN`). A manager has at most one, because every message
-//! wakes every listener of the database.
+//! The connection that receives the messages of other processes (`LISTEN`). A manager has at most
+//! one, because every message wakes every listener of the database.
 
 use std::sync::Arc;
 use std::time::Duration;

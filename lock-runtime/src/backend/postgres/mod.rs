@@ -46,15 +46,18 @@ use crate::error::LockError;
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Each statement that renews leases flushes the disk, so there should be few.
 const RENEWAL_WINDOW: Duration = Duration::from_millis(500);
-/// The delay before retrying a renewal whose row was locked, usually by the release of the same lease.
+/// The delay before retrying a renewal whose row was locked, usually by the release of the same
+/// lease.
 const LOCKED_ROW_DELAY: Duration = Duration::from_millis(10);
 /// The longest that a locked row may delay the other leases in its batch.
 const LOCKED_ROW_TIMEOUT: Duration = Duration::from_millis(250);
-/// The longest that a read waits in the backlog. By then, a call with `once` has requested the lock, and will read the cached result while holding it.
+/// The longest that a read waits in the backlog. By then, a call with `once` has requested the
+/// lock, and will read the cached result while holding it.
 const MAX_LOAD_DELAY: Duration = Duration::from_millis(250);
 /// The delay before `connect` calls the credentials provider again.
 const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
-/// An acquire takes one advisory lock per key, and the whole server only has room for a few thousand.
+/// An acquire takes one advisory lock per key, and the whole server only has room for a few
+/// thousand.
 const MAX_KEYS: usize = 1_000;
 /// An index entry is limited to 2,704 bytes, and an escaped key can take up to 2,048.
 const MAX_NAMESPACE_BYTES: usize = 256;
@@ -68,7 +71,8 @@ pub(crate) struct PostgresBackend {
 /// The five connections of a manager.
 struct Database {
     connector: Arc<Connector>,
-    /// Acquires and releases. They share a connection, so that a release never overtakes its acquire.
+    /// Acquires and releases. They share a connection, so that a release never overtakes its
+    /// acquire.
     locks: Batcher,
     /// Renewals and sweeps. These wait for no other transaction.
     renewals: Batcher,
@@ -90,7 +94,8 @@ struct Database {
 }
 
 impl Database {
-    /// Warns at most once a minute. `process` is the id of the server process that holds the snapshot.
+    /// Warns at most once a minute. `process` is the id of the server process that holds the
+    /// snapshot.
     fn warn_of_old_snapshot(&self, process: u64) {
         let minute = self.created.elapsed().as_secs() / 60;
         if self.next_warning_minute.fetch_max(minute + 1, Ordering::Relaxed) <= minute {
@@ -101,7 +106,8 @@ impl Database {
         }
     }
 
-    /// Deletes expired rows, at most once a minute. It is triggered by writes rather than a timer, so that an idle manager sends nothing.
+    /// Deletes expired rows, at most once a minute. It is triggered by writes rather than a timer,
+    /// so that an idle manager sends nothing.
     fn sweep_if_due(self: &Arc<Self>) {
         let minute = self.created.elapsed().as_secs() / 60;
         if self.next_sweep_minute.fetch_max(minute + 1, Ordering::Relaxed) <= minute
@@ -170,7 +176,8 @@ impl PostgresBackend {
         crate::backend::deadline(&self.database.connector.background, timeout)
     }
 
-    /// Opens both connections that a lease needs up front, because the server may have no free connection when the first renewal is due.
+    /// Opens both connections that a lease needs up front, because the server may have no free
+    /// connection when the first renewal is due.
     async fn connect(&self, timeout: Duration) -> BackendResult<()> {
         let deadline = self.deadline(timeout)?;
         // The `credentials` function may return a new password next time.
@@ -342,7 +349,8 @@ impl Backend for PostgresBackend {
                 if let Some(part) = error::wrong_part(&failure) {
                     return invalid(part, failure.reason);
                 }
-                // Append the SQL only here, because it is too long to include in every call's error.
+                // Append the SQL only here, because it is too long to include in every call's
+                // error.
                 if failure.reason.starts_with(schema::NOT_INSTALLED) {
                     failure.reason = format!("{0}\n\n{1}\n-- {0}", failure.reason, schema::SCHEMA);
                 }

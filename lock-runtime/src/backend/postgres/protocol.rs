@@ -1,4 +1,5 @@
-//! The requests for locks, and their replies. `apply` in `sql/requests.sql` has a branch for each request.
+//! The requests for locks, and their replies. `apply` in `sql/requests.sql` has a branch for each
+//! request.
 
 use std::time::Duration;
 
@@ -138,7 +139,8 @@ pub(super) enum AcquireReply {
 impl AcquireReply {
     pub(super) fn into_acquired(self, claim: &Claim, request: &AcquireRequest) -> Option<Acquired> {
         match self {
-            // Grant a single fencing token, so that the lease is never handed off. A tie could not tell the successive holders apart.
+            // Grant a single fencing token, so that the lease is never handed off. A tie could not
+            // tell the successive holders apart.
             Self::Granted {
                 fence, free_permits, ..
             } => Some(Acquired::Granted {

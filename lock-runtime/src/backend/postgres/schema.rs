@@ -1,12 +1,16 @@
 //! Creates the schema `distributed_lock`, and upgrades it.
 //!
-//! Old and new application versions run side by side during a deploy, so a new schema version may only add things: tables, columns with defaults, requests and fields. Raise `oldest_client` only to remove something that no supported version uses.
+//! Old and new application versions run side by side during a deploy, so a new schema version may
+//! only add things: tables, columns with defaults, requests and fields. Raise `oldest_client` only
+//! to remove something that no supported version uses.
 
 use super::connection::Connection;
 use super::error::classify;
 use crate::backend::{BackendError, BackendResult};
 
-/// The SQL that creates or upgrades the schema `distributed_lock`, for use in a migration. Run it in one transaction. It is safe to run again, even while locks are held. [`guide::postgres`](crate::guide::postgres) shows the full script.
+/// The SQL that creates or upgrades the schema `distributed_lock`, for use in a migration. Run it
+/// in one transaction. It is safe to run again, even while locks are held.
+/// [`guide::postgres`](crate::guide::postgres) shows the full script.
 pub const SCHEMA: &str = concat!(
     include_str!("sql/tables.sql"),
     include_str!("sql/requests.sql"),
@@ -20,7 +24,8 @@ const VERSION: i32 = 6;
 /// The prefix of the error for a role that cannot install [`SCHEMA`] itself.
 pub(super) const NOT_INSTALLED: &str = "the schema `distributed_lock` is missing or too old";
 
-/// Returns true if this client can use the schema without an upgrade. Fails if the schema is missing.
+/// Returns true if this client can use the schema without an upgrade. Fails if the schema is
+/// missing.
 pub(super) async fn is_current(connection: &Connection) -> BackendResult<bool> {
     let query = "SELECT ARRAY(SELECT unnest(ARRAY[oldest_client, version]) FROM distributed_lock.version)";
     match connection.select::<Vec<i32>>(query).await?[..] {
@@ -33,7 +38,8 @@ pub(super) async fn is_current(connection: &Connection) -> BackendResult<bool> {
 }
 
 pub(super) async fn install(connection: &Connection) -> BackendResult<()> {
-    // Statements sent in one message run in one transaction. `RESET ALL` undoes any session settings made for requests.
+    // Statements sent in one message run in one transaction. `RESET ALL` undoes any session
+    // settings made for requests.
     let script = format!("RESET ALL; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {SCHEMA}");
     let Err(error) = connection.client.batch_execute(&script).await else {
         return Ok(());

@@ -14,9 +14,11 @@ use crate::background::clock::BootInstant;
 use crate::background::runtime::RuntimeRef;
 use crate::mutex::Mutex;
 
-/// How often waiters poll to keep their positions (`position_ttl` in `locks.sql`), and how often workers poll for jobs enqueued in an application's transaction.
+/// How often waiters poll to keep their positions (`position_ttl` in `locks.sql`), and how often
+/// workers poll for jobs enqueued in an application's transaction.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A worker may watch 1,000 locks. Without a listener, it polls at most one lock per this interval on average.
+/// A worker may watch 1,000 locks. Without a listener, it polls at most one lock per this interval
+/// on average.
 const POLL_INTERVAL_PER_WATCH: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
@@ -67,7 +69,8 @@ impl Subscriptions {
         })
     }
 
-    /// Wakes the local waiter for the lock `name`, whose release is about to be sent. Returns false if there is none.
+    /// Wakes the local waiter for the lock `name`, whose release is about to be sent. Returns false
+    /// if there is none.
     pub(super) fn release_is_sent(&self, name: &str) -> bool {
         let topic = self
             .by_name
@@ -103,7 +106,8 @@ impl Subscriptions {
 
 struct PollingSubscription {
     messages: NotifierSubscription,
-    /// `Some` if this is a worker watching a lock, which only needs to poll while there is no listener.
+    /// `Some` if this is a worker watching a lock, which only needs to poll while there is no
+    /// listener.
     watch: Option<Arc<Subscriptions>>,
     background: RuntimeRef,
     /// Stored here, so that cancelling a wait does not restart the timer.

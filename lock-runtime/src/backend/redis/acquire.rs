@@ -26,9 +26,11 @@ use crate::holder::is_shared;
 use crate::key::Key;
 use crate::options::LockMode;
 
-/// The minimum and maximum time that a release reserves the lock for a waiter that must acquire it itself. The time grows with the latency.
+/// The minimum and maximum time that a release reserves the lock for a waiter that must acquire it
+/// itself. The time grows with the latency.
 const RESERVATION: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(3));
-/// A claim with more keys is not merged with other claims, because a long script blocks every other client of the server.
+/// A claim with more keys is not merged with other claims, because a long script blocks every other
+/// client of the server.
 const MAX_MERGED_KEYS: usize = 4;
 
 type InFlight = cleanup::InFlight<Connection>;
@@ -89,7 +91,8 @@ impl RedisBackend {
         if let Some(acquired) = decided {
             return Ok(acquired);
         }
-        // The fallback needs the fewest permissions, and works on every server and during slot migration.
+        // The fallback needs the fewest permissions, and works on every server and during slot
+        // migration.
         *in_flight = InFlight::Lost;
         match Box::pin(self.acquire_by_script(claim, *request, deadline)).await {
             Err(failure) if may_hold_lock => Err(failure.in_later_step()),
@@ -97,7 +100,8 @@ impl RedisBackend {
         }
     }
 
-    /// Runs an acquire script and records its connection in `in_flight`. Returns `None`, with no effect, if the keys are on several nodes.
+    /// Runs an acquire script and records its connection in `in_flight`. Returns `None`, with no
+    /// effect, if the keys are on several nodes.
     async fn run_acquire(
         &self,
         claim: &Claim,
@@ -118,7 +122,9 @@ impl RedisBackend {
         unsplit(connection.run_script(script, deadline).await)
     }
 
-    /// Returns the connection for plain commands, or `None` if a script must be used: with `min_replicas`, or if the cluster node is unreachable (running the script finds the lock's current node).
+    /// Returns the connection for plain commands, or `None` if a script must be used: with
+    /// `min_replicas`, or if the cluster node is unreachable (running the script finds the lock's
+    /// current node).
     pub(super) async fn connection(&self, name: &str, deadline: &Deadline) -> BackendResult<Option<Connection>> {
         if self.0.min_replicas > 0 {
             return Ok(None);
@@ -130,7 +136,8 @@ impl RedisBackend {
         }
     }
 
-    /// Returns `None` if a script must decide. In that case, sets `may_hold_lock` if the SET may have succeeded.
+    /// Returns `None` if a script must decide. In that case, sets `may_hold_lock` if the SET may
+    /// have succeeded.
     async fn acquire_by_commands(
         &self,
         connection: &Connection,
@@ -162,7 +169,8 @@ impl RedisBackend {
         refusal.await
     }
 
-    /// Builds the `Busy` reply after a SET found the lock held by `holder`. Returns `None` if a script must decide.
+    /// Builds the `Busy` reply after a SET found the lock held by `holder`. Returns `None` if a
+    /// script must decide.
     async fn read_refusal(
         &self,
         connection: &Connection,
@@ -206,7 +214,9 @@ impl RedisBackend {
         let script = script.with_sheddable(Sheddable::new(name.as_bytes(), deadline));
         let reply = match topology.run_unsplit(name, &script, confirmation, deadline).await? {
             Some(reply) => reply,
-            // The slot is migrating, and the lock and the fencing token stream are on different nodes. Acquiring the lock before drawing the token ensures that a later holder gets a larger token.
+            // The slot is migrating, and the lock and the fencing token stream are on different
+            // nodes. Acquiring the lock before drawing the token ensures that a later holder gets a
+            // larger token.
             None => {
                 let script = ACQUIRE.keys(1).arg(name).arg(options);
                 topology.run(name, &script, confirmation, deadline).await?
@@ -287,7 +297,8 @@ impl RedisBackend {
         }
     }
 
-    /// Appends the fields of a wait queue entry. `keep` is how long a release keeps the lock for the claim.
+    /// Appends the fields of a wait queue entry. `keep` is how long a release keeps the lock for
+    /// the claim.
     fn with_waiter(&self, script: ScriptCall, queue: QueueRequest, keep: Duration) -> ScriptCall {
         let channel = self.0.subscriptions.granted_channel();
         script.arg((
@@ -299,7 +310,8 @@ impl RedisBackend {
         ))
     }
 
-    /// Returns `None` if leases need no replica confirmation. Otherwise the claim has exactly one lock.
+    /// Returns `None` if leases need no replica confirmation. Otherwise the claim has exactly one
+    /// lock.
     fn confirmation(&self, claim: &Claim) -> Option<ReplicaConfirmation> {
         (self.0.min_replicas > 0).then(|| {
             let (name, value, after) = (claim.name(), claim.value.text(), AfterRelease::Nothing);
@@ -319,7 +331,8 @@ impl RedisBackend {
     pub(super) async fn move_fences_above(&self, name: &str, fence: Fence, deadline: &Deadline) -> BackendResult<()> {
         let id = format!("{}-{}", fence.get() / 1_000, fence.get() % 1_000);
         let script = RAISE_STREAM.keys(1).arg((self.names().fences(name), id));
-        // Sending the short source avoids a NOSCRIPT retry in a call that already takes three round trips.
+        // Sending the short source avoids a NOSCRIPT retry in a call that already takes three round
+        // trips.
         let script = script.always_with_source();
         self.0.topology.run(name, &script, None, deadline).await.map(drop)
     }

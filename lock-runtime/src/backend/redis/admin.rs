@@ -1,4 +1,5 @@
-//! Inspects, lists and force-releases locks. Listing is paginated, so the duration of a command does not grow with the number of locks.
+//! Inspects, lists and force-releases locks. Listing is paginated, so the duration of a command
+//! does not grow with the number of locks.
 
 use std::collections::{HashSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -69,14 +70,16 @@ impl Admin for RedisBackend {
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
         Box::pin(async move {
-            // Read the value first and release only that lease, so that a retried request cannot release the next holder's lease.
+            // Read the value first and release only that lease, so that a retried request cannot
+            // release the next holder's lease.
             let deadline = self.deadline(timeout)?;
             let holder = self.read_value(name, &deadline).await?;
             let Some(value) = reply::raw_value(&holder)? else {
                 return Ok(false);
             };
             if let Some(only) = only {
-                // Operators see the oldest of several holders, but the lock's value may name a different one.
+                // Operators see the oldest of several holders, but the lock's value may name a
+                // different one.
                 let shown = self.read_lock(name, None, &deadline).await?;
                 if shown.is_none_or(|held| token_of(&held.lock.value) != only) {
                     return Ok(false);
@@ -139,7 +142,8 @@ impl RedisBackend {
         }
     }
 
-    /// Streams the names of all locks that begin with `prefix`. A name may repeat if locks are created or deleted during the scan.
+    /// Streams the names of all locks that begin with `prefix`. A name may repeat if locks are
+    /// created or deleted during the scan.
     pub(super) fn scan(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<String>>> {
         let reserved = [&self.0.namespace, RESERVED_PREFIX].concat();
         let names = self.scan_keys(format!("{}*", escape(prefix)));
@@ -149,7 +153,8 @@ impl RedisBackend {
         }))
     }
 
-    /// Streams the names of all keys that match `pattern`. A name may repeat if keys are created or deleted during the scan.
+    /// Streams the names of all keys that match `pattern`. A name may repeat if keys are created or
+    /// deleted during the scan.
     pub(super) fn scan_keys(&self, pattern: String) -> BoxStream<'static, BackendResult<Vec<String>>> {
         let scan = Scan {
             backend: self.clone(),
@@ -179,7 +184,8 @@ impl RedisBackend {
         Ok(locks)
     }
 
-    /// Reads one lock from whichever node has it. Returns `None` if the lock is free or the key has another type.
+    /// Reads one lock from whichever node has it. Returns `None` if the lock is free or the key has
+    /// another type.
     async fn read_again(&self, name: &str) -> BackendResult<Option<HeldLock>> {
         match self
             .read_lock(name, Some(MAX_VALUE_BYTES), &self.deadline(PAGE_TIMEOUT)?)
@@ -235,7 +241,8 @@ impl RedisBackend {
 }
 
 impl Scan {
-    /// Returns the next page of names, which may be empty, and the scan state. Returns `None` when the scan is complete.
+    /// Returns the next page of names, which may be empty, and the scan state. Returns `None` when
+    /// the scan is complete.
     async fn next_page(mut self) -> BackendResult<Option<(Vec<String>, Self)>> {
         let deadline = self.backend.deadline(PAGE_TIMEOUT)?;
         let servers = match &mut self.servers {

@@ -1,8 +1,11 @@
 //! The names of the helper keys and channels.
 //!
-//! All names begin with the manager's namespace, so a Redis user needs permissions for that prefix only.
+//! All names begin with the manager's namespace, so a Redis user needs permissions for that prefix
+//! only.
 //!
-//! A lock's helper keys have a hash tag that puts them in the lock's slot, because a cluster, or a sharded server behind one address, orders commands only within a slot. There is one fencing token stream in total or one per slot, so the number of streams is bounded.
+//! A lock's helper keys have a hash tag that puts them in the lock's slot, because a cluster, or a
+//! sharded server behind one address, orders commands only within a slot. There is one fencing
+//! token stream in total or one per slot, so the number of streams is bounded.
 
 use uuid::Uuid;
 

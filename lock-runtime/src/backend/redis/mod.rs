@@ -1,10 +1,19 @@
 //! Locks on Redis: a single server, a master discovered through Sentinel, or a cluster.
 //!
-//! A lock is a string key with a ttl. Its value holds the claim's owner token, which every change compares first, so requests are safe to retry.
+//! A lock is a string key with a ttl. Its value holds the claim's owner token, which every change
+//! compares first, so requests are safe to retry.
 //!
-//! Without waiters, an acquire is a SET and a release is a conditional delete. Under load, these are sent in batches (`client/batch.rs`). Scripts handle everything else: unexpected replies, older servers, and locks with waiters. A waiter marks the lock's value so that the conditional delete fails.
+//! Without waiters, an acquire is a SET and a release is a conditional delete. Under load, these
+//! are sent in batches (`client/batch.rs`). Scripts handle everything else: unexpected replies,
+//! older servers, and locks with waiters. A waiter marks the lock's value so that the conditional
+//! delete fails.
 //!
-//! **Waiters** from all processes form a wait queue on the server, in request order. A release grants the lock to the first waiter and sends it a message. If a lock becomes free without a release (it expired, or another client deleted it), the next request from any waiter does the same. A waiter that misses its message learns of the grant from its next request. A waiter that stops sending requests loses its position, so a crash leaves nothing behind. `lua/lib/wait_queues.lua` describes the stored data.
+//! **Waiters** from all processes form a wait queue on the server, in request order. A release
+//! grants the lock to the first waiter and sends it a message. If a lock becomes free without a
+//! release (it expired, or another client deleted it), the next request from any waiter does the
+//! same. A waiter that misses its message learns of the grant from its next request. A waiter that
+//! stops sending requests loses its position, so a crash leaves nothing behind.
+//! `lua/lib/wait_queues.lua` describes the stored data.
 
 mod acquire;
 mod admin;
@@ -218,13 +227,15 @@ impl RedisBackend {
         Subscriptions::subscribe(&self.0.subscriptions, self.names().free_channel(name))
     }
 
-    /// Marks the lock so that its current holder publishes the release. Returns false if the lock is free.
+    /// Marks the lock so that its current holder publishes the release. Returns false if the lock
+    /// is free.
     async fn watch(&self, name: &str) -> BackendResult<bool> {
         let (script, deadline) = (WATCH.keys(1).arg(name), self.deadline(REPLY_TIMEOUT)?);
         Ok(self.0.topology.run(name, &script, None, &deadline).await? != Value::Int(0))
     }
 
-    /// Runs a command on a helper key of the lock `name`, with retries, so it may run twice. Locks work without these keys.
+    /// Runs a command on a helper key of the lock `name`, with retries, so it may run twice. Locks
+    /// work without these keys.
     pub(super) async fn run_beside_lock(&self, name: &str, command: &Cmd, timeout: Duration) -> BackendResult<Value> {
         let deadline = self.deadline(timeout)?;
         retry(&deadline, if_transient(), || {
@@ -321,7 +332,8 @@ impl Backend for RedisBackend {
                 if self.0.min_replicas == 0 {
                     return granted;
                 }
-                // With `min_replicas`, every release is published, so the waiter learns of it even without permission for the wait queue.
+                // With `min_replicas`, every release is published, so the waiter learns of it even
+                // without permission for the wait queue.
                 let released = AnyOf::each_lock(claim, |part| Box::new(self.subscribe_release(part.name())));
                 Box::new(AnyOf(vec![granted, released]))
             }

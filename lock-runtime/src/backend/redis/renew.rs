@@ -14,7 +14,8 @@ use crate::background::runtime::Deadline;
 use crate::options::LockMode;
 
 impl RedisBackend {
-    /// Renews all claims of one server with one script, or all of one slot if the topology is sharded.
+    /// Renews all claims of one server with one script, or all of one slot if the topology is
+    /// sharded.
     pub(super) async fn renew_all(
         &self,
         claims: &[(&Claim, Duration)],
@@ -53,7 +54,8 @@ impl RedisBackend {
         if let Some(reply) = reply.transpose() {
             return reply::renewed(reply, claims.len());
         }
-        // The keys are in several slots, or a migrating slot has already moved some of them. One script per key reaches them all.
+        // The keys are in several slots, or a migrating slot has already moved some of them. One
+        // script per key reaches them all.
         let one_by_one = claims.iter().map(|lease @ (claim, ttl)| async move {
             if claim.value.mode != LockMode::Exclusive {
                 return vec![self.renew_in_steps(claim, *ttl, deadline).await];

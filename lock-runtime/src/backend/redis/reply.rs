@@ -17,7 +17,8 @@ pub(super) fn without_mark(value: &[u8]) -> &[u8] {
     value.strip_suffix(MARK).unwrap_or(value)
 }
 
-/// Parses the reply to an acquire that requested `count` fencing tokens. Returns `None` if the claim holds the lock but must draw its tokens with another script.
+/// Parses the reply to an acquire that requested `count` fencing tokens. Returns `None` if the
+/// claim holds the lock but must draw its tokens with another script.
 pub(super) fn acquired(reply: &Value, count: u64) -> BackendResult<Option<Acquired>> {
     let parts = match reply {
         Value::Array(parts) => parts.as_slice(),
@@ -84,7 +85,8 @@ pub(super) fn released(reply: &Value) -> BackendResult<Released> {
     }
 }
 
-/// Returns one result for each of `count` leases. If the script failed, every lease gets that error.
+/// Returns one result for each of `count` leases. If the script failed, every lease gets that
+/// error.
 pub(super) fn renewed(reply: BackendResult<Value>, count: usize) -> Vec<BackendResult<Renewed>> {
     let failure = match reply {
         Ok(Value::BulkString(replies)) if replies.len() == count => {

@@ -62,7 +62,8 @@ impl RedisBackend {
                 .arg((&result.record, millis(result.ttl), u8::from(claim.is_contended)));
             match topology.run_unsplit(name, &script, None, deadline).await {
                 Ok(Some(reply)) => return Ok(reply == Value::Int(1)),
-                // The slot is migrating, or the user lacks permission for the wait queue. The fallback uses one key per step.
+                // The slot is migrating, or the user lacks permission for the wait queue. The
+                // fallback uses one key per step.
                 Ok(None) => {}
                 Err(failure) if is_forbidden(&failure) => {}
                 Err(failure) => return Err(failure),

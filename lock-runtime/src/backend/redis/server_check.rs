@@ -29,11 +29,13 @@ use crate::error::LockError;
 
 /// The timeout for INFO and TIME. The check passes without their replies.
 const OPTIONAL_REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// A larger difference is logged. Leases do not depend on the server's clock, but fencing tokens after a failover do.
+/// A larger difference is logged. Leases do not depend on the server's clock, but fencing tokens
+/// after a failover do.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(1);
 /// The oldest version in which a script may write after it has read the time.
 const OLDEST_VERSION: u32 = 5;
-/// The chance that a proxy in front of two servers routes this many random keys to the same one is about 1 in 30,000.
+/// The chance that a proxy in front of two servers routes this many random keys to the same one is
+/// about 1 in 30,000.
 const PROBES: usize = 16;
 /// Expires the probes if the connection breaks before they are deleted.
 const PROBE_TTL_MS: u32 = 5_000;
@@ -47,7 +49,8 @@ pub(super) async fn check(topology: &Topology, deadline: &Deadline) -> Result<()
     });
     let mut results = join_all(results).await;
     let usable = results.iter().filter(|result| result.is_ok()).count();
-    // A cluster is usable with some nodes down. A configuration error affects all nodes, so it is reported.
+    // A cluster is usable with some nodes down. A configuration error affects all nodes, so it is
+    // reported.
     results.retain(|result| match result {
         Err(error @ LockError::Unavailable { .. }) if usable > 0 => {
             tracing::warn!(%error, "a node of the Redis Cluster cannot be used");
@@ -61,7 +64,8 @@ pub(super) async fn check(topology: &Topology, deadline: &Deadline) -> Result<()
 #[derive(Debug, Clone)]
 pub(super) struct CheckSettings {
     namespace: String,
-    /// True if permission errors are ignored because the manager acquires no locks. An operator may have permissions only for another namespace.
+    /// True if permission errors are ignored because the manager acquires no locks. An operator may
+    /// have permissions only for another namespace.
     is_operator: bool,
 }
 
@@ -78,9 +82,11 @@ impl CheckSettings {
 pub(super) struct HealthChecked {
     locator: Arc<dyn ServerLocator>,
     settings: CheckSettings,
-    /// Set to true if several servers are behind the address. `None` for a cluster node, which serves only some slots.
+    /// Set to true if several servers are behind the address. `None` for a cluster node, which
+    /// serves only some slots.
     is_sharded: Option<Arc<AtomicBool>>,
-    /// Set after the check, which runs once even if several connections are opened at the same time.
+    /// Set after the check, which runs once even if several connections are opened at the same
+    /// time.
     checked: OnceCell<()>,
 }
 
@@ -101,7 +107,8 @@ impl HealthChecked {
     /// Sends all requests concurrently, because the latency may be high.
     async fn check(&self, endpoint: &Endpoint, connection: &MultiplexedConnection) -> BackendResult<()> {
         let (names, server) = (KeyNames::new(&self.settings.namespace), endpoint.address());
-        // No cluster node serves both the first and the last slot, unless it is the only node. These keys therefore detect a cluster node behind a `redis://` URL.
+        // No cluster node serves both the first and the last slot, unless it is the only node.
+        // These keys therefore detect a cluster node behind a `redis://` URL.
         let slots = [0, SLOTS - 1].map(|slot| names.in_slot(slot));
         // PING is avoided, because a user with minimal permissions cannot send it.
         let touch = |keys: &[String]| {
@@ -197,7 +204,9 @@ impl ServerLocator for HealthChecked {
     }
 }
 
-/// Rejects a proxy that shards keys but routes a script by its first key without reporting CROSSSLOT (Envoy 1.40 with a ring hash). Scripts would treat the keys on other servers as missing.
+/// Rejects a proxy that shards keys but routes a script by its first key without reporting
+/// CROSSSLOT (Envoy 1.40 with a ring hash). Scripts would treat the keys on other servers as
+/// missing.
 async fn check_scripts_reach_all_keys(
     server: &str,
     names: KeyNames<'_>,
@@ -218,7 +227,8 @@ async fn check_scripts_reach_all_keys(
         .send_packed_commands(&commands, 0, commands.len())
         .await;
     let replies = replies.map_err(|error| parse_error(error).0)?;
-    // A probe that survived the script proves sharding. A probe that the script did not find proves nothing: it may have been evicted, or its SET rejected.
+    // A probe that survived the script proves sharding. A probe that the script did not find proves
+    // nothing: it may have been evicted, or its SET rejected.
     match replies.get(PROBES..) {
         Some([Value::Int(_), deleted @ ..]) if deleted.contains(&Value::Int(1)) => {
             Err(BackendError::permanent(format!(
@@ -229,7 +239,8 @@ async fn check_scripts_reach_all_keys(
     }
 }
 
-/// Returns true if the connection was closed. A server error has a code, and a timeout has no source.
+/// Returns true if the connection was closed. A server error has a code, and a timeout has no
+/// source.
 fn is_closed(failure: &BackendError) -> bool {
     redis_error(failure).is_some_and(|error| error.code().is_none())
 }
@@ -327,7 +338,8 @@ fn parse_time(reply: &Value) -> Option<SystemTime> {
     let Value::Array(parts) = reply else { return None };
     let mut numbers = parts.iter().map(|part| text(part)?.parse::<u64>().ok());
     let (seconds, micros) = (numbers.next()??, numbers.next()??);
-    // Checked arithmetic, because an unexpected reply must not cause a panic. Envoy reports microseconds since 1970 in the second field, hence the modulo.
+    // Checked arithmetic, because an unexpected reply must not cause a panic. Envoy reports
+    // microseconds since 1970 in the second field, hence the modulo.
     UNIX_EPOCH
         .checked_add(Duration::from_secs(seconds))?
         .checked_add(Duration::from_micros(micros % 1_000_000))

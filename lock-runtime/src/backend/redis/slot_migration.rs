@@ -1,6 +1,9 @@
-//! Renews and releases a lock with several holders while its slot is migrating to another cluster node.
+//! Renews and releases a lock with several holders while its slot is migrating to another cluster
+//! node.
 //!
-//! The lock and its holder set may then be on different nodes, and a node rejects a multi-key script with TRYAGAIN if one key is missing. Each step here therefore uses a single key. The migration may finish between two steps, so the regular scripts can run between them.
+//! The lock and its holder set may then be on different nodes, and a node rejects a multi-key
+//! script with TRYAGAIN if one key is missing. Each step here therefore uses a single key. The
+//! migration may finish between two steps, so the regular scripts can run between them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +35,8 @@ impl RedisBackend {
         if !self.set_holder_expiry(claim, millis(ttl), deadline).await?.was_holder {
             return Ok(Renewed::Missing);
         }
-        // Extend again, because another holder may have shortened the lock based on the old expiry times in the set.
+        // Extend again, because another holder may have shortened the lock based on the old expiry
+        // times in the set.
         self.extend_shared(claim.name(), millis(ttl), deadline).await
     }
 
@@ -73,7 +77,8 @@ impl RedisBackend {
         deadline: &Deadline,
     ) -> BackendResult<Released> {
         let (name, topology, stay_ms) = (claim.name(), &self.0.topology, remaining_ms(after));
-        // Read the value before the set becomes empty. A holder that joins after that writes a new value, so the delete below does not affect it.
+        // Read the value before the set becomes empty. A holder that joins after that writes a new
+        // value, so the delete below does not affect it.
         let lock = self.read_value(name, deadline).await?;
         let value = match reply::raw_value(&lock)? {
             None => return Ok(Released::Missing),
@@ -103,7 +108,8 @@ impl RedisBackend {
         })
     }
 
-    /// Makes the lock expire with its last holder, once a single script can reach both keys. Doing this in separate steps could undo a renewal.
+    /// Makes the lock expire with its last holder, once a single script can reach both keys. Doing
+    /// this in separate steps could undo a renewal.
     fn shorten_after_move(&self, claim: &Claim, remaining: Duration) {
         let (backend, name, mut nobody) = (self.clone(), claim.name().to_owned(), claim.value.clone());
         nobody.token = Uuid::nil();

@@ -1,6 +1,9 @@
-//! Notifies waiters over one pub/sub connection per manager, which is opened when the first waiter subscribes.
+//! Notifies waiters over one pub/sub connection per manager, which is opened when the first waiter
+//! subscribes.
 //!
-//! A release either publishes on the lock's channel, or grants the lock to the first waiter and publishes on the channel of that waiter's manager. Redis delivers a message at most once, so waiters also use timers. All waiters are notified after a reconnection.
+//! A release either publishes on the lock's channel, or grants the lock to the first waiter and
+//! publishes on the channel of that waiter's manager. Redis delivers a message at most once, so
+//! waiters also use timers. All waiters are notified after a reconnection.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::pending;
@@ -27,7 +30,8 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 pub(super) struct Subscriptions {
     locator: Arc<dyn ServerLocator>,
     background: RuntimeRef,
-    /// The channel on which the server announces grants to this manager. It stays subscribed for a while after the last waiter leaves, because another often follows soon.
+    /// The channel on which the server announces grants to this manager. It stays subscribed for a
+    /// while after the last waiter leaves, because another often follows soon.
     granted_channel: String,
     channels: Mutex<Channels>,
     /// Notifies the task that `channels` has changed.
@@ -45,7 +49,8 @@ struct Channels {
 
 #[derive(Default)]
 struct Channel {
-    /// Notified on each message, and whenever the subscription changes, because a message may have been lost.
+    /// Notified on each message, and whenever the subscription changes, because a message may have
+    /// been lost.
     topic: Arc<Notifier>,
     is_confirmed: bool,
     subscribers: usize,
@@ -112,7 +117,8 @@ impl Subscriptions {
         channel.subscribers += 1;
         let (topic, is_confirmed) = (channel.topic.subscribe(), channel.is_confirmed);
         let had_task = std::mem::replace(&mut channels.has_task, true);
-        // Unlock first: a runtime that has shut down drops a new task immediately, and dropping it locks the mutex.
+        // Unlock first: a runtime that has shut down drops a new task immediately, and dropping it
+        // locks the mutex.
         drop(channels);
         if !had_task {
             let task_guard = TaskGuard {
@@ -149,7 +155,8 @@ impl Subscriptions {
         }
     }
 
-    /// Notifies all waiters, because messages may have been lost. They are notified again once resubscribed.
+    /// Notifies all waiters, because messages may have been lost. They are notified again once
+    /// resubscribed.
     fn disconnected(&self) {
         self.notify(|_, channel| std::mem::take(&mut channel.is_confirmed));
     }
@@ -160,7 +167,8 @@ impl Subscriptions {
         });
     }
 
-    /// Notifies the subscribers of the selected channels. Unlocks the mutex first, because wakers run executor code.
+    /// Notifies the subscribers of the selected channels. Unlocks the mutex first, because wakers
+    /// run executor code.
     fn notify(&self, which: impl Fn(&str, &mut Channel) -> bool) {
         let mut channels = self.channels.lock();
         let notified = channels
@@ -221,7 +229,8 @@ async fn run(mut task_guard: TaskGuard) {
         {
             let mut channels = subscriptions.channels.lock();
             if channels.is_empty() {
-                // Done under the mutex, so that any waiter that arrives from now on starts a new task.
+                // Done under the mutex, so that any waiter that arrives from now on starts a new
+                // task.
                 channels.by_name.clear();
                 channels.has_task = false;
                 task_guard.finished = true;
@@ -247,7 +256,8 @@ async fn connect(locator: &dyn ServerLocator) -> BackendResult<PubSub> {
     locator.endpoint().await?.subscribe().await
 }
 
-/// How often to check for waiters and close an idle connection. Closing is delayed because another waiter often follows soon.
+/// How often to check for waiters and close an idle connection. Closing is delayed because another
+/// waiter often follows soon.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Receives messages until the connection breaks or there are no waiters.
@@ -281,8 +291,8 @@ async fn receive(subscriptions: &Subscriptions, connection: PubSub, mut failover
     }
 }
 
-/// Subscribes to the channels that have waiters, and unsubscribes from the others. Returns false if the connection is
-/// broken.
+/// Subscribes to the channels that have waiters, and unsubscribes from the others. Returns false if
+/// the connection is broken.
 async fn update_subscriptions(
     subscriptions: &Subscriptions,
     sink: &mut PubSubSink,
@@ -292,7 +302,8 @@ async fn update_subscriptions(
     let removed: Vec<String> = subscribed.difference(&names).cloned().collect();
     if !removed.is_empty() {
         subscribed.retain(|name| names.contains(name));
-        // Only a timeout counts, because the user may have no permission to unsubscribe. Then messages without waiters are ignored.
+        // Only a timeout counts, because the user may have no permission to unsubscribe. Then
+        // messages without waiters are ignored.
         if timeout(REPLY_TIMEOUT, sink.unsubscribe(&removed)).await.is_err() {
             return false;
         }

@@ -24,7 +24,8 @@ pub(super) fn started(backend: RedisBackend) -> RedisBackend {
     backend
 }
 
-/// A server without persistence that listens on a Unix socket in a temporary directory. It is killed on drop.
+/// A server without persistence that listens on a Unix socket in a temporary directory. It is
+/// killed on drop.
 pub(super) struct Server {
     process: Child,
     folder: TempDir,
@@ -50,7 +51,8 @@ impl Server {
             .stdout(Stdio::null())
             .stderr(Stdio::null());
         let process = command
-            // Cargo sets this for the compiler, but Redis uses the same allocator and would read it too.
+            // Cargo sets this for the compiler, but Redis uses the same allocator and would read it
+            // too.
             .env_remove("MALLOC_CONF")
             .spawn()
             .expect("redis-server must be installed (Debian: apt-get install redis-server)");

@@ -1,5 +1,5 @@
-//! The state of one lease: held, lost or ended. `ARCHITECTURE.md` shows every transition. A lease is declared lost in
-//! [`LeaseInner::mark_lost`], and at its deadline in `state_at`.
+//! The state of one lease: held, lost or ended. `ARCHITECTURE.md` shows every transition. A lease
+//! is declared lost in [`LeaseInner::mark_lost`], and at its deadline in `state_at`.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, MutexGuard, OnceLock};
@@ -41,7 +41,8 @@ impl LeaseState {
     }
 }
 
-/// One held lock, shared by its `LeaseHandle`s, its [`Lease`](crate::lease::Lease) clones, and the timer that renews it.
+/// One held lock, shared by its `LeaseHandle`s, its [`Lease`](crate::lease::Lease) clones, and the
+/// timer that renews it.
 pub(crate) struct LeaseInner {
     pub(crate) claim: Claim,
     fence: Fence,
@@ -84,11 +85,14 @@ struct Progress {
     failing: Option<FailureGuard>,
     /// The time at which the body finished or the release started.
     finished_at: Option<BootInstant>,
-    /// While this token exists, a shutdown gives the body its grace period. It is dropped when the release starts or a loss is reported.
+    /// While this token exists, a shutdown gives the body its grace period. It is dropped when the
+    /// release starts or a loss is reported.
     held: Option<TaskTrackerToken>,
-    /// While this token exists, a shutdown waits briefly for the body of a lost lease to be dropped. It is dropped when the release starts.
+    /// While this token exists, a shutdown waits briefly for the body of a lost lease to be
+    /// dropped. It is dropped when the release starts.
     unreleased: Option<TaskTrackerToken>,
-    /// Keeps the shield in which the lease was acquired running. It is dropped together with `held`.
+    /// Keeps the shield in which the lease was acquired running. It is dropped together with
+    /// `held`.
     shield: Option<ShieldToken>,
 }
 
@@ -171,8 +175,8 @@ impl LeaseInner {
         self.progress.lock()
     }
 
-    /// Returns the state now. A lease is lost from its deadline on. This only records the loss; the renewal task, which
-    /// wakes at each deadline, [reports](Self::report_loss) it.
+    /// Returns the state now. A lease is lost from its deadline on. This only records the loss; the
+    /// renewal task, which wakes at each deadline, [reports](Self::report_loss) it.
     pub(crate) fn state(&self) -> LeaseState {
         self.progress().state_at(self.clock.now())
     }
@@ -181,7 +185,8 @@ impl LeaseInner {
         self.state().loss()
     }
 
-    /// Like [`loss`](Self::loss), for a body that has just finished. If there is no other handle, the release uses the state at this moment, however long the body's parameters take to drop.
+    /// Like [`loss`](Self::loss), for a body that has just finished. If there is no other handle,
+    /// the release uses the state at this moment, however long the body's parameters take to drop.
     pub(crate) fn finish(&self) -> Option<LostReason> {
         let now = self.clock.now();
         let mut progress = self.progress();
@@ -191,12 +196,14 @@ impl LeaseInner {
         progress.state_at(now).loss()
     }
 
-    /// Like [`loss`](Self::loss), but does not read the clock, so it returns only a loss that is already recorded.
+    /// Like [`loss`](Self::loss), but does not read the clock, so it returns only a loss that is
+    /// already recorded.
     pub(crate) fn recorded_loss(&self) -> Option<LostReason> {
         self.progress().state.loss()
     }
 
-    /// Returns how much longer the lease is valid if no renewal is confirmed. Zero if it is not valid any more.
+    /// Returns how much longer the lease is valid if no renewal is confirmed. Zero if it is not
+    /// valid any more.
     pub(crate) fn remaining(&self) -> Duration {
         let now = self.clock.now();
         let mut progress = self.progress();
@@ -210,7 +217,8 @@ impl LeaseInner {
         self.granted_at
     }
 
-    /// Returns how long the lock was held until its release started. Avoids reading the clock, which would cost about 1% of a call.
+    /// Returns how long the lock was held until its release started. Avoids reading the clock,
+    /// which would cost about 1% of a call.
     pub(crate) fn held_until_release(&self) -> Duration {
         let finished_at = self.progress().finished_at;
         finished_at.unwrap_or_else(|| self.clock.now()).since(self.granted_at)
@@ -220,7 +228,8 @@ impl LeaseInner {
         self.clock.now().since(self.granted_at)
     }
 
-    /// Returns a token for the shield around the caller, if this kind of lease keeps a shield running.
+    /// Returns a token for the shield around the caller, if this kind of lease keeps a shield
+    /// running.
     pub(crate) fn shield_token(&self) -> Option<ShieldToken> {
         match self.options.stopped_by {
             StoppedBy::Caller => ShieldToken::current(),
@@ -242,7 +251,8 @@ impl LeaseInner {
         self.is_used.store(true, Ordering::Release);
     }
 
-    /// Returns how much longer `hold_at_least` keeps the lock held, if at all. It does not apply if no body ran, because other replicas would skip work that nobody has done.
+    /// Returns how much longer `hold_at_least` keeps the lock held, if at all. It does not apply if
+    /// no body ran, because other replicas would skip work that nobody has done.
     pub(crate) fn remaining_min_hold(&self) -> Option<Duration> {
         let min_hold = self
             .options
@@ -251,8 +261,8 @@ impl LeaseInner {
         Some(min_hold.saturating_sub(self.held_for())).filter(|rest| !rest.is_zero())
     }
 
-    /// Resolves when the lease is lost. Check [`loss`](Self::loss) after you create it, so that a loss in between is
-    /// noticed.
+    /// Resolves when the lease is lost. Check [`loss`](Self::loss) after you create it, so that a
+    /// loss in between is noticed.
     pub(crate) fn wait_lost(&self) -> tokio::sync::futures::Notified<'_> {
         self.lost.notified()
     }
@@ -262,7 +272,8 @@ impl LeaseInner {
         self.report_loss();
     }
 
-    /// Reports a recorded loss once: wakes the body and all tasks that wait for the loss, and logs it.
+    /// Reports a recorded loss once: wakes the body and all tasks that wait for the loss, and logs
+    /// it.
     pub(crate) fn report_loss(&self) {
         let mut progress = self.progress();
         let Some(reason) = progress.state.loss() else {
@@ -281,7 +292,8 @@ impl LeaseInner {
         self.telemetry.lost(self.key(), self.fence(), reason, self.held_for());
     }
 
-    /// Starts the release, and ends renewals. Returns true for the first caller only, which must release.
+    /// Starts the release, and ends renewals. Returns true for the first caller only, which must
+    /// release.
     pub(crate) fn start_release(&self) -> bool {
         let mut progress = self.progress();
         if std::mem::replace(&mut progress.is_released, true) {
@@ -299,7 +311,8 @@ impl LeaseInner {
         true
     }
 
-    /// Stops a shutdown from waiting for this lease. Call this after the release has taken its own token, or a shutdown in between would stop the background thread.
+    /// Stops a shutdown from waiting for this lease. Call this after the release has taken its own
+    /// token, or a shutdown in between would stop the background thread.
     pub(crate) fn release_started(&self) {
         let mut progress = self.progress();
         let tokens = (progress.held.take(), progress.unreleased.take(), progress.shield.take());
@@ -353,7 +366,8 @@ pub(crate) struct HandOffBudget {
     pub(crate) left: u64,
     /// Hand-offs stop at this time, because other processes are waiting too.
     pub(crate) until: BootInstant,
-    /// `Some` if the last waiter got this lease. Cancelled once the task's unneeded position in the backend's wait queue is released.
+    /// `Some` if the last waiter got this lease. Cancelled once the task's unneeded position in the
+    /// backend's wait queue is released.
     pub(crate) position_released: Option<CancellationToken>,
 }
 
@@ -366,16 +380,17 @@ impl HandOffBudget {
     };
 }
 
-/// Returns the deadline of a lease that was requested at `sent`: its ttl less the clock drift, which is 1 % of the ttl
-/// for different clock rates and 2 ms for the clock resolution (Redis documentation, "Distributed locks"; Redlock
-/// libraries do the same).
+/// Returns the deadline of a lease that was requested at `sent`: its ttl less the clock drift,
+/// which is 1 % of the ttl for different clock rates and 2 ms for the clock resolution (Redis
+/// documentation, "Distributed locks"; Redlock libraries do the same).
 pub(crate) fn deadline(sent: BootInstant, ttl: Duration) -> BootInstant {
     const GRAIN: u64 = 2_000_000;
     let ttl = nanos(ttl);
     sent.plus_nanos(ttl.saturating_sub(ttl / 100 + GRAIN))
 }
 
-/// Returns the next renewal time. It is up to a tenth of the period early, so that leases granted together are not always renewed together.
+/// Returns the next renewal time. It is up to a tenth of the period early, so that leases granted
+/// together are not always renewed together.
 pub(crate) fn next_renewal(sent: BootInstant, options: &LeaseOptions) -> BootInstant {
     options.renew_every.map_or(BootInstant::NEVER, |period| {
         let period = nanos(period);
@@ -431,7 +446,8 @@ impl LeaseInner {
         }
     }
 
-    /// Returns how long to wait for a reply before retrying a renewal sent at `now`. This leaves time for the retry before the deadline.
+    /// Returns how long to wait for a reply before retrying a renewal sent at `now`. This leaves
+    /// time for the retry before the deadline.
     pub(crate) fn request_timeout(&self, now: BootInstant) -> Duration {
         const LONGEST: Duration = Duration::from_secs(1);
         let left = self.deadline().since(now);
@@ -442,7 +458,8 @@ impl LeaseInner {
     pub(crate) fn apply_reply(&self, sent: BootInstant, now: BootInstant, reply: BackendResult<Renewed>) {
         let mut progress = self.progress();
         if progress.is_released {
-            // The release may have reached the server before the renewal: the reply says nothing about this lease.
+            // The release may have reached the server before the renewal: the reply says nothing
+            // about this lease.
             return;
         }
         // A reply after the deadline is too late: the lease is lost already.
@@ -492,7 +509,8 @@ impl LeaseInner {
         progress.is_renewing = false;
     }
 
-    /// Returns when the next holder must renew the lease. If a renewal is in flight, that is immediately, because its reply does not reach the next holder.
+    /// Returns when the next holder must renew the lease. If a renewal is in flight, that is
+    /// immediately, because its reply does not reach the next holder.
     pub(crate) fn next_renewal_after_hand_off(&self, now: BootInstant) -> BootInstant {
         let progress = self.progress();
         if progress.is_renewing {

@@ -23,7 +23,8 @@ use crate::error::{LockError, LostReason};
 use crate::manager::LockManager;
 use crate::mutex::Mutex;
 
-/// The bounds of the random delay before a lock is watched again, after another caller won the race for it.
+/// The bounds of the random delay before a lock is watched again, after another caller won the race
+/// for it.
 const RETRY_DELAY_MS: (u64, u64) = (20, 100);
 
 pub(super) struct WorkerContext {
@@ -57,7 +58,8 @@ impl WorkerContext {
 
 /// Runs a job and stores the result.
 ///
-/// If this future is dropped, the body is dropped first, then the lock is released, then the job is handed back.
+/// If this future is dropped, the body is dropped first, then the lock is released, then the job is
+/// handed back.
 pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: LeasedJob) {
     let payload = match Payload::decode(&job.payload) {
         Ok(payload) => payload,
@@ -97,7 +99,8 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
     work.instrument(run.clone()).await;
 }
 
-/// The maximum delay of a job after the backend was unavailable. No lock release wakes such a job, and its own `delay` may be hours.
+/// The maximum delay of a job after the backend was unavailable. No lock release wakes such a job,
+/// and its own `delay` may be hours.
 const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(2);
 
 struct AfterRun {
@@ -132,10 +135,12 @@ impl AfterRun {
     /// For a job whose body did not start. This does not count as an attempt.
     fn postponed(job: &LeasedJob, error: &LockError) -> Self {
         let mut delay = retry_delay(job.delay, job.attempts_made);
-        // Another version of the application may have enqueued the job under a different key. In that case, the lock is not watched.
+        // Another version of the application may have enqueued the job under a different key. In
+        // that case, the lock is not watched.
         let for_lock = error.is_conflict() && error.key().is_some_and(|key| key.as_str() == job.group);
         if for_lock {
-            // Back off even though no attempt was used: each try occupies a worker slot, and a release of the lock ends the delay early anyway.
+            // Back off even though no attempt was used: each try occupies a worker slot, and a
+            // release of the lock ends the delay early anyway.
             delay = delay.max((job.age / 2).min(MAX_RETRY_DELAY));
         } else if !error.is_conflict() {
             delay = delay.min(MAX_OUTAGE_DELAY);
@@ -164,7 +169,8 @@ impl AfterRun {
         match report {
             Some(RunReport::Ended(Ok(()))) => Self::settled(JobResult::Done),
             Some(RunReport::Ended(Err(error))) => Self::again(FailureReason::Failed, job, &error),
-            // Reading the arguments failed, but succeeds on a second check. This worker would lease the job again, so the failure must count as an attempt.
+            // Reading the arguments failed, but succeeds on a second check. This worker would lease
+            // the job again, so the failure must count as an attempt.
             Some(RunReport::Unreadable(unreadable)) if context.supports(&job.payload) => {
                 Self::again(FailureReason::Exhausted, job, &unreadable.reason)
             }
@@ -196,13 +202,15 @@ impl AfterRun {
                 reason: LostReason::Shutdown,
                 ..
             } => Self::settled(JobResult::HandedBack),
-            // The lock was free for a moment, and another caller acquired it first. The job keeps its scheduled time.
+            // The lock was free for a moment, and another caller acquired it first. The job keeps
+            // its scheduled time.
             LockError::Conflict { key, .. } if key.as_str() == job.group && !job.early.is_zero() => Self {
                 result: JobResult::HandedBack,
                 watch_after: Some(Duration::from_millis(fastrand::u64(RETRY_DELAY_MS.0..RETRY_DELAY_MS.1))),
             },
             error if error.is_conflict() || error.is_unavailable() || error.is_lost() => Self::postponed(job, error),
-            // This worker has an invalid option, but another worker may not. The job waits as long as an unsupported job would.
+            // This worker has an invalid option, but another worker may not. The job waits as long
+            // as an unsupported job would.
             LockError::InvalidOption { .. } if job.age < MAX_UNSUPPORTED_TIME => Self::postponed(job, error),
             error => Self::dead(FailureReason::Refused, &error.to_string()),
         }

@@ -1,4 +1,5 @@
-//! Watches the locks of waiting jobs. When a lock is released or expires, its job becomes due immediately.
+//! Watches the locks of waiting jobs. When a lock is released or expires, its job becomes due
+//! immediately.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ const SUBSCRIBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a watch checks that its job is still waiting.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A worker's watches, one per waiting job. Only the first job of a lock waits for it, so there is also one watch per lock.
+/// A worker's watches, one per waiting job. Only the first job of a lock waits for it, so there is
+/// also one watch per lock.
 #[derive(Clone)]
 pub(super) struct LockWatches(Arc<LockWatchesShared>);
 
@@ -42,8 +44,8 @@ impl LockWatches {
         }))
     }
 
-    /// Watches the lock of the job `id` after `delay`, unless there are too many watches. Must be called in a tokio
-    /// runtime.
+    /// Watches the lock of the job `id` after `delay`, unless there are too many watches. Must be
+    /// called in a tokio runtime.
     pub(super) fn watch(&self, id: Uuid, group: &str, delay: Duration) {
         {
             let mut tasks = self.0.tasks.lock();
@@ -58,7 +60,8 @@ impl LockWatches {
             watches: Arc::clone(&self.0),
             id,
         };
-        // Spawn without holding the mutex: a runtime that has shut down drops the task immediately, and `WatchedLock::drop` locks the mutex.
+        // Spawn without holding the mutex: a runtime that has shut down drops the task immediately,
+        // and `WatchedLock::drop` locks the mutex.
         let watching = tokio::spawn(boxed(async move {
             sleep(delay).await;
             let mut delays = doubling_delays();
@@ -110,7 +113,8 @@ impl Drop for WatchedLock {
     }
 }
 
-/// Waits until the lock is free, and makes the job due. Returns early if the job is no longer waiting.
+/// Waits until the lock is free, and makes the job due. Returns early if the job is no longer
+/// waiting.
 async fn make_due_when_free(watched: &WatchedLock, name: &str) -> BackendResult<()> {
     let (client, id) = (&watched.watches.client, watched.id);
     let mut subscription = client.backend().subscribe(SubscribeTo::Release(name));
@@ -127,7 +131,8 @@ async fn make_due_when_free(watched: &WatchedLock, name: &str) -> BackendResult<
         let Some(holder) = admin.inspect(name, REPLY_TIMEOUT).await? else {
             break;
         };
-        // Add a millisecond, because servers count whole milliseconds. If the lease was renewed, the loop reads the new time.
+        // Add a millisecond, because servers count whole milliseconds. If the lease was renewed,
+        // the loop reads the new time.
         let expiry = holder
             .lock
             .remaining

@@ -27,16 +27,18 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs the jobs of a manager. [`LockManager::worker`] creates one.
 ///
-/// A worker finds all functions with `on_conflict = "queue"` automatically, in every crate that is linked into the binary. You can
-/// run several workers, in one process or in many: they share the jobs.
+/// A worker finds all functions with `on_conflict = "queue"` automatically, in every crate that is
+/// linked into the binary. You can run several workers, in one process or in many: they share the
+/// jobs.
 ///
-/// Workers of different applications, or of different versions of one application, can run at the same time. A worker leaves a job to the
-/// others if it does not have the function, cannot read the arguments, or has no value for a `#[state]` parameter. This uses up
-/// no attempts; see [`JobState::Unsupported`](crate::JobState::Unsupported). If a value for a `#[state]` parameter is missing,
-/// the worker logs a warning when it starts.
+/// Workers of different applications, or of different versions of one application, can run at the
+/// same time. A worker leaves a job to the others if it does not have the function, cannot read the
+/// arguments, or has no value for a `#[state]` parameter. This uses up no attempts; see
+/// [`JobState::Unsupported`](crate::JobState::Unsupported). If a value for a `#[state]` parameter
+/// is missing, the worker logs a warning when it starts.
 ///
-/// A worker starts a job as soon as its lock is released. It watches at most 1,000 locks for this. Jobs for other locks start
-/// at the time of their next attempt.
+/// A worker starts a job as soon as its lock is released. It watches at most 1,000 locks for this.
+/// Jobs for other locks start at the time of their next attempt.
 ///
 /// ```
 /// # use lock_runtime::{LockError, LockManager};
@@ -77,15 +79,16 @@ impl Worker {
 
     /// Sets the maximum number of bodies that run at the same time. The default is 16.
     ///
-    /// While more jobs are due, the worker starts the next one as soon as a body has succeeded. So up to twice as many jobs can count
-    /// as running, until their locks are released and their results are stored.
+    /// While more jobs are due, the worker starts the next one as soon as a body has succeeded. So
+    /// up to twice as many jobs can count as running, until their locks are released and their
+    /// results are stored.
     pub fn concurrency(mut self, calls: usize) -> Self {
         self.concurrency = calls;
         self
     }
 
-    /// Sets the time after which other workers take over the jobs of a worker that was killed. The default is 30 s, the
-    /// minimum 500 ms.
+    /// Sets the time after which other workers take over the jobs of a worker that was killed. The
+    /// default is 30 s, the minimum 500 ms.
     ///
     /// This does not limit how long a job runs: a live worker keeps extending its job leases.
     pub fn job_ttl(mut self, lease: Duration) -> Self {
@@ -95,7 +98,8 @@ impl Worker {
 
     /// Sets how long running bodies may continue after the worker was stopped. The default is 30 s.
     ///
-    /// Then the worker drops the bodies that still run, and other workers run their jobs again. This uses up no attempt.
+    /// Then the worker drops the bodies that still run, and other workers run their jobs again.
+    /// This uses up no attempt.
     pub fn grace(mut self, grace: Duration) -> Self {
         self.grace = grace;
         self
@@ -103,10 +107,12 @@ impl Worker {
 
     /// Runs jobs until `stop` is ready or the manager is shut down.
     ///
-    /// Then the worker starts no more jobs, and waits for the running bodies for at most the [`grace`](Self::grace) period.
+    /// Then the worker starts no more jobs, and waits for the running bodies for at most the
+    /// [`grace`](Self::grace) period.
     ///
-    /// Stop the workers before you shut down their manager. The shutdown ends the leases of running bodies, and waits only two
-    /// seconds for the last requests to the backend. If the result of a job is not stored by then, the job runs again.
+    /// Stop the workers before you shut down their manager. The shutdown ends the leases of running
+    /// bodies, and waits only two seconds for the last requests to the backend. If the result of a
+    /// job is not stored by then, the job runs again.
     ///
     /// If the backend is unavailable, the worker waits for it.
     ///
@@ -114,18 +120,21 @@ impl Worker {
     ///
     /// The worker returns an error only before it runs the first job:
     ///
-    /// - [`LockError::InvalidWorker`], if two functions have the same path (`formerly` included), if a function has two `#[state]`
-    ///   parameters of the same type, or if an option of the worker is out of bounds;
+    /// - [`LockError::InvalidWorker`], if two functions have the same path (`formerly` included),
+    ///   if a function has two `#[state]` parameters of the same type, or if an option of the
+    ///   worker is out of bounds;
     /// - [`LockError::Unsupported`], if the backend has no job queue;
     /// - [`LockError::ShutDown`], if the manager is shut down.
     ///
     /// # Panics
     ///
-    /// Panics outside of a tokio runtime with timers, because the bodies run as tasks of that runtime.
+    /// Panics outside of a tokio runtime with timers, because the bodies run as tasks of that
+    /// runtime.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops the running bodies and releases their locks. Other workers run their jobs again.
+    /// Dropping the future drops the running bodies and releases their locks. Other workers run
+    /// their jobs again.
     pub async fn run_until<F: Future>(self, stop: F) -> Result<(), LockError> {
         let invalid = |reason: String| Err(LockError::InvalidWorker { reason });
         if self.concurrency == 0 {

@@ -1,4 +1,5 @@
-//! The main loop of a worker: leases as many jobs as it can run, and sleeps until there may be more.
+//! The main loop of a worker: leases as many jobs as it can run, and sleeps until there may be
+//! more.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -27,18 +28,23 @@ use crate::background::runtime::boxed;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
 use crate::mutex::Mutex;
 
-/// A lease request blocks the server's other queue operations, and Redis never leases more than this per request.
+/// A lease request blocks the server's other queue operations, and Redis never leases more than
+/// this per request.
 const JOBS_PER_POLL: usize = 100;
-/// While jobs are due, polls overlap. Each overlapping poll requests at least `concurrency / MAX_POLLS_IN_FLIGHT` jobs, so that few are needed.
+/// While jobs are due, polls overlap. Each overlapping poll requests at least
+/// `concurrency / MAX_POLLS_IN_FLIGHT` jobs, so that few are needed.
 const MAX_POLLS_IN_FLIGHT: usize = 16;
-/// The maximum number of locks that a worker watches. Jobs for other locks start at the time of their next attempt.
+/// The maximum number of locks that a worker watches. Jobs for other locks start at the time of
+/// their next attempt.
 const MAX_WATCHED_LOCKS: usize = 1_000;
-/// After a notification, the worker requests this many of the newest jobs to watch. The next survey finds the others.
+/// After a notification, the worker requests this many of the newest jobs to watch. The next survey
+/// finds the others.
 const NEWEST_WATCHED: usize = 32;
 const UNSUPPORTED_PER_POLL: usize = 100;
 /// The worker polls at least this often, because a notification may be lost.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// The minimum delay after a poll that returned no jobs: there can be many notifications about jobs that are not due yet.
+/// The minimum delay after a poll that returned no jobs: there can be many notifications about jobs
+/// that are not due yet.
 const POLL_DEBOUNCE: Duration = Duration::from_millis(10);
 /// The timeout for dropping the last bodies, and again for storing the last results.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -67,7 +73,8 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
     loop {
         let room = poller.room(running.len());
         let next_poll = poller.next_poll(room);
-        // All branches are cancel safe. A poll comes last, so that it replaces all runs that have ended.
+        // All branches are cancel safe. A poll comes last, so that it replaces all runs that have
+        // ended.
         tokio::select! {
             biased;
             _ = stop.as_mut() => break,
@@ -115,7 +122,8 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
     }
 }
 
-/// Sleeps until `at`, or forever for `None`. Returns immediately for a past time, without waiting for the timer's next tick.
+/// Sleeps until `at`, or forever for `None`. Returns immediately for a past time, without waiting
+/// for the timer's next tick.
 async fn until(at: Option<Instant>) {
     match at {
         Some(at) if at <= Instant::now() => {}
@@ -136,22 +144,27 @@ struct Poller<'a> {
     /// The number of slots reserved by the requests in `in_flight` and `unanswered`.
     requested: usize,
     next: Instant,
-    /// The next poll if the worker has no room. It leases nothing, but it shows the backend that the worker is alive.
+    /// The next poll if the worker has no room. It leases nothing, but it shows the backend that
+    /// the worker is alive.
     next_without_room: Instant,
     /// No notification triggers a poll before this time.
     not_before: Instant,
     /// Which upcoming (not yet due) jobs the next poll requests.
     look_ahead: LookAhead,
-    /// The time of the next survey: a poll that requests all jobs whose locks could be watched. Notifications can be lost, and there may be room for more watches.
+    /// The time of the next survey: a poll that requests all jobs whose locks could be watched.
+    /// Notifications can be lost, and there may be room for more watches.
     next_survey: Instant,
     /// The position of the last unsupported job that this worker has checked.
     last_checked: u64,
-    /// The unsupported jobs that this worker can run, with their positions. They wait until it has room.
+    /// The unsupported jobs that this worker can run, with their positions. They wait until it has
+    /// room.
     supported: VecDeque<(u64, Uuid)>,
-    /// Failed requests. Each is retried unchanged, so that the reply includes any jobs that the failed try already leased.
+    /// Failed requests. Each is retried unchanged, so that the reply includes any jobs that the
+    /// failed try already leased.
     unanswered: VecDeque<LeaseJobsRequest>,
     retry_delays: Box<dyn Iterator<Item = Duration> + Send>,
-    /// `Some` after a failed poll. Until a poll succeeds, no other reply counts as the end of the outage.
+    /// `Some` after a failed poll. Until a poll succeeds, no other reply counts as the end of the
+    /// outage.
     outage: Option<FailureGuard>,
 }
 
@@ -192,7 +205,8 @@ impl<'a> Poller<'a> {
             .saturating_sub(runs.saturating_sub(finishing) + self.requested)
     }
 
-    /// Returns the time of the next poll. `None` means that the worker must first get a reply or a free slot.
+    /// Returns the time of the next poll. `None` means that the worker must first get a reply or a
+    /// free slot.
     fn next_poll(&self, room: usize) -> Option<Instant> {
         if self.in_flight.is_empty() {
             let asks_for_jobs = room > 0 || !self.unanswered.is_empty();
@@ -229,7 +243,8 @@ impl<'a> Poller<'a> {
         self.next_without_room = self.next;
         self.in_flight.push(Box::pin(async move {
             if is_repeated {
-                // The first try may have leased jobs. Extend their leases, or the backend gives the jobs to others.
+                // The first try may have leased jobs. Extend their leases, or the backend gives the
+                // jobs to others.
                 leases.extend_all().await;
             }
             let reply = lease_jobs(leases, request.clone()).await;
@@ -337,7 +352,8 @@ impl<'a> Poller<'a> {
     }
 }
 
-/// Leases jobs. Each `JobLease` is created when the reply arrives, so if this future was already dropped, the leases are dropped too and hand their jobs back.
+/// Leases jobs. Each `JobLease` is created when the reply arrives, so if this future was already
+/// dropped, the leases are dropped too and hand their jobs back.
 async fn lease_jobs(leases: &Arc<JobLeases>, request: LeaseJobsRequest) -> PollReply {
     let owner = Arc::clone(leases);
     leases

@@ -1,4 +1,5 @@
-//! Counts the bytes on the heap for each lease, or for each waiting call: `lock-bench-memory leases <url> <count>`.
+//! Counts the bytes on the heap for each lease, or for each waiting call:
+//! `lock-bench-memory leases <url> <count>`.
 
 use std::alloc::System;
 use std::time::{Duration, Instant};

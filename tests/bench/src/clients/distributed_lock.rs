@@ -1,4 +1,5 @@
-//! The peer distributed-lock-redis: does not wait for another holder by itself, so its caller polls.
+//! The peer distributed-lock-redis: does not wait for another holder by itself, so its caller
+//! polls.
 
 use std::future::Future;
 use std::sync::Arc;

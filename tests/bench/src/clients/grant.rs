@@ -1,6 +1,8 @@
-//! A prototype for the limit of a hand-off: a queue on the server, whose release gives the lock to the next in it.
+//! A prototype for the limit of a hand-off: a queue on the server, whose release gives the lock to
+//! the next in it.
 //!
-//! For measuring only: a waiter that dies keeps the lock from all behind it until the ttl, and nothing is renewed.
+//! For measuring only: a waiter that dies keeps the lock from all behind it until the ttl, and
+//! nothing is renewed.
 
 use std::collections::HashMap;
 use std::future::Future;

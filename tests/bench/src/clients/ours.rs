@@ -43,8 +43,8 @@ fn url(servers: &[String]) -> String {
 
 /// With and without hand-off: the one place that knows how it is switched off.
 pub(crate) async fn manager(servers: &[String], hand_off: bool) -> Result<LockManager> {
-    // Without a namespace, so that keys are on the server as every other library has them.
-    // No other client polls, so the lock need not be left free.
+    // Without a namespace, so that keys are on the server as every other library has them. No other
+    // client polls, so the lock need not be left free.
     let builder = LockManager::builder()
         .url(url(servers))
         .namespace("")

@@ -27,8 +27,9 @@ pub(crate) struct Raw {
 #[derive(Clone)]
 pub(crate) struct RawMajority(Vec<Raw>);
 
-/// The redis crate leaves Nagle's algorithm on. At a distance that costs concurrent requests an extra round trip, which
-/// would flatter the library. On loopback the default stays, because the targets were set against it.
+/// The redis crate leaves Nagle's algorithm on. At a distance that costs concurrent requests an
+/// extra round trip, which would flatter the library. On loopback the default stays, because the
+/// targets were set against it.
 pub(super) fn client(url: &str, rtt: Duration) -> Result<redis::Client> {
     let settings = TcpSettings::default().set_nodelay(!rtt.is_zero());
     Ok(redis::Client::open(

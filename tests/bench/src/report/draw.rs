@@ -9,8 +9,8 @@ use crate::report::Row;
 
 const SIZE: (u32, u32) = (960, 540);
 
-/// One line for each variant: which part of its samples (upwards) is not above which value (to the right, logarithmic).
-/// Without samples there is nothing to draw, and no file.
+/// One line for each variant: which part of its samples (upwards) is not above which value (to the
+/// right, logarithmic). Without samples there is nothing to draw, and no file.
 ///
 /// # Errors
 /// When the file cannot be written.

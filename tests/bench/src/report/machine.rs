@@ -4,7 +4,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-/// A line for the processor, cores, memory and kernel, one for the compiler, and one for each server.
+/// A line for the processor, cores, memory and kernel, one for the compiler, and one for each
+/// server.
 #[must_use]
 pub(crate) fn machine(servers: &[PathBuf]) -> String {
     let processor = field("/proc/cpuinfo", "model name").unwrap_or_else(|| "unknown".to_owned());

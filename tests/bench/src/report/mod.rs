@@ -1,4 +1,5 @@
-//! What a benchmark found, and how it is shown: rows of variants, medians over rounds, ratios within a round.
+//! What a benchmark found, and how it is shown: rows of variants, medians over rounds, ratios
+//! within a round.
 
 mod check;
 mod draw;

@@ -12,7 +12,8 @@ pub(crate) fn median(values: &[f64]) -> Option<f64> {
     Some(f64::midpoint(*sorted.get(middle - 1)?, upper))
 }
 
-/// The value that this part (0 to 1) of all values does not exceed, by the nearest rank; `None` of nothing.
+/// The value that this part (0 to 1) of all values does not exceed, by the nearest rank; `None` of
+/// nothing.
 #[must_use]
 pub(crate) fn percentile(values: &[f64], part: f64) -> Option<f64> {
     let sorted = sorted(values);
@@ -33,8 +34,8 @@ pub(crate) fn mean(values: &[f64]) -> Option<f64> {
     (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
 }
 
-/// The median of the ratios of values of the same round, not the ratio of the medians: what changes from round to round
-/// on a shared machine changes both alike.
+/// The median of the ratios of values of the same round, not the ratio of the medians: what changes
+/// from round to round on a shared machine changes both alike.
 #[must_use]
 pub(crate) fn ratio(values: &[f64], base: &[f64]) -> Option<f64> {
     let ratios: Vec<_> = values.iter().zip(base).map(|(value, base)| value / base).collect();

@@ -4,7 +4,8 @@ use std::fmt::Write as _;
 
 use crate::report::{Row, Variant};
 
-/// A line for each variant: the median of each figure, and the ratio of the first figure to the base.
+/// A line for each variant: the median of each figure, and the ratio of the first figure to the
+/// base.
 #[must_use]
 pub(crate) fn table(row: &Row) -> String {
     let mut head = vec!["variant".to_owned()];

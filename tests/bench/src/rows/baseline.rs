@@ -1,4 +1,5 @@
-//! Rows `baseline-*` and `postgres-baseline-*`: the same annotated calls with this library and with an earlier commit.
+//! Rows `baseline-*` and `postgres-baseline-*`: the same annotated calls with this library and with
+//! an earlier commit.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use crate::report::{Check, Failures, Row};
 use crate::server::Server;
 
 const OURS: &str = "ours";
-/// The rows for workers always have a round-trip time, because on loopback it makes no difference how jobs are leased.
+/// The rows for workers always have a round-trip time, because on loopback it makes no difference
+/// how jobs are leased.
 const WORKER_RTT: Duration = Duration::from_millis(20);
 
 struct Case {

@@ -1,5 +1,5 @@
-//! Rows `compile-*`: how long a crate of many annotated functions takes to compile, beside the same functions under
-//! `#[tracing::instrument]`, and plain.
+//! Rows `compile-*`: how long a crate of many annotated functions takes to compile, beside the same
+//! functions under `#[tracing::instrument]`, and plain.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! Row `in-process`: one task takes and gives back locks of `memory://` that nobody else wants, a hundred names in turn.
+//! Row `in-process`: one task takes and gives back locks of `memory://` that nobody else wants, a
+//! hundred names in turn.
 
 use std::hint::black_box;
 use std::time::Instant;

@@ -1,4 +1,5 @@
-//! Rows `load-*` and `postgres-load-*`: completed calls and p99 against offered load, in an open loop.
+//! Rows `load-*` and `postgres-load-*`: completed calls and p99 against offered load, in an open
+//! loop.
 
 use std::time::Duration;
 
@@ -42,7 +43,8 @@ pub(crate) fn postgres(bench: &Bench, major: u32) -> Result<()> {
     })
 }
 
-/// `start` returns the URL of a new server with that round-trip time, and what keeps the server alive.
+/// `start` returns the URL of a new server with that round-trip time, and what keeps the server
+/// alive.
 fn sweep<T>(
     bench: &Bench,
     prefix: &str,

@@ -118,7 +118,8 @@ fn measure_with(bench: &Bench, row: Row, load: Load, variants: &[(&'static str, 
         .samples("ms from the call to the body")
         .note("Fair is the number of tasks times the mean length of a body.");
     let server = bench.server(false)?;
-    // The holds follow one another, and each takes at least a round trip. All tasks stay, and make fewer calls.
+    // The holds follow one another, and each takes at least a round trip. All tasks stay, and make
+    // fewer calls.
     let tasks = load.processes * load.tasks;
     let turns = bench.steps(tasks * load.each / load.holders, 1);
     let load = Load {

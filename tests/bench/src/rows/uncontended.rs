@@ -36,7 +36,8 @@ pub(crate) fn own_keys(bench: &Bench) -> Result<()> {
             ("client CPU", "µs/call"),
         ])
         .samples("µs for a call");
-    // On an older server a release is still a script, and the target is that of the row `baseline-own-keys`.
+    // On an older server a release is still a script, and the target is that of the row
+    // `baseline-own-keys`.
     if server.deletes_by_value() {
         row = row
             .check(Check::ratio("throughput against raw", OURS, RAW, "calls").at_least(1.0))

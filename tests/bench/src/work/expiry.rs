@@ -1,6 +1,7 @@
 //! Locks whose holder is gone: how long after the ttl does the next one have them?
 //!
-//! Only the next holder is behind the proxy. The dead one connects directly, so that the end of its ttl is known exactly.
+//! Only the next holder is behind the proxy. The dead one connects directly, so that the end of its
+//! ttl is known exactly.
 
 use std::process::Stdio;
 use std::time::Duration;

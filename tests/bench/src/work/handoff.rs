@@ -1,7 +1,7 @@
 //! From the end of a body to the beginning of the next, in another process.
 //!
-//! The holder starts the other process itself and talks to it over its pipes: `held` is the word to ask for the lock,
-//! and the moment at which its body began comes back.
+//! The holder starts the other process itself and talks to it over its pipes: `held` is the word to
+//! ask for the lock, and the moment at which its body began comes back.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -73,8 +73,8 @@ async fn once(
     Ok(micros(left, entered))
 }
 
-/// Idle: long enough that all processors sleep. Hot: not long, and the processor is kept busy, but given away to whoever
-/// is ready to run.
+/// Idle: long enough that all processors sleep. Hot: not long, and the processor is kept busy, but
+/// given away to whoever is ready to run.
 async fn hold(hot: bool) {
     if !hot {
         tokio::time::sleep(Duration::from_micros(fastrand::u64(3000..9000))).await;
@@ -102,7 +102,8 @@ pub(super) async fn waiter(client: &impl Client) -> Result<Outcome> {
     Ok(Outcome::default())
 }
 
-/// The standard input as a pipe that the runtime waits for; `tokio::io::stdin` would take a thread for each line.
+/// The standard input as a pipe that the runtime waits for; `tokio::io::stdin` would take a thread
+/// for each line.
 fn tokio_stdin() -> Result<tokio::net::unix::pipe::Receiver> {
     use std::os::fd::AsFd as _;
     let pipe = std::io::stdin().as_fd().try_clone_to_owned()?;

@@ -1,4 +1,5 @@
-//! A process that does one job: reads it, gets ready, waits for the word, works, prints what came out.
+//! A process that does one job: reads it, gets ready, waits for the word, works, prints what came
+//! out.
 
 mod contended;
 mod expiry;
@@ -23,7 +24,8 @@ pub(crate) use sequential::repeat_until;
 /// Does the job that comes as the first line of the standard input.
 ///
 /// # Errors
-/// When the job cannot be read or answered. An error of the job itself is sent to the driver, which puts it in the row.
+/// When the job cannot be read or answered. An error of the job itself is sent to the driver, which
+/// puts it in the row.
 pub(crate) fn main() -> Result<()> {
     let job: Job = serde_json::from_str(&line()?).context("a job")?;
     #[cfg(feature = "metrics")]
@@ -31,8 +33,8 @@ pub(crate) fn main() -> Result<()> {
         .set_buckets(&[0.001, 0.005, 0.02, 0.1, 0.5, 1.0, 5.0, 30.0, 300.0, 3_600.0])?
         .install_recorder()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    // As a task, where a program's calls are too: the future of `block_on` has a thread of its own, and every answer
-    // would have to wake it.
+    // As a task, where a program's calls are too: the future of `block_on` has a thread of its own,
+    // and every answer would have to wake it.
     let outcome = runtime.block_on(runtime.spawn(dispatch(job)));
     // Not waited for: some clients leave tasks behind that wait for a server.
     runtime.shutdown_background();

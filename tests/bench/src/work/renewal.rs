@@ -43,7 +43,8 @@ pub(super) async fn hold(job: &Job) -> Result<Outcome> {
     .await?;
     let held: Vec<_> = held.into_iter().flatten().collect();
 
-    // Leases that were acquired in one burst are due in one burst; all of that is in the time that counts.
+    // Leases that were acquired in one burst are due in one burst; all of that is in the time that
+    // counts.
     let started = ready().await?;
     let before = counted();
     tokio::time::sleep(Duration::from_secs(seconds)).await;

@@ -18,8 +18,8 @@ pub(super) struct Pace {
     rounds: u32,
     /// Between the read and the write.
     thinking: Duration,
-    /// Without an await point, so that a process that was paused in it proceeds to write before anybody can tell it
-    /// that its lease is over: only the fencing token stops it.
+    /// Without an await point, so that a process that was paused in it proceeds to write before
+    /// anybody can tell it that its lease is over: only the fencing token stops it.
     blocking: bool,
 }
 
@@ -33,7 +33,8 @@ impl Pace {
         }
     }
 
-    /// Mostly short; sometimes longer than the ttl, so that the lease must be renewed. Seldom that, where many wait.
+    /// Mostly short; sometimes longer than the ttl, so that the lease must be renewed. Seldom that,
+    /// where many wait.
     pub(super) fn drawn(key: u64, random: &mut Rng) -> Pace {
         let short = Duration::from_millis(random.u64(1..8));
         match random.u8(..if key < HOT { 120 } else { 40 }) {
@@ -52,7 +53,8 @@ impl Pace {
                 thinking: short,
                 blocking: true,
             },
-            // Long enough for somebody else to come between, where the servers have forgotten the lock.
+            // Long enough for somebody else to come between, where the servers have forgotten the
+            // lock.
             40..50 => Pace {
                 rounds: 1,
                 thinking: Duration::from_millis(random.u64(20..400)),

@@ -1,4 +1,5 @@
-//! The calls of one task: under the attribute, with a body, with a guard; patient ones, others that are cancelled.
+//! The calls of one task: under the attribute, with a body, with a guard; patient ones, others that
+//! are cancelled.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

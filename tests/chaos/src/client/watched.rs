@@ -1,4 +1,5 @@
-//! A hold as the parent hears of it: until when its lease was claimed, and how soon its body ended after a loss.
+//! A hold as the parent hears of it: until when its lease was claimed, and how soon its body ended
+//! after a loss.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +14,8 @@ use super::say;
 use crate::clock;
 use crate::protocol::Line;
 
-/// How often the deadline of a lease is looked at: a process that is paused past it cannot look any more.
+/// How often the deadline of a lease is looked at: a process that is paused past it cannot look any
+/// more.
 const LOOK: Duration = Duration::from_millis(25);
 
 /// How a body ended by itself.

@@ -67,8 +67,9 @@ impl Cluster {
         masters.count() == 3 && nodes.iter().filter(|node| follows(node)).count() == 3 && nodes.iter().all(serves)
     }
 
-    /// A move that was finished may stay open at one of its nodes, and then the cluster is not whole again after the next
-    /// failover: a node leaves a slot that it imports to its operator, who does what is done here.
+    /// A move that was finished may stay open at one of its nodes, and then the cluster is not
+    /// whole again after the next failover: a node leaves a slot that it imports to its operator,
+    /// who does what is done here.
     fn close_slots(&self) {
         for node in self.group.nodes() {
             let nodes = node.try_cli(&["CLUSTER", "NODES"]).unwrap_or_default();

@@ -41,8 +41,8 @@ pub(super) fn end(link: &Proxy, fault: Fault) {
         Fault::Freeze => link.thaw(),
         Fault::HoldBack => link.let_through(),
         Fault::LoseReplies => {
-            // A connection that has lost a reply takes the next one for it: none may outlive this, not even one that
-            // is made right now.
+            // A connection that has lost a reply takes the next one for it: none may outlive this,
+            // not even one that is made right now.
             link.refuse(true);
             link.cut();
             link.swallow_replies(false);

@@ -1,6 +1,7 @@
 //! A master with two replicas, and three sentinels.
 //!
-//! Proxies only add distance here: connections are cut, and requests are held up, by the server itself.
+//! Proxies only add distance here: connections are cut, and requests are held up, by the server
+//! itself.
 
 use std::thread;
 use std::time::{Duration, Instant};

@@ -14,7 +14,8 @@ pub(crate) struct Findings {
     pub(crate) runs: u64,
     /// Runs that were cut off by a kill. Poison does not count: it takes its worker down by itself.
     pub(crate) interrupted: u64,
-    /// Calls that ran to their end more than once, each time because the worker was killed that had run them.
+    /// Calls that ran to their end more than once, each time because the worker was killed that had
+    /// run them.
     pub(crate) duplicates: u64,
     /// And those for which no worker was killed.
     pub(crate) duplicates_without_a_kill: u64,
@@ -37,8 +38,8 @@ struct Lane {
     latest: u32,
 }
 
-/// Judges a log. `calls`: how many were stored for each lock. `poison`: calls that fail, or take down whoever runs them: they
-/// run several times, and may never end.
+/// Judges a log. `calls`: how many were stored for each lock. `poison`: calls that fail, or take
+/// down whoever runs them: they run several times, and may never end.
 pub(crate) fn judge(events: &[Event], calls: &HashMap<u32, u32>, poison: &HashSet<Call>) -> Findings {
     let mut findings = Findings::default();
     let mut lanes: HashMap<u32, Lane> = HashMap::new();

@@ -61,7 +61,8 @@ impl Log {
         self.push(format!("k {life}")).await
     }
 
-    /// Asks for this worker to be killed, unless the job has asked before. Returns whether it has asked now.
+    /// Asks for this worker to be killed, unless the job has asked before. Returns whether it has
+    /// asked now.
     pub(crate) async fn request_kill(&self, key: u32, number: u32) -> Result<bool, redis::RedisError> {
         let mut connection = self.connection.clone();
         let is_first = connection.set_nx(format!("asked {key} {number}"), 1).await?;

@@ -19,7 +19,8 @@ use super::workers::Workers;
 const CALLERS: u32 = 64;
 /// One call in so many fails, and one panics.
 const POISON: u32 = 500;
-/// One call in so many has its worker killed during its first run: in a short soak, random kills may hit no job.
+/// One call in so many has its worker killed during its first run: in a short soak, random kills
+/// may hit no job.
 pub(crate) const KILLED: u32 = 1_000;
 /// So many calls take down their workers.
 const CRASHES: u32 = 2;

@@ -1,4 +1,5 @@
-//! Annotated functions under lints that would blame the attribute's expansion, if they could; edition 2021.
+//! Annotated functions under lints that would blame the attribute's expansion, if they could;
+//! edition 2021.
 
 #[path = "../../functions.rs"]
 pub mod functions;

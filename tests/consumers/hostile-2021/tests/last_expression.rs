@@ -1,4 +1,5 @@
-//! What the body's last expression leaves behind is dropped as the edition of the function's own crate says.
+//! What the body's last expression leaves behind is dropped as the edition of the function's own
+//! crate says.
 
 #![allow(
     missing_docs,

@@ -6,7 +6,8 @@ use crate::TTL;
 /// What the server has of one lock, without its queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Lock {
-    /// The key: the claim that made it, whose mode all holders have, and the ticks until it expires.
+    /// The key: the claim that made it, whose mode all holders have, and the ticks until it
+    /// expires.
     pub key: Option<(usize, u8)>,
     /// The set of those who hold the lock together: the ticks until each claim's entry expires.
     pub set: [Option<u8>; MOST],

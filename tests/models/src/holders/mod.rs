@@ -1,11 +1,14 @@
-//! Locks with more than one holder, and claims for two keys: who gets a lock, who waits, and who is told when.
+//! Locks with more than one holder, and claims for two keys: who gets a lock, who waits, and who is
+//! told when.
 //!
-//! A request and its reply are one step. A claim that has ended may begin anew, so there is no end of claims.
+//! A request and its reply are one step. A claim that has ended may begin anew, so there is no end
+//! of claims.
 //!
-//! The model leaves out what [`lease`](crate::lease) has: lost replies, clocks that differ, fencing tokens. It also leaves out
-//! clients that take a free key without a look at the queue, a set that is deleted without its key, and different ttls.
-//! A cancelled waiter and a queue position that expires are the same step. Waiters have timers: what comes of time
-//! or of an operator, they find by themselves. In a cluster, a hold ends and a waiter changes queues in one step.
+//! The model leaves out what [`lease`](crate::lease) has: lost replies, clocks that differ, fencing
+//! tokens. It also leaves out clients that take a free key without a look at the queue, a set that
+//! is deleted without its key, and different ttls. A cancelled waiter and a queue position that
+//! expires are the same step. Waiters have timers: what comes of time or of an operator, they find
+//! by themselves. In a cluster, a hold ends and a waiter changes queues in one step.
 
 mod lock;
 mod moves;
@@ -34,9 +37,11 @@ pub enum Safeguard {
     RenewalComparesTime,
     /// The last one that leaves a set deletes the key only if it is that group's.
     ReleaseComparesKey,
-    /// Each change tells the next waiter that can have the lock, not only one that leaves the lock free.
+    /// Each change tells the next waiter that can have the lock, not only one that leaves the lock
+    /// free.
     EveryChangeTells,
-    /// A claim that goes from one queue to another is not refused because of waiters that came after it.
+    /// A claim that goes from one queue to another is not refused because of waiters that came
+    /// after it.
     OldestFirst,
     /// In a cluster, a claim gives its first key back when the second one is refused.
     FirstKeyIsGivenBack,
@@ -84,7 +89,8 @@ pub struct World {
 /// One claim on its way.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Claim {
-    /// How many of its keys it has taken. With all of them it holds, or has lost them without having noticed.
+    /// How many of its keys it has taken. With all of them it holds, or has lost them without
+    /// having noticed.
     pub taken: usize,
     /// The ticks until its deadline, which counts from its first key.
     pub left: u8,
@@ -107,7 +113,8 @@ impl Holders {
         self.claims[claim].0 == Mode::Alone
     }
 
-    /// How many may hold a lock together, in the eyes of the one claim, if the other one is among them.
+    /// How many may hold a lock together, in the eyes of the one claim, if the other one is among
+    /// them.
     fn limit(&self, one: usize, other: usize) -> usize {
         match (self.claims[one].0, self.claims[other].0) {
             (Mode::Shared, Mode::Shared) => MOST,

@@ -141,7 +141,8 @@ impl Holders {
         }
     }
 
-    /// The first waiter that can have the lock is told to ask. One with `Alone` and a single key is given it immediately.
+    /// The first waiter that can have the lock is told to ask. One with `Alone` and a single key is
+    /// given it immediately.
     fn tell_next(&self, world: &mut World, lock: usize) {
         let tells = world.locks[lock].key.is_none() || self.has(Safeguard::EveryChangeTells);
         let waits = |claim: usize| world.claims[claim].queue == Some(lock) && self.admits(world, lock, claim);

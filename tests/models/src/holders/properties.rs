@@ -59,7 +59,8 @@ impl Holders {
         (0..self.claims.len()).all(|claim| is_so(0, claim) && is_so(1, claim))
     }
 
-    /// Whose bodies may continue under each lock. Those whose key was deleted do not count: they continue until they renew.
+    /// Whose bodies may continue under each lock. Those whose key was deleted do not count: they
+    /// continue until they renew.
     fn groups(&self, world: &World) -> [Vec<usize>; 2] {
         let has = |claim: usize, lock| self.claims[claim].1.contains(&lock) && !world.claims[claim].is_deleted[lock];
         let holds = |claim, lock| has(claim, lock) && world.claims[claim].left > 0 && self.has_all(world, claim);

@@ -13,7 +13,8 @@ pub struct Client {
     pub call: Option<Call>,
     /// Its requests that may still arrive, though nobody waits for their answers.
     pub late: Late,
-    /// An acquire was not answered, and may arrive after the next release (`Grant::doubtful`, `Attempts::unknown`).
+    /// An acquire was not answered, and may arrive after the next release (`Grant::doubtful`,
+    /// `Attempts::unknown`).
     pub doubtful: bool,
     /// For the properties: the server has granted its claim.
     pub granted: bool,
@@ -84,8 +85,9 @@ impl Client {
     /// Sends a request and waits for its answer.
     pub(super) fn send(&mut self, request: Request) {
         if request == Request::Release {
-            // The runtime continues for ten seconds after the first answer instead (`release::clear`: `LATE`), because
-            // TCP times out a request by then; the model knows when the last one has arrived or is gone.
+            // The runtime continues for ten seconds after the first answer instead
+            // (`release::clear`: `LATE`), because TCP times out a request by then; the model knows
+            // when the last one has arrived or is gone.
             self.doubtful &= self.late.acquires > 0;
         }
         self.call = Some(Call {
@@ -95,8 +97,8 @@ impl Client {
         });
     }
 
-    /// Stops waiting for an answer (`Backend`: every operation has its own deadline). What is still on its way may
-    /// arrive at any time.
+    /// Stops waiting for an answer (`Backend`: every operation has its own deadline). What is still
+    /// on its way may arrive at any time.
     pub(super) fn stop_waiting(&mut self) {
         let Some(call) = self.call.take() else { return };
         self.doubtful |= call.request == Request::Acquire;

@@ -16,8 +16,8 @@ use stateright::{Model, Property};
 /// A rule that keeps leases apart, and can be taken out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Safeguard {
-    /// A deadline counts from before the request was sent, not from its answer (`acquire::Attempts::attempt`,
-    /// `renewal::renew`: `sent`).
+    /// A deadline counts from before the request was sent, not from its answer
+    /// (`acquire::Attempts::attempt`, `renewal::renew`: `sent`).
     DeadlineFromSend,
     /// The deadline keeps away from the server's by what clocks differ (`hold::deadline`).
     Drift,
@@ -31,11 +31,13 @@ pub enum Safeguard {
     UnknownIsNoGrant,
     /// The key comes with its ttl, in one step (`acquire.lua`: `SET … PX`).
     ExpiryWithTheKey,
-    /// A caller that is cancelled after an unknown outcome deletes what may have come of it (`release::clear_up`).
+    /// A caller that is cancelled after an unknown outcome deletes what may have come of it
+    /// (`release::clear_up`).
     ClearUp,
     /// The deletion is repeated as long as a lost request may arrive (`release::clear`: `LATE`).
     ClearUpAgain,
-    /// The fencing counter is a key of its own, that no release and no expiry takes away (`acquire.lua`: `KEYS[2]`).
+    /// The fencing counter is a key of its own, that no release and no expiry takes away
+    /// (`acquire.lua`: `KEYS[2]`).
     CounterOutlivesKey,
 }
 

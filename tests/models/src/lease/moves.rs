@@ -12,13 +12,15 @@ pub enum Move {
     Tick,
     /// The server's clock is fast: the key is gone a little early.
     ExpireEarly,
-    /// `acquire::Attempts::attempt`: asks, for the first time or again after an unknown outcome, with the same token.
+    /// `acquire::Attempts::attempt`: asks, for the first time or again after an unknown outcome,
+    /// with the same token.
     Ask(usize),
     /// The request arrives at the server, which runs the script.
     Arrive(usize),
     /// The answer arrives: `Attempts::granted`, `Hold::renewed`, `release::conclude`.
     Hear(usize),
-    /// The operation's own time is over (`within`), or its connection broke: the outcome is unknown.
+    /// The operation's own time is over (`within`), or its connection broke: the outcome is
+    /// unknown.
     TimeOut(usize),
     /// A request that nobody waits for arrives after all.
     ArriveLate(usize, Request),
@@ -28,8 +30,9 @@ pub enum Move {
     GiveUp(usize),
     /// `renewal::renew`
     Renew(usize),
-    /// The last owner ends: `Hold::release`, `release::first_try`. Also after the deadline: a lease that expired by
-    /// the clock is released too. And again, until there is an answer: `release::keep_trying`, `release::clear`.
+    /// The last owner ends: `Hold::release`, `release::first_try`. Also after the deadline: a lease
+    /// that expired by the clock is released too. And again, until there is an answer:
+    /// `release::keep_trying`, `release::clear`.
     Release(usize),
 }
 
@@ -129,7 +132,8 @@ impl Lease {
             }
             Move::Release(claim) => {
                 let client = &mut world.clients[claim];
-                // The answer to a renewal that the release overtakes is not looked at (`Hold::renewed`).
+                // The answer to a renewal that the release overtakes is not looked at
+                // (`Hold::renewed`).
                 client.stop_waiting();
                 client.phase = Phase::Clearing;
                 client.send(Request::Release);
@@ -143,8 +147,8 @@ impl Lease {
         answer
     }
 
-    /// The request timed out. An acquire: `Attempts::attempt` records that the outcome is unknown. A renewal: the old deadline
-    /// stays. A release: it is sent again.
+    /// The request timed out. An acquire: `Attempts::attempt` records that the outcome is unknown.
+    /// A renewal: the old deadline stays. A release: it is sent again.
     fn time_out(&self, world: &mut World, claim: usize) {
         let client = &mut world.clients[claim];
         client.stop_waiting();
@@ -169,7 +173,8 @@ impl Lease {
                 client.phase = Phase::Held { deadline, renewals: 0 };
                 world.seen.entered(fence);
             }
-            // `LockError::Conflict`; if an earlier answer was lost, `impl Drop for Attempts` clears up.
+            // `LockError::Conflict`; if an earlier answer was lost, `impl Drop for Attempts` clears
+            // up.
             (Phase::Asking { .. }, _) => client.phase = self.after_asking(client),
             (Phase::Held { deadline, .. }, Answer::Extended) => {
                 // After the deadline the lease is lost, and stays so (`Hold::renewed`).
@@ -180,8 +185,8 @@ impl Lease {
                     world.seen.renewed = true;
                 }
             }
-            // The answer to a release. And `LostReason::Missing`, `LostReason::Taken` of a hold: nothing is released
-            // then, but for late acquires (`release::start`).
+            // The answer to a release. And `LostReason::Missing`, `LostReason::Taken` of a hold:
+            // nothing is released then, but for late acquires (`release::start`).
             (Phase::Held { .. } | Phase::Clearing, _) => client.phase = self.after_release(client),
             (Phase::Idle | Phase::Over, _) => {}
         }

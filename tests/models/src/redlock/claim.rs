@@ -8,7 +8,8 @@ use crate::{DRIFT, NOW};
 pub struct Claim {
     /// How far it is.
     pub phase: Phase,
-    /// The fencing token that goes with its request for votes, for as long as one of them is under way or may decide.
+    /// The fencing token that goes with its request for votes, for as long as one of them is under
+    /// way or may decide.
     pub proposal: u8,
 }
 
@@ -23,7 +24,8 @@ pub enum Phase {
         /// The clock before that.
         sent: u8,
     },
-    /// A majority has granted, but not all of it counts for the proposal; a fencing token above all of it is written back.
+    /// A majority has granted, but not all of it counts for the proposal; a fencing token above all
+    /// of it is written back.
     Raising {
         /// The clock before the first request.
         sent: u8,

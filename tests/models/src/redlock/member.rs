@@ -34,7 +34,8 @@ pub struct Link {
     pub acquire: bool,
     /// The member has granted, as far as the claim has heard.
     pub vote: Option<Vote>,
-    /// The claim knows that it held the lock there when the member's counter was at its fencing token or above.
+    /// The claim knows that it held the lock there when the member's counter was at its fencing
+    /// token or above.
     pub raised: bool,
     /// The member has extended, in the present round of renewal.
     pub extended: bool,

@@ -1,7 +1,8 @@
 //! A majority of three servers, with one order of fencing tokens for all of them.
 //!
-//! A request to a member and its answer are one step, in which the answer may be lost; what takes time is when it
-//! arrives, and when the claim decides. Members are alike, so states that differ by their order are one state.
+//! A request to a member and its answer are one step, in which the answer may be lost; what takes
+//! time is when it arrives, and when the claim decides. Members are alike, so states that differ by
+//! their order are one state.
 
 mod claim;
 mod member;
@@ -25,16 +26,20 @@ pub const MOST: usize = 3;
 /// A rule that keeps leases and fencing tokens in order, and can be taken out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Safeguard {
-    /// A vote counts up to the claim's proposal, in the step that grants: the proposal is known to whoever is counted.
+    /// A vote counts up to the claim's proposal, in the step that grants: the proposal is known to
+    /// whoever is counted.
     VoteCounts,
     /// A member whose counter has come as far as the proposal does not count for it.
     VoteCompares,
-    /// Where too few count, a fencing token above the votes is on a majority before the grant is given out (the script `raise`).
+    /// Where too few count, a fencing token above the votes is on a majority before the grant is
+    /// given out (the script `raise`).
     FenceWriteBack,
-    /// Only members where the claim holds the lock at that moment make this majority. Another one may have granted the
-    /// next holder's claim before, and never tells that one of the fencing token.
+    /// Only members where the claim holds the lock at that moment make this majority. Another one
+    /// may have granted the next holder's claim before, and never tells that one of the fencing
+    /// token.
     RaiseCompares,
-    /// A deadline counts from before the first request of the attempt (`acquire::Attempts::attempt`: `sent`).
+    /// A deadline counts from before the first request of the attempt
+    /// (`acquire::Attempts::attempt`: `sent`).
     DeadlineFromSend,
     /// The deadline keeps away from the servers' by what clocks differ (`hold::deadline`).
     Drift,
@@ -42,11 +47,11 @@ pub enum Safeguard {
     DelayedRestart,
     /// Its fencing counter is raised to the others' before it votes again.
     AdmissionRaises,
-    /// For that it hears a majority, itself not counted: with three members both others. One alone may not be of the
-    /// majority that has the highest fencing token.
+    /// For that it hears a majority, itself not counted: with three members both others. One alone
+    /// may not be of the majority that has the highest fencing token.
     AdmissionHearsMajority,
-    /// A release deletes the claim's own value only (`release.lua`): it goes to all members, also to those that have
-    /// refused.
+    /// A release deletes the claim's own value only (`release.lua`): it goes to all members, also
+    /// to those that have refused.
     ReleaseCompares,
     /// A renewal moves the deadline only when a majority has extended.
     RenewalMajority,
@@ -61,12 +66,15 @@ pub struct Redlock {
     pub ttl: u8,
     /// Time passes. Without it, more claims can be looked at.
     pub has_time: bool,
-    /// Members' clocks may be fast. A bound on fencing tokens alone can do without: exclusion is what suffers.
+    /// Members' clocks may be fast. A bound on fencing tokens alone can do without: exclusion is
+    /// what suffers.
     pub has_skew: bool,
-    /// Fencing tokens are counted. Without them there are fewer states: who holds does not depend on them, because writing back
-    /// only takes time, which a claim may also pass between its votes and its decision.
+    /// Fencing tokens are counted. Without them there are fewer states: who holds does not depend
+    /// on them, because writing back only takes time, which a claim may also pass between its votes
+    /// and its decision.
     pub has_fences: bool,
-    /// A third vote may be missing in the count of fencing tokens, though the member has granted it.
+    /// A third vote may be missing in the count of fencing tokens, though the member has granted
+    /// it.
     pub has_unheard_votes: bool,
     /// How often one hold may ask to be renewed.
     pub renewals: u8,
@@ -74,7 +82,8 @@ pub struct Redlock {
     pub restarts: u8,
     /// A hold gives the key again to members that do not have it.
     pub repopulates: bool,
-    /// The members' fencing token counters at the beginning: earlier holds have left them different.
+    /// The members' fencing token counters at the beginning: earlier holds have left them
+    /// different.
     pub counters: [u8; 3],
     /// The rule that is taken out.
     pub without: Option<Safeguard>,
@@ -83,8 +92,8 @@ pub struct Redlock {
 /// One state of everything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct World {
-    /// The members. Their clocks differ from the claims' by at most [`SKEW`](crate::SKEW) over a ttl. Each
-    /// has what is between it and each claim.
+    /// The members. Their clocks differ from the claims' by at most [`SKEW`](crate::SKEW) over a
+    /// ttl. Each has what is between it and each claim.
     pub members: [Member; 3],
     /// The claims; those beyond the model's number stay idle.
     pub claims: [Claim; MOST],
@@ -152,7 +161,8 @@ impl Model for Redlock {
 }
 
 impl World {
-    /// Forgets what cannot matter any more, and puts members into order, so that fewer states differ.
+    /// Forgets what cannot matter any more, and puts members into order, so that fewer states
+    /// differ.
     fn settle(&mut self, rules: &Redlock) {
         for (number, claim) in self.claims.iter_mut().enumerate() {
             claim.settle(rules);
@@ -181,15 +191,16 @@ impl World {
         self.members.sort();
     }
 
-    /// Only the order of fencing tokens matters, so the lowest one that is left becomes 0. Not while a member may still begin
-    /// again with 0: until then the distance matters.
+    /// Only the order of fencing tokens matters, so the lowest one that is left becomes 0. Not
+    /// while a member may still begin again with 0: until then the distance matters.
     fn shift_fences(&mut self) {
         let mut fences = self.fences();
         let lowest = fences.iter().map(|fence| **fence).min().unwrap_or_default();
         for fence in &mut fences {
             **fence -= lowest;
         }
-        // A proposal that is below all of them stays so: with the lowest it is not above any either.
+        // A proposal that is below all of them stays so: with the lowest it is not above any
+        // either.
         for claim in &mut self.claims {
             claim.proposal = claim.proposal.saturating_sub(lowest);
         }

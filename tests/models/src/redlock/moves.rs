@@ -13,29 +13,33 @@ pub enum Move {
     ExpireEarly(usize),
     /// The member was killed and comes back without data.
     Restart(usize),
-    /// The member may vote again (delayed restart: its uptime is at least the longest ttl, its run id differs from its
-    /// marker's). With a second number, only that one of the others was heard.
+    /// The member may vote again (delayed restart: its uptime is at least the longest ttl, its run
+    /// id differs from its marker's). With a second number, only that one of the others was heard.
     Admit(usize, Option<usize>),
-    /// The backend's `acquire`: asks all members concurrently, and proposes a fencing token, the second number. It comes from clocks, so
-    /// it may be any.
+    /// The backend's `acquire`: asks all members concurrently, and proposes a fencing token, the
+    /// second number. It comes from clocks, so it may be any.
     Ask(usize, u8),
-    /// An acquire arrives, and the claim hears of it; perhaps after the majority, the release or the restart.
+    /// An acquire arrives, and the claim hears of it; perhaps after the majority, the release or
+    /// the restart.
     Arrive(usize, usize),
-    /// The backend's `acquire`: a majority has granted. Of three votes, that of the second number may not have been
-    /// heard yet, or never is. Where the majority counts for the proposal, it is the hold's fencing token.
+    /// The backend's `acquire`: a majority has granted. Of three votes, that of the second number
+    /// may not have been heard yet, or never is. Where the majority counts for the proposal, it is
+    /// the hold's fencing token.
     Majority(usize, Option<usize>),
-    /// The same, but this took so long that the second question looks whether a majority still has the lock.
+    /// The same, but this took so long that the second question looks whether a majority still has
+    /// the lock.
     LateMajority(usize),
     /// The script `raise` on one member.
     Raise(usize, usize),
-    /// A majority has answered. If the deadline is ahead, the fencing token is the hold's: `Attempts::granted`.
+    /// A majority has answered. If the deadline is ahead, the fencing token is the hold's:
+    /// `Attempts::granted`.
     Raised(usize),
     /// Too few votes or confirmations in time: the backend's `acquire` releases everywhere.
     GiveUp(usize),
     /// `renewal::renew`, the backend's `renew`: a round begins.
     Renew(usize),
-    /// The round's request arrives at a member. One that arrives after the round is left out: it extends its own
-    /// claim's key, or does nothing.
+    /// The round's request arrives at a member. One that arrives after the round is left out: it
+    /// extends its own claim's key, or does nothing.
     Extend(usize, usize),
     /// A majority has extended: `Hold::renewed`.
     Renewed(usize),
@@ -170,7 +174,8 @@ impl Redlock {
                 world.members[index].restart();
             }
             Move::Admit(index, heard) => {
-                // `standing::Member::admit`. One of the others is of the majority that has the highest fencing token.
+                // `standing::Member::admit`. One of the others is of the majority that has the
+                // highest fencing token.
                 let is_heard = |other: &usize| *other == index || heard.is_none_or(|heard| heard == *other);
                 let heard = (0..world.members.len()).filter(is_heard);
                 let highest = heard.map(|other| world.members[other].counter).max();

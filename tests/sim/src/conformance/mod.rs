@@ -48,7 +48,8 @@ enum Step {
 /// How a reply is compared.
 #[derive(Clone, Copy)]
 enum As {
-    /// Fencing tokens and the ids of streams, which depend on the time, must have the same order. All else must be equal.
+    /// Fencing tokens and the ids of streams, which depend on the time, must have the same order.
+    /// All else must be equal.
     Ordered,
     /// Fencing tokens and ids must be equal, too.
     Exact,
@@ -64,7 +65,8 @@ enum As {
     Fields(&'static [&'static str]),
 }
 
-/// The cases for commands and the Lua binding. Their keys live for minutes, so a slow machine gets the same replies.
+/// The cases for commands and the Lua binding. Their keys live for minutes, so a slow machine gets
+/// the same replies.
 #[must_use]
 pub fn server() -> Vec<Case> {
     let groups = [
@@ -77,8 +79,8 @@ pub fn server() -> Vec<Case> {
     groups.into_iter().flatten().collect()
 }
 
-/// The cases for branches of the scripts that a test can hardly reach through the library. They depend on milliseconds, so
-/// they need the simulated server's clock.
+/// The cases for branches of the scripts that a test can hardly reach through the library. They
+/// depend on milliseconds, so they need the simulated server's clock.
 #[must_use]
 pub fn scripts() -> Vec<Case> {
     let groups = [

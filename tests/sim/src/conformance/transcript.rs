@@ -54,7 +54,8 @@ impl Transcript {
         self.lines.push(format!("{} -> {reply}", words.join(" ")));
     }
 
-    /// The lines. Each fencing token is replaced by its position in the order of all fencing tokens.
+    /// The lines. Each fencing token is replaced by its position in the order of all fencing
+    /// tokens.
     pub(super) fn lines(self) -> Vec<String> {
         let fences = self.fences;
         let replace = |mut line: String| {
@@ -137,7 +138,8 @@ fn fence(word: &str) -> Option<i64> {
 
 /// An error without the parts that depend on the version or on the line of the script.
 fn without_version(line: &str) -> String {
-    // From version 7, the position in the script comes after the error. Valkey 9.1 leaves out the script's hash there.
+    // From version 7, the position in the script comes after the error. Valkey 9.1 leaves out the
+    // script's hash there.
     if let Some((error, _)) = line.split_once(" script: ") {
         return format!("{error} in a script");
     }
@@ -168,7 +170,8 @@ fn show_fields(fields: &BTreeMap<&str, &str>, names: &[&str]) -> String {
     names.iter().map(show).collect::<Vec<_>>().join(", ")
 }
 
-/// Parses the reply at `position`, and moves `position` to its end. `None`: the reply is incomplete.
+/// Parses the reply at `position`, and moves `position` to its end. `None`: the reply is
+/// incomplete.
 fn parse(buffer: &[u8], position: &mut usize) -> Option<Read> {
     let rest = buffer.get(*position..)?;
     let end = rest.windows(2).position(|pair| pair == b"\r\n")?;

@@ -6,7 +6,8 @@ use super::{As, Case, Step, ask, eval, on, words, xadd};
 const FENCES: &str = "distributed-lock:fences";
 const KEYS: [&str; 3] = ["lock:a", FENCES, "waiters"];
 
-/// An acquire with a ttl of 8 s. A later grant has 4 s, the queue position is valid for 9 s, and the channel is `a:granted:1`.
+/// An acquire with a ttl of 8 s. A later grant has 4 s, the queue position is valid for 9 s, and
+/// the channel is `a:granted:1`.
 fn acquire(claim: &str) -> Step {
     acquire_with(claim, "1", "9000")
 }

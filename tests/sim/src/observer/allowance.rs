@@ -33,8 +33,9 @@ impl Allowance {
 
     /// Whether two may have held one lock, of which the first was asked for at `from`.
     ///
-    /// One server that forgets its locks gives them out again. Of several, a minority may forget: those that keep their data
-    /// are needed for every majority, and who forgot does not vote for a while.
+    /// One server that forgets its locks gives them out again. Of several, a minority may forget:
+    /// those that keep their data are needed for every majority, and who forgot does not vote for a
+    /// while.
     #[must_use]
     pub fn covers(&self, from: Duration, to: Duration) -> bool {
         self.beyond || (self.servers == 1 && self.losses.iter().any(|(at, _)| (from..=to).contains(at)))

@@ -8,12 +8,14 @@ use crate::server::layout::{belongs_to_waiters, identity, is_lock, is_reserved, 
 
 /// The time for which a shutdown continues to release claims whose requests got no reply.
 const LAST_CALL: Duration = Duration::from_millis(1_500);
-/// For how many ms a lock without a holder may be kept for a waiter that was notified, if its replies are slow.
+/// For how many ms a lock without a holder may be kept for a waiter that was notified, if its
+/// replies are slow.
 const RESERVED_MS: i64 = 3_000;
 
 impl Observer {
-    /// Judges a new hold: its servers gave it the fencing token, which is the largest so far, and nobody believes to hold the lock who
-    /// excludes it. The fencing tokens of claims that can hold a lock together say nothing about each other.
+    /// Judges a new hold: its servers gave it the fencing token, which is the largest so far, and
+    /// nobody believes to hold the lock who excludes it. The fencing tokens of claims that can hold
+    /// a lock together say nothing about each other.
     pub(super) fn judge_grant(&mut self, new: &Hold, at: Duration) {
         let id = self.holds.len();
         if new.value.is_none() {
@@ -58,7 +60,8 @@ impl Observer {
         }
     }
 
-    /// Looks at every lease of a process, inside of its runtime. `step`: the time between two such looks.
+    /// Looks at every lease of a process, inside of its runtime. `step`: the time between two such
+    /// looks.
     pub fn look(&mut self, machine: usize, now: Duration, step: Duration) {
         for id in 0..self.holds.len() {
             let hold = &mut self.holds[id];
@@ -88,8 +91,8 @@ impl Observer {
         }
     }
 
-    /// No two processes believe to hold a lock that exclude each other, nobody has joined more holders than it allows, and enough
-    /// servers have each claim stored, for each of its locks.
+    /// No two processes believe to hold a lock that exclude each other, nobody has joined more
+    /// holders than it allows, and enough servers have each claim stored, for each of its locks.
     pub fn compare(&mut self, servers: &[&Server], now: Duration) {
         let claimed: Vec<_> = (0..self.holds.len())
             .filter(|id| self.holds[*id].lease.is_some() && self.holds[*id].is_claimed(now))
@@ -109,8 +112,8 @@ impl Observer {
         }
     }
 
-    /// A claim with permits joins fewer holders than it has permits for. Those who join later may have more. `claimed`: all holds
-    /// that are valid now.
+    /// A claim with permits joins fewer holders than it has permits for. Those who join later may
+    /// have more. `claimed`: all holds that are valid now.
     fn count_holders(&mut self, id: HoldId, key: &str, claimed: &[HoldId], now: Duration) {
         let hold = &self.holds[id];
         let (Mode::Permits(most), Some(value)) = (hold.mode, &hold.value) else {
@@ -150,7 +153,8 @@ impl Observer {
         }
     }
 
-    /// When a body begins, so many servers know its fencing token that every later majority has one of them.
+    /// When a body begins, so many servers know its fencing token that every later majority has one
+    /// of them.
     pub fn count_fences(&mut self, servers: &[&Server], now: Duration) {
         for id in 0..self.holds.len() {
             let hold = &mut self.holds[id];
@@ -180,8 +184,9 @@ impl Observer {
         }
     }
 
-    /// Every lock has a time to live, which is not longer than any process has asked for. So has the set of its holders. A lock
-    /// that is reserved for a waiter ends soon. What belongs to waiters has some time to live, too.
+    /// Every lock has a time to live, which is not longer than any process has asked for. So has
+    /// the set of its holders. A lock that is reserved for a waiter ends soon. What belongs to
+    /// waiters has some time to live, too.
     pub fn no_lock_forever(&mut self, servers: &[&Server], longest: Duration, now: Duration) {
         if self.allowance.is_beyond() {
             // If a clock goes back, its keys live longer.
@@ -209,9 +214,10 @@ impl Observer {
         }
     }
 
-    /// After all processes have ended, no lock is stored any more, and no set of holders. Four kinds of locks may stay until
-    /// they expire:
-    /// - with several servers, locks that a minority has granted before `since` to a process that was killed;
+    /// After all processes have ended, no lock is stored any more, and no set of holders. Four
+    /// kinds of locks may stay until they expire:
+    /// - with several servers, locks that a minority has granted before `since` to a process that
+    ///   was killed;
     /// - locks of a request that arrived after a shutdown had released its claim for the last time;
     /// - a lock that went to a waiter whose process was killed;
     /// - a lock that is reserved for a waiter, because that ends soon.
@@ -263,8 +269,8 @@ impl Observer {
         is_late
     }
 
-    /// Whether the claim got the lock by a request that arrived after its manager had released the claim at the end of its
-    /// shutdown. The manager can do no more, and the lock expires.
+    /// Whether the claim got the lock by a request that arrived after its manager had released the
+    /// claim at the end of its shutdown. The manager can do no more, and the lock expires.
     fn came_after_last_call(&self, server: usize, lock: &[u8], claim: &[u8]) -> bool {
         let Some(released) = self.votes.came_after_release(server, lock, claim) else {
             return false;

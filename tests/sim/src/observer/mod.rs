@@ -39,7 +39,8 @@ pub struct Observer {
     holds: Vec<Hold>,
     /// The locks that the servers have granted.
     votes: Votes,
-    /// For each server and connection: the locks that its last commands took, and that have no fencing token yet.
+    /// For each server and connection: the locks that its last commands took, and that have no
+    /// fencing token yet.
     unfenced: BTreeMap<(usize, SessionId), Vec<Holder>>,
     /// The time at which each claim first got a position in the queue of waiters.
     waited: BTreeMap<Vec<u8>, Duration>,
@@ -58,7 +59,8 @@ pub struct Observer {
 struct Resource {
     /// The highest fencing token of a holder that had the lock alone.
     alone: u64,
-    /// The highest fencing token of one of several holders. Their fencing tokens say nothing about each other.
+    /// The highest fencing token of one of several holders. Their fencing tokens say nothing about
+    /// each other.
     shared: u64,
 }
 
@@ -127,7 +129,8 @@ impl Observer {
         }
     }
 
-    /// A server has given a lock, or fencing tokens for it, to a claim. `fences` is empty if the claim has no fencing token yet.
+    /// A server has given a lock, or fencing tokens for it, to a claim. `fences` is empty if the
+    /// claim has no fencing token yet.
     pub fn voted(&mut self, server: usize, lock: &[u8], claim: &[u8], fences: Range<u64>, at: Duration) {
         self.votes.add(server, lock, claim, fences, at);
     }
@@ -248,8 +251,8 @@ impl Observer {
         }
     }
 
-    /// A body writes to what its lock protects. Returns whether its fencing token was high enough. `believes`: the body has checked
-    /// its lease.
+    /// A body writes to what its lock protects. Returns whether its fencing token was high enough.
+    /// `believes`: the body has checked its lease.
     pub fn write(&mut self, id: HoldId, believes: bool, at: Duration) -> bool {
         let (fence, mode) = (self.holds[id].fence, self.holds[id].mode);
         for key in self.holds[id].keys.clone() {
@@ -282,7 +285,8 @@ impl Observer {
         self.violations.push(text);
     }
 
-    /// Records a broken rule, which is allowed if clocks or data were worse than the library promises to bear.
+    /// Records a broken rule, which is allowed if clocks or data were worse than the library
+    /// promises to bear.
     fn fault(&mut self, at: Duration, holds: &[HoldId], what: &str, text: &str) {
         let spans = holds.iter().map(|id| (self.holds[*id].asked, self.holds[*id].granted));
         let from = spans.clone().map(|(asked, _)| asked).min().unwrap_or(at);

@@ -1,7 +1,7 @@
 //! What the observer learns from the commands and scripts that the servers executed.
 //!
-//! It does not know which script ran, or what the position of an argument means. It reads the locks and claims that a
-//! request names, its writes, its reply, and the holders before and after it.
+//! It does not know which script ran, or what the position of an argument means. It reads the locks
+//! and claims that a request names, its writes, its reply, and the holders before and after it.
 
 use std::ops::Range;
 
@@ -54,7 +54,8 @@ impl Observer {
         }
     }
 
-    /// Notes the waiters to which a release can grant the lock: those that want one lock for themselves.
+    /// Notes the waiters to which a release can grant the lock: those that want one lock for
+    /// themselves.
     fn note_waiters(&mut self, done: &Done) {
         for claim in done.claims() {
             if done.has_stored(claim, is_wait_queue) && !is_shared(claim) && done.locks().count() == 1 {
@@ -66,7 +67,8 @@ impl Observer {
     /// A grant makes a claim a holder, or stores a holder again and gives it new fencing tokens.
     fn note_grants(&mut self, server: usize, name: &str, done: &Done) {
         let mut unfenced = self.unfenced.remove(&(server, done.session)).unwrap_or_default();
-        // A pipeline takes its locks first. The next request of the connection that draws a fencing token for no claim is its end.
+        // A pipeline takes its locks first. The next request of the connection that draws a fencing
+        // token for no claim is its end.
         let fences = fences_in(&done.reply, &done.writes).filter(|_| done.claims().next().is_none());
         if fences.is_some() || done.name == "xadd" {
             for holder in unfenced.drain(..) {
@@ -129,7 +131,8 @@ impl Observer {
         self.trace.add(done.at, &text);
     }
 
-    /// A reply with short names in place of random tokens, so that each run of a seed has the same trace.
+    /// A reply with short names in place of random tokens, so that each run of a seed has the same
+    /// trace.
     fn show(&mut self, reply: &Reply) -> String {
         match reply {
             Reply::Int(number) => number.to_string(),
@@ -167,8 +170,9 @@ impl Done {
         self.arguments.iter().any(|word| word == FENCE_COUNTER)
     }
 
-    /// A release that comes too late writes nothing, and one that keeps the lock for a while writes what a renewal does. So
-    /// the reply decides: of the requests for a claim, only releases and those for Redlock's counter get an integer.
+    /// A release that comes too late writes nothing, and one that keeps the lock for a while writes
+    /// what a renewal does. So the reply decides: of the requests for a claim, only releases and
+    /// those for Redlock's counter get an integer.
     fn is_release(&self) -> bool {
         matches!(self.reply, Reply::Int(_)) && !self.names_counter()
     }
@@ -179,8 +183,9 @@ impl Done {
             .any(|write| matches!(write, Write::Value(key, value) if is_key(key) && mentions(value, claim)))
     }
 
-    /// The fencing tokens that the request has given to a holder that it has stored: in a message with the holder's token, or in
-    /// the reply to the holder. For a vote of Redlock: the value that the server has counted.
+    /// The fencing tokens that the request has given to a holder that it has stored: in a message
+    /// with the holder's token, or in the reply to the holder. For a vote of Redlock: the value
+    /// that the server has counted.
     fn fences_for(&self, Holder { lock, claim, .. }: &Holder) -> Option<Range<u64>> {
         if !self.has_stored(claim, |key| key == lock || lock_of_holders(key).as_ref() == Some(lock)) {
             return None;
@@ -211,14 +216,16 @@ fn holds(holders: &[Holder], lock: &[u8], claim: &[u8]) -> bool {
         .any(|holder| holder.lock == lock && holder.claim == claim)
 }
 
-/// The fencing tokens from the one that a reply names to the last one that the writes have reserved in the stream.
+/// The fencing tokens from the one that a reply names to the last one that the writes have reserved
+/// in the stream.
 fn fences_in(reply: &Reply, writes: &[Write]) -> Option<Range<u64>> {
     let last = writes.iter().rev().find_map(|write| match write {
         Write::Entry(id) => Some(id),
         _ => None,
     });
     let last = last?.fence()?;
-    // The fencing tokens of a grant are ids of one millisecond, which tells them from other numbers.
+    // The fencing tokens of a grant are ids of one millisecond, which tells them from other
+    // numbers.
     let block = |first: u64| (first / 1_000 == last / 1_000 && first <= last).then_some(first..last + 1);
     match reply {
         Reply::Int(number) => block(u64::try_from(*number).ok()?),

@@ -31,14 +31,14 @@ struct Grants {
 }
 
 impl Grants {
-    /// Whether a hold with this fencing token can be a later one of the same claim: a process hands a lease on to its next waiter,
-    /// which gets the next fencing token.
+    /// Whether a hold with this fencing token can be a later one of the same claim: a process hands
+    /// a lease on to its next waiter, which gets the next fencing token.
     fn is_handed_on(&self, fence: u64) -> bool {
         self.servers.values().flatten().all(|fences| fences.start < fence)
     }
 
-    /// Whether the votes lead to just this fencing token. A majority's fencing token is the largest vote, which is its proposal, or one
-    /// above it.
+    /// Whether the votes lead to just this fencing token. A majority's fencing token is the largest
+    /// vote, which is its proposal, or one above it.
     fn lead_to(&self, fence: u64) -> bool {
         let largest = self.servers.values().flatten().map(|fences| fences.start).max();
         largest == Some(fence) || largest == Some(fence - 1)
@@ -55,7 +55,8 @@ impl Votes {
         }
     }
 
-    /// A server gave the lock, or fencing tokens for it, to the claim. `fences` is empty if the claim has no fencing token yet.
+    /// A server gave the lock, or fencing tokens for it, to the claim. `fences` is empty if the
+    /// claim has no fencing token yet.
     pub(super) fn add(&mut self, server: usize, lock: &[u8], claim: &[u8], fences: Range<u64>, at: Duration) {
         let grants = self.grants.entry((lock.to_vec(), claim.to_vec())).or_default();
         if !fences.is_empty() {
@@ -90,8 +91,9 @@ impl Votes {
         }
     }
 
-    /// The time of a server's last release of the lock for the claim, if the server has granted the lock only after that.
-    /// `None` for a claim that became a hold, because its process knows that it has the lock.
+    /// The time of a server's last release of the lock for the claim, if the server has granted the
+    /// lock only after that. `None` for a claim that became a hold, because its process knows that
+    /// it has the lock.
     pub(super) fn came_after_release(&self, server: usize, lock: &[u8], claim: &[u8]) -> Option<Duration> {
         let grants = self.grants.get(&(lock.to_vec(), claim.to_vec()))?;
         let (released, granted) = (grants.released.get(&server)?, grants.granted.get(&server)?);
@@ -104,12 +106,13 @@ impl Votes {
         (!grants.granted.is_empty()).then_some(grants.at)
     }
 
-    /// The claim of a new hold with this fencing token: one to which enough servers have granted each of the locks.
+    /// The claim of a new hold with this fencing token: one to which enough servers have granted
+    /// each of the locks.
     ///
-    /// It is never a claim that was released: its process had given it up, whatever is granted to it later. Only a claim
-    /// for several locks continues after it has given one of them back. A claim that
-    /// became a hold before can only be one whose lease was handed off. Of several claims, it is the one whose votes lead to
-    /// just this fencing token, then the last one.
+    /// It is never a claim that was released: its process had given it up, whatever is granted to
+    /// it later. Only a claim for several locks continues after it has given one of them back. A
+    /// claim that became a hold before can only be one whose lease was handed off. Of several
+    /// claims, it is the one whose votes lead to just this fencing token, then the last one.
     pub(super) fn claim(&mut self, locks: &[Vec<u8>], machine: usize, fence: u64) -> Option<Vec<u8>> {
         let owner = format!(" m{machine}").into_bytes();
         let fits = |grants: &Grants| {
@@ -131,7 +134,8 @@ impl Votes {
                 let each: Vec<_> = locks.iter().map_while(of_lock).collect();
                 (each.len() == locks.len() && each.iter().all(|grants| is_hold(claim, grants))).then_some((claim, each))
             })
-            // Of several locks, the last one makes the fencing token if they were granted one after the other.
+            // Of several locks, the last one makes the fencing token if they were granted one after
+            // the other.
             .max_by_key(|(_, each)| {
                 let leads = each.iter().any(|grants| grants.lead_to(fence));
                 (leads, each.iter().map(|grants| grants.at).max())
@@ -141,8 +145,9 @@ impl Votes {
         found
     }
 
-    /// Whether a grant with these fencing tokens can lead to a hold with this one. One server gives out the fencing tokens themselves. Of
-    /// several servers, no vote of the majority is above the fencing token.
+    /// Whether a grant with these fencing tokens can lead to a hold with this one. One server gives
+    /// out the fencing tokens themselves. Of several servers, no vote of the majority is above the
+    /// fencing token.
     fn fits(&self, granted: &Range<u64>, fence: u64) -> bool {
         if self.quorum == 1 {
             granted.contains(&fence)

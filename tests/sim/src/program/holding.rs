@@ -10,7 +10,8 @@ use super::Context;
 use crate::observer::{HoldId, Mode};
 use crate::plan::millis;
 
-/// A hold as the observer knows it. Dropping it ends the hold, so it must be dropped before the lock.
+/// A hold as the observer knows it. Dropping it ends the hold, so it must be dropped before the
+/// lock.
 pub(super) struct Held<'a> {
     context: &'a Context,
     id: HoldId,
@@ -42,7 +43,8 @@ impl<'a> Held<'a> {
         self.id
     }
 
-    /// Writes now and then to what the lock protects. Some look before, as they should; the fencing token stops the others.
+    /// Writes now and then to what the lock protects. Some look before, as they should; the fencing
+    /// token stops the others.
     pub(super) async fn work(&self, rng: &mut Rng) {
         let longest = u64::try_from(self.context.plan.longest().as_millis()).unwrap_or(1_000);
         let length = match rng.u32(..5) {

@@ -1,4 +1,5 @@
-//! What a client process does: it wants locks, in every way there is, until the chaos is over; then once more in peace.
+//! What a client process does: it wants locks, in every way there is, until the chaos is over; then
+//! once more in peace.
 
 mod actions;
 mod holding;
@@ -29,9 +30,11 @@ pub struct Context {
     pub plan: Arc<Plan>,
 }
 
-/// How long a lock may take to be free in peace. All leases, and a server's time without a vote, are shorter.
+/// How long a lock may take to be free in peace. All leases, and a server's time without a vote,
+/// are shorter.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// A shutdown's time for bodies; and for all of it, with half a second for those that are told, and two for releases.
+/// A shutdown's time for bodies; and for all of it, with half a second for those that are told, and
+/// two for releases.
 const GRACE: Duration = Duration::from_secs(1);
 const SHUTDOWN: Duration = Duration::from_millis(3_600);
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// The time of a right clock when a simulation begins. It is fixed, so that a seed repeats its fencing tokens.
+/// The time of a right clock when a simulation begins. It is fixed, so that a seed repeats its
+/// fencing tokens.
 const EPOCH: i64 = 1_800_000_000_000_000;
 
 /// Makes a server's time from the true time, which no process of the simulation knows.

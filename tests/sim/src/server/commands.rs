@@ -218,8 +218,9 @@ fn zremrangebyscore(data: &mut View<'_>, key: &[u8], least: &[u8], most: &[u8]) 
     Ok(Reply::Int(i64::try_from(removed).unwrap_or(i64::MAX)))
 }
 
-/// Returns true for the options of XADD that this server knows: MAXLEN and a number, which `~` or `=` may precede. NOMKSTREAM
-/// may come first. The entries are not stored, so the number does not matter.
+/// Returns true for the options of XADD that this server knows: MAXLEN and a number, which `~` or
+/// `=` may precede. NOMKSTREAM may come first. The entries are not stored, so the number does not
+/// matter.
 fn is_trimmed(options: &[Vec<u8>]) -> bool {
     let options = match options {
         [first, others @ ..] if first.eq_ignore_ascii_case(b"nomkstream") => others,

@@ -27,8 +27,8 @@ pub struct Done {
     pub after: Vec<Holder>,
     /// Redlock's fencing counter after it.
     pub counter: Option<u64>,
-    /// Errors that no fault explains: an unknown command, invalid arguments, or a Lua error. They are recorded because
-    /// `redis.pcall` and the library's fallbacks would hide them.
+    /// Errors that no fault explains: an unknown command, invalid arguments, or a Lua error. They
+    /// are recorded because `redis.pcall` and the library's fallbacks would hide them.
     pub defects: Vec<String>,
 }
 
@@ -55,8 +55,8 @@ impl Log {
         self.writes.push(Write::Value(key.to_vec(), value.to_vec()));
     }
 
-    /// Records the reply if it rejects the command itself. Errors that depend on the server's state have other codes than
-    /// ERR, except that for an old stream id.
+    /// Records the reply if it rejects the command itself. Errors that depend on the server's state
+    /// have other codes than ERR, except that for an old stream id.
     pub(super) fn check(&mut self, command: &str, reply: &Reply) {
         if let Reply::Error(error) = reply
             && error.starts_with("ERR")

@@ -1,6 +1,7 @@
 //! How the library stores its locks: the names of keys, and the values of claims.
 //!
-//! A claim's value has these fields, with tabs between them: token and owner label, function, time, and optionally a mode.
+//! A claim's value has these fields, with tabs between them: token and owner label, function, time,
+//! and optionally a mode.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -27,8 +28,8 @@ pub struct Holder {
 }
 
 impl Server {
-    /// The holders of a lock of database 0. If the lock's value has a mode, they are in a sorted set beside it. A reserved
-    /// lock has no holder.
+    /// The holders of a lock of database 0. If the lock's value has a mode, they are in a sorted
+    /// set beside it. A reserved lock has no holder.
     pub(crate) fn holders(&self, lock: &[u8], at: Duration) -> Vec<Holder> {
         let Some((_, Some(value), left)) = self.keys(at).find(|(name, ..)| *name == lock) else {
             return Vec::new();

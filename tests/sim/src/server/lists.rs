@@ -82,7 +82,8 @@ impl View<'_> {
         Ok(first)
     }
 
-    /// LREM: removes `count` equal values, from the end if it is negative, and all if it is 0. Returns their number.
+    /// LREM: removes `count` equal values, from the end if it is negative, and all if it is 0.
+    /// Returns their number.
     pub(super) fn lrem(&mut self, key: &[u8], count: i64, value: &[u8]) -> Result<i64, String> {
         self.need_no_memory();
         let mut removed = 0;

@@ -1,7 +1,8 @@
 //! A simulated Redis or Valkey server, with the commands that the library and its scripts use.
 //!
-//! It runs the scripts that it receives in Lua 5.1. One suite of cases ([`conformance`](crate::conformance)) compares its
-//! commands and its Lua binding with those of real servers.
+//! It runs the scripts that it receives in Lua 5.1. One suite of cases
+//! ([`conformance`](crate::conformance)) compares its commands and its Lua binding with those of
+//! real servers.
 
 mod clock;
 mod commands;
@@ -104,7 +105,8 @@ impl Server {
         self.scripts.clear();
     }
 
-    /// The keys of database 0: the name, the value if it is a text, and the remaining time to live in ms.
+    /// The keys of database 0: the name, the value if it is a text, and the remaining time to live
+    /// in ms.
     pub fn keys(&self, at: Duration) -> impl Iterator<Item = (&[u8], Option<&[u8]>, Option<i64>)> {
         self.store.keys(self.clock.micros(at))
     }
@@ -145,7 +147,8 @@ impl Server {
         reply
     }
 
-    /// Executes a command that is about the server or the connection. `None`: it is another command.
+    /// Executes a command that is about the server or the connection. `None`: it is another
+    /// command.
     fn execute_server_command(
         &mut self,
         id: SessionId,

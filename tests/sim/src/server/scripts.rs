@@ -9,7 +9,8 @@ use super::lua::{self, Exit};
 use super::resp::Reply;
 use super::{Server, SessionId, commands};
 
-/// A change that a server makes in each script that it receives. Tests use it to show that the simulation finds a bug.
+/// A change that a server makes in each script that it receives. Tests use it to show that the
+/// simulation finds a bug.
 #[derive(Debug, Clone, Copy)]
 pub struct Patch {
     /// The text to replace, wherever it occurs.

@@ -10,7 +10,8 @@ use super::resp::Reply;
 use super::store::View;
 use super::{Server, commands};
 
-/// The number of a connection. No other connection of the server has the same one, also after a restart.
+/// The number of a connection. No other connection of the server has the same one, also after a
+/// restart.
 pub type SessionId = u64;
 
 /// Takes the bytes that the server sends over a connection.

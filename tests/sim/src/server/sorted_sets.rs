@@ -38,7 +38,8 @@ impl View<'_> {
         Ok(removed.is_some())
     }
 
-    /// ZREMRANGEBYSCORE: removes the members with scores from `least` to `most`. Returns their number.
+    /// ZREMRANGEBYSCORE: removes the members with scores from `least` to `most`. Returns their
+    /// number.
     pub(super) fn zremrangebyscore(&mut self, key: &[u8], least: f64, most: f64) -> Result<usize, String> {
         self.need_no_memory();
         let set = self.sorted_set(key)?;
@@ -56,7 +57,8 @@ impl View<'_> {
         Ok(self.sorted_set(key)?.and_then(|set| set.get(member).copied()))
     }
 
-    /// ZRANGE key 0 -1: all members and their scores, in the order of the scores. ZCARD and ZREVRANGE need no more.
+    /// ZRANGE key 0 -1: all members and their scores, in the order of the scores. ZCARD and
+    /// ZREVRANGE need no more.
     pub(super) fn zrange(&mut self, key: &[u8]) -> Result<Vec<(Vec<u8>, f64)>, String> {
         let mut members: Vec<_> = self.sorted_set(key)?.cloned().unwrap_or_default().into_iter().collect();
         // The sort is stable, so members with equal scores stay in the order of their bytes.

@@ -38,7 +38,8 @@ pub(super) struct View<'a> {
     pub(super) database: u8,
     /// Microseconds of the server's clock.
     pub(super) now: i64,
-    /// The server refuses writes that need memory. In a script, it allows all writes after the first one that it allowed.
+    /// The server refuses writes that need memory. In a script, it allows all writes after the
+    /// first one that it allowed.
     pub(super) full: bool,
     /// The connections, for PUBLISH.
     pub(super) sessions: &'a BTreeMap<SessionId, Session>,
@@ -53,8 +54,8 @@ impl Store {
         self.0.clear();
     }
 
-    /// The keys of database 0 that exist at `now` (microseconds of the server's clock): the name, the value if it is a
-    /// text, and the remaining time to live in milliseconds.
+    /// The keys of database 0 that exist at `now` (microseconds of the server's clock): the name,
+    /// the value if it is a text, and the remaining time to live in milliseconds.
     pub(super) fn keys(&self, now: i64) -> impl Iterator<Item = (&[u8], Option<&[u8]>, Option<i64>)> {
         let now = now / 1_000;
         self.0

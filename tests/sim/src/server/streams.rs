@@ -1,4 +1,5 @@
-//! Streams, as far as fencing tokens need them: only the id of the last entry, because nobody reads the entries.
+//! Streams, as far as fencing tokens need them: only the id of the last entry, because nobody reads
+//! the entries.
 
 use std::fmt;
 
@@ -26,8 +27,8 @@ impl StreamId {
         })
     }
 
-    /// The id as a fencing token (see `fences.lua`). `None`: the second part has more than three digits, so the number could be
-    /// that of a later id.
+    /// The id as a fencing token (see `fences.lua`). `None`: the second part has more than three
+    /// digits, so the number could be that of a later id.
     pub(crate) fn fence(self) -> Option<u64> {
         (self.number < 1_000).then(|| self.ms * 1_000 + self.number)
     }

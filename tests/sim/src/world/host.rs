@@ -80,7 +80,8 @@ impl Host {
         let mut chunk = [0; 4096];
         while let Ok(read @ 1..) = incoming.read(&mut chunk).await {
             buffer.extend_from_slice(&chunk[..read]);
-            // What it has received is carried out when it continues, whoever still waits for the answer.
+            // What it has received is carried out when it continues, whoever still waits for the
+            // answer.
             while let Ok(Some(mut command)) = resp::next_command(&mut buffer) {
                 self.thawed().await;
                 for argument in &mut command {

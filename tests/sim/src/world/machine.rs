@@ -1,4 +1,5 @@
-//! A client's process: a runtime of its own, which the simulation runs a step at a time, or does not.
+//! A client's process: a runtime of its own, which the simulation runs a step at a time, or does
+//! not.
 
 use std::future::Future;
 use std::time::Duration;
@@ -60,8 +61,8 @@ impl Machine {
         self.paused_until = self.paused_until.max(until);
     }
 
-    /// Whether it runs, and has been running for the last step: a process that has just been woken may be late with
-    /// everything.
+    /// Whether it runs, and has been running for the last step: a process that has just been woken
+    /// may be late with everything.
     pub(super) fn is_awake(&self, now: Duration, step: Duration) -> bool {
         self.paused_until + 2 * step < now
     }
@@ -82,7 +83,8 @@ impl Machine {
         });
     }
 
-    /// Lets it alone for so long by its own clock, with a network that is silent. How many tasks are left then.
+    /// Lets it alone for so long by its own clock, with a network that is silent. How many tasks
+    /// are left then.
     pub(super) fn tasks_after(&self, time: Duration) -> usize {
         self.runtime.block_on(async { tokio::time::sleep(time).await });
         self.runtime.metrics().num_alive_tasks()

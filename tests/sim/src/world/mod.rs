@@ -26,7 +26,8 @@ pub const STEP: Duration = Duration::from_millis(2);
 const LIMIT: Duration = Duration::from_secs(40);
 /// The time after the faults in which all delayed messages arrive.
 const SETTLED: Duration = Duration::from_millis(100);
-/// The longest time that a task may continue after its manager has ended. A release is repeated for 30 s.
+/// The longest time that a task may continue after its manager has ended. A release is repeated for
+/// 30 s.
 const LINGER: Duration = Duration::from_secs(35);
 
 /// One run.

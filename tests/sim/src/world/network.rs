@@ -1,7 +1,7 @@
 //! The network as a client process sees it, and the machine's kernel between the two.
 //!
-//! A kernel is a host of the simulated network. The process talks to it through a pipe, so that a process can be
-//! paused while its kernel continues: what arrives meanwhile is there when it wakes.
+//! A kernel is a host of the simulated network. The process talks to it through a pipe, so that a
+//! process can be paused while its kernel continues: what arrives meanwhile is there when it wakes.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};

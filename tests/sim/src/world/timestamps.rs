@@ -1,14 +1,16 @@
 //! Keeps the real clock out of a run.
 //!
-//! The value of a claim contains the time of its request, from the clock of the machine on which the simulation runs.
-//! Scripts compare these times to find the oldest holder, so the result would differ between two runs of a seed. A server
-//! therefore sees substitutes, which order the claims by their arrival. Clients get their own values back.
+//! The value of a claim contains the time of its request, from the clock of the machine on which
+//! the simulation runs. Scripts compare these times to find the oldest holder, so the result would
+//! differ between two runs of a seed. A server therefore sees substitutes, which order the claims
+//! by their arrival. Clients get their own values back.
 
 use std::collections::BTreeMap;
 
 use crate::server::layout::{identity, time_field};
 
-/// The length of a time in milliseconds since 1970. A substitute has the same, so the lengths in a reply stay right.
+/// The length of a time in milliseconds since 1970. A substitute has the same, so the lengths in a
+/// reply stay right.
 const DIGITS: usize = 13;
 
 /// The substitutes of one server.

@@ -221,7 +221,8 @@ async fn a_burst_sends_no_more_first_requests_than_there_are_permits() {
     assert!(commands <= 10, "{commands}");
 }
 
-/// The requests of a batch reach the server late, so they seem to have waited less than the writer behind them.
+/// The requests of a batch reach the server late, so they seem to have waited less than the writer
+/// behind them.
 #[tokio::test(start_paused = true)]
 async fn readers_between_writers_are_admitted_together_also_by_a_busy_server() {
     const WRITERS: u32 = 4;

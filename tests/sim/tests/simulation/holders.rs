@@ -60,7 +60,8 @@ impl World {
         self.send(&["PEXPIRE", HOLDERS, "5000"]);
     }
 
-    /// Lets claims with these modes hold the lock, one after the other, and compares them with the server.
+    /// Lets claims with these modes hold the lock, one after the other, and compares them with the
+    /// server.
     async fn share(modes: &[Mode]) -> Self {
         let mut world = Self::new();
         for (machine, mode) in modes.iter().enumerate() {

@@ -1,4 +1,5 @@
-//! The observer allows a lock that is left by a request which arrived after the shutdown of its manager, and no other one.
+//! The observer allows a lock that is left by a request which arrived after the shutdown of its
+//! manager, and no other one.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use crate::seeds::SCALE;
 
 const LOCK: &[u8] = b"lock:k0";
 const CLAIM: &[u8] = b"token m0";
-/// The time at which the shutdown begins, and the time at which a request arrives after the last release of the shutdown.
+/// The time at which the shutdown begins, and the time at which a request arrives after the last
+/// release of the shutdown.
 const BEGAN: Duration = Duration::from_secs(10);
 const ARRIVED: Duration = Duration::from_millis(11_700);
 /// The time at which the observer looks for locks that are left.
@@ -34,8 +36,8 @@ fn server() -> Server {
     server
 }
 
-/// Lets `tell` report the requests to an observer. Returns how many of the locks that are left it allows, and how many are
-/// violations.
+/// Lets `tell` report the requests to an observer. Returns how many of the locks that are left it
+/// allows, and how many are violations.
 fn judged(tell: impl FnOnce(&mut Observer)) -> (u64, usize) {
     let mut observer = Observer::new(1, false, false);
     tell(&mut observer);
@@ -124,7 +126,8 @@ async fn a_claim_whose_answer_came_is_never_late() {
     assert_eq!(told, WRONG);
 }
 
-/// A run with links that are so slow towards the end that requests arrive after all processes have ended.
+/// A run with links that are so slow towards the end that requests arrive after all processes have
+/// ended.
 fn with_a_slow_end(seed: u64) -> Plan {
     let mut plan = Plan::new(seed, 1);
     plan.beyond = false;

@@ -1,4 +1,5 @@
-//! The observer learns grants and releases from the requests to one server, and judges what processes make of them.
+//! The observer learns grants and releases from the requests to one server, and judges what
+//! processes make of them.
 
 use std::time::Duration;
 
@@ -116,7 +117,8 @@ fn xadd<'a>(stream: &'a str, id: &'a str) -> [&'a str; 8] {
     ["XADD", stream, "MAXLEN", "~", "1", id, "f", ""]
 }
 
-/// A lease and its fencing token, which the tests let the simulated server make. The ids around it have the same time.
+/// A lease and its fencing token, which the tests let the simulated server make. The ids around it
+/// have the same time.
 async fn lease() -> (LockGuard, u64) {
     loop {
         let guard = LockManager::in_memory().lock("k0").acquire().await.unwrap();
@@ -210,7 +212,8 @@ async fn an_id_with_four_digits_after_the_time_is_no_fence() {
     let mut world = World::new();
     world.send(&xadd(FENCES, &format!("{ms}-{}", number - 1)));
     world.take(MINE);
-    // As one number, this would be the fencing token; but the id of the next millisecond would be the same.
+    // As one number, this would be the fencing token; but the id of the next millisecond would be
+    // the same.
     assert_eq!(world.make_fence(), Reply::bulk(format!("{ms}-{number}")));
     world.hold(0, &guard);
     world.assert_wrong(&[NOT_GRANTED, NOT_STORED, NOT_COUNTED]);

@@ -1,12 +1,13 @@
-//! A bug in a script makes a seed fail. The seeds are among those of `cargo xtask ci --only simulation`, so that step fails,
-//! too, if the library gets such a bug.
+//! A bug in a script makes a seed fail. The seeds are among those of
+//! `cargo xtask ci --only simulation`, so that step fails, too, if the library gets such a bug.
 
 use lock_sim::batch::Servers;
 use lock_sim::plan::Plan;
 use lock_sim::run::run_plan;
 use lock_sim::server::Patch;
 
-/// Most bugs are found by one of the first ten. Which one finds a bug changes with every request that the library adds.
+/// Most bugs are found by one of the first ten. Which one finds a bug changes with every request
+/// that the library adds.
 const SEEDS: u64 = 1_000;
 
 const ENDED: &str = "has ended the hold of another claim";
@@ -29,7 +30,8 @@ fn sharing_from<const SEED: u64>(plan: &Plan) -> bool {
     plan.seed >= SEED && sharing(plan)
 }
 
-/// Runs seeds with `from` replaced by `to`, until one has the violation. `reaches_bug` saves the time for the other plans.
+/// Runs seeds with `from` replaced by `to`, until one has the violation. `reaches_bug` saves the
+/// time for the other plans.
 #[track_caller]
 fn assert_found(reaches_bug: fn(&Plan) -> bool, from: &'static str, to: &'static str, violation: &str) {
     let plans = (0..SEEDS).map(|seed| Plan::new(seed, Servers::Both.of(seed)));

@@ -3,7 +3,8 @@
 use lock_sim::batch::{Batch, Servers};
 use lock_sim::run;
 
-/// A seed takes most of a second without optimization. `cargo xtask ci --only seeds` optimizes, and runs more.
+/// A seed takes most of a second without optimization. `cargo xtask ci --only seeds` optimizes, and
+/// runs more.
 pub(crate) const SCALE: u64 = if option_env!("LOCK_SIM_THOROUGH").is_some() {
     50
 } else {

@@ -1,4 +1,5 @@
-//! A process that wants locks which others want too, as it is told on standard input: see `Child::obey`.
+//! A process that wants locks which others want too, as it is told on standard input: see
+//! `Child::obey`.
 
 use std::io::{BufRead as _, Write as _};
 use std::sync::Arc;
@@ -51,7 +52,8 @@ pub(crate) async fn run(arguments: &[&str]) {
 impl Child {
     async fn obey(&mut self, order: &[&str]) {
         match order {
-            // As many tasks want the lock over and over, with bodies of so many milliseconds, until `stop`.
+            // As many tasks want the lock over and over, with bodies of so many milliseconds, until
+            // `stop`.
             ["loop", key, tasks, body] => {
                 for _ in 0..tasks.parse().unwrap() {
                     let (manager, end) = (self.manager.clone(), Arc::clone(&self.end));
@@ -68,8 +70,8 @@ impl Child {
             }
             // Says every hold: `hold FENCE ASKED BEGAN ENDED`.
             ["stop"] => self.stop().await,
-            // Says `got FENCE` and holds the lock forever; renewed every third of the ttl. It looks again as often as
-            // is usual, or `seldom`.
+            // Says `got FENCE` and holds the lock forever; renewed every third of the ttl. It looks
+            // again as often as is usual, or `seldom`.
             ["keep", key, ttl, often] => {
                 let mut request = self.manager.lock(*key).ttl(milliseconds(ttl)).wait(WAIT);
                 if *often == "seldom" {

@@ -1,5 +1,5 @@
-//! A process that takes the lock `job`, says `held`, waits until its standard input ends, gives the lock back without
-//! waiting for that, and ends immediately: in the way that it was told.
+//! A process that takes the lock `job`, says `held`, waits until its standard input ends, gives the
+//! lock back without waiting for that, and ends immediately: in the way that it was told.
 
 use std::io::Read as _;
 use std::time::Duration;

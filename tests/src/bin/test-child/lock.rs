@@ -119,8 +119,8 @@ struct Worker {
 }
 
 impl Work<'_> {
-    /// Counts up under locks until standard input ends, then says how often: half of the tasks under
-    /// one lock, half under many.
+    /// Counts up under locks until standard input ends, then says how often: half of the tasks
+    /// under one lock, half under many.
     async fn run(self, tasks: u64) {
         let end = end_of_input();
         let count = Arc::new(Count::default());
@@ -181,7 +181,8 @@ impl Worker {
         let result = manager.lock(counter).wait(WAIT).run(body).await.and_then(|inner| inner);
         let seen = match &result {
             Ok(_) => What::Released,
-            // Nothing has been released since the body began, so whatever went wrong, the lease is lost.
+            // Nothing has been released since the body began, so whatever went wrong, the lease is
+            // lost.
             Err(_) if got_it => What::Lost,
             Err(error) if error.is_conflict() => What::NotAcquired,
             Err(_) => What::AcquireUnknown,
@@ -201,8 +202,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Records that the release begins, at a moment after which the lease was valid. A body that finds it lost ends
-    /// without: then the call fails, and says so.
+    /// Records that the release begins, at a moment after which the lease was valid. A body that
+    /// finds it lost ends without: then the call fails, and says so.
     fn releases(&mut self, counter: &str) {
         let time = now();
         if current().as_ref().is_some_and(Lease::is_held) {
@@ -216,8 +217,8 @@ fn fence_here() -> u64 {
     current().expect("inside a body").fence().get()
 }
 
-/// Reads, takes its time, writes. It has no await point, so that a process paused in the middle goes
-/// on to write when it wakes, before anybody can tell it that its lease is over.
+/// Reads, takes its time, writes. It has no await point, so that a process paused in the middle
+/// goes on to write when it wakes, before anybody can tell it that its lease is over.
 fn count_up(resource: &mut Resource, counter: &str) -> bool {
     let fence = fence_here();
     let Ok(value) = resource.read(counter, fence) else {

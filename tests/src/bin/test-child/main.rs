@@ -1,4 +1,5 @@
-//! The process that tests start beside their own: `ROLE ARGUMENTS…`, where the role is one of the modules.
+//! The process that tests start beside their own: `ROLE ARGUMENTS…`, where the role is one of the
+//! modules.
 
 #![allow(
     clippy::unwrap_used,

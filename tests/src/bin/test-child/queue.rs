@@ -10,7 +10,8 @@ use tokio::sync::{Notify, oneshot};
 /// What the function is lent.
 struct Desk {
     locks: LockManager,
-    /// Where the bodies write down what they do: another way than that of the locks, which a test may block.
+    /// Where the bodies write down what they do: another way than that of the locks, which a test
+    /// may block.
     record: Mutex<redis::Connection>,
     /// The name of the list there.
     list: String,

@@ -1,7 +1,7 @@
 //! The tests that every job store must pass.
 //!
-//! A store runs them with one line in its own tests: `conformance!(fixture);`. `fixture` is an async function that returns a new
-//! [`StoreFixture`] for each test.
+//! A store runs them with one line in its own tests: `conformance!(fixture);`. `fixture` is an
+//! async function that returns a new [`StoreFixture`] for each test.
 
 pub(in crate::backend) mod administration;
 pub(in crate::backend) mod enqueuing;

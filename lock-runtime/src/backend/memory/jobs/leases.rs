@@ -11,7 +11,8 @@ use crate::backend::job_store::{
 };
 use crate::telemetry::millis;
 
-/// A worker that sends no request for this long is considered dead, and unsupported jobs no longer wait for its check.
+/// A worker that sends no request for this long is considered dead, and unsupported jobs no longer
+/// wait for its check.
 const WORKER_MEMORY_MS: u64 = 60_000;
 /// The cause of death for a job whose worker stopped in its last attempt.
 const EXHAUSTED: &str = "exhausted";
@@ -49,7 +50,8 @@ impl JobTable {
 
     /// Adds the unsupported jobs that the worker has not checked yet to the reply.
     ///
-    /// A job that stays unsupported for too long dies, but only after every worker has checked it, because a worker that can run it may have had no free slot.
+    /// A job that stays unsupported for too long dies, but only after every worker has checked it,
+    /// because a worker that can run it may have had no free slot.
     fn check_unsupported(&mut self, request: &LeaseJobsRequest, reply: &mut LeasedJobs, now: u64) {
         if self.unsupported.is_empty() {
             self.workers.clear();
@@ -206,7 +208,8 @@ impl JobTable {
         }
     }
 
-    /// Ends a lease, after which the job waits again or dies. The job gets at least `min_attempts` before it counts as exhausted.
+    /// Ends a lease, after which the job waits again or dies. The job gets at least `min_attempts`
+    /// before it counts as exhausted.
     fn end_lease(&mut self, id: Uuid, result: &JobResult, min_attempts: u32, now: u64) -> SettleReply {
         self.stop_running(id);
         let Some(job) = self.jobs.get_mut(&id) else {

@@ -1,6 +1,7 @@
 //! The in-process job store.
 //!
-//! The lock table owns the jobs. A named lock table lives as long as it has users or jobs. Times use the caller's clock, which a test can pause.
+//! The lock table owns the jobs. A named lock table lives as long as it has users or jobs. Times
+//! use the caller's clock, which a test can pause.
 
 mod leases;
 mod queries;

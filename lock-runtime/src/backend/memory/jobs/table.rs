@@ -1,4 +1,5 @@
-//! The table of jobs, and the operations on waiting and dead jobs. `backend/job_store` shows the states of a job.
+//! The table of jobs, and the operations on waiting and dead jobs. `backend/job_store` shows the
+//! states of a job.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
@@ -33,9 +34,11 @@ pub(super) struct JobTable {
     pub(super) running: Order,
     /// The unsupported jobs by position.
     pub(super) unsupported: BTreeMap<u64, Uuid>,
-    /// Positions must increase even if the clock is set back, because workers request the jobs after the last position they know.
+    /// Positions must increase even if the clock is set back, because workers request the jobs
+    /// after the last position they know.
     pub(super) last_position: u64,
-    /// For each worker: the position of the last unsupported job that it has checked, and the time of its last request.
+    /// For each worker: the position of the last unsupported job that it has checked, and the time
+    /// of its last request.
     pub(super) workers: HashMap<Uuid, (u64, u64)>,
     /// The dead jobs by time of death. The second number keeps the order within a millisecond.
     pub(super) dead: BTreeMap<(u64, u64), Uuid>,
@@ -45,7 +48,8 @@ pub(super) struct JobTable {
     pub(super) ended: HashMap<Uuid, FindReply>,
     pub(super) forget_queue: VecDeque<(u64, Uuid)>,
     pub(super) sequence: u64,
-    /// Collected during an operation and sent after the mutex is released, because wakers run executor code.
+    /// Collected during an operation and sent after the mutex is released, because wakers run
+    /// executor code.
     pub(super) notifications: Notifications,
 }
 
@@ -62,7 +66,8 @@ pub(super) struct StoredJob {
     pub(super) stalls: u32,
     /// The token of the last lease whose body was started.
     pub(super) started: Option<Uuid>,
-    /// The token of the last started lease that expired, and was therefore counted in `attempts_made`.
+    /// The token of the last started lease that expired, and was therefore counted in
+    /// `attempts_made`.
     pub(super) expired: Option<Uuid>,
     /// True if the job waits for its lock, so that a release makes it due.
     pub(super) for_lock: bool,
@@ -72,7 +77,8 @@ pub(super) struct StoredJob {
 }
 
 pub(super) enum JobPhase {
-    /// `head` is the time from which the job can be leased, or `None` if it is not first in its group.
+    /// `head` is the time from which the job can be leased, or `None` if it is not first in its
+    /// group.
     Waiting {
         head: Option<u64>,
     },
@@ -177,7 +183,8 @@ impl JobTable {
         }
     }
 
-    /// Removes a job from its group, so that the next job can be leased. If that job is waiting for the lock, it can be leased immediately, because the lock was probably just released.
+    /// Removes a job from its group, so that the next job can be leased. If that job is waiting for
+    /// the lock, it can be leased immediately, because the lock was probably just released.
     pub(super) fn leave_group(&mut self, id: Uuid, now: u64) {
         let Some(job) = self.jobs.get(&id) else {
             return;

@@ -1,4 +1,5 @@
-//! The TLS client, built on rustls. It neither installs nor requires a process-wide crypto provider.
+//! The TLS client, built on rustls. It neither installs nor requires a process-wide crypto
+//! provider.
 
 use std::error::Error as StdError;
 use std::io;
@@ -27,8 +28,8 @@ impl TlsClient {
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] if a certificate cannot be used, [`LockError::InvalidUrl`] if there is no crypto
-    /// provider.
+    /// [`LockError::InvalidOption`] if a certificate cannot be used, [`LockError::InvalidUrl`] if
+    /// there is no crypto provider.
     pub(crate) fn new(tls: Option<&Tls>) -> Result<Self, LockError> {
         let provider = crypto_provider().ok_or_else(|| {
             missing_feature(
@@ -48,7 +49,8 @@ impl TlsClient {
         Self::with(tls, trusted, provider)
     }
 
-    /// Creates a client that encrypts without verifying the certificate, like PostgreSQL's `sslmode=prefer`. Returns `None` if there is no crypto provider.
+    /// Creates a client that encrypts without verifying the certificate, like PostgreSQL's
+    /// `sslmode=prefer`. Returns `None` if there is no crypto provider.
     #[cfg(feature = "postgres")]
     pub(crate) fn unverified() -> Option<Self> {
         Self::with(&Tls::default(), None, crypto_provider()?).ok()
@@ -96,7 +98,8 @@ impl TlsClient {
     }
 }
 
-/// Returns advice for a rustls error, or `None` if the error is not from rustls or there is no advice.
+/// Returns advice for a rustls error, or `None` if the error is not from rustls or there is no
+/// advice.
 pub(crate) fn advice(error: &(dyn StdError + 'static)) -> Option<&'static str> {
     let inner = error.downcast_ref::<io::Error>()?.get_ref()?;
     Some(match inner.downcast_ref::<Error>()? {
@@ -124,11 +127,13 @@ fn certificate_advice(error: &CertificateError) -> &'static str {
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
             "TLS: the server's certificate is not valid yet; check this machine's clock"
         }
-        // `BadSignature` occurs when a different authority with the same name is trusted, for example after the authority was replaced.
+        // `BadSignature` occurs when a different authority with the same name is trusted, for
+        // example after the authority was replaced.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "TLS: the server's certificate is not trusted; pass its certificate authority to `Tls::ca`, or the certificate itself if it is self-signed"
         }
-        // Matched by its text, because the error type belongs to webpki, which is not a direct dependency.
+        // Matched by its text, because the error type belongs to webpki, which is not a direct
+        // dependency.
         CertificateError::Other(other) if other.to_string().contains("CaUsedAsEndEntity") => {
             "TLS: the server's certificate is self-signed; pass that certificate to `Tls::ca`"
         }
@@ -136,14 +141,16 @@ fn certificate_advice(error: &CertificateError) -> &'static str {
     }
 }
 
-/// Returns the provider that the application installed, or else the one that our features select, or else one that another crate has enabled.
+/// Returns the provider that the application installed, or else the one that our features select,
+/// or else one that another crate has enabled.
 fn crypto_provider() -> Option<Arc<CryptoProvider>> {
     CryptoProvider::get_default()
         .cloned()
         .or_else(|| linked::provider().map(Arc::new))
 }
 
-/// The crypto providers that are compiled into rustls, by our features or by those of another crate.
+/// The crypto providers that are compiled into rustls, by our features or by those of another
+/// crate.
 mod linked {
     use tokio_rustls::rustls::crypto::CryptoProvider;
 
@@ -164,7 +171,9 @@ mod linked {
     #[cfg(not(any(feature = "tls-ring", feature = "tls-aws-lc-rs")))]
     pub(super) use by_name::provider;
 
-    /// Finds the providers that other crates have enabled. rustls has a module for each provider. The glob import below brings `aws_lc_rs` and `ring` into scope if they exist. Otherwise those names resolve to the fallback modules at the end.
+    /// Finds the providers that other crates have enabled. rustls has a module for each provider.
+    /// The glob import below brings `aws_lc_rs` and `ring` into scope if they exist. Otherwise
+    /// those names resolve to the fallback modules at the end.
     #[cfg(not(any(feature = "tls-ring", feature = "tls-aws-lc-rs")))]
     mod by_name {
         use super::CryptoProvider;
@@ -210,7 +219,8 @@ mod linked {
     }
 }
 
-/// Trusts certificates that one of the authorities has signed, and the certificates of `ca` themselves.
+/// Trusts certificates that one of the authorities has signed, and the certificates of `ca`
+/// themselves.
 #[derive(Debug)]
 struct TrustedAuthorities {
     authorities: Arc<WebPkiServerVerifier>,
@@ -270,7 +280,8 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         };
         match authorities.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
-            // webpki treats a self-signed certificate as an authority, and rejects it as a server certificate. By then it has already checked the validity period.
+            // webpki treats a self-signed certificate as an authority, and rejects it as a server
+            // certificate. By then it has already checked the validity period.
             Err(Error::InvalidCertificate(CertificateError::Other(_))) if named.contains(end_entity) => {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
                 Ok(ServerCertVerified::assertion())

@@ -12,9 +12,9 @@ use crate::error::LockError;
 
 /// TLS certificates for [`LockManagerBuilder::tls`](crate::LockManagerBuilder::tls), as PEM text.
 ///
-/// Without [`ca`](Self::ca), the client trusts the certificate authorities of the operating system. It checks the
-/// server's certificate and host name, unless [`danger_accept_any_certificate`](Self::danger_accept_any_certificate)
-/// turns that off.
+/// Without [`ca`](Self::ca), the client trusts the certificate authorities of the operating system.
+/// It checks the server's certificate and host name, unless
+/// [`danger_accept_any_certificate`](Self::danger_accept_any_certificate) turns that off.
 #[derive(Clone, Default)]
 #[must_use = "certificates do nothing before they are given to a builder"]
 pub struct Tls {
@@ -30,20 +30,23 @@ impl Tls {
         Self::default()
     }
 
-    /// Trusts only servers whose certificate was signed by one of these certificate authorities. For a self-signed
-    /// server certificate, pass that certificate.
+    /// Trusts only servers whose certificate was signed by one of these certificate authorities.
+    /// For a self-signed server certificate, pass that certificate.
     pub fn ca(mut self, certificates: impl Into<Vec<u8>>) -> Self {
         self.ca = Some(certificates.into());
         self
     }
 
-    /// Sets the certificate and private key that the client presents when the server requests a client certificate (mutual TLS).
+    /// Sets the certificate and private key that the client presents when the server requests a
+    /// client certificate (mutual TLS).
     pub fn client(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
         self.client = Some((certificate.into(), key.into()));
         self
     }
 
-    /// Accepts any server certificate, for any host name. An attacker between this process and the server can then read the password and all keys. Use it for tests or debugging, never in production. Each manager with this setting logs a warning when it connects.
+    /// Accepts any server certificate, for any host name. An attacker between this process and the
+    /// server can then read the password and all keys. Use it for tests or debugging, never in
+    /// production. Each manager with this setting logs a warning when it connects.
     pub fn danger_accept_any_certificate(mut self) -> Self {
         self.accepts_any_certificate = true;
         self

@@ -4,8 +4,8 @@ CREATE OR REPLACE FUNCTION distributed_lock.group_name(namespace text, lock_name
 RETURNS text LANGUAGE sql IMMUTABLE
 AS $$ SELECT length(namespace)::text || ' ' || lock_name $$;
 
--- Returns the position for a new job. Logical replication does not copy the sequence, and the clock can be set back,
--- but the larger of the two still increases.
+-- Returns the position for a new job. Logical replication does not copy the sequence, and the clock
+-- can be set back, but the larger of the two still increases.
 CREATE OR REPLACE FUNCTION distributed_lock.next_position() RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
   counted bigint := nextval('distributed_lock.job_position');
@@ -15,8 +15,8 @@ BEGIN
     ELSE counted END;
 END $$;
 
--- Enqueues a job in the caller's transaction. It locks no other row and sends no notification, so transactions do not
--- block each other. Workers find the job on their next poll.
+-- Enqueues a job in the caller's transaction. It locks no other row and sends no notification, so
+-- transactions do not block each other. Workers find the job on their next poll.
 CREATE OR REPLACE FUNCTION distributed_lock.store_call(prepared_job text)
 RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
@@ -41,8 +41,9 @@ BEGIN
   ON CONFLICT (name) DO UPDATE SET jobs = namespace.jobs + change;
 END $$;
 
--- Marks the oldest job of a group as first, unless the group already has a first job. Returns true if it did. With
--- `try_at`, the job can be leased from that time, which is before it is due, so that try does not wait for the lock.
+-- Marks the oldest job of a group as first, unless the group already has a first job. Returns true
+-- if it did. With `try_at`, the job can be leased from that time, which is before it is due, so
+-- that try does not wait for the lock.
 CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, try_at timestamptz)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
@@ -67,8 +68,8 @@ BEGIN
   END IF;
 END $$;
 
--- Ends the job's lease, if any. A memo ensures that a retried request gets the same reply, and that a late request
--- cannot lease another job with this token.
+-- Ends the job's lease, if any. A memo ensures that a retried request gets the same reply, and that
+-- a late request cannot lease another job with this token.
 CREATE OR REPLACE FUNCTION distributed_lock.end_lease(j distributed_lock.job, result text)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -83,7 +84,8 @@ BEGIN
   END IF;
 END $$;
 
--- Ends a job as 'done', 'cancelled' or 'dead'. Returns true if the next job in its group can run now.
+-- Ends a job as 'done', 'cancelled' or 'dead'. Returns true if the next job in its group can run
+-- now.
 CREATE OR REPLACE FUNCTION distributed_lock.end_job(j distributed_lock.job, outcome text)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
@@ -135,7 +137,8 @@ BEGIN
     'worker', j.worker, 'cause', j.cause, 'error', j.error);
 END $$;
 
--- Ends expired leases, and dead-letters jobs that have been unsupported for too long. Returns the jobs that died.
+-- Ends expired leases, and dead-letters jobs that have been unsupported for too long. Returns the
+-- jobs that died.
 CREATE OR REPLACE FUNCTION distributed_lock.expire_jobs(
   request jsonb, queue text, clock timestamptz)
 RETURNS uuid[] LANGUAGE plpgsql AS $$
@@ -172,7 +175,8 @@ BEGIN
     END IF;
   END LOOP;
   IF EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'unsupported') THEN
-    -- Every worker must have checked the job, because a worker that can run it may have had no free slot.
+    -- Every worker must have checked the job, because a worker that can run it may have had no free
+    -- slot.
     PERFORM set_memo('worker ' || queue, request->>'worker_id', request->>'last_checked',
       '1 minute');
     checked := (SELECT min(value::bigint) FILTER (WHERE until > clock) FROM memo
@@ -274,7 +278,8 @@ BEGIN
   ELSIF result <> 'done' AND j.token IS DISTINCT FROM (request->>'token')::uuid THEN
     earlier := get_memo('job lease', request->>'token');
     IF earlier = 'expired' AND result = 'postponed' THEN
-      -- The expired lease was counted as an attempt, but the worker now reports that the body never started.
+      -- The expired lease was counted as an attempt, but the worker now reports that the body never
+      -- started.
       PERFORM set_memo('job lease', request->>'token', 'ended', '1 minute');
       UPDATE job SET tried = greatest(tried - 1, 0) WHERE id = j.id AND state <> 'dead';
     END IF;
@@ -322,8 +327,8 @@ BEGIN
       AND state_at <= until ORDER BY state_at LIMIT max_count) found);
 END $$;
 
--- A large backlog is not scanned. Its size is the namespace's total minus the other states. The function is STABLE so
--- that all queries share one snapshot.
+-- A large backlog is not scanned. Its size is the namespace's total minus the other states. The
+-- function is STABLE so that all queries share one snapshot.
 CREATE OR REPLACE FUNCTION distributed_lock.count_jobs(queue text, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql STABLE AS $$
 DECLARE
@@ -397,8 +402,8 @@ BEGIN
   CASE request->>'do'
   WHEN 'enqueue' THEN
     IF j.id IS NOT NULL OR outcome IS NOT NULL THEN
-      -- Force a write, because a read-only commit does not wait for the standby, which may not have the first request
-      -- yet.
+      -- Force a write, because a read-only commit does not wait for the standby, which may not have
+      -- the first request yet.
       PERFORM add_to_count(queue, 0);
       RETURN NULL;
     END IF;

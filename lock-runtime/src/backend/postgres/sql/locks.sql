@@ -6,7 +6,8 @@ BEGIN
     0);
 END $$;
 
--- Matches the holders or waiters of a lock whose number is at least `low`. The planner inlines these functions.
+-- Matches the holders or waiters of a lock whose number is at least `low`. The planner inlines
+-- these functions.
 CREATE OR REPLACE FUNCTION distributed_lock.is_of(
   name text, number bigint, lock_name text, low bigint)
 RETURNS boolean LANGUAGE sql IMMUTABLE
@@ -24,8 +25,8 @@ AS $$ SELECT * FROM distributed_lock.waiter WHERE distributed_lock.is_of(name, n
   coalesce((SELECT h.number FROM distributed_lock.horizon h
     WHERE h.name = lock_name ORDER BY h.number DESC LIMIT 1), 0)) $$;
 
--- Advances a lock's horizon to its oldest row. Returns the process with the oldest snapshot, if the lock already had a
--- horizon and that snapshot is old.
+-- Advances a lock's horizon to its oldest row. Returns the process with the oldest snapshot, if the
+-- lock already had a horizon and that snapshot is old.
 CREATE OR REPLACE FUNCTION distributed_lock.move_horizon(lock_name text, clock timestamptz)
 RETURNS integer LANGUAGE plpgsql AS $$
 DECLARE
@@ -46,9 +47,9 @@ BEGIN
       AND (datname = current_database() OR backend_xid IS NOT NULL OR datname IS NULL));
 END $$;
 
--- Ties the caller's transaction to a lease. Until the transaction ends, nobody can delete the holder's rows and take
--- over its locks. FOR KEY SHARE does not block renewals. `locks` is {names}, or {names, result, result_ms} to also
--- cache a result.
+-- Ties the caller's transaction to a lease. Until the transaction ends, nobody can delete the
+-- holder's rows and take over its locks. FOR KEY SHARE does not block renewals. `locks` is {names},
+-- or {names, result, result_ms} to also cache a result.
 CREATE OR REPLACE FUNCTION distributed_lock.tie(locks text, lease_fence bigint)
 RETURNS boolean LANGUAGE plpgsql
 SET enable_seqscan = off AS $$
@@ -85,8 +86,9 @@ BEGIN
   RETURN true;
 END $$;
 
--- A live waiter polls 500 ms after each reply. A waiter loses its position if it is silent for this long while the lock
--- is available. The ttl grows with the waiter's latency, in whole seconds so that polling causes no writes.
+-- A live waiter polls 500 ms after each reply. A waiter loses its position if it is silent for this
+-- long while the lock is available. The ttl grows with the waiter's latency, in whole seconds so
+-- that polling causes no writes.
 CREATE OR REPLACE FUNCTION distributed_lock.position_ttl(request jsonb)
 RETURNS interval LANGUAGE sql IMMUTABLE
 AS $$ SELECT interval '1500 ms' + interval '1 s' * coalesce((request->'latency_ms')::bigint / 500,
@@ -126,7 +128,8 @@ BEGIN
   END LOOP;
 END $$;
 
--- Returns NULL if the claim can acquire this lock now. Otherwise returns who blocks it, and for how long.
+-- Returns NULL if the claim can acquire this lock now. Otherwise returns who blocks it, and for how
+-- long.
 CREATE OR REPLACE FUNCTION distributed_lock.conflict(request jsonb, lock_name text,
   arrival timestamptz, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
@@ -175,8 +178,8 @@ BEGIN
       AND (held.is_exclusive OR (NOT held.excludes AND held.count >= room)));
 END $$;
 
--- The end of a tied transaction sends no notification, so an expired lock that is held by a tie always reports 50 ms
--- left.
+-- The end of a tied transaction sends no notification, so an expired lock that is held by a tie
+-- always reports 50 ms left.
 CREATE OR REPLACE FUNCTION distributed_lock.remaining_ms(until timestamptz, clock timestamptz)
 RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT CASE WHEN until > clock THEN distributed_lock.to_ms(until - clock) ELSE 50 END $$;
@@ -204,8 +207,8 @@ CREATE OR REPLACE FUNCTION distributed_lock.is_slow_search(started timestamptz)
 RETURNS boolean LANGUAGE sql
 AS $$ SELECT clock_timestamp() > started + interval '300 us' $$;
 
--- The sequence can go back after a failover to a lagging replica, and the clock can be set back. The larger of the two
--- still increases.
+-- The sequence can go back after a failover to a lagging replica, and the clock can be set back.
+-- The larger of the two still increases.
 CREATE OR REPLACE FUNCTION distributed_lock.next_fence(lowest bigint)
 RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
@@ -215,8 +218,9 @@ BEGIN
   RETURN CASE WHEN drawn < least_fence THEN setval('fence', least_fence) ELSE drawn END;
 END $$;
 
--- Grants all of the claim's locks, or none. Returns {fence}, plus `free_permits` for a semaphore, or the result of
--- `conflict`. A grant includes `old_snapshot`, a server process id, if that process's snapshot slows the lock down.
+-- Grants all of the claim's locks, or none. Returns {fence}, plus `free_permits` for a semaphore,
+-- or the result of `conflict`. A grant includes `old_snapshot`, a server process id, if that
+-- process's snapshot slows the lock down.
 CREATE OR REPLACE FUNCTION distributed_lock.acquire(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
@@ -305,7 +309,8 @@ BEGIN
     ELSE 'missing' END;
 END $$;
 
--- Each lease is [name, token, ttl in ms]. Locked rows are skipped, so that one lease cannot delay the others.
+-- Each lease is [name, token, ttl in ms]. Locked rows are skipped, so that one lease cannot delay
+-- the others.
 CREATE OR REPLACE FUNCTION distributed_lock.renew(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql
 SET lock_timeout = '100ms' AS $$
@@ -339,7 +344,8 @@ BEGIN
   RETURN to_jsonb(replies);
 END $$;
 
--- Notifies the waiting processes, and the workers with a job for this lock, that a holder has released it.
+-- Notifies the waiting processes, and the workers with a job for this lock, that a holder has
+-- released it.
 CREATE OR REPLACE FUNCTION distributed_lock.announce_release(lock_name text, lock_namespace text,
   clock timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
@@ -362,7 +368,8 @@ DECLARE
   own uuid := request->>'token';
   keep_ms bigint := request->'keep_ms';
 BEGIN
-  -- A plain DELETE would wait for the holder's own tied transaction, which may wait for this release.
+  -- A plain DELETE would wait for the holder's own tied transaction, which may wait for this
+  -- release.
   DELETE FROM holder WHERE keep_ms = 0 AND ctid = (
     SELECT ctid FROM holder
     WHERE name = lock_name AND token = own AND until > clock FOR UPDATE SKIP LOCKED);
@@ -413,8 +420,8 @@ END $$;
 CREATE OR REPLACE FUNCTION distributed_lock.is_tied(lock_name text, own uuid)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
-  -- Without the advisory lock, an acquire would mistake this check's row lock for a tie. If the advisory lock is held,
-  -- the lock is in use.
+  -- Without the advisory lock, an acquire would mistake this check's row lock for a tie. If the
+  -- advisory lock is held, the lock is in use.
   IF NOT pg_try_advisory_xact_lock(1819239275, hashtext(lock_name)) THEN
     RETURN true;
   END IF;
@@ -436,7 +443,8 @@ BEGIN
     HAVING count(*) > 0);
 END $$;
 
--- Returns the next locks whose names begin with a prefix, and the name after which the next page begins.
+-- Returns the next locks whose names begin with a prefix, and the name after which the next page
+-- begins.
 CREATE OR REPLACE FUNCTION distributed_lock.list(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
@@ -453,8 +461,8 @@ CREATE OR REPLACE FUNCTION distributed_lock.result_lock(lock_name text)
 RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT hashtextextended(lock_name, 1819239276) $$;
 
--- Caches the result of a call. A committed result is never overwritten before it expires. Returns the result that is
--- now cached.
+-- Caches the result of a call. A committed result is never overwritten before it expires. Returns
+-- the result that is now cached.
 CREATE OR REPLACE FUNCTION distributed_lock.store_result(lock_name text, request jsonb)
 RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
@@ -469,8 +477,8 @@ BEGIN
   RETURN (SELECT value FROM distributed_lock.memo WHERE kind = 'result' AND key = lock_name);
 END $$;
 
--- Caches the result of a call, and releases its lock unless `keep_ms` is null. Returns false if the claim does not hold
--- the lock and no earlier request cached the result.
+-- Caches the result of a call, and releases its lock unless `keep_ms` is null. Returns false if the
+-- claim does not hold the lock and no earlier request cached the result.
 CREATE OR REPLACE FUNCTION distributed_lock.release_with_result(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
@@ -481,8 +489,8 @@ BEGIN
   THEN
     RETURN to_jsonb(get_memo('result', lock_name) IS NOT DISTINCT FROM request->>'result');
   END IF;
-  -- If a tied transaction with a result is still open, let its commit or rollback decide. Waiting for it would delay
-  -- all of the manager's requests.
+  -- If a tied transaction with a result is still open, let its commit or rollback decide. Waiting
+  -- for it would delay all of the manager's requests.
   IF pg_try_advisory_xact_lock(result_lock(lock_name)) THEN
     PERFORM store_result(lock_name, request);
   END IF;

@@ -3,8 +3,8 @@ CREATE OR REPLACE PROCEDURE distributed_lock.run(INOUT batch text) LANGUAGE plpg
 DECLARE
   messages text;
 BEGIN
-  -- A request must see what was committed while it waited. This is set per transaction, because session settings do not
-  -- persist behind a pooler.
+  -- A request must see what was committed while it waited. This is set per transaction, because
+  -- session settings do not persist behind a pooler.
   IF current_setting('transaction_isolation') <> 'read committed' THEN
     COMMIT;
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
@@ -14,15 +14,16 @@ BEGIN
   batch := '[' || batch || messages || ']';
   -- Committing here needs no further message from the client, so a paused client blocks nobody.
   COMMIT;
-  -- Notify after the commit, because NOTIFY in a writing transaction would serialize commits across the server.
+  -- Notify after the commit, because NOTIFY in a writing transaction would serialize commits across
+  -- the server.
   IF messages <> '' THEN
     PERFORM pg_notify('distributed_lock', message::text)
     FROM jsonb_array_elements(('[' || substr(messages, 2) || ']')::jsonb) message;
   END IF;
 END $$;
 
--- Applies the settings of `apply` to the session or the transaction. A client with a dedicated server process calls it
--- once.
+-- Applies the settings of `apply` to the session or the transaction. A client with a dedicated
+-- server process calls it once.
 CREATE OR REPLACE FUNCTION distributed_lock.configure(is_local boolean)
 RETURNS text LANGUAGE sql AS $$
   SELECT concat(set_config('search_path', 'distributed_lock, pg_temp', is_local),
@@ -32,9 +33,10 @@ RETURNS text LANGUAGE sql AS $$
     set_config('distributed_lock.is_configured', 'on', is_local))
 $$;
 
--- A fast path of `run` for a batch that releases one lock, acquires it exclusively, or does both in that order. The
--- other parameters duplicate the contents of `batch`. It falls back to `run` if there is a waiter, job, tie or other
--- holder. It uses few expressions, because PL/pgSQL prepares each one again in every transaction.
+-- A fast path of `run` for a batch that releases one lock, acquires it exclusively, or does both in
+-- that order. The other parameters duplicate the contents of `batch`. It falls back to `run` if
+-- there is a waiter, job, tie or other holder. It uses few expressions, because PL/pgSQL prepares
+-- each one again in every transaction.
 CREATE OR REPLACE PROCEDURE distributed_lock.run_one_lock(
   INOUT batch text, lock_name text, released uuid, lock_namespace text, acquirer uuid,
   acquirer_value text, lease_ms bigint)
@@ -82,9 +84,11 @@ BEGIN
   END IF;
 END $$;
 
--- A fast path for the uncontended requests of a large batch: one statement for all releases and two for all acquires.
--- Returns the replies at their requests' positions. No other request in the batch uses the same locks, so order does
--- not matter. OFFSET 0 forces an index lookup per request instead of hashing a whole table.
+-- A fast path for the uncontended requests of a large batch: one statement for all releases and two
+-- for all acquires.
+-- Returns the replies at their requests' positions. No other request in the batch uses the same
+-- locks, so order does not matter. OFFSET 0 forces an index lookup per request instead of hashing a
+-- whole table.
 CREATE OR REPLACE FUNCTION distributed_lock.apply_simple(requests jsonb, clock timestamptz)
 RETURNS jsonb[] LANGUAGE plpgsql
 SET enable_hashjoin = off SET enable_mergejoin = off AS $$
@@ -140,15 +144,16 @@ BEGIN
   RETURN replies;
 END $$;
 
--- Makes the commit wait for the disk. Also enables warnings, which are the only sign that a commit stopped waiting for
--- a standby.
+-- Makes the commit wait for the disk. Also enables warnings, which are the only sign that a commit
+-- stopped waiting for a standby.
 CREATE OR REPLACE FUNCTION distributed_lock.flush_commit() RETURNS text LANGUAGE sql AS $$
   SELECT concat(CASE WHEN current_setting('synchronous_commit') = 'off'
     THEN set_config('synchronous_commit', 'on', true) END,
     set_config('client_min_messages', 'warning', true))
 $$;
 
--- The tables are often empty when a plan is made, and large a moment later. So all plans must use an index.
+-- The tables are often empty when a plan is made, and large a moment later. So all plans must use
+-- an index.
 CREATE OR REPLACE FUNCTION distributed_lock.apply(requests jsonb) RETURNS jsonb LANGUAGE plpgsql
 SET search_path = distributed_lock, pg_temp SET lock_timeout = '1s'
 SET plan_cache_mode = force_generic_plan
@@ -161,9 +166,9 @@ DECLARE
   must_flush boolean := false;
   ignored text;
 BEGIN
-  -- Advisory locks serialize the requests for each name and, unlike row locks, write nothing. They are taken in sorted
-  -- order to avoid deadlocks. The first branch saves a query for one request for one lock, or a release followed by an
-  -- acquire.
+  -- Advisory locks serialize the requests for each name and, unlike row locks, write nothing. They
+  -- are taken in sorted order to avoid deadlocks. The first branch saves a query for one request
+  -- for one lock, or a release followed by an acquire.
   IF requests->2 IS NULL AND requests->0->'names'->1 IS NULL
     AND (requests->1 IS NULL OR requests->1->'names' = requests->0->'names')
   THEN
@@ -180,9 +185,11 @@ BEGIN
   FOR i IN 1 .. jsonb_array_length(requests) LOOP
     CONTINUE WHEN replies[i] IS NOT NULL;
     request := requests->(i - 1);
-    -- Read the clock after waiting for the advisory locks, or a lease could already be expired when it is granted.
+    -- Read the clock after waiting for the advisory locks, or a lease could already be expired when
+    -- it is granted.
     clock := clock_timestamp();
-    -- Releases and waiters need no disk flush. After a crash, the lease expires and the waiter polls again.
+    -- Releases and waiters need no disk flush. After a crash, the lease expires and the waiter
+    -- polls again.
     CASE request->>'do'
     WHEN 'acquire' THEN
       reply := acquire(request, clock);
@@ -256,8 +263,8 @@ BEGIN
   RETURN NULL;
 END $$;
 
--- Deletes expired memos, and rows left by `hold_at_least` and by killed processes. It works in small steps, because
--- renewals wait behind it. Returns true if there may be more.
+-- Deletes expired memos, and rows left by `hold_at_least` and by killed processes. It works in
+-- small steps, because renewals wait behind it. Returns true if there may be more.
 CREATE OR REPLACE FUNCTION distributed_lock.sweep(clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE

@@ -1,4 +1,5 @@
--- The schema of lock-runtime, version 6. Run all of it in one transaction. You can run it again, also while locks are held.
+-- The schema of lock-runtime, version 6. Run all of it in one transaction. You can run it again,
+-- also while locks are held.
 DO $$
 BEGIN
   -- Serializes application instances that start at the same time.
@@ -6,7 +7,8 @@ BEGIN
   IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'distributed_lock') THEN
     CREATE SCHEMA distributed_lock;
   END IF;
-  -- One row. A client works with this schema if its own version is between `oldest_client` and `version`.
+  -- One row. A client works with this schema if its own version is between `oldest_client` and
+  -- `version`.
   CREATE TABLE IF NOT EXISTS distributed_lock.version (version integer PRIMARY KEY,
     oldest_client integer NOT NULL);
   IF EXISTS (SELECT FROM distributed_lock.version WHERE version > 6) THEN
@@ -22,9 +24,9 @@ BEGIN
     CREATE TABLE distributed_lock.namespace (name text COLLATE "C" PRIMARY KEY,
       jobs bigint NOT NULL DEFAULT 0);
 
-    -- One row per lock holder. The lock is held until the row is deleted, which a tied transaction prevents. `until`
-    -- has no index, so that a renewal changes only one page. Truncation is off because VACUUM would lock the whole
-    -- table for it.
+    -- One row per lock holder. The lock is held until the row is deleted, which a tied transaction
+    -- prevents. `until` has no index, so that a renewal changes only one page. Truncation is off
+    -- because VACUUM would lock the whole table for it.
     CREATE TABLE distributed_lock.holder (
       name text COLLATE "C",
       token uuid,
@@ -37,8 +39,8 @@ BEGIN
       PRIMARY KEY (name, token)
     ) WITH (fillfactor = 50, vacuum_truncate = false);
 
-    -- One row per process that waits for a lock. `until` is NULL while the lock is unavailable, so that polling causes
-    -- no writes.
+    -- One row per process that waits for a lock. `until` is NULL while the lock is unavailable, so
+    -- that polling causes no writes.
     CREATE TABLE distributed_lock.waiter (
       name text COLLATE "C",
       token uuid,
@@ -66,7 +68,8 @@ BEGIN
       id uuid PRIMARY KEY,
       namespace text COLLATE "C" NOT NULL,
       key text NOT NULL,
-      -- The jobs of one group need the same lock, and run in the order of their positions. NULL: the job is dead.
+      -- The jobs of one group need the same lock, and run in the order of their positions. NULL:
+      -- the job is dead.
       job_group text COLLATE "C",
       position bigint NOT NULL,
       is_first boolean NOT NULL DEFAULT false,
@@ -74,12 +77,13 @@ BEGIN
       is_new boolean NOT NULL DEFAULT true,
       payload text NOT NULL,
       state text NOT NULL DEFAULT 'waiting',
-      -- Depending on the state: when the job is due, when its lease expires, when it became unsupported, or when it
-      -- died.
+      -- Depending on the state: when the job is due, when its lease expires, when it became
+      -- unsupported, or when it died.
       state_at timestamptz NOT NULL,
       stored_at timestamptz NOT NULL,
       due_at timestamptz NOT NULL,
-      -- A worker can lease the job from this time on. NULL unless it waits and is the first of its group.
+      -- A worker can lease the job from this time on. NULL unless it waits and is the first of its
+      -- group.
       ready_at timestamptz,
       delay_ms bigint NOT NULL,
       attempts bigint NOT NULL,
@@ -98,7 +102,8 @@ BEGIN
     CREATE INDEX ON distributed_lock.job (token) WHERE token IS NOT NULL;
   END IF;
 
-  -- ADD COLUMN IF NOT EXISTS would wait for every transaction that has enqueued a job, even if the column exists.
+  -- ADD COLUMN IF NOT EXISTS would wait for every transaction that has enqueued a job, even if the
+  -- column exists.
   IF NOT EXISTS (SELECT FROM pg_attribute
     WHERE attrelid = 'distributed_lock.job'::regclass AND attname = 'stalls')
   THEN
@@ -107,9 +112,9 @@ BEGIN
       ADD stalls bigint NOT NULL DEFAULT 0;
   END IF;
 
-  -- While a session holds an old snapshot, deleted rows are not vacuumed, and every search for a lock's holders or
-  -- waiters would visit them all. The rows therefore have increasing numbers, and searches start at the lock's
-  -- `horizon`, below which there are no live rows.
+  -- While a session holds an old snapshot, deleted rows are not vacuumed, and every search for a
+  -- lock's holders or waiters would visit them all. The rows therefore have increasing numbers, and
+  -- searches start at the lock's `horizon`, below which there are no live rows.
   IF to_regclass('distributed_lock.horizon') IS NULL THEN
     CREATE TABLE distributed_lock.horizon (name text COLLATE "C", number bigint,
       PRIMARY KEY (name, number)) WITH (vacuum_truncate = false);

@@ -1,6 +1,8 @@
 //! Sends the requests of one scheduler turn as one pipeline.
 //!
-//! Under load this saves a write per request. On the server, the operations of a batch share one XADD per stream and one delete script. A pipeline is sent without waiting for the replies to the previous pipeline.
+//! Under load this saves a write per request. On the server, the operations of a batch share one
+//! XADD per stream and one delete script. A pipeline is sent without waiting for the replies to the
+//! previous pipeline.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -20,20 +22,26 @@ use super::script::{DELETE_IF_EQUAL, Merge, MergeFn, words};
 use crate::backend::BoxFuture;
 use crate::backend::backlog::{Backlog, Sheddable};
 
-/// The maximum number of operations in one pipeline. The server processes one pipeline while the client builds the next.
+/// The maximum number of operations in one pipeline. The server processes one pipeline while the
+/// client builds the next.
 const MAX_OPERATIONS: usize = 32;
-/// Sheddable requests beyond this limit wait in the [`Backlog`]. The limit allows 50,000 requests per second at a round-trip time of 80 ms.
+/// Sheddable requests beyond this limit wait in the [`Backlog`]. The limit allows 50,000 requests
+/// per second at a round-trip time of 80 ms.
 const MAX_SHEDDABLE_IN_FLIGHT: usize = 4_096;
-/// After this many consecutive successful `SET NX` commands, batches omit the PTTL that follows each SET. That saves a fifth of the server's time, but the next conflict needs a second round trip.
+/// After this many consecutive successful `SET NX` commands, batches omit the PTTL that follows
+/// each SET. That saves a fifth of the server's time, but the next conflict needs a second round
+/// trip.
 const SETS_BEFORE_OPTIMISM: usize = 1_000;
 
 pub(crate) enum Operation {
-    /// `set` is `SET key value NX GET PX ttl`. The replies are the SET reply, an [increasing number](reply::id_to_number) from `stream`, and optionally the PTTL reply.
+    /// `set` is `SET key value NX GET PX ttl`. The replies are the SET reply, an
+    /// [increasing number](reply::id_to_number) from `stream`, and optionally the PTTL reply.
     SetNx {
         set: Cmd,
         stream: Arc<str>,
     },
-    /// Deletes the key if it has this value, using a script because the server has no such command. The reply is 1 if the key was deleted.
+    /// Deletes the key if it has this value, using a script because the server has no such command.
+    /// The reply is 1 if the key was deleted.
     Delete {
         key: String,
         value: String,
@@ -44,7 +52,8 @@ pub(crate) enum Operation {
     Commands(Vec<Cmd>),
 }
 
-/// The replies to one operation. Up to three are stored inline, to avoid an allocation that another thread would have to free.
+/// The replies to one operation. Up to three are stored inline, to avoid an allocation that another
+/// thread would have to free.
 #[derive(Default)]
 pub(crate) struct Replies {
     first: [Option<Value>; 3],
@@ -90,14 +99,16 @@ struct BatcherShared {
 }
 
 impl Batcher {
-    /// Returns the batcher and the task that builds its batches. The task ends when the batcher is dropped.
+    /// Returns the batcher and the task that builds its batches. The task ends when the batcher is
+    /// dropped.
     pub(crate) fn new(connection: MultiplexedConnection) -> (Self, impl Future<Output = ()>) {
         let ((requests, receiver), shared) = (mpsc::unbounded_channel(), Arc::<BatcherShared>::default());
         let task = run(connection, receiver, Arc::clone(&shared));
         (Self { requests, shared }, task)
     }
 
-    /// Returns true if an unbatched request would overtake a request that is still waiting for its batch.
+    /// Returns true if an unbatched request would overtake a request that is still waiting for its
+    /// batch.
     pub(crate) fn has_unsent(&self) -> bool {
         self.shared.unsent.load(Ordering::Acquire) > 0
     }
@@ -106,7 +117,8 @@ impl Batcher {
         self.shared.answered.load(Ordering::Relaxed)
     }
 
-    /// Sends the operation with the next batch. If it is `sheddable`, later operations may overtake it, and `None` means that it was shed.
+    /// Sends the operation with the next batch. If it is `sheddable`, later operations may overtake
+    /// it, and `None` means that it was shed.
     pub(crate) fn send(
         &self,
         operation: Operation,
@@ -170,7 +182,8 @@ impl RequestQueue<'_> {
                 })?,
                 None => return None,
             };
-            // Skip a sheddable request whose caller was cancelled: the command that undoes it may already have overtaken it.
+            // Skip a sheddable request whose caller was cancelled: the command that undoes it may
+            // already have overtaken it.
             if request.sheddable.is_none() || !request.replies.is_closed() {
                 return Some(request);
             }
@@ -204,14 +217,16 @@ async fn run(
                 },
             }
         }
-        // Poll the batches in flight, or their replies would be starved as long as there is something to send.
+        // Poll the batches in flight, or their replies would be starved as long as there is
+        // something to send.
         while let Some(Some(sheddable)) = in_flight.next().now_or_never() {
             queue.sheddable_in_flight -= sheddable;
         }
         yield_once().await;
         let (mut operations, mut senders, mut sheddable) = (Vec::<Operation>::new(), Vec::new(), 0);
         while let Some(request) = left_over.take().or_else(|| queue.pop()) {
-            // Two SETs of the same key go into separate batches, so that they get different numbers from the stream.
+            // Two SETs of the same key go into separate batches, so that they get different numbers
+            // from the stream.
             let key = request.operation.set_key();
             let is_repeated = key.is_some() && operations.iter().any(|other| other.set_key() == key);
             if is_repeated || operations.len() == MAX_OPERATIONS {
@@ -228,7 +243,8 @@ async fn run(
         }
         let asks_ttl = count == 1 || shared.sets_in_a_row.load(Ordering::Relaxed) < SETS_BEFORE_OPTIMISM;
         let batch = Batch::new(operations, asks_ttl, &shared);
-        // Poll once now: the first poll fixes the pipeline's position among the connection's requests.
+        // Poll once now: the first poll fixes the pipeline's position among the connection's
+        // requests.
         let delivery = deliver(batch, senders, connection.clone(), &shared).map(move |()| sheddable);
         let mut delivery: BoxFuture<'_, usize> = Box::pin(unconstrained(delivery));
         if delivery.as_mut().now_or_never().is_none() {
@@ -239,7 +255,8 @@ async fn run(
     }
 }
 
-/// Lets other ready tasks run. Tokio's `yield_now` is not used because it also waits for the sockets to be polled.
+/// Lets other ready tasks run. Tokio's `yield_now` is not used because it also waits for the
+/// sockets to be polled.
 async fn yield_once() {
     let mut has_yielded = false;
     poll_fn(|context| {
@@ -287,7 +304,9 @@ fn key_of(set: &Cmd) -> Option<&[u8]> {
     words(set).nth(1)
 }
 
-/// The pipeline for a group of operations, in this order: one script for all deletes, one script for all [`Merge::First`] calls, the other operations in their original order, and one XADD per stream.
+/// The pipeline for a group of operations, in this order: one script for all deletes, one script
+/// for all [`Merge::First`] calls, the other operations in their original order, and one XADD per
+/// stream.
 struct Batch {
     commands: Pipeline,
     /// The position of each operation's replies.
@@ -340,7 +359,9 @@ impl Batch {
         let (mut streams, mut bit, mut index) = (Vec::<Arc<str>>::new(), 0, 0);
         let mut in_order = Vec::new();
         for operation in operations {
-            // Merged calls must keep their order relative to other commands: an acquire must not overtake an earlier release, and a cancelled caller's release must not overtake its acquire.
+            // Merged calls must keep their order relative to other commands: an acquire must not
+            // overtake an earlier release, and a cancelled caller's release must not overtake its
+            // acquire.
             if matches!(
                 operation,
                 Operation::SetNx { .. } | Operation::Command(_) | Operation::Commands(_)
@@ -395,7 +416,10 @@ impl Batch {
         }
         add_merged(&mut commands, in_order.iter().map(|(call, merge)| (call, *merge)));
         let first_id = commands.len();
-        // The XADDs follow the last SET, so that each number is larger than the one given to the key's previous holder. Only a script may create a stream, because its first id must exceed the ids of a stream that was just deleted. `redis/lua/lib/fences.lua` explains which streams keep entries.
+        // The XADDs follow the last SET, so that each number is larger than the one given to the
+        // key's previous holder. Only a script may create a stream, because its first id must
+        // exceed the ids of a stream that was just deleted. `redis/lua/lib/fences.lua` explains
+        // which streams keep entries.
         for stream in streams {
             let kept = if stream.ends_with('}') { "0" } else { "1" };
             commands.add_command(command((

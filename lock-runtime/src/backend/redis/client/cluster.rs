@@ -1,6 +1,8 @@
 //! Redis Cluster: routes requests to the node that owns a slot, including during slot migration.
 //!
-//! The `redis` crate's cluster client is not used: it resends commands after they time out (measured with redis 1.8.1: one call was applied five times), and it keeps using a node that hangs. Here each node is connected like a single server, and each operation has a deadline.
+//! The `redis` crate's cluster client is not used: it resends commands after they time out
+//! (measured with redis 1.8.1: one call was applied five times), and it keeps using a node that
+//! hangs. Here each node is connected like a single server, and each operation has a deadline.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -23,7 +25,8 @@ use crate::mutex::Mutex;
 
 /// If a node has not replied to CLUSTER SLOTS within this time, the next node is queried as well.
 const NEXT_NODE_DELAY: Duration = Duration::from_millis(500);
-/// The range of the random delay before retrying an operation that was not applied, in milliseconds.
+/// The range of the random delay before retrying an operation that was not applied, in
+/// milliseconds.
 const RETRY_DELAY_MS: (u64, u64) = (5, 40);
 
 pub(crate) struct Cluster(Arc<ClusterShared>);
@@ -38,7 +41,8 @@ struct ClusterShared {
     data_loss_epoch: Arc<watch::Sender<u64>>,
     background: RuntimeRef,
     map: Mutex<SlotMap>,
-    /// Held while the slot map is fetched, so that concurrent callers cause only one request. It is a tokio mutex because it is held across awaits.
+    /// Held while the slot map is fetched, so that concurrent callers cause only one request. It is
+    /// a tokio mutex because it is held across awaits.
     refresh_lock: tokio::sync::Mutex<()>,
 }
 
@@ -77,7 +81,8 @@ impl Cluster {
         }
     }
 
-    /// Runs a script on the node that owns `slot`. A node that is unavailable or rejects the call has applied nothing, so the call is retried on the slot's current owner until the deadline.
+    /// Runs a script on the node that owns `slot`. A node that is unavailable or rejects the call
+    /// has applied nothing, so the call is retried on the slot's current owner until the deadline.
     pub(crate) async fn run_script(
         &self,
         slot: u16,
@@ -126,7 +131,8 @@ impl Cluster {
                     self.0.refresh(version, deadline).await;
                 }
                 Err(CommandError::Other(failure)) if failure.kind == BackendErrorKind::Transient => {
-                    // The script may have run, so the caller decides whether to retry. Refresh the map so that a retry finds the new master.
+                    // The script may have run, so the caller decides whether to retry. Refresh the
+                    // map so that a retry finds the new master.
                     self.refresh_in_background(version, deadline);
                     return Err(CommandError::Other(failure));
                 }
@@ -165,7 +171,8 @@ impl Cluster {
             .collect())
     }
 
-    /// Returns a locator for subscriptions. Any node will do, because a published message reaches all nodes.
+    /// Returns a locator for subscriptions. Any node will do, because a published message reaches
+    /// all nodes.
     pub(crate) fn any_node(&self) -> Arc<dyn ServerLocator> {
         Arc::new(AnyNode(Arc::clone(&self.0)))
     }
@@ -273,7 +280,8 @@ impl ClusterShared {
         }
     }
 
-    /// Refreshes the slot map, unless it has been updated since `version`. A failure is only logged, because the next operation reports it.
+    /// Refreshes the slot map, unless it has been updated since `version`. A failure is only
+    /// logged, because the next operation reports it.
     async fn refresh(&self, version: u64, deadline: &Deadline) {
         if self.map.lock().version == version
             && let Ok(Err(failure)) = deadline.limit(self.read_slots(deadline)).await
@@ -293,7 +301,8 @@ impl ClusterShared {
             return Ok(());
         }
         let mut endpoints = self.endpoints();
-        // Use a random order, because the node that replied last time may be partitioned from the others.
+        // Use a random order, because the node that replied last time may be partitioned from the
+        // others.
         fastrand::shuffle(&mut endpoints);
         let (mut endpoints, mut reads, mut last) = (endpoints.iter(), FuturesUnordered::new(), no_node());
         loop {
@@ -335,7 +344,8 @@ impl ClusterShared {
                 tracing::debug!(%address, "a node of the Redis Cluster has an address that cannot be used");
             }
         }
-        // Keep the seeds. If they were removed, the next refresh would have to reconnect and check them again.
+        // Keep the seeds. If they were removed, the next refresh would have to reconnect and check
+        // them again.
         let seeds: Vec<String> = self.seeds.iter().map(Endpoint::address).collect();
         map.nodes.retain(|address, _| {
             seeds.iter().any(|seed| **seed == **address) || masters.iter().flatten().any(|master| master == address)
@@ -370,8 +380,8 @@ impl SlotMap {
     }
 }
 
-/// Parses the reply to CLUSTER SLOTS: for each range the first slot, the last slot and its nodes, beginning with the
-/// master.
+/// Parses the reply to CLUSTER SLOTS: for each range the first slot, the last slot and its nodes,
+/// beginning with the master.
 fn parse_masters(reply: &Value, ask_address: &str) -> BackendResult<Vec<Option<Arc<str>>>> {
     let unexpected = || reply::unexpected(reply);
     let Value::Array(ranges) = reply else {
@@ -392,7 +402,8 @@ fn parse_masters(reply: &Value, ask_address: &str) -> BackendResult<Vec<Option<A
             Value::BulkString(host) if !is_unnamed(host) => Some(String::from_utf8_lossy(host).into_owned()),
             _ => None,
         };
-        // According to the CLUSTER SLOTS documentation, a missing host means the host that received the command.
+        // According to the CLUSTER SLOTS documentation, a missing host means the host that received
+        // the command.
         let same = || {
             ask_address
                 .rsplit_once(':')
@@ -411,12 +422,14 @@ fn parse_masters(reply: &Value, ask_address: &str) -> BackendResult<Vec<Option<A
     Ok(masters)
 }
 
-/// Returns true if a node announces no host name, although `cluster-preferred-endpoint-type` requires one.
+/// Returns true if a node announces no host name, although `cluster-preferred-endpoint-type`
+/// requires one.
 fn is_unnamed(host: &[u8]) -> bool {
     matches!(host, b"" | b"?")
 }
 
-/// Finds a node's IP address. `more` holds the fields after the port: the node id and, since Redis 7, a list of name-value pairs.
+/// Finds a node's IP address. `more` holds the fields after the port: the node id and, since Redis
+/// 7, a list of name-value pairs.
 fn announced_ip(more: &[Value]) -> Option<&Value> {
     let Some(Value::Array(names)) = more.get(1) else {
         return None;

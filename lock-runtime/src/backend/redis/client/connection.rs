@@ -22,7 +22,8 @@ use crate::background::clock::BootInstant;
 use crate::background::latency::{Latency, STALL_TIMEOUT};
 use crate::background::runtime::Deadline;
 
-/// Up to this many requests in flight, each request is written immediately, because batching so few gains nothing.
+/// Up to this many requests in flight, each request is written immediately, because batching so few
+/// gains nothing.
 const MAX_UNBATCHED: usize = 4;
 
 /// Cheap to clone. Requests arrive at the server in the order in which they were sent.
@@ -31,14 +32,16 @@ pub(crate) struct Connection {
     pub(crate) state: Arc<ConnectionState>,
 }
 
-// Every request updates the `Arc`'s reference count, so the count must not share a cache line with fields that other threads read.
+// Every request updates the `Arc`'s reference count, so the count must not share a cache line with
+// fields that other threads read.
 #[repr(align(64))]
 pub(crate) struct ConnectionState {
     multiplexed: MultiplexedConnection,
     batcher: Batcher,
     /// Expires when the task that drives the socket has ended.
     driver: Weak<()>,
-    /// The failover epoch in which the connection was opened. In a later epoch, the connection points to an old master.
+    /// The failover epoch in which the connection was opened. In a later epoch, the connection
+    /// points to an old master.
     pub(crate) failover_epoch: u64,
     pub(crate) opened_at: BootInstant,
     /// Replaces this connection when it is dead.
@@ -49,7 +52,8 @@ pub(crate) struct ConnectionState {
     /// The number of replies delivered to callers.
     replies: AtomicU64,
     latency: Latency,
-    /// True if no reply has arrived for a while. The connection gets no new requests until a reply arrives.
+    /// True if no reply has arrived for a while. The connection gets no new requests until a reply
+    /// arrives.
     is_stalled: AtomicBool,
     /// Cancelled to abort the requests on this connection, because another connection works.
     pub(crate) dead: CancellationToken,
@@ -87,7 +91,8 @@ impl Connection {
         self.state.is_stalled.load(Ordering::Acquire)
     }
 
-    /// Returns a counter that increases as replies arrive, including replies to requests that have timed out.
+    /// Returns a counter that increases as replies arrive, including replies to requests that have
+    /// timed out.
     pub(crate) fn progress(&self) -> u64 {
         self.state.replies.load(Ordering::Relaxed) + self.state.batcher.answered()
     }
@@ -126,20 +131,22 @@ impl Connection {
         }
     }
 
-    /// Returns false if the connection's runtime has shut down, or the server has closed the connection.
+    /// Returns false if the connection's runtime has shut down, or the server has closed the
+    /// connection.
     pub(crate) fn is_open(&self) -> bool {
         self.state.driver.strong_count() > 0
     }
 
-    /// Runs a script. If the server does not know it (after a restart, a failover or SCRIPT FLUSH), a second round trip
-    /// sends its source.
+    /// Runs a script. If the server does not know it (after a restart, a failover or SCRIPT FLUSH),
+    /// a second round trip sends its source.
     pub(crate) async fn run_script(&self, call: &ScriptCall, deadline: &Deadline) -> Result<Value, CommandError> {
         let again = match self
             .send(call.by_hash(), call.merge(), call.sheddable(), deadline)
             .await
         {
             Err(CommandError::NoScript) => call.with_source(),
-            // The server checks permissions for all keys before it runs a script. A merged call may have been rejected because of another call's keys, so retry this call alone.
+            // The server checks permissions for all keys before it runs a script. A merged call may
+            // have been rejected because of another call's keys, so retry this call alone.
             Err(CommandError::Other(failure)) if call.merge().is_some() && is_forbidden(&failure) => call.with_source(),
             reply => return reply,
         };
@@ -182,7 +189,8 @@ impl Connection {
         deadline: &Deadline,
     ) -> Result<impl Iterator<Item = Result<Value, CommandError>> + use<'_>, CommandError> {
         let batcher = &self.state.batcher;
-        // The future of `send_alone` is large and unused under load, so it is boxed to avoid copying it.
+        // The future of `send_alone` is large and unused under load, so it is boxed to avoid
+        // copying it.
         let replies = pin!(async {
             if self.is_busy() {
                 let sheddable = operation.set_key().map(|key| Sheddable::new(key, deadline));
@@ -207,7 +215,8 @@ impl Connection {
         }
     }
 
-    /// `reply` is passed by reference, because passing a future by value makes the caller's future several times larger.
+    /// `reply` is passed by reference, because passing a future by value makes the caller's future
+    /// several times larger.
     async fn exchange<T>(
         &self,
         mut reply: Pin<&mut impl Future<Output = Result<T, RedisError>>>,
@@ -235,7 +244,9 @@ impl Connection {
         Ok(reply)
     }
 
-    /// Resolves at the deadline, or once this connection is found to be dead. The `redis` crate would keep a dead connection forever. `progress` is the value of [`Self::progress`] when the request was sent.
+    /// Resolves at the deadline, or once this connection is found to be dead. The `redis` crate
+    /// would keep a dead connection forever. `progress` is the value of [`Self::progress`] when the
+    /// request was sent.
     async fn until_hopeless(&self, sent: BootInstant, mut progress: u64, deadline: &Deadline) {
         let state = &*self.state;
         // A wait this short is no evidence that the connection has stalled.
@@ -260,13 +271,15 @@ impl Connection {
     fn command_error(&self, error: RedisError) -> CommandError {
         let (error, is_broken) = parse_error(error);
         if is_broken {
-            // Another server may take over the address of an unavailable server, but not immediately.
+            // Another server may take over the address of an unavailable server, but not
+            // immediately.
             self.discard(matches!(error, CommandError::Unavailable(_)));
         }
         error
     }
 
-    /// Replaces the connection. Set `same_server` if reconnecting now would most likely reach the same server, and so would not help.
+    /// Replaces the connection. Set `same_server` if reconnecting now would most likely reach the
+    /// same server, and so would not help.
     fn discard(&self, same_server: bool) {
         if let Some(connections) = self.state.connections.upgrade() {
             connections.discard(self, same_server);
@@ -300,9 +313,11 @@ pub(crate) fn parse_error(error: RedisError) -> (CommandError, bool) {
         Some("ASK") if !address.is_empty() => (CommandError::Ask(address.to_owned()), false),
         Some("TRYAGAIN" | "CROSSSLOT") => (CommandError::SeveralSlots(classify(error)), false),
         Some("CLUSTERDOWN") => (CommandError::Unavailable(classify(error)), false),
-        // This connection points to an old master, but the address may now lead to the new master. A master with too few replicas may also have been replaced.
+        // This connection points to an old master, but the address may now lead to the new master.
+        // A master with too few replicas may also have been replaced.
         Some("READONLY" | "MASTERDOWN" | "NOREPLICAS") => (CommandError::Unavailable(classify(error)), true),
-        // The server, or a proxy in front of it, revoked the login. Only a new connection logs in again.
+        // The server, or a proxy in front of it, revoked the login. Only a new connection logs in
+        // again.
         Some("NOAUTH") => (CommandError::Other(classify(error)), true),
         Some(_) => (CommandError::Other(classify(error)), false),
         // Not an error reply: the connection broke.

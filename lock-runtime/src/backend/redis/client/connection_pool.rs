@@ -1,10 +1,18 @@
-//! The connections to one server: one on the background runtime, and one on each tokio runtime that sends requests.
+//! The connections to one server: one on the background runtime, and one on each tokio runtime that
+//! sends requests.
 //!
-//! A request through the background runtime costs two thread switches in each direction, which take about as long as the request itself. A connection on the caller's runtime avoids them. Callers never wait for such a connection: until it is open, and whenever it breaks, requests use the background connection.
+//! A request through the background runtime costs two thread switches in each direction, which take
+//! about as long as the request itself. A connection on the caller's runtime avoids them. Callers
+//! never wait for such a connection: until it is open, and whenever it breaks, requests use the
+//! background connection.
 //!
-//! When replies stop, either the connection is dead or the server is slow. A second connection tells the two cases apart. If the second connection gets a reply first, the requests on the stalled connection fail and their callers retry. Otherwise the stalled connection is kept.
+//! When replies stop, either the connection is dead or the server is slow. A second connection
+//! tells the two cases apart. If the second connection gets a reply first, the requests on the
+//! stalled connection fail and their callers retry. Otherwise the stalled connection is kept.
 //!
-//! The `redis` crate's `ConnectionManager` is not used: it does not reconnect after timeouts, and while a server is down, its commands wait up to 9.4 s for a new connection regardless of the response timeout (measured with redis 1.8.1).
+//! The `redis` crate's `ConnectionManager` is not used: it does not reconnect after timeouts, and
+//! while a server is down, its commands wait up to 9.4 s for a new connection regardless of the
+//! response timeout (measured with redis 1.8.1).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -33,11 +41,14 @@ use crate::mutex::Mutex;
 
 /// The timeout for the first requests on a new connection.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
-/// A connection younger than this is not replaced when its server is unavailable, because a new connection would reach the same server.
+/// A connection younger than this is not replaced when its server is unavailable, because a new
+/// connection would reach the same server.
 const MIN_CONNECTION_AGE: Duration = Duration::from_millis(250);
-/// The delay before a caller's runtime gets a new connection after one failed to open or stopped replying. The runtime's thread may be blocked.
+/// The delay before a caller's runtime gets a new connection after one failed to open or stopped
+/// replying. The runtime's thread may be blocked.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Once this many runtimes are tracked, those without an open connection are removed, because they may have shut down.
+/// Once this many runtimes are tracked, those without an open connection are removed, because they
+/// may have shut down.
 const SWEEP_THRESHOLD: usize = 64;
 
 #[derive(Clone)]
@@ -55,25 +66,31 @@ pub(crate) struct ConnectionsShared {
     /// Notified when a stalled connection gets a reply.
     pub(crate) recovered: Notify,
     was_connected: AtomicBool,
-    /// Held while connecting, so that concurrent callers open only one connection. It is a tokio mutex because it is held across awaits.
+    /// Held while connecting, so that concurrent callers open only one connection. It is a tokio
+    /// mutex because it is held across awaits.
     connecting: Arc<tokio::sync::Mutex<()>>,
-    /// The error of the last connection attempt, reported to callers that time out while connecting.
+    /// The error of the last connection attempt, reported to callers that time out while
+    /// connecting.
     last_error: Mutex<Option<String>>,
-    /// The callers' runtimes that have sent a request. `None` if per-runtime connections are disabled.
+    /// The callers' runtimes that have sent a request. `None` if per-runtime connections are
+    /// disabled.
     callers: Mutex<Option<HashMap<runtime::Id, CallerRuntime>>>,
 }
 
 struct CallerRuntime {
     connection: Option<Connection>,
     was_connected: bool,
-    /// The number of further requests before a connection is opened. A runtime may exist for a single library call, which sends up to four requests.
+    /// The number of further requests before a connection is opened. A runtime may exist for a
+    /// single library call, which sends up to four requests.
     first_requests: u8,
-    /// The first request after this time opens a connection. It is `NEVER` while a connection is being opened, or if the runtime has no I/O driver.
+    /// The first request after this time opens a connection. It is `NEVER` while a connection is
+    /// being opened, or if the runtime has no I/O driver.
     open_after: BootInstant,
 }
 
 impl Connections {
-    /// Does not connect yet. If `per_runtime` is true, each caller's runtime gets its own connection.
+    /// Does not connect yet. If `per_runtime` is true, each caller's runtime gets its own
+    /// connection.
     pub(crate) fn new(
         locator: Arc<dyn ServerLocator>,
         data_loss_epoch: Arc<watch::Sender<u64>>,
@@ -94,13 +111,16 @@ impl Connections {
         }))
     }
 
-    /// Returns a separate connection to the same server, without per-runtime connections. Does not connect yet.
+    /// Returns a separate connection to the same server, without per-runtime connections. Does not
+    /// connect yet.
     pub(crate) fn dedicated(&self) -> Self {
         let (locator, data_loss_epoch) = (Arc::clone(&self.0.locator), Arc::clone(&self.0.data_loss_epoch));
         Self::new(locator, data_loss_epoch, self.0.background.clone(), false)
     }
 
-    /// Returns the current runtime's connection, or else the background connection, which is opened if necessary. The wait for it is short, because the caller may be able to use another server.
+    /// Returns the current runtime's connection, or else the background connection, which is opened
+    /// if necessary. The wait for it is short, because the caller may be able to use another
+    /// server.
     ///
     /// Cancel safe: a connection that is being opened is kept for the next caller.
     pub(crate) async fn get(&self, deadline: &Deadline) -> BackendResult<Connection> {
@@ -113,13 +133,15 @@ impl Connections {
         }
     }
 
-    /// Returns the connection on the background runtime, and waits for it until the deadline. Cancel safe.
+    /// Returns the connection on the background runtime, and waits for it until the deadline.
+    /// Cancel safe.
     pub(crate) async fn open(&self, deadline: &Deadline) -> BackendResult<Connection> {
         let connected = deadline.limit(ConnectionsShared::connect(&self.0)).await;
         connected.map_err(|_| self.0.connect_timeout())?
     }
 
-    /// Returns the current runtime's connection, if it has one. A runtime's fifth request opens a connection for later requests.
+    /// Returns the current runtime's connection, if it has one. A runtime's fifth request opens a
+    /// connection for later requests.
     fn of_caller(&self, background: &BackgroundRuntime) -> Option<Connection> {
         let caller = Handle::try_current().ok()?;
         if caller.id() == background.handle().id() {
@@ -130,7 +152,8 @@ impl Connections {
         let now = || background.clock.now();
         let Some(runtime) = callers.get_mut(&caller.id()) else {
             if callers.len() >= SWEEP_THRESHOLD {
-                // Tokio does not signal when a runtime shuts down. A removed runtime that is still running is added again on its next request.
+                // Tokio does not signal when a runtime shuts down. A removed runtime that is still
+                // running is added again on its next request.
                 callers.retain(|_, runtime| runtime.connection.as_ref().is_some_and(Connection::is_open));
             }
             let runtime = CallerRuntime {
@@ -167,7 +190,8 @@ impl Connections {
 }
 
 impl ConnectionsShared {
-    /// Returns the background connection, unless it is stalled or was opened before the last failover.
+    /// Returns the background connection, unless it is stalled or was opened before the last
+    /// failover.
     fn current_connection(&self) -> Option<Connection> {
         let connection = self.current.lock().clone()?;
         (connection.state.failover_epoch == self.epoch() && !connection.is_stalled()).then_some(connection)
@@ -215,7 +239,8 @@ impl ConnectionsShared {
         Ok(connection)
     }
 
-    /// Waits until `check` returns `Some`, calling it again whenever a stalled connection gets a reply. Cancel safe.
+    /// Waits until `check` returns `Some`, calling it again whenever a stalled connection gets a
+    /// reply. Cancel safe.
     async fn after_recovery<T>(&self, check: impl Fn() -> Option<T>) -> T {
         loop {
             let recovered = self.recovered.notified();
@@ -226,7 +251,9 @@ impl ConnectionsShared {
         }
     }
 
-    /// Fails the requests of a stalled connection and replaces the connection, unless it gets a reply first. The future is boxed because it is recursive: its probe on another connection may stall too.
+    /// Fails the requests of a stalled connection and replaces the connection, unless it gets a
+    /// reply first. The future is boxed because it is recursive: its probe on another connection
+    /// may stall too.
     pub(crate) fn replace_unless_slow(self: Arc<Self>, stalled: Connection) -> BoxFuture<'static, ()> {
         let progress = stalled.progress();
         Box::pin(async move {
@@ -242,7 +269,8 @@ impl ConnectionsShared {
                 () = self.after_recovery(|| (!stalled.is_stalled()).then_some(())) => return,
                 () = failed_over => {}
                 () = self.until_another_replies(&stalled) => {
-                    // The server is still processing requests that have timed out. Replacing the connection would lose the cleanup commands among them.
+                    // The server is still processing requests that have timed out. Replacing the
+                    // connection would lose the cleanup commands among them.
                     if stalled.progress() != progress {
                         return stalled.recover();
                     }
@@ -261,7 +289,8 @@ impl ConnectionsShared {
                 let connection = Self::connect(self).await.ok()?;
                 if connection.state.opened_at < stalled_at {
                     let deadline = Deadline::after(&self.background.get()?, REPLY_TIMEOUT);
-                    // HELLO requires no permissions, and an old server's error also counts as a reply.
+                    // HELLO requires no permissions, and an old server's error also counts as a
+                    // reply.
                     drop(connection.run(Operation::Command(cmd("HELLO")), &deadline).await.ok()?);
                 }
                 Some(())
@@ -303,7 +332,8 @@ impl ConnectionsShared {
 
     async fn open_on(self: &Arc<Self>, caller: &Handle, failover_epoch: u64) -> Result<Connection, OpenError> {
         let endpoint = self.locator.endpoint().await.map_err(|_| OpenError::Failed)?;
-        // Fetch the login here, because the `credentials` callback may not work on the caller's runtime.
+        // Fetch the login here, because the `credentials` callback may not work on the caller's
+        // runtime.
         let login = endpoint.login().await.map_err(|_| OpenError::Failed)?;
         let opening = endpoint.clone();
         // The task has no timeout of its own. The handle aborts it when this future is dropped.
@@ -362,7 +392,8 @@ impl ConnectionsShared {
             .map_or(BootInstant::NEVER, |background| background.clock.now())
     }
 
-    /// Replaces a connection that is broken or stalled. Set `same_server` if reconnecting now would most likely reach the same server, and so would not help.
+    /// Replaces a connection that is broken or stalled. Set `same_server` if reconnecting now would
+    /// most likely reach the same server, and so would not help.
     pub(crate) fn discard(&self, connection: &Connection, same_server: bool) {
         let now = self.now();
         let mut current = self.current.lock();

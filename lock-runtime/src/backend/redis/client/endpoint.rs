@@ -22,9 +22,12 @@ use crate::backend::net::tls::{self, TlsClient};
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendFuture, BackendResult, BoxFuture, cause};
 use crate::background::runtime::boxed;
 
-/// The timeout for opening a connection, including the handshake. An operation with a shorter timeout fails earlier, but the connection is still opened for the next operation.
+/// The timeout for opening a connection, including the handshake. An operation with a shorter
+/// timeout fails earlier, but the connection is still opened for the next operation.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The initial backoff before the credentials are fetched again after the server rejected them. It doubles on each retry. The server may switch to a new password shortly before `credentials` returns it.
+/// The initial backoff before the credentials are fetched again after the server rejected them. It
+/// doubles on each retry. The server may switch to a new password shortly before `credentials`
+/// returns it.
 const CREDENTIALS_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A new connection for commands. It closes once all of these fields are dropped.
@@ -58,7 +61,8 @@ pub(crate) enum Address {
     Unix(PathBuf),
 }
 
-/// Where an address came from. Errors mention this so that the user knows where to correct the address.
+/// Where an address came from. Errors mention this so that the user knows where to correct the
+/// address.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum NamedBy {
     Url,
@@ -69,9 +73,11 @@ pub(crate) enum NamedBy {
 fn connection_config() -> AsyncConnectionConfig {
     AsyncConnectionConfig::new()
         .set_connection_timeout(None)
-        // Every caller has its own timeout, and the `redis` crate's timeout adds a measured 3 % overhead.
+        // Every caller has its own timeout, and the `redis` crate's timeout adds a measured 3 %
+        // overhead.
         .set_response_timeout(None)
-        // Requests are sent in the order in which they were first polled, but only while this buffer has room.
+        // Requests are sent in the order in which they were first polled, but only while this
+        // buffer has room.
         .set_pipeline_buffer_size(1 << 16)
 }
 
@@ -125,7 +131,9 @@ impl Endpoint {
         self.address.to_string()
     }
 
-    /// Returns a hint if a connection may have failed on first use because the URL has the wrong scheme. A TLS server closes a plaintext connection, and a plaintext server does not reply to a TLS handshake.
+    /// Returns a hint if a connection may have failed on first use because the URL has the wrong
+    /// scheme. A TLS server closes a plaintext connection, and a plaintext server does not reply to
+    /// a TLS handshake.
     pub(crate) fn scheme_hint(&self, failure: &BackendError) -> &'static str {
         let is_closed = redis_error(failure).is_some_and(RedisError::is_connection_dropped);
         match (&self.address, &self.tls) {
@@ -139,7 +147,8 @@ impl Endpoint {
         }
     }
 
-    /// Returns the URL's user and whether the URL has a password, or `None` if the login comes from `credentials`.
+    /// Returns the URL's user and whether the URL has a password, or `None` if the login comes from
+    /// `credentials`.
     pub(crate) fn url_login(&self) -> Option<(&str, bool)> {
         let user = self.login.username().unwrap_or("default");
         self.credentials
@@ -202,7 +211,8 @@ impl Endpoint {
         })
     }
 
-    /// Opens a connection that runs on the current tokio runtime. Pass no `deadline` if that runtime may have no timer.
+    /// Opens a connection that runs on the current tokio runtime. Pass no `deadline` if that
+    /// runtime may have no timer.
     pub(crate) async fn open_multiplexed(
         &self,
         login: &RedisConnectionInfo,
@@ -376,12 +386,14 @@ pub(crate) trait ServerLocator: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Resolves when another server has replaced the current server. It is polled only while the current server is not replying.
+    /// Resolves when another server has replaced the current server. It is polled only while the
+    /// current server is not replying.
     fn superseded(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }
 
-    /// Counts failovers. A connection from an earlier epoch points to an old master. Returns `None` if the server cannot change.
+    /// Counts failovers. A connection from an earlier epoch points to an old master. Returns `None`
+    /// if the server cannot change.
     fn failover_epoch(&self) -> Option<watch::Receiver<u64>> {
         None
     }

@@ -1,4 +1,5 @@
-//! Classifies errors of the `redis` crate: was the command applied, and can another attempt succeed?
+//! Classifies errors of the `redis` crate: was the command applied, and can another attempt
+//! succeed?
 
 use std::error::Error;
 use std::sync::Arc;
@@ -27,7 +28,8 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
     }
 }
 
-/// Returns advice for a TLS error. A server that rejects the client's certificate reports this only after the handshake, on the first read.
+/// Returns advice for a TLS error. A server that rejects the client's certificate reports this only
+/// after the handshake, on the first read.
 fn tls_advice(error: &RedisError) -> Option<&'static str> {
     // The `redis` crate wraps stream errors in this type.
     let inner = error.source()?.downcast_ref::<Arc<dyn Error + Send + Sync>>()?;
@@ -46,7 +48,8 @@ pub(crate) fn is_login_refused(failure: &BackendError) -> bool {
     })
 }
 
-/// Returns true if the server permanently rejected the request without applying it, for example because of a missing permission. A request that needs fewer keys or commands may still succeed.
+/// Returns true if the server permanently rejected the request without applying it, for example
+/// because of a missing permission. A request that needs fewer keys or commands may still succeed.
 pub(crate) fn is_forbidden(failure: &BackendError) -> bool {
     failure.kind == BackendErrorKind::Permanent && failure.applied == Applied::No
 }
@@ -87,11 +90,13 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
         return match error.kind() {
             ErrorKind::AuthenticationFailed => (Permanent, No, "the Redis server refused the user or the password"),
             ErrorKind::InvalidClientConfig => (Permanent, No, "the connection settings are invalid"),
-            // The `redis` crate returns the same error (`closed_connection_error`) whether or not the command was sent.
+            // The `redis` crate returns the same error (`closed_connection_error`) whether or not
+            // the command was sent.
             _ => (Transient, Unknown, "the connection to the Redis server broke"),
         };
     };
-    // An error reply means that nothing was applied: our scripts undo their writes before they return one.
+    // An error reply means that nothing was applied: our scripts undo their writes before they
+    // return one.
     match code {
         "READONLY" => (
             Transient,
@@ -137,7 +142,9 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
 
 /// Returns the code of an error reply, or `None` if the error is not a reply from the server.
 ///
-/// Errors raised inside a script have a different format: Redis 6.2 puts the line number before the code (`@user_script: 1: -READONLY You …`). A permission error has no code, and its text depends on the server.
+/// Errors raised inside a script have a different format: Redis 6.2 puts the line number before the
+/// code (`@user_script: 1: -READONLY You …`). A permission error has no code, and its text depends
+/// on the server.
 pub(crate) fn code(error: &RedisError) -> Option<&str> {
     let code = error.code()?;
     if detail_contains(error, "user executing the script can't") || detail_contains(error, "ACL failure in script") {
@@ -163,7 +170,9 @@ fn unknown_command(error: &RedisError) -> &'static str {
     }
 }
 
-/// Decides whether a command that failed with an unknown code was applied. An error from inside a script means that it was not, but a proxy may report an error after the server has applied the command.
+/// Decides whether a command that failed with an unknown code was applied. An error from inside a
+/// script means that it was not, but a proxy may report an error after the server has applied the
+/// command.
 fn applied_of_unknown(error: &RedisError) -> Applied {
     if error.code() == Some(SCRIPT_ERROR) || detail_contains(error, "script") {
         Applied::No

@@ -2,7 +2,8 @@
 
 pub(crate) const SLOTS: u16 = 16_384;
 
-/// The slot of a key: the CRC16 of its hash tag, or of the whole key if it has none (Redis cluster specification).
+/// The slot of a key: the CRC16 of its hash tag, or of the whole key if it has none (Redis cluster
+/// specification).
 pub(crate) fn slot(key: &str) -> u16 {
     let key = key.as_bytes();
     crc16(tag(key).unwrap_or(key)) % SLOTS
@@ -28,7 +29,8 @@ fn tag(key: &[u8]) -> Option<&[u8]> {
 
 /// Returns a hash tag for `slot`: six octal digits.
 ///
-/// A CRC is linear: for inputs of the same length, the XOR of their CRCs is the CRC of their XOR. So for each bit of the slot number, there is a digit pattern that flips only that bit.
+/// A CRC is linear: for inputs of the same length, the XOR of their CRCs is the CRC of their XOR.
+/// So for each bit of the slot number, there is a digit pattern that flips only that bit.
 pub(crate) fn tag_of(slot: u16) -> String {
     /// The slot of `000000`.
     const OF_ZEROS: u16 = 14_824;

@@ -6,7 +6,8 @@ use crate::backend::invalid;
 use crate::backend::net::url::parse;
 use crate::error::LockError;
 
-/// A URL with several `host:port` entries. The URL standard does not allow that, so it is split manually.
+/// A URL with several `host:port` entries. The URL standard does not allow that, so it is split
+/// manually.
 pub(crate) struct HostList<'a> {
     /// The scheme of the per-host URLs.
     scheme: &'static str,

@@ -5,7 +5,8 @@ use redis::{Cmd, Value, cmd};
 
 use super::reply::{field, text};
 
-/// The commands of a server that supports `SET … NX GET` (Redis 7.0). Older servers, and proxies that do not support HELLO, have no such value.
+/// The commands of a server that supports `SET … NX GET` (Redis 7.0). Older servers, and proxies
+/// that do not support HELLO, have no such value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct NativeCommands {
     /// `None` if a conditional delete needs a script.
@@ -45,7 +46,8 @@ impl NativeCommands {
         (version >= (7, 0)).then_some(Self { conditional_delete })
     }
 
-    /// Returns the command that deletes `key` if it has this value, or `None` if the server has no such command.
+    /// Returns the command that deletes `key` if it has this value, or `None` if the server has no
+    /// such command.
     pub(crate) fn delete_if_equal(self, key: &str, value: &str) -> Option<Cmd> {
         let mut delete = Cmd::with_capacity(4, 256);
         match self.conditional_delete? {

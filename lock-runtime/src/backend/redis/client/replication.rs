@@ -1,4 +1,5 @@
-//! One server and its replicas. A script call can wait until the replicas confirm its writes (`min_replicas`).
+//! One server and its replicas. A script call can wait until the replicas confirm its writes
+//! (`min_replicas`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +30,8 @@ pub(crate) struct ReplicatedServer {
 
 /// The connection pool for calls that wait for replicas.
 ///
-/// WAIT blocks its connection and counts only that connection's writes. Each such call therefore uses a dedicated connection, and delays no other request.
+/// WAIT blocks its connection and counts only that connection's writes. Each such call therefore
+/// uses a dedicated connection, and delays no other request.
 struct ReplicaWaits {
     permits: Semaphore,
     idle: Mutex<Vec<Connections>>,
@@ -67,7 +69,9 @@ impl ReplicatedServer {
         self.connections.get(deadline).await.map_err(CommandError::Unavailable)
     }
 
-    /// Runs a script. With a `confirmation`, the script runs on a dedicated connection, and the call waits for the replicas if the script wrote something. Set `with_asking` if the slot is migrating to this node.
+    /// Runs a script. With a `confirmation`, the script runs on a dedicated connection, and the
+    /// call waits for the replicas if the script wrote something. Set `with_asking` if the slot is
+    /// migrating to this node.
     pub(crate) async fn run_script(
         &self,
         call: &ScriptCall,
@@ -102,7 +106,8 @@ impl ReplicatedServer {
         } else {
             Ok(reply)
         };
-        // After a failure the connection is not reused, because a request may still be in flight on it.
+        // After a failure the connection is not reused, because a request may still be in flight on
+        // it.
         if result.is_ok() {
             self.replica_waits.idle.lock().push(connections);
         }
@@ -161,7 +166,8 @@ fn too_many_waits() -> BackendError {
     )
 }
 
-/// WAIT gets half of the remaining time. The other half is reserved for the undo, in case the replicas do not confirm.
+/// WAIT gets half of the remaining time. The other half is reserved for the undo, in case the
+/// replicas do not confirm.
 fn wait_command(replicas: usize, deadline: &Deadline) -> Cmd {
     let time = (deadline.left() / 2).min(MAX_WAIT_TIMEOUT);
     let mut wait = cmd("WAIT");

@@ -4,7 +4,9 @@ use redis::Value;
 
 use crate::backend::{Applied, BackendError, BackendErrorKind};
 
-/// Converts a stream id from XADD into a number, in the same way as `redis/lua/lib/fences.lua`. If the id's sequence part has more than three digits, the reply becomes nil, and a script must generate the number. Other replies are left unchanged.
+/// Converts a stream id from XADD into a number, in the same way as `redis/lua/lib/fences.lua`. If
+/// the id's sequence part has more than three digits, the reply becomes nil, and a script must
+/// generate the number. Other replies are left unchanged.
 pub(crate) fn id_to_number(reply: &mut Value) {
     if let Value::BulkString(id) = reply
         && let Some((ms, number)) = str::from_utf8(id).ok().and_then(|id| id.split_once('-'))
@@ -31,7 +33,8 @@ pub(crate) fn field<'a>(fields: &'a [Value], name: &str) -> Option<&'a Value> {
     pairs.find_map(|pair| (text(&pair[0])? == name).then_some(&pair[1]))
 }
 
-/// Builds the error for a reply in an unknown format. Whether the command was applied is then unknown.
+/// Builds the error for a reply in an unknown format. Whether the command was applied is then
+/// unknown.
 pub(crate) fn unexpected(reply: &Value) -> BackendError {
     BackendError::new(
         BackendErrorKind::Permanent,

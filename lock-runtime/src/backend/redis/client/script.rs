@@ -1,4 +1,5 @@
-//! Lua script calls. A call sends the script's hash, and falls back to the source if the server does not know the script.
+//! Lua script calls. A call sends the script's hash, and falls back to the source if the server
+//! does not know the script.
 
 use std::sync::OnceLock;
 
@@ -22,7 +23,8 @@ pub(crate) struct ScriptCall {
     merge: Option<Merge>,
 }
 
-/// How the calls of one script in a batch are merged into a single call. The merged call's reply is an array with one element per original call.
+/// How the calls of one script in a batch are merged into a single call. The merged call's reply is
+/// an array with one element per original call.
 #[derive(Clone, Copy)]
 pub(crate) enum Merge {
     /// All calls are merged, and go to the front of the pipeline.
@@ -84,7 +86,8 @@ impl ScriptCall {
         self.sheddable
     }
 
-    /// Allows the call to be merged with other calls in its batch. All their keys must be on one server. Each kind of merge may be used by only one script.
+    /// Allows the call to be merged with other calls in its batch. All their keys must be on one
+    /// server. Each kind of merge may be used by only one script.
     pub(crate) fn with_merge(self, merge: Option<Merge>) -> Self {
         Self { merge, ..self }
     }
@@ -97,7 +100,8 @@ impl ScriptCall {
         &self.by_hash
     }
 
-    /// Sends the source on the first attempt, which saves a round trip if the server does not know the script.
+    /// Sends the source on the first attempt, which saves a round trip if the server does not know
+    /// the script.
     pub(crate) fn always_with_source(self) -> Self {
         Self {
             by_hash: self.with_source(),
@@ -109,7 +113,9 @@ impl ScriptCall {
         self.by_hash
     }
 
-    /// Returns the same call as EVAL with the script's source, which the server then caches. SCRIPT LOAD is not used because a cluster client sends it to all nodes, so one hanging node would fail the call.
+    /// Returns the same call as EVAL with the script's source, which the server then caches. SCRIPT
+    /// LOAD is not used because a cluster client sends it to all nodes, so one hanging node would
+    /// fail the call.
     pub(crate) fn with_source(&self) -> Cmd {
         let mut full = cmd("EVAL");
         full.arg(self.script.text);

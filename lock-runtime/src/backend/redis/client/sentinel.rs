@@ -1,6 +1,8 @@
-//! Redis Sentinel: looks up the master for each new connection, and verifies that it really is a master.
+//! Redis Sentinel: looks up the master for each new connection, and verifies that it really is a
+//! master.
 //!
-//! The `redis` crate's sentinel client is not used: it keeps using the old master after a failover (redis#1438), and writes to that server when it comes back (measured: 40 writes in 10 s).
+//! The `redis` crate's sentinel client is not used: it keeps using the old master after a failover
+//! (redis#1438), and writes to that server when it comes back (measured: 40 writes in 10 s).
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +29,8 @@ use crate::mutex::Mutex;
 
 /// How long to wait for the other sentinels after the first reply.
 const LATE_VOTE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to wait for the first reply. It must leave `connect` enough time to report that no sentinel replied.
+/// How long to wait for the first reply. It must leave `connect` enough time to report that no
+/// sentinel replied.
 const FIRST_VOTE_TIMEOUT: Duration = Duration::from_millis(3_500);
 /// The delay before resubscribing to a sentinel after a subscription breaks.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -35,7 +38,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 struct Sentinels {
     service: String,
     sentinels: Vec<Sentinel>,
-    /// The settings and credentials for the master. Its address is replaced by the one that the sentinels report.
+    /// The settings and credentials for the master. Its address is replaced by the one that the
+    /// sentinels report.
     master: Endpoint,
     failover_epoch: Arc<watch::Sender<u64>>,
     /// Incremented on each failover, because the new master may lack the latest writes.
@@ -74,7 +78,8 @@ impl SentinelLocator {
 }
 
 impl Sentinels {
-    /// Returns the master that most sentinels report, so that one stale or hanging sentinel cannot decide the result.
+    /// Returns the master that most sentinels report, so that one stale or hanging sentinel cannot
+    /// decide the result.
     async fn master(&self) -> BackendResult<(String, u16)> {
         let mut deadline = Instant::now() + FIRST_VOTE_TIMEOUT;
         let mut replies: FuturesUnordered<_> = self
@@ -205,7 +210,8 @@ impl ServerLocator for SentinelLocator {
     }
 }
 
-/// Queries one sentinel for the master's address. Returns `None` if the sentinel does not know the service.
+/// Queries one sentinel for the master's address. Returns `None` if the sentinel does not know the
+/// service.
 async fn query_master(sentinel: &Sentinel, service: &str) -> BackendResult<Option<(String, u16)>> {
     let mut last = BackendError::transient("");
     for endpoint in sentinel.endpoints() {
@@ -241,7 +247,9 @@ async fn watch_sentinel(sentinel: Sentinel, sentinels: Weak<Sentinels>) {
             {
                 let mut messages = connection.on_message();
                 loop {
-                    // Check before the first message too, because a failover may have happened before the subscription. A message about another service only causes a harmless extra check.
+                    // Check before the first message too, because a failover may have happened
+                    // before the subscription. A message about another service only causes a
+                    // harmless extra check.
                     match sentinels.upgrade() {
                         Some(sentinels) => sentinels.check_master().await,
                         None => return,

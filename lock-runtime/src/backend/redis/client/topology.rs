@@ -16,7 +16,8 @@ use crate::background::runtime::Deadline;
 pub(crate) enum Topology {
     Single {
         node: ReplicatedServer,
-        /// True if the server rejects scripts whose keys span several slots, which means that several servers share one address.
+        /// True if the server rejects scripts whose keys span several slots, which means that
+        /// several servers share one address.
         is_sharded: Arc<AtomicBool>,
     },
     Cluster(Cluster),
@@ -39,7 +40,8 @@ impl Topology {
         matches!(self, Self::Cluster(_))
     }
 
-    /// Returns a connection to the server that owns `key`. In a cluster, the slot may move at any time.
+    /// Returns a connection to the server that owns `key`. In a cluster, the slot may move at any
+    /// time.
     pub(crate) async fn connection(&self, key: &str, deadline: &Deadline) -> BackendResult<Connection> {
         Ok(match self {
             Self::Single { node, .. } => node.connection(deadline).await?,
@@ -62,7 +64,8 @@ impl Topology {
         }
     }
 
-    /// Runs a script on the server that owns `key`. All keys of the script must be in the same slot as `key`.
+    /// Runs a script on the server that owns `key`. All keys of the script must be in the same slot
+    /// as `key`.
     pub(crate) async fn run(
         &self,
         key: &str,
@@ -73,7 +76,8 @@ impl Topology {
         Ok(self.send(key, call, confirmation, deadline).await?)
     }
 
-    /// Runs a command in the slot of `key`, following cluster redirects. The command's first argument must be its only key.
+    /// Runs a command in the slot of `key`, following cluster redirects. The command's first
+    /// argument must be its only key.
     pub(crate) async fn run_command(&self, key: &str, command: &Cmd, deadline: &Deadline) -> BackendResult<Value> {
         if !self.is_cluster() {
             let connection = self.connection(key, deadline).await?;
@@ -98,7 +102,8 @@ impl Topology {
         }
     }
 
-    /// Like [`run`](Self::run), but returns `None` if the script did not run because its keys are on several nodes.
+    /// Like [`run`](Self::run), but returns `None` if the script did not run because its keys are
+    /// on several nodes.
     pub(crate) async fn run_unsplit(
         &self,
         key: &str,

@@ -1,4 +1,5 @@
-//! Creates an endpoint from a URL, and identifies the part of the URL that caused a connection failure.
+//! Creates an endpoint from a URL, and identifies the part of the URL that caused a connection
+//! failure.
 
 use std::borrow::Cow;
 
@@ -18,7 +19,8 @@ const DEFAULT_PORT: u16 = 6379;
 ///
 /// # Errors
 ///
-/// [`LockError::InvalidUrl`] names the invalid part of the URL. [`LockError::InvalidOption`] reports invalid certificates or credentials.
+/// [`LockError::InvalidUrl`] names the invalid part of the URL. [`LockError::InvalidOption`]
+/// reports invalid certificates or credentials.
 pub(crate) fn endpoint(url: &Url, settings: &BackendSettings) -> Result<Endpoint, LockError> {
     let (address, login) = if url.scheme() == "unix" {
         unix(url)?
@@ -139,7 +141,8 @@ fn without_login() -> RedisConnectionInfo {
 pub(crate) struct Sentinel {
     /// Uses the sentinel's own user and password, if any.
     pub(crate) with_own_login: Endpoint,
-    /// Uses the master's login. `None` if the sentinel has its own password, or the master has none.
+    /// Uses the master's login. `None` if the sentinel has its own password, or the master has
+    /// none.
     pub(crate) with_master_login: Option<Endpoint>,
 }
 
@@ -175,7 +178,8 @@ pub(crate) fn sentinel(url: &Url, settings: &BackendSettings) -> Result<(Sentine
     Ok((sentinel, master))
 }
 
-/// Parses the query into names and values. A `+` is not decoded, because in a password it is more likely a literal `+` than a space (`%20`).
+/// Parses the query into names and values. A `+` is not decoded, because in a password it is more
+/// likely a literal `+` than a space (`%20`).
 fn query(url: &Url) -> Result<Vec<(Cow<'_, str>, String)>, LockError> {
     let pairs = url
         .query()
@@ -197,7 +201,8 @@ fn decoded(part: &'static str, text: &str) -> Result<String, LockError> {
         .map_err(|_| invalid(part, "it is not UTF-8 after `%…` is decoded; write `%25` for `%`"))
 }
 
-/// Builds the error for an unknown query parameter. The name is hidden if it could be part of a password that contains a `?`.
+/// Builds the error for an unknown query parameter. The name is hidden if it could be part of a
+/// password that contains a `?`.
 fn unknown_parameter(url: &Url, name: &str, known_names: &str) -> LockError {
     let reason = if url.query().is_some_and(|query| query.contains('@')) {
         format!("it has an unknown name ({known_names}); in a user or a password write `%3F` for `?`")
@@ -262,7 +267,8 @@ pub(crate) fn explain_missing_server(failure: BackendError) -> BackendError {
     }
 }
 
-/// Builds the error for an operation that failed to connect, naming the part of the URL that caused the failure.
+/// Builds the error for an operation that failed to connect, naming the part of the URL that caused
+/// the failure.
 pub(crate) fn explain_connect_failure(failure: BackendError, endpoint: &Endpoint) -> BackendError {
     to_failure(failure.kind, name_url_part(failure, endpoint))
 }

@@ -1,4 +1,5 @@
--- ARGV: id, group, payload, delay, attempts, limit. Returns {1} if the job is enqueued, or {0, number of jobs} if the queue is full.
+-- ARGV: id, group, payload, delay, attempts, limit. Returns {1} if the job is enqueued, or {0,
+-- number of jobs} if the queue is full.
 local id, group = ARGV[3], ARGV[4]
 if redis.call('HGET', CALLS, id) or is_remembered('d:' .. id) or is_remembered('c:' .. id) then
   return {1}
@@ -8,7 +9,8 @@ local count =
 if count >= tonumber(ARGV[8]) then
   return {0, count}
 end
--- Only the final HSET changes anything. ZADD fails if the server is out of memory, and the other commands fail if the user lacks a permission that later scripts need.
+-- Only the final HSET changes anything. ZADD fails if the server is out of memory, and the other
+-- commands fail if the user lacks a permission that later scripts need.
 local denied = refused('ZADD', RUNNING, 'XX', 0, '') or begin() or refused('ZREM', RUNNING, '')
   or refused('ZRANGEBYSCORE', RUNNING, 1, 0) or refused('ZRANGE', RUNNING, 1, 0)
   or refused('ZCOUNT', RUNNING, 1, 0)

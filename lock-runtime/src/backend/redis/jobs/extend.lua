@@ -1,4 +1,5 @@
--- ARGV: duration, then the id and token of each job lease. Returns, per lease, 1 if it was extended or 0 if it is invalid.
+-- ARGV: duration, then the id and token of each job lease. Returns, per lease, 1 if it was extended
+-- or 0 if it is invalid.
 local lease = tonumber(ARGV[3])
 local refusal = begin()
 if refusal then

@@ -11,7 +11,8 @@
 --   14     maximum number of stalls
 --   15...  number of unsupported jobs that the worker can run, their ids, then the lease tokens
 --
--- Returns {leased, upcoming, dead, unsupported, ms until the next job may be ready or -1}. After a repair (repair.lua), the number of lost jobs follows. The list elements are:
+-- Returns {leased, upcoming, dead, unsupported, ms until the next job may be ready or -1}. After a
+-- repair (repair.lua), the number of lost jobs follows. The list elements are:
 --   leased       {id, token, group, payload, tried, attempts, delay, early, age}
 --   upcoming     {id, group}
 --   unsupported  {id, position, payload}
@@ -68,7 +69,8 @@ local function add_leased(id, record)
   }
 end
 
--- A retried request first gets back the jobs already leased with its tokens. Unused tokens lease new jobs.
+-- A retried request first gets back the jobs already leased with its tokens. Unused tokens lease
+-- new jobs.
 local free_tokens = {}
 for i = TOKENS, #ARGV do
   local id = redis.call('HGET', LEASES, ARGV[i])
@@ -107,7 +109,8 @@ do
   lease_job(id)
 end
 
--- A job that stays unsupported for too long becomes a dead letter, but only after every worker has checked it: a worker that can run it may have been at capacity.
+-- A job that stays unsupported for too long becomes a dead letter, but only after every worker has
+-- checked it: a worker that can run it may have been at capacity.
 local unsupported = {}
 local oldest = redis.call('ZRANGE', UNSUPPORTED, 0, 0, 'WITHSCORES')[2]
 if oldest then

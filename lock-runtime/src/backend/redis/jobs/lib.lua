@@ -2,8 +2,10 @@
 --
 -- KEYS, all in one slot:
 --   calls        hash  id -> record (JSON): group, stored, due, delay, attempts, tried, for_lock (1: waits for its lock),
---                      previous (id of the job before it in its group; none for the first), stalls (leases that expired
---                      before the body was started); if running: token, worker, leased (time), lease (ms), started;
+--                      previous (id of the job before it in its group; none for the first), stalls
+--                      (leases that expired
+--                      before the body was started); if running: token, worker, leased (time),
+--                      lease (ms), started;
 --                      if dead: cause, died (time); if unsupported: unsupported (cause); error
 --   payloads     hash  id -> payload
 --   groups       hash  group -> id of its last job
@@ -18,9 +20,13 @@
 --                      the entry expires
 --   unsupported  zset  id -> position: time of the first report in microseconds, unique
 --   workers      zset  worker id -> position of the last unsupported job that it has checked
--- ARGV[1] is the workers' channel. With ':' .. id appended, it is the channel that announces the end of that job. ARGV[2] is how many ms an ended job stays in `ended`. Times are ms since 1970. cjson writes numbers of up to 14 digits exactly.
+-- ARGV[1] is the workers' channel. With ':' .. id appended, it is the channel that announces the
+-- end of that job. ARGV[2] is how many ms an ended job stays in `ended`. Times are ms since 1970.
+-- cjson writes numbers of up to 14 digits exactly.
 --
--- Each script reads first and then writes all or nothing: only its first write can fail, and the script returns that error. That write uses redis.pcall, because redis.call loses the error code before Redis 7.0.
+-- Each script reads first and then writes all or nothing: only its first write can fail, and the
+-- script returns that error. That write uses redis.pcall, because redis.call loses the error code
+-- before Redis 7.0.
 local CALLS, PAYLOADS, GROUPS, NEXTS, PENDING = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local HEADS, RUNNING, LEASES, DEAD, ENDED = KEYS[6], KEYS[7], KEYS[8], KEYS[9], KEYS[10]
 local UNSUPPORTED, WORKERS = KEYS[11], KEYS[12]
@@ -40,7 +46,8 @@ local function refused(...)
   return type(reply) == 'table' and reply.err and reply
 end
 
--- A no-op write that needs no memory. Once a script has written, a server that is out of memory accepts its remaining writes. Only `enqueue.lua` may fail for lack of memory.
+-- A no-op write that needs no memory. Once a script has written, a server that is out of memory
+-- accepts its remaining writes. Only `enqueue.lua` may fail for lack of memory.
 local function begin()
   return refused('HDEL', LEASES, '')
 end
@@ -101,7 +108,8 @@ local function is_remembered(member)
   return over and tonumber(over) > now
 end
 
--- Adds `member` to ENDED for `span` ms. Also deletes up to 16 expired entries, so that cleanup outpaces insertion.
+-- Adds `member` to ENDED for `span` ms. Also deletes up to 16 expired entries, so that cleanup
+-- outpaces insertion.
 local function remember(member, span)
   local over = redis.call('ZRANGEBYSCORE', ENDED, '-inf', now, 'LIMIT', 0, 16)
   for _, old in ipairs(over) do
@@ -124,7 +132,8 @@ local function wait(id, record, is_first)
   end
 end
 
--- Ends a job lease and records its result, so that a retried request gets the same reply and a late lease request does not get a different job.
+-- Ends a job lease and records its result, so that a retried request gets the same reply and a late
+-- lease request does not get a different job.
 local function end_lease(id, record, how)
   redis.call('ZREM', RUNNING, id)
   redis.call('HSET', LEASES, record.token, '=' .. how)
@@ -132,9 +141,12 @@ local function end_lease(id, record, how)
   record.token, record.worker, record.leased, record.lease, record.started = nil, nil, nil, nil, nil
 end
 
--- Removes a job from its state and its group. Returns true if the group's next job may now be leasable.
+-- Removes a job from its state and its group. Returns true if the group's next job may now be
+-- leasable.
 --
--- If the next job waits for its lock, that lock was probably just released, so the job is leasable immediately. Its due time moves to at least its delay from now, so that the first attempt does not wait for the lock.
+-- If the next job waits for its lock, that lock was probably just released, so the job is leasable
+-- immediately. Its due time moves to at least its delay from now, so that the first attempt does
+-- not wait for the lock.
 local function leave(id, record, how)
   if record.cause then
     redis.call('ZREM', DEAD, id)

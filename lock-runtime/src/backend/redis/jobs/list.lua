@@ -1,4 +1,5 @@
--- ARGV: state, offset, limit. Returns {id, time, record, payload} for each job. Selects by rank, so later pages cost no more than the first.
+-- ARGV: state, offset, limit. Returns {id, time, record, payload} for each job. Selects by rank, so
+-- later pages cost no more than the first.
 local state, offset, limit = ARGV[3], tonumber(ARGV[4]), tonumber(ARGV[5])
 local key, from, to = PENDING, offset, offset + limit - 1
 local is_backwards = false

@@ -1,6 +1,7 @@
 //! The job store on Redis.
 //!
-//! Every operation is one script, and `lib.lua` describes the keys. All keys of a namespace share a hash tag, so they are on one cluster node. All times come from the server's clock.
+//! Every operation is one script, and `lib.lua` describes the keys. All keys of a namespace share a
+//! hash tag, so they are on one cluster node. All times come from the server's clock.
 
 mod repair;
 mod reply;
@@ -47,7 +48,8 @@ const KEYS: [&str; 12] = [
 ];
 /// The largest integer up to which Lua numbers are exact.
 const MAX_COUNT: u64 = 1 << 53;
-/// A hundred years. Added to the current time it has 13 digits, and cjson writes at most 14 exactly.
+/// A hundred years. Added to the current time it has 13 digits, and cjson writes at most 14
+/// exactly.
 const MAX_DURATION_MS: u64 = 100 * 365 * 24 * 60 * 60 * 1_000;
 /// A script blocks the server, so each one handles a limited number of jobs.
 const MAX_LISTED: u32 = 1_000;
@@ -58,7 +60,8 @@ pub(super) struct RedisJobStore {
     servers: Arc<Topology>,
     background: RuntimeRef,
     keys: [String; KEYS.len()],
-    /// The channel that wakes workers when there may be jobs to lease. It is also the prefix of all keys.
+    /// The channel that wakes workers when there may be jobs to lease. It is also the prefix of all
+    /// keys.
     channel: String,
     repair: Repair,
 }
@@ -84,7 +87,8 @@ impl RedisJobStore {
         call.arg(&self.channel).arg(millis(ENDED_JOB_MEMORY))
     }
 
-    /// Runs a script on the node that has the keys. If keys were evicted, waits for the repair and retries.
+    /// Runs a script on the node that has the keys. If keys were evicted, waits for the repair and
+    /// retries.
     async fn run(&self, call: &ScriptCall, timeout: Duration) -> BackendResult<Value> {
         let deadline = crate::backend::deadline(&self.background, timeout)?;
         loop {
@@ -139,7 +143,8 @@ impl JobStore for RedisJobStore {
             let last_job = match self.servers.run_unsplit(calls, &script, None, &deadline).await? {
                 Some(reply) if reply::repair_status(&reply).is_some() => self.run(&script, deadline.left()).await?,
                 Some(reply) => reply,
-                // The slot is migrating. A single-key command still works, so direct calls can continue.
+                // The slot is migrating. A single-key command still works, so direct calls can
+                // continue.
                 None => {
                     self.servers
                         .run_command(groups, redis::cmd("HGET").arg((groups, group)), &deadline)

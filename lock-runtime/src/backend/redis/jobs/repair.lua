@@ -1,6 +1,10 @@
--- Repairs the job queue after an eviction. With `maxmemory-policy allkeys-*`, the server can evict individual keys of the queue. The job records contain everything needed to rebuild the index keys. A job that lost its record or its payload becomes a dead letter.
+-- Repairs the job queue after an eviction. With `maxmemory-policy allkeys-*`, the server can evict
+-- individual keys of the queue. The job records contain everything needed to rebuild the index
+-- keys. A job that lost its record or its payload becomes a dead letter.
 --
--- A script blocks the server, so each step visits only STEP entries. The operation that detects the damage runs the first step, and a single client runs the rest: one step per concurrent caller would block lock requests for seconds.
+-- A script blocks the server, so each step visits only STEP entries. The operation that detects the
+-- damage runs the first step, and a single client runs the rest: one step per concurrent caller
+-- would block lock requests for seconds.
 local STEP = 1000
 -- Another client takes over if the repairing client runs no step for this many ms.
 local TAKEOVER = 1000
@@ -10,7 +14,8 @@ local LOST = 'lost'
 -- The LEASES field that holds the progress of a repair.
 local PROGRESS = 'repair'
 
--- Returns false if the permission is missing or the key has another type. The operation then continues, or reports the error itself.
+-- Returns false if the permission is missing or the key has another type. The operation then
+-- continues, or reports the error itself.
 local function size(command, key)
   local reply = redis.pcall(command, key)
   return type(reply) == 'number' and reply
@@ -32,7 +37,8 @@ local function is_damaged()
     or nexts ~= unfinished - groups or (running > 0 and size('HLEN', LEASES) == 0)
 end
 
--- Returns the total number of entries in all keys. Between repair steps, only an eviction changes it.
+-- Returns the total number of entries in all keys. Between repair steps, only an eviction changes
+-- it.
 local function total_size()
   local total = 0
   for _, key in ipairs(KEYS) do
@@ -41,9 +47,12 @@ local function total_size()
   return total
 end
 
--- Returns the phases of a repair. Each phase scans a key and calls `visit` with every field and value, or member and score. `visit` must be idempotent, and may return the arguments for a follow-up call. The closures are built in a function because few requests need them.
+-- Returns the phases of a repair. Each phase scans a key and calls `visit` with every field and
+-- value, or member and score. `visit` must be idempotent, and may return the arguments for a
+-- follow-up call. The closures are built in a function because few requests need them.
 local function phases(progress)
-  -- Returns a job's record. If it is missing, creates a minimal dead letter: a larger one would cause more evictions.
+  -- Returns a job's record. If it is missing, creates a minimal dead letter: a larger one would
+  -- cause more evictions.
   local function record_of(id)
     local record = read(id)
     if not record then
@@ -75,7 +84,8 @@ local function phases(progress)
     end
   end
 
-  -- Walks the group from its last job to its first. The assigned times of death preserve the order for when the jobs are retried.
+  -- Walks the group from its last job to its first. The assigned times of death preserve the order
+  -- for when the jobs are retried.
   local function bury_group(group, id, behind)
     local record = record_of(id)
     if record.cause then
@@ -177,7 +187,8 @@ local function repair_step(progress)
         table.insert(progress.entries, {found[i], phase.needs_values and found[i + 1] or nil})
       end
     else
-      -- Prefer UNLINK, because DEL blocks the server while it frees memory. Not every user has permission for UNLINK.
+      -- Prefer UNLINK, because DEL blocks the server while it frees memory. Not every user has
+      -- permission for UNLINK.
       if phase.then_delete and refused('UNLINK', unpack(phase.then_delete)) then
         redis.call('DEL', unpack(phase.then_delete))
       end
@@ -187,7 +198,10 @@ local function repair_step(progress)
   return false
 end
 
--- Runs one repair step if the queue is damaged and no other client is repairing it. Ordinary operations pass no `client`. Returns nil if the queue is intact. Otherwise returns the script's reply: an error, REPAIRING if this client should continue, or BUSY if the repair is left to another request.
+-- Runs one repair step if the queue is damaged and no other client is repairing it. Ordinary
+-- operations pass no `client`. Returns nil if the queue is intact. Otherwise returns the script's
+-- reply: an error, REPAIRING if this client should continue, or BUSY if the repair is left to
+-- another request.
 local function repair(client)
   local progress = redis.pcall('HGET', LEASES, PROGRESS)
   progress = type(progress) == 'string' and cjson.decode(progress)

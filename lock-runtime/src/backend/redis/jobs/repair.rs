@@ -13,7 +13,8 @@ use crate::backend::redis::client::topology::Topology;
 use crate::backend::{BackendError, BackendResult};
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 
-/// Steps are pipelined so that a distant server idles less. A lock request waits behind at most this many steps.
+/// Steps are pipelined so that a distant server idles less. A lock request waits behind at most
+/// this many steps.
 const STEPS_PER_ROUND_TRIP: usize = 4;
 /// Short enough that a caller still has time to reconnect.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,7 +32,8 @@ pub(super) enum RepairStatus {
 
 /// One task runs the repair for all callers of a store, and continues after they time out.
 pub(super) struct Repair {
-    /// Identifies this store to the server, which lets one client repair at a time. A new task reuses the id, so it need not wait for the previous task's turn to expire.
+    /// Identifies this store to the server, which lets one client repair at a time. A new task
+    /// reuses the id, so it need not wait for the previous task's turn to expire.
     client: Uuid,
     /// The task holds the mutex while it runs, and stores any non-retryable error in it.
     failure: Arc<Mutex<Option<BackendError>>>,
@@ -45,7 +47,9 @@ impl Repair {
         }
     }
 
-    /// Waits until the repair completes or fails transiently, after which the caller retries its operation. If no repair task is running, starts one that sends `step` to the server that has `key`. Cancel safe.
+    /// Waits until the repair completes or fails transiently, after which the caller retries its
+    /// operation. If no repair task is running, starts one that sends `step` to the server that has
+    /// `key`. Cancel safe.
     pub(super) async fn wait(
         &self,
         servers: &Arc<Topology>,

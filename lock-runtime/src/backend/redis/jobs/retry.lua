@@ -1,6 +1,7 @@
 -- ARGV: id, request id. Returns 1 if the job was dead, else 0.
 local id, request = ARGV[3], 's:' .. ARGV[4]
--- This request was already applied. The job may have died again since, and must not be retried twice.
+-- This request was already applied. The job may have died again since, and must not be retried
+-- twice.
 if is_remembered(request) then
   return 1
 end

@@ -1,4 +1,5 @@
--- ARGV: latest time of death, limit, 1 to retry the jobs or 0 to delete them. Returns the number of jobs. Times of death are fractional, so the range includes the whole last millisecond.
+-- ARGV: latest time of death, limit, 1 to retry the jobs or 0 to delete them. Returns the number of
+-- jobs. Times of death are fractional, so the range includes the whole last millisecond.
 local until_when = '(' .. string.format('%.0f', tonumber(ARGV[3]) + 1)
 local found = redis.call('ZRANGEBYSCORE', DEAD, '-inf', until_when, 'LIMIT', 0, tonumber(ARGV[4]))
 if #found == 0 then

@@ -17,7 +17,8 @@ elseif not record or record.token ~= token then
     return 2
   end
   if ended == '=expired' and result == 'postponed' and record and not record.cause then
-    -- The lease expiry was counted as an attempt, but the worker now reports that the body never started.
+    -- The lease expiry was counted as an attempt, but the worker now reports that the body never
+    -- started.
     local refusal = begin()
     if refusal then
       return refusal

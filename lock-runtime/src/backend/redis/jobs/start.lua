@@ -1,4 +1,5 @@
--- ARGV: id, token, lease duration. Returns 1 if the job lease was extended and the body may start, or 0 if the lease is invalid.
+-- ARGV: id, token, lease duration. Returns 1 if the job lease was extended and the body may start,
+-- or 0 if the lease is invalid.
 local id = ARGV[3]
 local record = read(id)
 if not record or record.token ~= ARGV[4] then

@@ -1,6 +1,9 @@
--- Acquires an exclusive lock without waiting. `stream` is omitted while it is on another cluster node. Returns the claim's first fencing token (-1 without a stream), or {0, pttl, value} if the lock has another holder.
+-- Acquires an exclusive lock without waiting. `stream` is omitted while it is on another cluster
+-- node. Returns the claim's first fencing token (-1 without a stream), or {0, pttl, value} if the
+-- lock has another holder.
 --
--- On an error, all writes are undone. The error is caught and returned, because servers before 7.0 would otherwise drop its code.
+-- On an error, all writes are undone. The error is caught and returned, because servers before 7.0
+-- would otherwise drop its code.
 local lock, stream = KEYS[1], KEYS[2]
 local value, ttl_ms, fences = ARGV[1], ARGV[2], ARGV[3]
 
@@ -28,7 +31,8 @@ if refused then
   return refused
 end
 if not set then
-  -- The claim already holds the lock, so restart its ttl. This must write, because WAIT tracks the connection's last write.
+  -- The claim already holds the lock, so restart its ttl. This must write, because WAIT tracks the
+  -- connection's last write.
   redis.call('SET', lock, held or value, 'PX', ttl_ms)
 end
 return fence

@@ -1,4 +1,5 @@
--- Acquires an exclusive lock. If it is held, the claim joins the wait queue or keeps its position. If it is free, the first waiter with a valid entry gets it. Returns the same as acquire.lua.
+-- Acquires an exclusive lock. If it is held, the claim joins the wait queue or keeps its position.
+-- If it is free, the first waiter with a valid entry gets it. Returns the same as acquire.lua.
 local lock = {name = KEYS[1], stream = KEYS[2], queue = KEYS[3], holders = KEYS[4]}
 local value, ttl_ms, fences, waited_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 local waiter = {
@@ -13,14 +14,16 @@ if type(held) == 'table' then
   return held
 end
 local is_free, may_be_queued = not held, true
--- LINDEX rather than LPOP, because after any write a server that is out of memory accepts the script's remaining writes.
+-- LINDEX rather than LPOP, because after any write a server that is out of memory accepts the
+-- script's remaining writes.
 if is_free and type(redis.pcall('LINDEX', lock.queue, '0')) == 'string' then
   held, gap_ms = queues.grant_next(lock)
   may_be_queued = not queues.is_own(held)
 end
 if not (held or gap_ms) or queues.is_own(held) then
   if not is_free then
-    -- The claim holds the lock, possibly with the value from an earlier request. PEXPIRE succeeds even when the server is out of memory, and the server then accepts SET.
+    -- The claim holds the lock, possibly with the value from an earlier request. PEXPIRE succeeds
+    -- even when the server is out of memory, and the server then accepts SET.
     redis.call('PEXPIRE', lock.name, ttl_ms)
   end
   local done = redis.pcall('SET', lock.name, value, 'PX', ttl_ms)
@@ -40,7 +43,8 @@ if not (held or gap_ms) or queues.is_own(held) then
   return fence
 end
 waiter.since = now - waited_ms
--- Processes that want an exclusive lock take turns, but a later shared or semaphore claim must not overtake this one.
+-- Processes that want an exclusive lock take turns, but a later shared or semaphore claim must not
+-- overtake this one.
 queues.join(lock, waiter, function(text)
   local position = queues.parse(text)
   return position.since > waiter.since and mode_of(position.value)

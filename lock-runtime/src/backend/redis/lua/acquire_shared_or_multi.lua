@@ -1,12 +1,18 @@
 -- Acquires a shared lock, a semaphore permit, or several locks atomically.
 --
--- KEYS, per lock: lock, fencing token stream, wait queue, holder set. ARGV: value, `ttl_ms`, `fences`, `waited_ms`.
+-- KEYS, per lock: lock, fencing token stream, wait queue, holder set. ARGV: value, `ttl_ms`,
+-- `fences`, `waited_ms`.
 --
--- On success, returns the first fencing token, or {first token, number of free permits} for a semaphore. If a lock is unavailable, returns {0, pttl, value} of its holder, followed by the lock's index unless that is 0. The claim then gets none of the locks and, if it waits, joins that lock's wait queue.
+-- On success, returns the first fencing token, or {first token, number of free permits} for a
+-- semaphore. If a lock is unavailable, returns {0, pttl, value} of its holder, followed by the
+-- lock's index unless that is 0. The claim then gets none of the locks and, if it waits, joins that
+-- lock's wait queue.
 --
--- Several non-waiting claims can be merged into one call. ARGV is then `merged`, followed by each claim's key count and arguments, and the reply is an array with a reply or error per claim.
+-- Several non-waiting claims can be merged into one call. ARGV is then `merged`, followed by each
+-- claim's key count and arguments, and the reply is an array with a reply or error per claim.
 
--- Merged claims share these values. That is safe because the script is atomic, and only the first claim for a lock can find it unused.
+-- Merged claims share these values. That is safe because the script is atomic, and only the first
+-- claim for a lock can find it unused.
 local time, unused_fence
 
 -- Fast path: the locks have no holders and no waiters.
@@ -34,7 +40,8 @@ local function take_unused(keys, value, ttl_ms, fences, mode)
   return permits and {fence, permits - 1} or fence
 end
 
--- Fast path: a reader joins other readers and nobody is waiting. Returns nil if that does not apply.
+-- Fast path: a reader joins other readers and nobody is waiting. Returns nil if that does not
+-- apply.
 local function join_readers(keys, value, ttl_ms, fences, now)
   local lock, stream, queue, holders = unpack(keys)
   local held = redis.pcall('GET', lock)
@@ -59,7 +66,8 @@ end
 local function take_or_wait(keys, args, mode, now)
   local stream, permits = keys[2], mode and tonumber(mode)
   local value, ttl_ms, fences, waited_ms = unpack(args, 1, 4)
-  -- Only a waiting claim has these arguments. They are followed by one release channel per lock, for watchers outside the wait queue.
+  -- Only a waiting claim has these arguments. They are followed by one release channel per lock,
+  -- for watchers outside the wait queue.
   local waiter = args[5] and {
     keep_ms = args[5], valid_ms = args[6], channel = args[7], request_number = args[8],
     calls = args[9], fences = 0
@@ -75,14 +83,17 @@ local function take_or_wait(keys, args, mode, now)
   local is_repeated = waiter and waiter.request_number ~= '1'
   -- A new call never overtakes a waiter, even if the server's clock was set back.
   local has_waited = waited_ms ~= '0' or is_repeated
-  -- When the claim started waiting, possibly for another of its locks. This determines its position in every wait queue; otherwise multi-lock claims could block each other forever.
+  -- When the claim started waiting, possibly for another of its locks. This determines its position
+  -- in every wait queue; otherwise multi-lock claims could block each other forever.
   local since = now - waited_ms
   for i = 1, is_repeated and #locks or 0 do
     local text = queues.own_position(locks[i])
     since = math.min(since, text and queues.parse(text).since or since)
   end
 
-  -- Returns the lock's value, false if it is free, or an error table. If the lock became free without a release, first grants it to the first waiter, provided that waiter accepts direct grants.
+  -- Returns the lock's value, false if it is free, or an error table. If the lock became free
+  -- without a release, first grants it to the first waiter, provided that waiter accepts direct
+  -- grants.
   local function read_lock(lock)
     local held = redis.pcall('GET', lock.name)
     if held and not (type(held) == 'string' and queues.is_reserved(held)) then
@@ -103,7 +114,9 @@ local function take_or_wait(keys, args, mode, now)
     return false
   end
 
-  -- Returns true if this claim can acquire the lock now. Otherwise returns false, the waiter that blocks it, and the wait queue entry to insert it before. Waiters ahead of the claim get the lock first.
+  -- Returns true if this claim can acquire the lock now. Otherwise returns false, the waiter that
+  -- blocks it, and the wait queue entry to insert it before. Waiters ahead of the claim get the
+  -- lock first.
   local function can_take(lock)
     if not mode and queues.is_own(lock.held) then
       return true
@@ -177,9 +190,11 @@ local function take_or_wait(keys, args, mode, now)
     return refused
   end
   local free_permits = permits
-  -- Drawing the fencing token was a write, so the server accepts all further writes even if it is out of memory.
+  -- Drawing the fencing token was a write, so the server accepts all further writes even if it is
+  -- out of memory.
   for _, lock in ipairs(locks) do
-    -- If there are no holders, a stepwise release is about to delete the lock by its old value (moving_slot.rs), so write a new value.
+    -- If there are no holders, a stepwise release is about to delete the lock by its old value
+    -- (slot_migration.rs), so write a new value.
     local is_new = not mode or lock.has_holders == false
     if is_new then
       redis.call('DEL', lock.holders)

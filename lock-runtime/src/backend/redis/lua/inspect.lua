@@ -1,6 +1,8 @@
--- Reads a lock. `queue`, `holders` and `max_bytes` are optional. The value is truncated to `max_bytes`, because a long one would block the server.
+-- Reads a lock. `queue`, `holders` and `max_bytes` are optional. The value is truncated to
+-- `max_bytes`, because a long one would block the server.
 --
--- Returns nil if the lock is free. Otherwise returns {oldest holder's value, pttl, number of holders}, followed by the call count and value of each waiting process.
+-- Returns nil if the lock is free. Otherwise returns {oldest holder's value, pttl, number of
+-- holders}, followed by the call count and value of each waiting process.
 local lock, queue, holders = KEYS[1], KEYS[2], KEYS[3]
 local max_bytes = ARGV[1]
 

@@ -1,6 +1,7 @@
 -- Like release.lua, for claims that may be one of several holders.
 --
--- KEYS, per claim: lock, fencing token stream, wait queue, holder set. ARGV, per claim: value, `stay_ms`, `channel`. With several claims, returns an array with a reply or error per claim.
+-- KEYS, per claim: lock, fencing token stream, wait queue, holder set. ARGV, per claim: value,
+-- `stay_ms`, `channel`. With several claims, returns an array with a reply or error per claim.
 local keys, args = KEYS, ARGV
 
 local queues = {}

@@ -1,4 +1,6 @@
--- Caches a call's result for `result_ms`, then releases like release.lua. `is_contended` is 1 if there may be waiters even though the lock has no mark. Returns 0 if the claim does not hold the lock and no earlier request stored the record.
+-- Caches a call's result for `result_ms`, then releases like release.lua. `is_contended` is 1 if
+-- there may be waiters even though the lock has no mark. Returns 0 if the claim does not hold the
+-- lock and no earlier request stored the record.
 local name, stream, queue, result = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local value, stay_ms, channel, record, result_ms, is_contended =
   ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5], ARGV[6]
@@ -15,6 +17,7 @@ if held == value and stay_ms == '0' and is_contended == '0' then
   return redis.call('DEL', name)
 end
 local lock, queues = {name = name, stream = stream, queue = queue}, wait_queues(value, server_ms())
--- Wake all waiting processes so that they read the result now, rather than one at a time under the lock.
+-- Wake all waiting processes so that they read the result now, rather than one at a time under the
+-- lock.
 queues.notify_all(lock)
 return queues.release(lock, held, tonumber(stay_ms), channel)

@@ -1,5 +1,6 @@
 -- Renews locks that have several holders.
--- KEYS: for each claim: lock, set of holders. ARGV: the values of the claims, then their ttls in ms.
+-- KEYS: for each claim: lock, set of holders. ARGV: the values of the claims, then their ttls in
+-- ms.
 -- Returns a digit for each, as renew.lua does.
 local now = server_ms()
 local replies = {}

@@ -1,10 +1,13 @@
--- Sets one holder's expiry without touching the lock, which may be on another node (moving_slot.rs).
+-- Sets one holder's expiry without touching the lock, which may be on another node
+-- (slot_migration.rs).
 --
--- KEYS: holder set (see lib/holders.lua). ARGV: value, ttl in ms (0 removes the holder). Returns {1 if the claim was a holder or else 0, ms until the last holder expires or 0}.
+-- KEYS: holder set (see lib/holders.lua). ARGV: value, ttl in ms (0 removes the holder). Returns {1
+-- if the claim was a holder or else 0, ms until the last holder expires or 0}.
 local holders, value, ms = KEYS[1], ARGV[1], tonumber(ARGV[2])
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
--- Match by owner token, because a cancelled claim may be stored with the value from an earlier request.
+-- Match by owner token, because a cancelled claim may be stored with the value from an earlier
+-- request.
 local token, own, last = string.match(value, '^%S*'), {}, now
 local live = redis.call('ZRANGEBYSCORE', holders, now + 1, '+inf', 'WITHSCORES')
 for i = 1, #live, 2 do
@@ -16,7 +19,8 @@ for i = 1, #live, 2 do
   end
 end
 if last == now then
-  -- This must be the last command, because a node rejects all commands for a missing key in a migrating slot.
+  -- This must be the last command, because a node rejects all commands for a missing key in a
+  -- migrating slot.
   redis.call('DEL', holders)
   return {math.min(#own, 1), 0}
 end

@@ -18,14 +18,17 @@ use crate::backend::redis::release::Wake;
 use crate::backend::{Acquired, AfterRelease, Applied, BackendError, BackendErrorKind, BackendResult, Claim, Fences};
 use crate::fence::Fence;
 
-/// The minimum and maximum time to wait for the remaining votes once a majority has replied. Within these bounds the wait is a tenth of the ttl, so that a hanging server uses up little of the lease.
+/// The minimum and maximum time to wait for the remaining votes once a majority has replied. Within
+/// these bounds the wait is a tenth of the ttl, so that a hanging server uses up little of the
+/// lease.
 const VOTE_TIMEOUT: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 fn vote_timeout(ttl: Duration) -> Duration {
     (ttl / 10).clamp(VOTE_TIMEOUT.0, VOTE_TIMEOUT.1)
 }
 
-/// Requests one server's vote. If this future is dropped, releasing the claim cleans up a vote that arrives late.
+/// Requests one server's vote. If this future is dropped, releasing the claim cleans up a vote that
+/// arrives late.
 pub(super) async fn request_vote(
     pending_claim: Arc<PendingClaim>,
     server: usize,
@@ -92,7 +95,8 @@ impl QuorumServers {
             self.releases.tasks(),
         );
         let mut count = VoteCount::new(self.members.len(), self.quorum(), proposal);
-        // Each vote has its own timeout, so a limit is needed only for the votes that remain after a majority has replied.
+        // Each vote has its own timeout, so a limit is needed only for the votes that remain after
+        // a majority has replied.
         let (mut replies, mut limit) = (0, None);
         let result = loop {
             let vote = match limit {
@@ -132,7 +136,9 @@ impl QuorumServers {
         Ok(Acquired::granted(Fences::one(fence)))
     }
 
-    /// Returns the claim's fencing token, and whether a majority already stores it. `is_in_time` is false once [`vote_timeout`] has elapsed. In that case a second request must confirm that the claim still holds the lock on a majority.
+    /// Returns the claim's fencing token, and whether a majority already stores it. `is_in_time` is
+    /// false once [`vote_timeout`] has elapsed. In that case a second request must confirm that the
+    /// claim still holds the lock on a majority.
     fn fence(&self, grants: &GrantedVotes, proposal: u64, is_in_time: bool) -> (Fence, bool) {
         self.observe_votes(grants);
         if grants.is_counted && is_in_time {
@@ -152,7 +158,8 @@ impl QuorumServers {
         }
     }
 
-    /// Sends the second request: each server on which the claim holds the lock raises its counter to `fence`. This must succeed on a majority.
+    /// Sends the second request: each server on which the claim holds the lock raises its counter
+    /// to `fence`. This must succeed on a majority.
     async fn raise_fence(&self, claim: &Claim, fence: Fence, timeout: Duration) -> BackendResult<()> {
         self.proposals.observe_fence(fence.get());
         let request = QuorumRequest::raise_fence(claim, fence);
@@ -185,7 +192,8 @@ fn lock_lost() -> BackendError {
     BackendError::unknown("a server does not have the lock for this claim")
 }
 
-/// The error when no claim has a majority. The caller retries after a random delay, with a new owner token.
+/// The error when no claim has a majority. The caller retries after a random delay, with a new
+/// owner token.
 fn split_vote() -> BackendError {
     BackendError::new(
         BackendErrorKind::Split,

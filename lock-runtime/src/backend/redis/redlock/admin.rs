@@ -23,7 +23,8 @@ use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
 use crate::holder::{HeldLock, WaitingProcess};
 
-/// How long to wait for the remaining servers when a majority has replied but the result could still change.
+/// How long to wait for the remaining servers when a majority has replied but the result could
+/// still change.
 const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 /// The timeout for counting the waiting processes.
 const WAITING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -74,7 +75,8 @@ impl Admin for RedlockBackend {
     }
 }
 
-/// Merges the names from all servers' scans. The stream ends once enough scans have finished that every majority includes one of their servers, so no held lock is missed.
+/// Merges the names from all servers' scans. The stream ends once enough scans have finished that
+/// every majority includes one of their servers, so no held lock is missed.
 fn merged(
     servers: &QuorumServers,
     scans: Vec<BoxStream<'static, BackendResult<Vec<String>>>>,
@@ -180,7 +182,8 @@ impl QuorumServers {
         Ok(held)
     }
 
-    /// Adds the waiting processes, which are counted by their subscriptions on each server. Their owner labels are unknown.
+    /// Adds the waiting processes, which are counted by their subscriptions on each server. Their
+    /// owner labels are unknown.
     async fn add_waiting(&self, held: &mut [HeldLock]) {
         let names: Vec<&str> = held.iter().map(|held| &*held.name).collect();
         let members = self.members.iter();

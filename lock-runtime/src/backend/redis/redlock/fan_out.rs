@@ -1,4 +1,5 @@
-//! Sends one request to all servers. The caller polls the requests itself, so no task is spawned per request. If the `FanOut` is dropped, the unfinished requests continue in the background.
+//! Sends one request to all servers. The caller polls the requests itself, so no task is spawned
+//! per request. If the `FanOut` is dropped, the unfinished requests continue in the background.
 
 use std::sync::Arc;
 
@@ -47,7 +48,9 @@ impl<T: Send + 'static> Drop for FanOut<T> {
         let rest = self
             .tasks
             .track_future(async move { while rest.next().await.is_some() {} });
-        // Prefer the caller's runtime, because a thread switch costs more than finishing a request. It is safe for that runtime to shut down: releases continue on the background runtime, and releasing a claim cleans up its votes.
+        // Prefer the caller's runtime, because a thread switch costs more than finishing a request.
+        // It is safe for that runtime to shut down: releases continue on the background runtime,
+        // and releasing a claim cleans up its votes.
         match Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn(boxed(rest))),
             Err(_) => drop(self.background.spawn(rest)),

@@ -1,6 +1,10 @@
-//! Proposes fencing tokens for new claims, based on this manager's estimate of the servers' time. Each proposal is larger than the previous one.
+//! Proposes fencing tokens for new claims, based on this manager's estimate of the servers' time.
+//! Each proposal is larger than the previous one.
 //!
-//! Any proposal is safe: if it is too low, it does not count, and the claim sends a second request. The time is a good choice because all managers propose it, so it is usually above the servers' counters. It is taken from the servers because a client's clock may be wrong: a fast clock would push the counters ahead, and a slow clock would always propose too low.
+//! Any proposal is safe: if it is too low, it does not count, and the claim sends a second request.
+//! The time is a good choice because all managers propose it, so it is usually above the servers'
+//! counters. It is taken from the servers because a client's clock may be wrong: a fast clock would
+//! push the counters ahead, and a slow clock would always propose too low.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -35,7 +39,8 @@ impl FenceProposals {
         time.max(before.unwrap_or_else(|highest| highest).saturating_add(1))
     }
 
-    /// Records the server time from a reply, in microseconds since 1970. A delayed reply carries an old time, so the maximum is the best estimate.
+    /// Records the server time from a reply, in microseconds since 1970. A delayed reply carries an
+    /// old time, so the maximum is the best estimate.
     pub(super) fn observe_time(&self, time: u64) {
         self.time
             .fetch_max(time.saturating_sub(self.elapsed_micros()), Ordering::Relaxed);

@@ -1,27 +1,50 @@
-//! The Redlock algorithm: a lock is held on a majority of Redis servers (see "Distributed locks with Redis" in the Redis documentation).
+//! The Redlock algorithm: a lock is held on a majority of Redis servers (see "Distributed locks
+//! with Redis" in the Redis documentation).
 //!
-//! A request goes to all servers concurrently, each with a short timeout. The caller gets the result as soon as a majority decides it, and the other replies are handled in the background. If a vote request could reach a server after the release, the lock is released on that server again.
+//! A request goes to all servers concurrently, each with a short timeout. The caller gets the
+//! result as soon as a majority decides it, and the other replies are handled in the background. If
+//! a vote request could reach a server after the release, the lock is released on that server
+//! again.
 //!
 //! # Fencing tokens
 //!
-//! Each server has a fencing token counter. With its vote request, a claim proposes a token: the manager's estimate of the servers' time (`fence_proposer.rs`). A server that grants the lock compares the proposal with its counter. If the counter is smaller, the server sets it to the proposal, and the vote *counts*. Otherwise the server replies with its counter.
+//! Each server has a fencing token counter. With its vote request, a claim proposes a token: the
+//! manager's estimate of the servers' time (`fence_proposer.rs`). A server that grants the lock
+//! compares the proposal with its counter. If the counter is smaller, the server sets it to the
+//! proposal, and the vote *counts*. Otherwise the server replies with its counter.
 //!
-//! *One request* is enough if a majority's votes count, and the proposal then becomes the token. Otherwise the claim chooses a token above all counters in the replies, and sends a *second request* (`raise_fence`). Each server on which the claim still holds the lock raises its counter to that token. This must succeed on a majority.
+//! *One request* is enough if a majority's votes count, and the proposal then becomes the token.
+//! Otherwise the claim chooses a token above all counters in the replies, and sends a *second
+//! request* (`raise_fence`). Each server on which the claim still holds the lock raises its counter
+//! to that token. This must succeed on a majority.
 //!
-//! To see why tokens always increase, let A hold the lock first, and B after it. A majority stored A's token, and a majority granted B the lock, so at least one server did both. This common server granted A before B: had it granted B first, B's lock would have ended there (by its ttl or by B's release) before A's began, and B could not have become the holder afterwards. The cases are:
+//! To see why tokens always increase, let A hold the lock first, and B after it. A majority stored
+//! A's token, and a majority granted B the lock, so at least one server did both. This common
+//! server granted A before B: had it granted B first, B's lock would have ended there (by its ttl
+//! or by B's release) before A's began, and B could not have become the holder afterwards. The
+//! cases are:
 //!
-//! - A sent one request: the common server stored A's token in the same step in which it granted A, so before it
-//!   granted B.
-//! - A sent two requests: the common server stored A's token while A held the lock there, so before it granted B. This
-//!   is why the second request checks the holder: another server may have granted B already.
-//! - B sent one request: the common server is one whose vote for B counts. So B's proposal was above its counter, and
-//!   that was not below A's token.
-//! - B sent two requests: the common server replied with its counter, which was not below A's token, or its vote
-//!   counted. B's token is above both.
+//! - A sent one request: the common server stored A's token in the same step in which it granted A,
+//!   so before it granted B.
+//! - A sent two requests: the common server stored A's token while A held the lock there, so before
+//!   it granted B. This is why the second request checks the holder: another server may have
+//!   granted B already.
+//! - B sent one request: the common server is one whose vote for B counts. So B's proposal was
+//!   above its counter, and that was not below A's token.
+//! - B sent two requests: the common server replied with its counter, which was not below A's
+//!   token, or its vote counted. B's token is above both.
 //!
-//! The argument relies on one assumption: while B is being granted, B's lock on the common server ends only by its ttl, and not because the server's clock jumps or someone deletes the key. This must hold for a tenth of the ttl (50 ms to 1 s). After that time B sends the second request, which checks that B still holds the lock on a majority. A server that restarts without its data during that time does not vote for A until the longest ttl has elapsed (`redis/redlock/restart_guard.rs`).
+//! The argument relies on one assumption: while B is being granted, B's lock on the common server
+//! ends only by its ttl, and not because the server's clock jumps or someone deletes the key. This
+//! must hold for a tenth of the ttl (50 ms to 1 s). After that time B sends the second request,
+//! which checks that B still holds the lock on a majority. A server that restarts without its data
+//! during that time does not vote for A until the longest ttl has elapsed
+//! (`redis/redlock/restart_guard.rs`).
 //!
-//! A server that lost its counter restores it from the other servers before it votes again. If too few of them reply, or the counter was deleted, the server's time plus 10 ms is used instead. Proposals that are further ahead do not count, so this value is above every proposal that counted (`redis/lua/acquire_vote.lua`).
+//! A server that lost its counter restores it from the other servers before it votes again. If too
+//! few of them reply, or the counter was deleted, the server's time plus 10 ms is used instead.
+//! Proposals that are further ahead do not count, so this value is above every proposal that
+//! counted (`redis/lua/acquire_vote.lua`).
 
 mod acquire;
 mod admin;
@@ -67,7 +90,8 @@ impl RedlockBackend {
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidUrl`] names the invalid part of the URL. [`LockError::InvalidOption`] reports an invalid setting.
+    /// [`LockError::InvalidUrl`] names the invalid part of the URL. [`LockError::InvalidOption`]
+    /// reports an invalid setting.
     pub(crate) fn new(urls: &[Url], settings: &BackendSettings) -> Result<Self, LockError> {
         if settings.min_replicas > 0 {
             return Err(LockError::invalid_option(
@@ -99,7 +123,8 @@ impl RedlockBackend {
         let background = RuntimeRef::default();
         let member = |locator| RedisBackend::at(locator, Arc::clone(&data_loss_epoch), background.clone(), settings);
         let members = restart_guard.locators().map(member).collect();
-        // In production, use the real clock, because a user's test may pause the clock of the caller's runtime. A simulation has only the paused clock.
+        // In production, use the real clock, because a user's test may pause the clock of the
+        // caller's runtime. A simulation has only the paused clock.
         let clock = if settings.network.is_some() {
             Clock::Paused
         } else {
@@ -118,7 +143,8 @@ impl RedlockBackend {
 }
 
 impl Backend for RedlockBackend {
-    /// Redlock servers cannot keep a common count of holders, or agree on a cached result or on the order of jobs.
+    /// Redlock servers cannot keep a common count of holders, or agree on a cached result or on the
+    /// order of jobs.
     fn capabilities(self: Arc<Self>, _namespace: &str) -> Capabilities {
         Capabilities {
             releases: self.0.releases.clone(),
@@ -211,7 +237,8 @@ fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
         Some((first, rest)) if rest.iter().all(|failure| failure.kind == first.kind) => first.kind,
         _ => BackendErrorKind::Transient,
     };
-    // Unless every failure is known to be unapplied, a server may have granted the lock. The backend then releases it there.
+    // Unless every failure is known to be unapplied, a server may have granted the lock. The
+    // backend then releases it there.
     let applied = if failures.iter().all(|failure| failure.applied == Applied::No) && !failures.is_empty() {
         Applied::No
     } else {

@@ -19,7 +19,8 @@ pub(super) enum VoteRequest {
     /// No request for this claim was ever sent to the server.
     #[default]
     NotSent,
-    /// The request awaits its reply on this connection. A release sent on the same connection arrives after the request.
+    /// The request awaits its reply on this connection. A release sent on the same connection
+    /// arrives after the request.
     InFlight(Connection),
     /// The reply was lost. The request may arrive after a release.
     Lost,
@@ -37,7 +38,8 @@ impl PendingClaim {
         }
     }
 
-    /// Records that a request is about to be sent on this connection. Returns false if the claim was released, in which case the request must not be sent.
+    /// Records that a request is about to be sent on this connection. Returns false if the claim
+    /// was released, in which case the request must not be sent.
     pub(super) fn begin_vote(&self, server: usize, connection: &Connection) -> bool {
         let mut votes = self.votes.lock();
         if !votes.is_released {

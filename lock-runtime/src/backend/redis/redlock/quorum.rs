@@ -13,7 +13,8 @@ use crate::holder::{HeldLock, StoredLock};
 pub(super) enum VoteResult {
     /// A majority granted the lock.
     Granted(GrantedVotes),
-    /// Another claim has, or may have, a majority. The remaining time is the time until enough of its votes have expired.
+    /// Another claim has, or may have, a majority. The remaining time is the time until enough of
+    /// its votes have expired.
     Held(Option<StoredLock>),
     /// No claim can have a majority.
     Split,
@@ -84,7 +85,8 @@ impl VoteCount {
         }
     }
 
-    /// Counts a server that still stores a claim that this manager has released. The release is in flight, so this vote belongs to no holder.
+    /// Counts a server that still stores a claim that this manager has released. The release is in
+    /// flight, so this vote belongs to no holder.
     pub(super) fn add_released(&mut self) {
         self.released += 1;
     }
@@ -240,7 +242,8 @@ impl ReleaseCount {
         certain.then(|| self.final_result()).flatten()
     }
 
-    /// Returns the result without waiting for the outstanding replies, or `None` if too few servers replied.
+    /// Returns the result without waiting for the outstanding replies, or `None` if too few servers
+    /// replied.
     pub(super) fn final_result(&self) -> Option<Released> {
         if self.done + self.missing + self.taken < self.quorum {
             None
@@ -267,14 +270,16 @@ pub(super) fn held_by_majority(
     }
     let votes = holders.into_values().find(|votes| votes.len() >= quorum);
     Ok(votes.and_then(|mut votes| {
-        // The lock is held until its unexpired votes no longer form a majority. A vote without a ttl (`None`) sorts last.
+        // The lock is held until its unexpired votes no longer form a majority. A vote without a
+        // ttl (`None`) sorts last.
         votes.sort_by_key(|held| held.lock.remaining.unwrap_or(Duration::MAX));
         let over = votes.len() - quorum;
         votes.into_iter().nth(over)
     }))
 }
 
-/// Returns true if the `missing` outstanding replies cannot change which value a majority stores. `votes` holds the lock as each server stores it.
+/// Returns true if the `missing` outstanding replies cannot change which value a majority stores.
+/// `votes` holds the lock as each server stores it.
 pub(super) fn is_decided(votes: &[&HeldLock], missing: usize, quorum: usize) -> bool {
     let same = |value: &str| votes.iter().filter(|vote| vote.lock.value == value).count();
     let most = votes

@@ -16,7 +16,8 @@ use crate::backend::{AfterRelease, Applied, BackendError, BackendResult, Claim, 
 use crate::background::runtime::RunToEnd;
 
 impl QuorumServers {
-    /// Returns as soon as a majority decides the result. The remaining releases continue in the background.
+    /// Returns as soon as a majority decides the result. The remaining releases continue in the
+    /// background.
     pub(super) async fn release(
         self: &Arc<Self>,
         claim: &Claim,
@@ -39,7 +40,8 @@ impl QuorumServers {
         })
     }
 
-    /// Releases the claim on every server that may store it, and yields each server's result. Each release runs to completion, even if the returned value is dropped.
+    /// Releases the claim on every server that may store it, and yields each server's result. Each
+    /// release runs to completion, even if the returned value is dropped.
     pub(super) fn release_all(
         self: &Arc<Self>,
         claim: &Claim,
@@ -92,7 +94,8 @@ struct ServerRelease {
 }
 
 impl ServerRelease {
-    /// Returns true if no request for the claim was ever sent to the server, usually because the server is unreachable.
+    /// Returns true if no request for the claim was ever sent to the server, usually because the
+    /// server is unreachable.
     fn is_needless(&self) -> bool {
         self.pending_claim
             .as_ref()

@@ -50,7 +50,8 @@ impl QuorumServers {
         Ok(results.collect())
     }
 
-    /// Restores the lock on servers that lost it, while a majority still has it. Otherwise the next data loss could end the lease (redsync#149). A server that may not vote yet does not reply.
+    /// Restores the lock on servers that lost it, while a majority still has it. Otherwise the next
+    /// data loss could end the lease (redsync#149). A server that may not vote yet does not reply.
     fn restore_lost(&self, claim: &Claim, ttl: Duration, members: &[usize]) {
         // Propose no fencing token, because the claim already has one.
         let request = Arc::new(QuorumRequest::vote(claim, ttl, 0));

@@ -1,8 +1,16 @@
-//! Decides which Redlock servers may vote. A server that lost its locks in a restart must wait first, and no server may vote twice.
+//! Decides which Redlock servers may vote. A server that lost its locks in a restart must wait
+//! first, and no server may vote twice.
 //!
-//! A server that restarted without its data would grant locks that others still hold. It therefore must not vote until the longest ttl in use has elapsed (see "delayed restarts" in the Redis documentation on distributed locks). Each server stores that longest ttl and a marker, which is the run id of the server process that may vote. A server without a valid marker waits. The wait is skipped if enough other servers reply and none of them has recorded a ttl, because then no lock was ever granted.
+//! A server that restarted without its data would grant locks that others still hold. It therefore
+//! must not vote until the longest ttl in use has elapsed (see "delayed restarts" in the Redis
+//! documentation on distributed locks). Each server stores that longest ttl and a marker, which is
+//! the run id of the server process that may vote. A server without a valid marker waits. The wait
+//! is skipped if enough other servers reply and none of them has recorded a ttl, because then no
+//! lock was ever granted.
 //!
-//! Each namespace has its own marker and longest ttl, so that a manager with short leases does not wait for another manager's long leases. Never use one lock through two namespaces, because neither namespace knows the other's ttl.
+//! Each namespace has its own marker and longest ttl, so that a manager with short leases does not
+//! wait for another manager's long leases. Never use one lock through two namespaces, because
+//! neither namespace knows the other's ttl.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +31,8 @@ use crate::backend::{BackendError, BackendFuture, BackendResult};
 use crate::background::join_all::join_all;
 use crate::mutex::Mutex;
 
-/// How far a fence counter may be ahead of its server's time, in microseconds (see `acquire_vote.lua`).
+/// How far a fence counter may be ahead of its server's time, in microseconds (see
+/// `acquire_vote.lua`).
 const FENCE_LEAD: u64 = 10_000;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest delay before a suspended server is checked again.
@@ -40,7 +49,8 @@ pub(super) struct RestartGuard {
     default_ttl: Duration,
     /// True if the manager acquires no locks, so that it never needs votes.
     is_operator: bool,
-    /// The longest ttl that this manager has requested, in milliseconds, or 0 before the first request. It is kept here because the servers may lose it.
+    /// The longest ttl that this manager has requested, in milliseconds, or 0 before the first
+    /// request. It is kept here because the servers may lose it.
     longest_ttl: AtomicU64,
 }
 
@@ -82,9 +92,14 @@ impl RestartGuard {
         self.suspended.lock().iter().flatten().count()
     }
 
-    /// Returns the uptime that a server without a valid marker needs before it may vote, or `None` if it may vote immediately. `others` holds the servers that replied, and `longest` is the longest ttl known to any server or to this manager.
+    /// Returns the uptime that a server without a valid marker needs before it may vote, or `None`
+    /// if it may vote immediately. `others` holds the servers that replied, and `longest` is the
+    /// longest ttl known to any server or to this manager.
     ///
-    /// Each lock was granted by a majority. Some servers of that majority may be unreachable now, and a minority may have lost their data. If `others` is still guaranteed to include one of them with its data intact, `longest` covers all locks. Otherwise a lock with a longer, unknown ttl may exist.
+    /// Each lock was granted by a majority. Some servers of that majority may be unreachable now,
+    /// and a minority may have lost their data. If `others` is still guaranteed to include one of
+    /// them with its data intact, `longest` covers all locks. Otherwise a lock with a longer,
+    /// unknown ttl may exist.
     fn required_uptime(&self, longest: Option<Duration>, others: &[ServerMemory]) -> Option<Duration> {
         let servers = self.endpoints.len();
         let quorum = servers / 2 + 1;
@@ -103,7 +118,8 @@ impl RestartGuard {
         self.suspended.lock()[index] = Some((Instant::now() + time, reason));
     }
 
-    /// Records a server's run id. If another server has the same run id, returns that server's address.
+    /// Records a server's run id. If another server has the same run id, returns that server's
+    /// address.
     fn record_run_id(&self, index: usize, run_id: &str) -> Option<String> {
         let mut run_ids = self.run_ids.lock();
         let is_duplicate = |other: &usize| *other != index && run_ids[*other].as_deref() == Some(run_id);
@@ -129,7 +145,9 @@ impl RestartGuard {
 struct ServerMemory {
     /// The server's time, in microseconds since 1970.
     time: u64,
-    /// True if the marker names this server process, which means that the server has lost no lock since it was allowed to vote. A server that restarted from an old snapshot has the marker of an earlier process.
+    /// True if the marker names this server process, which means that the server has lost no lock
+    /// since it was allowed to vote. A server that restarted from an old snapshot has the marker of
+    /// an earlier process.
     has_valid_marker: bool,
     longest_ttl: Option<Duration>,
     fence: Option<u64>,
@@ -179,7 +197,8 @@ async fn server_run(connection: &mut MultiplexedConnection) -> BackendResult<Ser
     match (info.get("run_id"), up) {
         (Some(run_id), Some(seconds)) => Ok(ServerRun {
             run_id: run_id.to_owned(),
-            // The server subtracts two times that are truncated to whole seconds, so the uptime may be almost a second too long.
+            // The server subtracts two times that are truncated to whole seconds, so the uptime may
+            // be almost a second too long.
             up: Duration::from_secs(seconds).saturating_sub(Duration::from_secs(1)),
         }),
         _ => Err(BackendError::permanent(
@@ -225,7 +244,9 @@ impl GuardedServer {
                 .suspend(self.index, remaining.min(RETRY_DELAY), reason.clone());
             return Err(BackendError::transient(reason));
         }
-        // Restore the counter before writing the marker, because a server with a marker must have a valid counter. Even if too few other servers replied, this server's time plus `FENCE_LEAD` is above every proposal that it has counted (see `acquire_vote.lua`).
+        // Restore the counter before writing the marker, because a server with a marker must have a
+        // valid counter. Even if too few other servers replied, this server's time plus
+        // `FENCE_LEAD` is above every proposal that it has counted (see `acquire_vote.lua`).
         let fences = others.iter().filter_map(|memory| memory.fence);
         let fence = fences
             .max()
@@ -233,7 +254,8 @@ impl GuardedServer {
             .max(own.time.saturating_add(FENCE_LEAD));
         let raise = RAISE_FENCE.keys(1).arg(names.fence_counter()).arg(fence).with_source();
         store(connection, &raise).await?;
-        // This must also precede the marker, because other servers trust the longest ttl of a server that has a marker.
+        // This must also precede the marker, because other servers trust the longest ttl of a
+        // server that has a marker.
         if let Some(longest) = longest {
             store(connection, cmd("SET").arg(names.longest_ttl()).arg(millis(longest))).await?;
         }
@@ -283,7 +305,8 @@ mod tests {
         RestartGuard::new((0..servers).map(endpoint).collect(), &BackendSettings::default())
     }
 
-    /// Returns the stored data of `remember` servers with a valid marker and `forgot` servers without one.
+    /// Returns the stored data of `remember` servers with a valid marker and `forgot` servers
+    /// without one.
     fn memories(remember: usize, forgot: usize) -> Vec<ServerMemory> {
         let known = |has_valid_marker| ServerMemory {
             time: 0,

@@ -17,7 +17,8 @@ use crate::fence::Fence;
 /// One server's reply to a claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Vote {
-    /// Granted. The proposed fencing token was above the server's counter, which is now set to the proposal.
+    /// Granted. The proposed fencing token was above the server's counter, which is now set to the
+    /// proposal.
     Counted {
         /// The server's time, in microseconds.
         time: u64,
@@ -80,7 +81,8 @@ impl QuorumRequest {
         )
     }
 
-    /// Builds a request that raises a server's counter to `fence`, if the claim holds the lock on that server.
+    /// Builds a request that raises a server's counter to `fence`, if the claim holds the lock on
+    /// that server.
     pub(super) fn raise_fence(claim: &Claim, fence: Fence) -> Self {
         let counter = KeyNames::new(claim.key().namespace()).fence_counter();
         let options = (fence.get(), claim.value.text());
@@ -94,7 +96,8 @@ impl QuorumRequest {
 }
 
 impl RedisBackend {
-    /// Requests this server's vote. The server also records the longest ttl. `may_send` is called with the connection just before each send, and returns false to prevent it.
+    /// Requests this server's vote. The server also records the longest ttl. `may_send` is called
+    /// with the connection just before each send, and returns false to prevent it.
     pub(super) async fn vote(
         &self,
         request: &QuorumRequest,
@@ -117,7 +120,8 @@ impl RedisBackend {
         parse_vote(&reply?)
     }
 
-    /// Raises the server's counter, so that later fencing tokens are larger. Returns false if the claim does not hold the lock on this server.
+    /// Raises the server's counter, so that later fencing tokens are larger. Returns false if the
+    /// claim does not hold the lock on this server.
     pub(super) async fn raise_fence(&self, request: &QuorumRequest, timeout: Duration) -> BackendResult<bool> {
         let deadline = self.deadline(timeout)?;
         parse_raised(&self.0.topology.run("", &request.0, None, &deadline).await?)
@@ -130,7 +134,8 @@ impl RedisBackend {
         self.0.topology.run("", &call, None, &deadline).await.map(drop)
     }
 
-    /// Returns the number of managers subscribed to the release of each lock. The result is empty if the request fails.
+    /// Returns the number of managers subscribed to the release of each lock. The result is empty
+    /// if the request fails.
     pub(super) async fn count_subscribers(&self, names: &[&str], timeout: Duration) -> Vec<usize> {
         let mut command = cmd("PUBSUB");
         command.arg("NUMSUB");
@@ -147,7 +152,8 @@ impl RedisBackend {
         reply::subscriber_counts(reply)
     }
 
-    /// Releases the lock. If `behind` is set, the release uses that connection, so that it arrives after an earlier request on it.
+    /// Releases the lock. If `behind` is set, the release uses that connection, so that it arrives
+    /// after an earlier request on it.
     pub(super) async fn release_vote(
         &self,
         request: &QuorumRequest,

@@ -46,7 +46,8 @@ impl QuorumServers {
         Arc::clone(self.claims.lock().entry(claim.value.token).or_insert_with(new))
     }
 
-    /// Adds a vote to the count. A claim that this manager has released is not a rival, even if a slow server still stores it.
+    /// Adds a vote to the count. A claim that this manager has released is not a rival, even if a
+    /// slow server still stores it.
     pub(super) fn count_vote(&self, count: &mut VoteCount, vote: BackendResult<Vote>) {
         match &vote {
             Ok(Vote::Busy { holder, .. }) if self.releases.is_released(holder) => count.add_released(),

@@ -12,7 +12,8 @@ async fn a_connection_is_alive_while_it_has_replies_to_requests_that_have_timed_
     let backend = backend(&server);
     let deadline = backend.deadline(LONG).unwrap();
     let connection = backend.0.topology.connection(NAME, &deadline).await.unwrap();
-    // BLPOP blocks only this connection, so a new one would reply sooner. The first calls cause the later ones to be batched.
+    // BLPOP blocks only this connection, so a new one would reply sooner. The first calls cause the
+    // later ones to be batched.
     let slow = cmd("BLPOP").arg(("nothing", "0.1")).clone();
     let first = join_all((0..8).map(|_| connection.run_command(&slow, &deadline)));
     let last = async {

@@ -1,4 +1,5 @@
-//! Tests of the wait queue and the connection that call the backend directly, against a real server.
+//! Tests of the wait queue and the connection that call the backend directly, against a real
+//! server.
 
 mod connection;
 mod grants;

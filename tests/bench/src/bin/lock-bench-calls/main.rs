@@ -1,5 +1,5 @@
-//! Annotated calls under load. The driver also builds this program against the baseline commit, so it may use only the
-//! API that both versions of the library have.
+//! Annotated calls under load. The driver also builds this program against the baseline commit, so
+//! it may use only the API that both versions of the library have.
 
 mod protocol;
 
@@ -64,7 +64,8 @@ async fn job(id: u64) -> Result<(), LockError> {
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    // As a task: the future of `block_on` has a thread of its own, which every reply would have to wake.
+    // As a task: the future of `block_on` has a thread of its own, which every reply would have to
+    // wake.
     tokio::spawn(run()).await?
 }
 
@@ -183,7 +184,8 @@ async fn enqueue(locks: &LockManager) -> Result<()> {
     Ok(keys.join_all().await.into_iter().collect::<Result<(), _>>()?)
 }
 
-/// Counts while the worker is in its steady state, as the other steps do: after a warm-up, and before the stop.
+/// Counts while the worker is in its steady state, as the other steps do: after a warm-up, and
+/// before the stop.
 async fn work(locks: &LockManager, concurrency: u32, time: Duration) -> Result<Measurement> {
     let (mut completed, mut elapsed) = (0, Duration::ZERO);
     let stop = async {

@@ -1,4 +1,5 @@
-//! The base of the comparison: one row for each lock, one statement to acquire and one to release. It has no waiters and no modes.
+//! The base of the comparison: one row for each lock, one statement to acquire and one to release.
+//! It has no waiters and no modes.
 
 use anyhow::Result;
 use tokio_postgres::types::{ToSql, Type};

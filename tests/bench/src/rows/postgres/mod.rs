@@ -1,4 +1,5 @@
-//! Rows `postgres-*`: what a lock costs on PostgreSQL, beside statements by hand over the same client.
+//! Rows `postgres-*`: what a lock costs on PostgreSQL, beside statements by hand over the same
+//! client.
 
 mod by_hand;
 
@@ -24,7 +25,8 @@ const VARIANTS: [(&str, Option<Protocol>); 3] = [
     ("by hand, unprepared", Some(Protocol::Unprepared)),
     (OURS, None),
 ];
-/// The default of `checkpoint_timeout`. After a checkpoint, the first change of each page logs the whole page.
+/// The default of `checkpoint_timeout`. After a checkpoint, the first change of each page logs the
+/// whole page.
 const CHECKPOINT_PERIOD: Duration = Duration::from_secs(300);
 
 /// Measures the rows that are asked for.
@@ -202,7 +204,8 @@ async fn waiters(server: &PostgresServer, url: &str) -> Result<Measured> {
 async fn renewals(server: &PostgresServer, url: &str, time: Duration) -> Result<Measured> {
     let locks = LockManager::connect(url).await?;
     let guards = try_join_all((0..1_000).map(async |id| {
-        // Spread over the renewal period, which is the worst case for batches, whatever the round-trip time is.
+        // Spread over the renewal period, which is the worst case for batches, whatever the
+        // round-trip time is.
         sleep(Duration::from_millis(10) * id).await;
         locks
             .lock(format!("order:{id}"))

@@ -43,7 +43,8 @@ fn alone(token: &str) -> String {
     format!("{token} m\tf\t5")
 }
 
-/// A claim that shares the lock. The time of its request depends on its token, so that one of several holders is the oldest.
+/// A claim that shares the lock. The time of its request depends on its token, so that one of
+/// several holders is the oldest.
 fn shared(token: &str) -> String {
     shared_since(token, time_of(token))
 }
@@ -61,7 +62,8 @@ fn permits(token: &str, count: u64) -> String {
     format!("{token} m\tf\t{}\t{count}", time_of(token))
 }
 
-/// The first request of a claim, with a ttl of 8 s. If it must wait, its queue position is valid for 9 s.
+/// The first request of a claim, with a ttl of 8 s. If it must wait, its queue position is valid
+/// for 9 s.
 fn acquire(claim: &str) -> Step {
     acquire_for(claim, "8000")
 }
@@ -90,7 +92,8 @@ fn request(keys: &[&str], claim: &str, ttl: &str, valid_for: &str, number: &str)
     request_after(keys, claim, [ttl, valid_for, number, "0"])
 }
 
-/// `numbers`: the ttl, how long a queue position is valid, the number of the request, and for how many ms the claim has waited.
+/// `numbers`: the ttl, how long a queue position is valid, the number of the request, and for how
+/// many ms the claim has waited.
 fn request_after(keys: &[&str], claim: &str, numbers: [&str; 4]) -> Step {
     let [ttl, valid_for, number, waited] = numbers;
     let mut arguments = vec![claim, ttl, "1", waited];

@@ -1,4 +1,5 @@
-//! A free lock that is reserved for the first waiter, because a release cannot grant it to that waiter.
+//! A free lock that is reserved for the first waiter, because a release cannot grant it to that
+//! waiter.
 
 use super::{
     KEYS, acquire, acquire_again, acquire_alone, acquire_both, alone, holders, inspect, pause, permits, positions,

@@ -472,7 +472,8 @@ async fn a_burst_makes_no_steps_of_a_repair_and_waits_for_the_one_client_that_do
     // On a busy machine, the takeover timeout may elapse.
     assert!(other == Some(RepairStatus::Busy) || began.elapsed() > Duration::from_millis(990));
 
-    // The test client runs no more steps, so the store takes over, even without permission for UNLINK.
+    // The test client runs no more steps, so the store takes over, even without permission for
+    // UNLINK.
     server.run::<()>(&["ACL", "SETUSER", "default", "-unlink"]);
     let crowd = (0..200).map(|_| store.has_unfinished("long", LONG));
     let replies = futures_util::future::try_join_all(crowd).await.unwrap();
@@ -504,7 +505,8 @@ async fn the_task_of_a_repair_does_not_keep_the_runtime_of_its_manager() {
     let second = RedisBackend::single(&Url::parse(&server.url()).unwrap(), &BackendSettings::default()).unwrap();
     second.releases().start(&background);
     let store = job_store(Arc::new(second), "shop:");
-    // The test remains the repairing client but never finishes, because each size change restarts the repair.
+    // The test remains the repairing client but never finishes, because each size change restarts
+    // the repair.
     let repair_until = async |is_over: &dyn Fn() -> bool| {
         while !is_over() {
             server.run::<()>(&["ZADD", &queue_key("workers"), "0", &Uuid::new_v4().to_string()]);

@@ -1,10 +1,14 @@
--- Generates fencing tokens from stream entry ids. The server derives an id from its clock, and keeps it above the last id if the clock went back. Tokens therefore keep increasing even after a restart without data, a failover or FLUSHALL.
+-- Generates fencing tokens from stream entry ids. The server derives an id from its clock, and
+-- keeps it above the last id if the clock went back. Tokens therefore keep increasing even after a
+-- restart without data, a failover or FLUSHALL.
 --
--- A token is an id written as one number: the milliseconds since 1970, then three digits for the id's sequence number.
+-- A token is an id written as one number: the milliseconds since 1970, then three digits for the
+-- id's sequence number.
 
 -- Draws `count` (at most 1000) new fencing tokens. Returns the first one, or nil and the error.
 local function draw_fences(stream, count)
-  -- Keeping entries saves time but costs memory, so per-slot streams, whose names end with a hash tag, keep none.
+  -- Keeping entries saves time but costs memory, so per-slot streams, whose names end with a hash
+  -- tag, keep none.
   local kept = string.sub(stream, -1) == '}' and '0' or '1'
   local id = redis.pcall('XADD', stream, 'NOMKSTREAM', 'MAXLEN', '~', kept, '*', 'f', '')
   local ms, number, is_new
@@ -14,7 +18,8 @@ local function draw_fences(stream, count)
     local time = redis.pcall('EXISTS', stream) == 0 and redis.pcall('TIME')
     is_new = time and not time.err
     if is_new then
-      -- The microseconds make this larger than the ids of a stream that was deleted in the same millisecond.
+      -- The microseconds make this larger than the ids of a stream that was deleted in the same
+      -- millisecond.
       ms, number = time[1] * 1000 + math.floor(time[2] / 1000), time[2] % 1000
     else
       id = redis.pcall('XADD', stream, 'MAXLEN', '0', '*', 'f', '')

@@ -1,6 +1,9 @@
 -- Locks with several holders.
 --
--- The value of a non-exclusive claim ends with its mode: `shared`, or the number of semaphore permits. The lock key stores the first holder's value. A separate sorted set stores every holder's value, scored by its expiry time (ms since 1970). The set is valid only if the lock's value has a mode, because another client may have deleted the lock.
+-- The value of a non-exclusive claim ends with its mode: `shared`, or the number of semaphore
+-- permits. The lock key stores the first holder's value. A separate sorted set stores every
+-- holder's value, scored by its expiry time (ms since 1970). The set is valid only if the lock's
+-- value has a mode, because another client may have deleted the lock.
 
 local function server_ms()
   local time = redis.call('TIME')

@@ -1,19 +1,26 @@
 -- Wait queues. Requires the other three libraries in this folder.
 --
--- A wait queue is a list with one entry (a `position`) per waiter, in order. It expires with its last entry. An entry has these fields:
+-- A wait queue is a list with one entry (a `position`) per waiter, in order. It expires with its
+-- last entry. An entry has these fields:
 --   its expiry time (ms since 1970)
 --   how many ms a release keeps the lock for the waiter
---   how many fencing tokens a release grants to the waiter. 0 for a non-exclusive or multi-lock claim, or one that needs
+--   how many fencing tokens a release grants to the waiter. 0 for a non-exclusive or multi-lock
+--   claim, or one that needs
 --     replicas: a release then only reserves the lock, and the waiter sends another acquire.
 --   when the waiter started waiting
 --   how many calls are waiting in its process
 --   its channel, the number of its last request, and its value
 --
--- A message contains the first fencing token of a grant (0 means "send another acquire"), the request number and the value.
+-- A message contains the first fencing token of a grant (0 means "send another acquire"), the
+-- request number and the value.
 --
--- A list is used because a sorted set plus a hash makes a release a fifth slower (measured). Finding an entry takes 0.2 us per waiting process. A wait queue counts as empty if the user lacks permission for it, or if another client uses its key.
+-- A list is used because a sorted set plus a hash makes a release a fifth slower (measured).
+-- Finding an entry takes 0.2 us per waiting process. A wait queue counts as empty if the user lacks
+-- permission for it, or if another client uses its key.
 
--- Returns the wait queue functions for the claim `value` at time `now`. Their `lock` argument is a table of keys: {name, stream, queue, holders}. The closures are created on demand, because that costs as much as a command and they are not needed if nobody is waiting.
+-- Returns the wait queue functions for the claim `value` at time `now`. Their `lock` argument is a
+-- table of keys: {name, stream, queue, holders}. The closures are created on demand, because that
+-- costs as much as a command and they are not needed if nobody is waiting.
 local function wait_queues(value, now)
   local queues = {}
   -- Limits the number of expired entries skipped per call, because the script blocks the server.
@@ -22,7 +29,8 @@ local function wait_queues(value, now)
   local RESERVED = '\t-next'
   -- How long others wait for a notified waiter after its reservation expires.
   local NOTIFIED_MS = 1300
-  -- Each request from a waiter has a new value that includes the request time. Only the first word, the owner token, stays the same.
+  -- Each request from a waiter has a new value that includes the request time. Only the first word,
+  -- the owner token, stays the same.
   local token = string.match(value, '^%S*')
 
   local function is_own(other)
@@ -86,14 +94,16 @@ local function wait_queues(value, now)
     return text ~= nil
   end
 
-  -- Ensures that the wait queue lives for at least `ms`. Doubles the ttl so that not every request has to set it.
+  -- Ensures that the wait queue lives for at least `ms`. Doubles the ttl so that not every request
+  -- has to set it.
   local function keep_queue(lock, ms)
     if redis.call('PTTL', lock.queue) < ms then
       redis.call('PEXPIRE', lock.queue, 2 * ms)
     end
   end
 
-  -- Marks the lock if it is held by an exclusive claim from this library. `held` is the lock's value.
+  -- Marks the lock if it is held by an exclusive claim from this library. `held` is the lock's
+  -- value.
   function queues.mark(lock, held)
     if not string.match(held, '^%x+%-%x+%-%x+%-%x+%-%x+ [^\t]*\t[^\t]*\t%d+$') then
       return
@@ -107,7 +117,8 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Inserts or replaces this claim's entry. `waiter` has the entry's fields and `valid_ms`. A new entry goes before the first one for which `is_behind` returns true.
+  -- Inserts or replaces this claim's entry. `waiter` has the entry's fields and `valid_ms`. A new
+  -- entry goes before the first one for which `is_behind` returns true.
   function queues.join(lock, waiter, is_behind)
     local texts = redis.pcall('LRANGE', lock.queue, '0', '-1')
     local own, since = find_own(texts), waiter.since
@@ -136,7 +147,8 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Tells the first waiter to send another acquire, because the time at which it can get the lock has changed.
+  -- Tells the first waiter to send another acquire, because the time at which it can get the lock
+  -- has changed.
   function queues.notify_first(lock)
     local texts = redis.pcall('LRANGE', lock.queue, '0', '1')
     for i = 1, #texts do
@@ -157,7 +169,8 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Notifies the waiters at the front of the wait queue that can acquire the lock now. The lock is either free or has `count` holders in mode `last`.
+  -- Notifies the waiters at the front of the wait queue that can acquire the lock now. The lock is
+  -- either free or has `count` holders in mode `last`.
   function queues.notify_sharing(lock, count, last)
     local texts = redis.pcall('LRANGE', lock.queue, '0', MAX_SKIPPED - 1)
     for i = 1, #texts do
@@ -178,9 +191,12 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Grants or reserves the lock for the first waiter with a valid entry, notifies that waiter and the next one, and returns its value. If that waiter is this claim, only removes its entry. During a gap, returns nil and the gap's remaining ms.
+  -- Grants or reserves the lock for the first waiter with a valid entry, notifies that waiter and
+  -- the next one, and returns its value. If that waiter is this claim, only removes its entry.
+  -- During a gap, returns nil and the gap's remaining ms.
   --
-  -- LPOP or PEXPIRE must be the first write, so that a server that is out of memory accepts the others.
+  -- LPOP or PEXPIRE must be the first write, so that a server that is out of memory accepts the
+  -- others.
   function queues.grant_next(lock)
     for _ = 1, MAX_SKIPPED do
       local text = redis.pcall('LINDEX', lock.queue, '0')
@@ -222,7 +238,8 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Hands off a lock without a holder to the next waiter, or deletes it. `channel` notifies watchers outside the wait queue.
+  -- Hands off a lock without a holder to the next waiter, or deletes it. `channel` notifies
+  -- watchers outside the wait queue.
   function queues.pass_on(lock, channel)
     local next, gap_ms = queues.grant_next(lock)
     if is_own(next) then
@@ -237,7 +254,9 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Inserts a gap at the front of the wait queue if one is due. Clients of other libraries poll (redis-py every 100 ms) and would otherwise never find the lock free. The key `next_gap` stores when the next gap is due.
+  -- Inserts a gap at the front of the wait queue if one is due. Clients of other libraries poll
+  -- (redis-py every 100 ms) and would otherwise never find the lock free. The key `next_gap` stores
+  -- when the next gap is due.
   function queues.open_gap_if_due(lock, next_gap)
     local GAP_MS, PERIOD_MS = 110, 1600
     local due = tonumber(redis.pcall('GET', next_gap))
@@ -250,7 +269,9 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Releases the claim's exclusive lock, or removes its wait queue entry. `held` is the lock's stored value, and `stay_ms` is how long the lock remains held. Returns 1 (released), 0 (missing) or 2 (held by another claim).
+  -- Releases the claim's exclusive lock, or removes its wait queue entry. `held` is the lock's
+  -- stored value, and `stay_ms` is how long the lock remains held. Returns 1 (released), 0
+  -- (missing) or 2 (held by another claim).
   function queues.release(lock, held, stay_ms, channel)
     if is_own(held) and stay_ms > 0 then
       redis.call('PEXPIRE', lock.name, stay_ms)
