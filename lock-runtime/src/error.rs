@@ -152,9 +152,7 @@ pub enum LockError {
     /// The job was not enqueued, because an argument does not survive serialization and
     /// deserialization unchanged. The body did not run.
     #[cfg(feature = "queue")]
-    #[error(
-        "the job for lock `{key}` was not enqueued: its argument `{argument}` cannot be serialized and read back: {source}"
-    )]
+    #[error("the job for lock `{key}` was not enqueued: its argument `{argument}` cannot be serialized and read back")]
     #[non_exhaustive]
     Unstorable {
         /// The requested lock.
@@ -162,8 +160,7 @@ pub enum LockError {
         /// The name of the parameter.
         argument: &'static str,
         /// The error of its `Serialize` or `Deserialize` implementation.
-        // A raw identifier, so that `Error::source` does not return what the message prints.
-        r#source: Box<dyn Error + Send + Sync>,
+        source: Box<dyn Error + Send + Sync>,
     },
     /// The backend does not support this option. No request was sent, and a retry cannot succeed.
     #[error("the lock backend does not support {option}{}; use {backends}", for_key(.key.as_ref()))]
@@ -191,15 +188,14 @@ pub enum LockError {
     /// could not be serialized. The body did not run.
     #[cfg(feature = "once")]
     #[error(
-        "the cached result of lock `{key}` cannot be read as the type that this function returns: {source}; if the body may run again, remove it with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key"
+        "the cached result of lock `{key}` cannot be read as the type that this function returns; if the body may run again, remove it with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key"
     )]
     #[non_exhaustive]
     UnreadableResult {
         /// The requested lock.
         key: Key,
         /// The deserialization error, or the reason why the value could not be stored.
-        // A raw identifier, so that `Error::source` does not return what the message prints.
-        r#source: Box<dyn Error + Send + Sync>,
+        source: Box<dyn Error + Send + Sync>,
     },
     /// The settings of a worker are wrong.
     #[cfg(feature = "queue")]

@@ -322,7 +322,8 @@ async fn a_success_whose_value_cannot_be_stored_still_counts() {
     each_backend(async |fixture| {
         let error = cached(fixture.manager(), Unstorable::Fails).await.unwrap_err();
         assert!(matches!(error, LockError::UnreadableResult { .. }), "{error}");
-        assert!(error.to_string().contains("it is secret"), "{error}");
+        let source = std::error::Error::source(&error).unwrap().to_string();
+        assert!(source.contains("it is secret"), "{source}");
 
         let call = || {
             fixture

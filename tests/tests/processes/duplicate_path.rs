@@ -33,7 +33,7 @@ async fn a_worker_refuses_to_start_when_two_functions_have_one_path_and_names_it
     };
     let text = error.to_string();
     assert!(
-        text.contains("one_path::job") && text.contains("another name"),
+        text.contains("duplicate_path::job") && text.contains("rename"),
         "{text}"
     );
 }

@@ -96,7 +96,7 @@ async fn a_call_beyond_the_longest_queue_is_refused_and_says_what_to_look_at() {
         let error = lock_error(ship(&shop, 7, "three".into(), Act::Note).await);
         assert!(matches!(error, LockError::QueueFull { stored: 2, .. }), "{error:?}");
         let text = error.to_string();
-        for part in ["order:7", "2 calls", "workers", "max_queued_calls"] {
+        for part in ["order:7", "2 jobs", "workers", "max_queued_calls"] {
             assert!(text.contains(part), "{part} is missing: {text}");
         }
         assert_plain(&error);
@@ -150,10 +150,11 @@ async fn an_argument_that_does_not_serialize_is_an_error_that_names_it() {
             "{error:?}"
         );
         let text = error.to_string();
-        for part in ["order:7", "`wish`", "words fail"] {
+        for part in ["order:7", "`wish`"] {
             assert!(text.contains(part), "{part} is missing: {text}");
         }
-        assert!(std::error::Error::source(&error).is_some());
+        let source = std::error::Error::source(&error).unwrap().to_string();
+        assert!(source.contains("words fail"), "{source}");
         assert_plain(&error);
         assert_eq!(counts(fixture.manager()).await, [0; 4]);
         assert_eq!(shop.begun(), [""; 0]);

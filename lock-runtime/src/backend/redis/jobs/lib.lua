@@ -1,25 +1,25 @@
 -- The prelude of every job store script: keys, clock and common functions.
 --
 -- KEYS, all in one slot:
---   calls        hash  id -> record (JSON): group, stored, due, delay, attempts, tried, for_lock (1: waits for its lock),
---                      previous (id of the job before it in its group; none for the first), stalls
---                      (leases that expired
---                      before the body was started); if running: token, worker, leased (time),
---                      lease (ms), started;
---                      if dead: cause, died (time); if unsupported: unsupported (cause); error
---   payloads     hash  id -> payload
---   groups       hash  group -> id of its last job
---   nexts        hash  id -> id of the next job in its group
---   pending      zset  waiting jobs: id -> due time
---   heads        zset  waiting jobs that are the first of their group: id -> time from which they can be leased
---   running      zset  id -> time at which the lease expires
---   leases       hash  token -> id; for a minute after the end of the lease: '=' and its result; also the fields
---                      of repair.lua
---   dead         zset  id -> time of death, with fractions: unique within a group
---   ended        zset  'd:' done id, 'c:' cancelled id, 't:' lease token, 's:' retry request, 'w:' worker id -> time at which
---                      the entry expires
---   unsupported  zset  id -> position: time of the first report in microseconds, unique
---   workers      zset  worker id -> position of the last unsupported job that it has checked
+-- - `calls` (hash): id -> record (JSON): group, stored, due, delay, attempts, tried, for_lock (1:
+--   waits for its lock), previous (id of the job before it in its group; none for the first),
+--   stalls (leases that expired before the body was started); if running: token, worker, leased
+--   (time), lease (ms), started; if dead: cause, died (time); if unsupported: unsupported (cause);
+--   error
+-- - `payloads` (hash): id -> payload
+-- - `groups` (hash): group -> id of its last job
+-- - `nexts` (hash): id -> id of the next job in its group
+-- - `pending` (zset): waiting jobs: id -> due time
+-- - `heads` (zset): waiting jobs that are the first of their group: id -> time from which they can
+--   be leased
+-- - `running` (zset): id -> time at which the lease expires
+-- - `leases` (hash): token -> id; for a minute after the end of the lease: '=' and its result; also
+--   the fields of repair.lua
+-- - `dead` (zset): id -> time of death, with fractions: unique within a group
+-- - `ended` (zset): 'd:' done id, 'c:' cancelled id, 't:' lease token, 's:' retry request, 'w:'
+--   worker id -> time at which the entry expires
+-- - `unsupported` (zset): id -> position: time of the first report in microseconds, unique
+-- - `workers` (zset): worker id -> position of the last unsupported job that it has checked
 -- ARGV[1] is the workers' channel. With ':' .. id appended, it is the channel that announces the
 -- end of that job. ARGV[2] is how many ms an ended job stays in `ended`. Times are ms since 1970.
 -- cjson writes numbers of up to 14 digits exactly.

@@ -2,14 +2,14 @@
 --
 -- A wait queue is a list with one entry (a `position`) per waiter, in order. It expires with its
 -- last entry. An entry has these fields:
---   its expiry time (ms since 1970)
---   how many ms a release keeps the lock for the waiter
---   how many fencing tokens a release grants to the waiter. 0 for a non-exclusive or multi-lock
---   claim, or one that needs
---     replicas: a release then only reserves the lock, and the waiter sends another acquire.
---   when the waiter started waiting
---   how many calls are waiting in its process
---   its channel, the number of its last request, and its value
+-- - its expiry time (ms since 1970)
+-- - how many ms a release keeps the lock for the waiter
+-- - how many fencing tokens a release grants to the waiter. 0 for a non-exclusive or multi-lock
+--   claim, or one that needs replicas: a release then only reserves the lock, and the waiter sends
+--   another acquire.
+-- - when the waiter started waiting
+-- - how many calls are waiting in its process
+-- - its channel, the number of its last request, and its value
 --
 -- A message contains the first fencing token of a grant (0 means "send another acquire"), the
 -- request number and the value.
