@@ -34,7 +34,11 @@
 mod acquire;
 #[cfg_attr(
     not(all(feature = "queue", feature = "redis")),
-    allow(dead_code, reason = "only workers watch releases, and only Redis needs every helper")
+    allow(
+        dead_code,
+        unused_imports,
+        reason = "only workers watch releases, and only Redis needs every helper"
+    )
 )]
 mod backend;
 #[cfg_attr(not(feature = "redis"), allow(dead_code, reason = "only Redis needs every helper"))]

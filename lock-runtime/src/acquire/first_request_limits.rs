@@ -105,25 +105,21 @@ impl Limit {
     }
 }
 
+#[derive(Default)]
 pub(crate) struct FirstRequestLimits {
     readers: Mutex<HashMap<String, Weak<Limit>>>,
     /// A `once` call holds a permit during its first read of the cached result, but never while it
     /// waits for a lock.
     #[cfg(feature = "once")]
-    pub(crate) result_reads: Arc<Limit>,
-}
-
-impl Default for FirstRequestLimits {
-    fn default() -> Self {
-        Self {
-            readers: Mutex::default(),
-            #[cfg(feature = "once")]
-            result_reads: Limit::new(MAX_RESULT_READS),
-        }
-    }
+    result_reads: std::sync::OnceLock<Arc<Limit>>,
 }
 
 impl FirstRequestLimits {
+    #[cfg(feature = "once")]
+    pub(crate) fn result_reads(&self) -> &Arc<Limit> {
+        self.result_reads.get_or_init(|| Limit::new(MAX_RESULT_READS))
+    }
+
     /// Returns the limit for readers of the lock `name`, or `None` if the manager has few pending
     /// acquires.
     pub(super) fn readers(&self, name: &str, pending_acquires: usize) -> Option<Arc<Limit>> {

@@ -119,7 +119,7 @@ impl LockManager {
             return Ok((None, Duration::ZERO));
         }
         let acquirer = self.0.acquirer(key)?;
-        let limit = &acquirer.waiters.limits.result_reads;
+        let limit = acquirer.waiters.limits.result_reads();
         if let Some(permit) = limit.try_pass() {
             return Ok((Some(permit), Duration::ZERO));
         }

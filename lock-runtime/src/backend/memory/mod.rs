@@ -145,22 +145,6 @@ impl Backend for MemoryBackend {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_new_table_gives_larger_fences_than_an_earlier_one_with_its_name() {
-        let named = || MemoryBackend::named("fences");
-        let ahead = named().store.last_fence() + 1;
-        drop(MemoryBackend {
-            store: Arc::new(LockTable::after(ahead)),
-            name: Some("fences".to_owned()),
-        });
-        assert!(named().store.last_fence() >= ahead);
-    }
-}
-
 impl Admin for MemoryBackend {
     fn inspect<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, Option<HeldLock>> {
         ready(Ok(self.store.inspect(name, Clock::for_caller().now())))
@@ -216,5 +200,21 @@ impl crate::backend::ResultStore for MemoryBackend {
 
     fn forget<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, bool> {
         ready(Ok(self.store.forget(name, Clock::for_caller().now())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_table_gives_larger_fences_than_an_earlier_one_with_its_name() {
+        let named = || MemoryBackend::named("fences");
+        let ahead = named().store.last_fence() + 1;
+        drop(MemoryBackend {
+            store: Arc::new(LockTable::after(ahead)),
+            name: Some("fences".to_owned()),
+        });
+        assert!(named().store.last_fence() >= ahead);
     }
 }
