@@ -5,7 +5,7 @@ use std::fmt;
 use serde::Serialize;
 
 use crate::backend::postgres::json;
-use crate::backend::postgres::protocol::StoreResult;
+use crate::backend::postgres::lock_requests::StoreResult;
 use crate::encoding::encode;
 use crate::error::LockError;
 use crate::key::Key;

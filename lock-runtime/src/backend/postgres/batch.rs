@@ -4,7 +4,7 @@ use serde::Serialize;
 use tokio_postgres::types::{ToSql, Type};
 
 use super::json;
-use super::protocol::Request;
+use super::lock_requests::Request;
 
 pub(super) const STATEMENTS: [(&str, &[Type]); 2] = [
     ("CALL distributed_lock.run($1)", &[Type::TEXT]),

@@ -21,7 +21,7 @@ use super::connection::{Connection, OPEN_TIMEOUT};
 use super::endpoint::Endpoint;
 use super::error::{no_reply, unreadable_reply};
 use super::json;
-use super::protocol::Request;
+use super::lock_requests::Request;
 use super::schema;
 use super::subscriptions::Subscriptions;
 use crate::backend::backlog::{Backlog, Sheddable, overloaded};

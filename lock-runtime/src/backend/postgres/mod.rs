@@ -9,7 +9,7 @@ mod error;
 pub(crate) mod jobs;
 pub(crate) mod json;
 mod listener;
-pub(crate) mod protocol;
+pub(crate) mod lock_requests;
 pub(crate) mod schema;
 mod subscriptions;
 
@@ -27,7 +27,7 @@ use tokio_util::task::AbortOnDropHandle;
 use self::batch::Encoded;
 use self::batcher::{Batcher, Connector, PendingReply};
 use self::endpoint::Endpoint;
-use self::protocol::{Acquire, AcquireReply, Lock, Page, Release, Request, Status, StoreResult};
+use self::lock_requests::{Acquire, AcquireReply, Lock, Page, Release, Request, Status, StoreResult};
 use crate::backend::cleanup::{self, AcquireGuard, InFlight, Server};
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;

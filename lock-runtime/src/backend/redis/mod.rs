@@ -21,6 +21,7 @@ pub(super) mod client;
 #[cfg(feature = "queue")]
 mod jobs;
 mod key_names;
+mod migrating_holders;
 #[cfg(feature = "cli-core")]
 mod namespaces;
 pub(super) mod redlock;
@@ -28,10 +29,9 @@ mod release;
 mod renew;
 mod reply;
 #[cfg(feature = "once")]
-mod results;
+mod result_store;
 mod scripts;
 mod server_check;
-mod slot_migration;
 mod subscriptions;
 #[cfg(test)]
 mod test_server;

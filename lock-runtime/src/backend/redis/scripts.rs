@@ -24,13 +24,13 @@ pub(super) static RELEASE: LuaScript = script!(with_wait_queues, "release.lua");
 pub(super) static RELEASE_WITHOUT_QUEUE: LuaScript = script!("lib/mark.lua", "release_without_queue.lua");
 #[cfg(feature = "once")]
 pub(super) static RELEASE_WITH_RESULT: LuaScript = script!(with_wait_queues, "release_with_result.lua");
-pub(super) static WATCH: LuaScript = script!(with_wait_queues, "watch.lua");
+pub(super) static WATCH: LuaScript = script!(with_wait_queues, "mark_for_notification.lua");
 pub(super) static RENEW: LuaScript = script!("lib/mark.lua", "renew.lua");
 pub(super) static INSPECT: LuaScript = script!("lib/holders.lua", "inspect.lua");
 // For shared locks, semaphores and multi-lock claims.
 pub(super) static ACQUIRE_SHARED_OR_MULTI: LuaScript = script!(with_wait_queues, "acquire_shared_or_multi.lua");
 pub(super) static RELEASE_HOLDER: LuaScript = script!(with_wait_queues, "release_holder.lua");
-pub(super) static RAISE_STREAM: LuaScript = script!("raise_stream.lua");
+pub(super) static RAISE_STREAM: LuaScript = script!("raise_fence_stream.lua");
 pub(super) static RENEW_HOLDERS: LuaScript = script!("lib/holders.lua", "renew_holders.lua");
 pub(super) static DELETE_PROBES: LuaScript = script!("delete_probes.lua");
 // For use during slot migration.
@@ -38,7 +38,7 @@ pub(super) static SET_HOLDER_EXPIRY: LuaScript = script!("set_holder_expiry.lua"
 pub(super) static EXTEND_SHARED: LuaScript = script!("lib/holders.lua", "extend_shared.lua");
 // For Redlock.
 pub(super) static ACQUIRE_VOTE: LuaScript = script!("acquire_vote.lua");
-pub(super) static RAISE_FENCE: LuaScript = script!("raise_fence.lua");
+pub(super) static RAISE_FENCE: LuaScript = script!("raise_fence_counter.lua");
 
 /// The keys follow EVALSHA, the script hash and the key count.
 const FIRST_KEY: usize = 3;

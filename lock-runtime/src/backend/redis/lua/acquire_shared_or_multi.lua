@@ -194,7 +194,7 @@ local function take_or_wait(keys, args, mode, now)
   -- out of memory.
   for _, lock in ipairs(locks) do
     -- If there are no holders, a stepwise release is about to delete the lock by its old value
-    -- (slot_migration.rs), so write a new value.
+    -- (migrating_holders.rs), so write a new value.
     local is_new = not mode or lock.has_holders == false
     if is_new then
       redis.call('DEL', lock.holders)

@@ -1,5 +1,5 @@
 -- Extends a lock with several holders without touching its holder set, which may be on another node
--- (slot_migration.rs). KEYS: lock. ARGV: minimum remaining ttl in ms. Returns a digit, as renew.lua
+-- (migrating_holders.rs). KEYS: lock. ARGV: minimum remaining ttl in ms. Returns a digit, as renew.lua
 -- does.
 local lock, ms = KEYS[1], ARGV[1]
 local held = redis.pcall('GET', lock)

@@ -1,5 +1,5 @@
 -- Sets one holder's expiry without touching the lock, which may be on another node
--- (slot_migration.rs).
+-- (migrating_holders.rs).
 --
 -- KEYS: holder set (see lib/holders.lua). ARGV: value, ttl in ms (0 removes the holder). Returns {1
 -- if the claim was a holder or else 0, ms until the last holder expires or 0}.
