@@ -18,7 +18,7 @@
 //! | --- | --- | --- |
 //! | `macros` | yes | the attribute [`distributed_lock`] |
 //! | `redis` | yes | URLs of Redis and Valkey, with Sentinel, Cluster and Redlock: [`guide::servers`] |
-//! | `once` | yes | the option `once`, for idempotency keys: [`guide::lock_modes`] |
+//! | `once` | yes | the option `once`, for idempotency keys; `queue` and `postgres` include it: [`guide::lock_modes`] |
 //! | `queue` | yes | `on_conflict = "queue"`, with [`Queue`] and [`Worker`]: [`guide::jobs`] |
 //! | `serde` | yes | `Serialize` and `Deserialize` for [`Key`] and [`Fence`] |
 //! | `tower` | no | `ShieldLayer`, for axum and tonic: [`guide::cancellation`] |
