@@ -103,7 +103,6 @@ pub(crate) fn parse(tokens: TokenStream, errors: &mut Errors) -> Args {
     args
 }
 
-/// Parses one option, `name` or `name = value`, up to the next comma.
 fn option(input: ParseStream<'_>, args: &mut Args, errors: &mut Errors) -> syn::Result<()> {
     let name = option_name(input)?;
     let known = OPTIONS.iter().any(|option| name == option);
@@ -167,7 +166,8 @@ fn option_value(input: ParseStream<'_>, name: &Ident) -> syn::Result<Value> {
     if input.peek(Token![>]) || input.peek(Token![=]) {
         return Err(input.error(format!("options are written with `=` alone: `{name} = ...`")));
     }
-    // Parse on a fork. Otherwise syn would report the rest of the list as a second error.
+    // Try the list on a fork first: if parsing failed on `input`, syn would report the rest of the
+    // list as a second error.
     if input.peek(token::Bracket)
         && let Err(error) = input.fork().parse::<Expr>()
     {
@@ -251,7 +251,7 @@ fn given<T>(
 
 fn skip_to_comma(input: ParseStream<'_>) {
     while !input.is_empty() && !input.peek(Token![,]) {
-        // This cannot fail, because the input is not empty. `return` prevents an endless loop.
+        // Unreachable, because the input is not empty. `return` rules out an endless loop.
         if input.parse::<TokenTree>().is_err() {
             return;
         }

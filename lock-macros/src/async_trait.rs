@@ -32,7 +32,6 @@ impl BoxedBlock {
     }
 }
 
-/// Returns a group with the delimiters and the span of `group`, and the new content.
 pub(crate) fn replace_content(group: &Group, content: TokenStream) -> Group {
     let mut replaced = Group::new(group.delimiter(), content);
     replaced.set_span(group.span());
@@ -79,7 +78,7 @@ pub(crate) fn unwrap(sig: &Signature, statements: TokenStream, params: &mut [Par
 
 /// Input: `.. let (a, b) = { let __arg1 = __arg1; __arg1 }; ..`
 ///
-/// Output: the other statements. The parameter `__arg1` gets the pattern `(a, b)`.
+/// Output: the statements without that `let`. Its pattern `(a, b)` is recorded in `params`.
 fn take_patterns(statements: TokenStream, params: &mut [Param]) -> TokenStream {
     let mut rest: Vec<TokenTree> = Vec::new();
     let mut statement: Vec<TokenTree> = Vec::new();

@@ -5,7 +5,7 @@ use quote::ToTokens;
 use syn::visit_mut::{self, VisitMut};
 use syn::{Attribute, Lifetime, Type, TypeFnPtr, TypeImplTrait, TypeReference};
 
-/// A part of a type that cannot be stored.
+/// A part of a parameter's type that cannot be stored in a job.
 pub(crate) enum Found {
     /// A reference or a lifetime.
     Borrow(TokenStream),
@@ -13,7 +13,6 @@ pub(crate) enum Found {
     Opaque(TokenStream),
 }
 
-/// Returns the first part of a type that cannot be stored.
 pub(crate) fn find(ty: &Type) -> Option<Found> {
     let mut borrowed = Borrowed::default();
     borrowed.visit_type_mut(&mut ty.clone());
@@ -43,7 +42,7 @@ impl VisitMut for Borrowed {
         self.found.get_or_insert(Found::Opaque(opaque.to_token_stream()));
     }
 
-    // The lifetimes in `fn(&str) -> &u8` belong to the function pointer, which borrows nothing.
+    // Skip function pointers: `fn(&str) -> &u8` contains references but borrows nothing.
     fn visit_type_fn_ptr_mut(&mut self, _: &mut TypeFnPtr) {}
 
     fn visit_attribute_mut(&mut self, _: &mut Attribute) {}

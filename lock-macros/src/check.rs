@@ -71,7 +71,7 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
     })
 }
 
-/// Returns the duration and its tokens if it is a constant. Expressions are checked at run time.
+/// Returns the tokens and value of a duration literal. Expressions are checked at run time.
 fn constant(given: Option<&Given<Time>>) -> Option<(&TokenStream, Duration)> {
     given.and_then(|given| given.value.constant().map(|duration| (&given.at, duration)))
 }
@@ -135,7 +135,7 @@ fn check_max_hold(args: &Args, errors: &mut Errors) {
     }
 }
 
-/// Reports options that have no effect with the policy.
+/// Reports options that have no effect with the chosen `on_conflict` policy.
 fn check_options_of_a_policy(args: &Args, errors: &mut Errors) {
     let written = match &args.on_conflict {
         Some(given) => given.at.to_string(),
@@ -251,7 +251,7 @@ fn check_exclusive_options(args: &Args, errors: &mut Errors) {
             .as_ref()
             .is_some_and(|given| given.value == Policy::Queue),
         "shared" => args.shared.as_ref().is_some_and(|given| given.value),
-        // One permit is a plain lock.
+        // `permits = 1` is a plain lock, so it conflicts with no other option.
         "permits" => args
             .permits
             .as_ref()
@@ -285,8 +285,8 @@ fn check_permits_are_constant(args: &Args, item: &Item, errors: &mut Errors) {
     }
 }
 
-/// Reports return types that cannot be a `Result`. Any other type may be an alias of `Result`, so
-/// it is left to the compiler.
+/// Reports return types that are certainly not a `Result`. The compiler checks the rest, because
+/// the macro cannot resolve type aliases.
 fn check_output(item: &Item, errors: &mut Errors) {
     let name = &item.sig.ident;
     let example = "write `-> Result<T, E>` with an `E: From<LockError>`";
@@ -307,8 +307,7 @@ fn check_output(item: &Item, errors: &mut Errors) {
     }
 }
 
-/// Checks each key separately, so that one error does not hide another. Returns `None` after an
-/// error.
+/// Checks all keys. Returns `None` if any of them is invalid.
 fn check_keys(keys: Vec<KeyOption>, item: Option<&Item>, used: &[Ident], errors: &mut Errors) -> Option<Vec<Key>> {
     let mut templates = BTreeSet::new();
     let checked: Vec<Option<Key>> = keys

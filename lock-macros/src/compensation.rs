@@ -29,7 +29,7 @@ pub(crate) fn check(call: &Expr, item: &Item, errors: &mut Errors) -> Compensati
                 continue;
             }
             match param.passing() {
-                // `&self` can be used again after the body: the body gets a copy of the reference.
+                // `&self` needs no clone: the body only takes a copy of the reference.
                 Passing::Shared if param.is_receiver() => {}
                 Passing::Exclusive => errors.at(
                     name.span(),

@@ -14,11 +14,11 @@ use syn::{Attribute, FnArg, Ident, Pat, PatType, Signature, parse_quote};
 /// Output: `(#[cfg(doc)] _: T, #[cfg(not(doc))] (__arg0): T, (a, (__arg1_0)): U, (__arg2): V, d:
 /// W)`
 ///
-/// A value without a name cannot be moved into the body. It would be dropped when the function
-/// returns, after the lock is released. So it gets a hidden name.
+/// Unnamed values get a hidden name, so that they can be moved into the body. Otherwise they would
+/// be dropped when the function returns, after the lock is released.
 ///
-/// `#[cfg(doc)]` keeps the `_` in the documentation. Patterns do not need this: for them, rustdoc
-/// shows `__arg1` for every async function.
+/// The `#[cfg(doc)]` copy makes rustdoc show `_` instead of the hidden name. Other patterns get no
+/// copy, because rustdoc shows them as `__argN` in any async function.
 pub(crate) fn rename_parameters(item: &Item) -> Signature {
     let mut sig = item.sig.clone();
     let documented = item.attrs.iter().all(is_inert);
@@ -61,7 +61,7 @@ fn is_named(typed: &PatType, name: &Ident) -> bool {
 
 fn rename(typed: &PatType, hidden: &Ident) -> PatType {
     let mut renamed = typed.clone();
-    // `destructure_parameters` puts the lint attributes on the `let` that contains the pattern.
+    // Remove lint attributes: `destructure_parameters` moves them to the pattern's `let`.
     renamed.attrs.retain(|attr| !is_lint_level(attr));
     *renamed.pat = patterns::in_parentheses(hidden);
     renamed
@@ -73,8 +73,8 @@ fn is_lint_level(attr: &Attribute) -> bool {
         .any(|level| attr.path().is_ident(level))
 }
 
-/// Returns true for built-in and tool attributes, which are not macros. A macro would see both the
-/// `#[cfg(doc)]` and the `#[cfg(not(doc))]` copy of a parameter.
+/// Returns true for built-in and tool attributes. Any other attribute may be a macro that reads the
+/// signature.
 pub(crate) fn is_inert(attr: &Attribute) -> bool {
     const INERT: [&str; 15] = [
         "doc",

@@ -38,7 +38,6 @@ pub(crate) fn parse_range(text: &str) -> Result<(Duration, Duration), String> {
     Ok((min, max))
 }
 
-/// Returns the duration in the form that the attribute accepts.
 pub(crate) fn display(duration: Duration) -> String {
     humantime::format_duration(duration).to_string()
 }

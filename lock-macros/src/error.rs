@@ -21,7 +21,6 @@ impl Errors {
         self.found.push(syn::Error::new(span, message));
     }
 
-    /// Adds an error that covers all of `tokens`.
     pub(crate) fn over(&mut self, tokens: impl ToTokens, message: impl Display) {
         self.found.push(syn::Error::new_spanned(tokens, message));
     }

@@ -61,9 +61,8 @@ pub(crate) fn expand(plan: &Plan, item: &Item) -> TokenStream {
 /// cancellation, the declaration order guarantees this: `__call` owns the lock and is declared
 /// before the body. On completion, `Complete` drops the body before it releases the lock.
 ///
-/// The body is passed as `Pin<&mut _>`, because a future that is passed by value takes up its space
-/// twice. The expansion uses few statements, few types and a single `await` to keep compile times
-/// low.
+/// The body is passed as `Pin<&mut _>`, because passing it by value would store it twice in the
+/// function's future. Few statements, few types and a single `await` keep compile times low.
 fn wrap(plan: &Plan, item: &Item) -> TokenStream {
     if plan.queue.is_some() || plan.compensation.is_some() || plan.once.is_some() || drop_order::has_patterns(item) {
         return wrap_in_steps(plan, item);
@@ -90,8 +89,8 @@ fn wrap(plan: &Plan, item: &Item) -> TokenStream {
     }
 }
 
-/// Returns the longer form of [`wrap`]. It is needed for `compensate`, for `once`, for
-/// `on_conflict = "queue"`, and for patterns that the body destructures.
+/// Like [`wrap`], but generates a separate statement for each step. Used for `compensate`, `once`,
+/// `on_conflict = "queue"`, and parameter patterns that the body destructures.
 ///
 /// Output:
 ///
@@ -195,8 +194,8 @@ fn run_once(private: &Private<'_>, once: &OncePlan, item: &Item, [call, body]: [
     let ty = erased_return_type::erased(item);
     let span = item.body.output.as_ref().map_or_else(mixed_site, located);
     let result_codec = quote_spanned!(span=> #private::result_codec::<#ty, _>());
-    // `set_durations` and `hash_fingerprint` evaluate the expressions, before the body takes the
-    // parameters.
+    // `__once` and `__fingerprint` are declared by `set_durations` and `hash_fingerprint`, before
+    // the parameters move into the body.
     let ttl = once.ttl.constant().map_or_else(|| mixed("__once"), constant);
     let fingerprint = match once.fingerprint {
         Some(_) => quote_spanned!(mixed_site()=> Some(__fingerprint)),
@@ -242,8 +241,8 @@ fn hash_fingerprint(private: &Private<'_>, plan: &Plan) -> Option<TokenStream> {
 /// errors at the right place.
 ///
 /// `let _ = &parameter` makes the block capture the parameter, even if the body does not use it.
-/// The order is reversed, because captured values are dropped in the order in which they are
-/// captured.
+/// Captures are dropped in capture order, so capturing the last parameter first keeps Rust's usual
+/// drop order.
 fn body_future(private: &Private<'_>, item: &Item) -> TokenStream {
     let declare_type = erased_return_type::erased(item).map(|ty| {
         let span = located(&ty);
@@ -339,8 +338,8 @@ fn set_manager(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> Option
 
 /// Output: `call::<Ret>(&const { CallOptions::retry().site(..) })`
 ///
-/// The return type appears once, with its own span. If it does not fit the policy, the compiler
-/// reports one error, at the return type.
+/// If the return type does not fit the `on_conflict` policy, the compiler reports a single error at
+/// the return type, because the output names it only once.
 fn new_call(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let options = call_options(private, plan, item);
     if plan.error.is_some() {
@@ -495,7 +494,6 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
         Policy::Fail => quote!(fail),
         Policy::Retry => quote!(retry),
         Policy::Skip => quote!(skip),
-        // The call enqueues a job instead of waiting for the lock.
         Policy::Queue => quote!(queue),
     };
     let templates = plan.keys.iter().filter_map(|key| match key {

@@ -10,7 +10,6 @@ use proc_macro2::{Delimiter, Group, Span, TokenStream, TokenTree};
 use syn::parse::{ParseStream, Parser};
 use syn::{Attribute, ReturnType, Signature, Type, Visibility};
 
-/// An async function with a body.
 pub(crate) struct Item {
     pub(crate) attrs: Vec<Attribute>,
     pub(crate) vis: Visibility,
@@ -21,7 +20,7 @@ pub(crate) struct Item {
     pub(crate) body: Body,
 }
 
-/// The statements to wrap, and their type.
+/// The user's statements, and the function's return type.
 pub(crate) struct Body {
     pub(crate) statements: TokenStream,
     /// `None` if the function has no return type, which means `()`.
@@ -207,7 +206,6 @@ fn wrong_item(tokens: TokenStream) -> Option<syn::Error> {
     ))
 }
 
-/// Returns the kind of an item and the span of its keyword.
 fn item_keyword(rest: TokenStream) -> Option<(String, Span)> {
     for tree in rest {
         let TokenTree::Ident(ident) = &tree else { return None };

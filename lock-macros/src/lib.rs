@@ -63,8 +63,7 @@ pub fn distributed_lock(args: proc_macro::TokenStream, item: proc_macro::TokenSt
     macro_panic::guarded(item.into(), |item| attribute(args, item)).into()
 }
 
-/// Expands the attribute. If there are errors, returns them together with the function as it was
-/// written, so that its callers cause no further errors.
+/// Expands the attribute. On errors, returns them together with the original function.
 fn attribute(args: proc_macro2::TokenStream, item: proc_macro2::TokenStream) -> proc_macro2::TokenStream {
     let mut errors = Errors::new();
     let args = args::parse(args, &mut errors);
@@ -72,8 +71,8 @@ fn attribute(args: proc_macro2::TokenStream, item: proc_macro2::TokenStream) -> 
     let plan = check::check(args, function.as_ref(), &mut errors);
     match (errors.finish(), plan, function) {
         (Ok(()), Some(plan), Some(function)) => expand::expand(&plan, &function),
-        // This is a bug in `check`. Fail the build instead of silently emitting a function without
-        // a lock.
+        // No plan and no error means a bug in `check`. Fail the build instead of silently emitting
+        // a function without a lock.
         (Ok(()), _, _) => macro_panic::bug("no plan, and no error says why", &item),
         (Err(mut tokens), _, _) => {
             tokens.extend(param_attributes::without(item));

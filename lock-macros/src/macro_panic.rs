@@ -19,7 +19,6 @@ pub(crate) fn guarded(item: TokenStream, expand: impl FnOnce(TokenStream) -> Tok
     }
 }
 
-/// Returns an error that asks for a bug report, and the item.
 pub(crate) fn bug(what: &str, item: &TokenStream) -> TokenStream {
     let message = format!("`#[distributed_lock]` has a bug: {what}. Please report it, together with this function",);
     quote! {

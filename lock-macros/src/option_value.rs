@@ -150,7 +150,7 @@ pub(crate) fn backoff(name: &Ident, value: &Value) -> Result<(Duration, Duration
 
 pub(crate) fn once(name: &Ident, value: &Value) -> Result<Time, String> {
     let time = time(value).unwrap_or_else(|| Err(as_string(name, value, "24h", "a duration")))?;
-    // Unit tests need the option even if the feature is off.
+    // `test`: unit tests use `once` even if its feature is off.
     needs_feature("once", "once", cfg!(any(feature = "once", test)))?;
     Ok(time)
 }
@@ -179,7 +179,7 @@ pub(crate) fn policy(name: &Ident, value: &Value) -> Result<Policy, String> {
     ];
     let policy = one_of(name, value, "policy", "policies", &policies)?;
     if policy == Policy::Queue {
-        // Unit tests need the policy even if the feature is off.
+        // `test`: unit tests use `"queue"` even if its feature is off.
         needs_feature("\"queue\"", "queue", cfg!(any(feature = "queue", test)))?;
     }
     Ok(policy)
@@ -233,7 +233,6 @@ fn number(name: &Ident, value: &Value, example: &str, zero: &str) -> Result<u32,
     }
 }
 
-/// Converts a string or a list of strings.
 pub(crate) fn texts(name: &Ident, value: &Value) -> Result<Vec<LitStr>, String> {
     let text = |expr: &Expr| match expr {
         Expr::Lit(literal) => match &literal.lit {
@@ -278,7 +277,7 @@ pub(crate) fn expression(name: &Ident, value: &Value) -> Result<Expr, String> {
 
 pub(crate) fn bytes(name: &Ident, value: &Value) -> Result<Expr, String> {
     match value {
-        // A string literal is not a template here, so it would be the same for all calls.
+        // Reject literals: they are not templates here, so all calls would get the same value.
         Value::Expr(Expr::Lit(_)) | Value::Flag(_) => Err(format!(
             "`{name}` needs an expression that uses the parameters and implements `AsRef<[u8]>`, for example `{name} = amount.to_be_bytes()`"
         )),

@@ -10,14 +10,12 @@ use syn::parse::{ParseStream, Parser};
 use syn::spanned::Spanned;
 use syn::{Attribute, ExprPath, FnArg, LitStr, Signature, Visibility};
 
-/// The attributes `#[state]` and `#[serde(..)]` of one parameter.
 #[derive(Default)]
 pub(crate) struct QueueAttributes {
     pub(crate) state: Vec<Attribute>,
     pub(crate) serde: Vec<Attribute>,
 }
 
-/// The parsed `#[serde(..)]` of a parameter.
 #[derive(Default)]
 pub(crate) struct Serde {
     pub(crate) aliases: Vec<LitStr>,

@@ -55,7 +55,6 @@ impl Param {
         self.attrs.iter().filter(|attr| attr.path().is_ident("cfg"))
     }
 
-    /// Returns the names that the body can use, in the order of declaration.
     pub(crate) fn bindings(&self) -> &[Ident] {
         match &self.kind {
             ParamKind::Receiver { this: name, .. } | ParamKind::Named { name, .. } => std::slice::from_ref(name),
@@ -132,15 +131,15 @@ fn param(position: usize, arg: &FnArg, queue_attrs: QueueAttributes, used: &[Ide
     }
 }
 
-/// Decides if a pattern stays in the signature.
+/// Decides whether a pattern stays in the signature (`Complete`) or is destructured in the body
+/// (`Pattern`).
 fn pattern(pat: &Pat, passing: Passing, hidden: Ident, used: &[Ident], has_other_macros: bool) -> ParamKind {
     let bindings = patterns::bindings(pat);
     let complete = match passing {
-        // A reference does not drop the value that it points to.
+        // Keep the pattern: the function does not drop a borrowed value, so order is irrelevant.
         Passing::Shared | Passing::Exclusive => Some((pat.clone(), Vec::new())),
-        // No other macro uses the names, so the body destructures the value. A pattern in the
-        // signature would only copy fields out of a type with `Drop`, and the value itself would be
-        // dropped after the lock is released.
+        // Destructure in the body, since no other macro needs the names. In the signature, a
+        // pattern on a `Drop` type only copies fields, and the value would outlive the lock.
         Passing::Owned if !has_other_macros => None,
         Passing::Owned => patterns::complete(pat, &hidden),
     };

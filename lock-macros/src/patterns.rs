@@ -5,7 +5,6 @@ use proc_macro2::Span;
 use quote::format_ident;
 use syn::{Ident, Pat, PatIdent, PatParen, token};
 
-/// Returns the names that a pattern binds, in order, each name once.
 pub(crate) fn bindings(pat: &Pat) -> Vec<Ident> {
     let mut names = Vec::new();
     collect(pat, &mut names);
@@ -61,7 +60,7 @@ fn name_wildcards(pat: &mut Pat, prefix: &Ident, hidden: &mut Vec<Ident>) -> boo
         }
         // In `name @ pattern`, the name binds the whole value.
         Pat::Ident(pat) => pat.by_ref.is_none() && (pat.subpat.is_some() || !may_be_constant(&pat.ident)),
-        // A reference does not drop the value that it points to.
+        // A `&` pattern needs no hidden names: the function does not drop the referenced value.
         Pat::Reference(_) => true,
         Pat::Paren(pat) => name_wildcards(&mut pat.pat, prefix, hidden),
         Pat::Tuple(pat) => pat.elems.iter_mut().all(|pat| name_wildcards(pat, prefix, hidden)),
@@ -74,7 +73,8 @@ fn name_wildcards(pat: &mut Pat, prefix: &Ident, hidden: &mut Vec<Ident>) -> boo
                     .iter_mut()
                     .all(|field| name_wildcards(&mut field.pat, prefix, hidden))
         }
-        // All alternatives must bind the same names, but each hidden name is unique.
+        // Fail if an alternative contains `_`: its hidden name would be missing from the other
+        // alternatives, which Rust rejects.
         Pat::Or(pat) => {
             let hidden_before = hidden.len();
             pat.cases.iter_mut().all(|pat| name_wildcards(pat, prefix, hidden)) && hidden.len() == hidden_before
@@ -83,8 +83,8 @@ fn name_wildcards(pat: &mut Pat, prefix: &Ident, hidden: &mut Vec<Ident>) -> boo
     }
 }
 
-/// Returns the pattern `(name)`. `#[tracing::instrument]` records all names of the signature except
-/// for those in parentheses.
+/// Returns the pattern `(name)`. The parentheses keep `#[tracing::instrument]` from recording the
+/// hidden name.
 pub(crate) fn in_parentheses(name: &Ident) -> Pat {
     let name = PatIdent {
         attrs: Vec::new(),

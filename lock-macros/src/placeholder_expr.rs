@@ -55,12 +55,11 @@ fn value(placeholder: &Placeholder, span: Span, params: &[Param]) -> Result<Toke
     Ok(quote!(#root #accesses))
 }
 
-/// Returns the parameter's name with the position of the literal, for errors.
+/// Returns the parameter's name, located at the template literal so that errors point there.
 ///
-/// The name keeps the hygiene of the parameter. So a template inside a `macro_rules!` macro can use
-/// a parameter that the macro's caller wrote. If two parameters have this name, one from the macro
-/// and one from its caller, the name gets the hygiene of the literal, which selects the parameter
-/// from the same source.
+/// The name keeps the parameter's hygiene, so a template in a `macro_rules!` macro can use a
+/// parameter from the macro's caller. If both the macro and its caller declare this name, the
+/// literal's hygiene is used, so the template refers to its own author's parameter.
 fn at_literal<'a>(binding: &Ident, literal: Span, bindings: impl Iterator<Item = &'a Ident>) -> Ident {
     let same_name_count = bindings
         .filter(|other| params::plain(other) == params::plain(binding))
@@ -78,8 +77,8 @@ fn at_literal<'a>(binding: &Ident, literal: Span, bindings: impl Iterator<Item =
 /// a parameter. Other languages write placeholders this way, but here it is literal text, so all
 /// values of `id` would share one lock.
 ///
-/// A hash tag for Redis Cluster looks the same. So `{id}` is accepted if a placeholder uses `id`,
-/// too, or if the key has placeholders and another option uses `id`.
+/// `{id}` may also be an intended Redis Cluster hash tag. It is accepted if a placeholder uses `id`
+/// too, or if the key has placeholders and `id` is in `used` (the variables in all options).
 pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident]) -> Vec<String> {
     let roots: Vec<&str> = parts
         .iter()
@@ -94,8 +93,8 @@ pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident])
             .iter()
             .flat_map(Param::bindings)
             .any(|binding| params::plain(binding) == written.root);
-        // `manager = self.locks` uses `self`, but not `self.id`. Without placeholders, the key is
-        // the same for all calls: `{id}` is then a mistake even if another option uses `id`.
+        // Accept `{id}` as a hash tag if another option uses `id`, with two exceptions: a field
+        // access such as `{self.id}`, and a key without placeholders, which all calls would share.
         let is_hash_tag = written.accesses.is_empty()
             && !roots.is_empty()
             && used.iter().any(|name| params::plain(name) == written.root);
@@ -125,7 +124,7 @@ fn braces(text: &str) -> Vec<(String, Placeholder)> {
         let Some((inside, _)) = text[start + 1..].split_once('}') else {
             break;
         };
-        // `{id:05}` is a name with a format.
+        // Ignore a format specifier, as in `{id:05}`.
         let name = match inside.split_once(':') {
             Some((name, format)) if format.chars().all(|c| c.is_ascii_digit() || "?#.".contains(c)) => name,
             _ => inside,
@@ -149,7 +148,7 @@ fn identifier(name: &str, span: Span) -> Ident {
 
 fn unknown<'a>(placeholder: &Placeholder, bindings: impl Iterator<Item = &'a Ident>) -> String {
     let Placeholder { root, text, .. } = placeholder;
-    // Names that begin with `__` come from other macros.
+    // Do not suggest names that begin with `__`: other macros generated them.
     let names: Vec<String> = bindings
         .map(params::plain)
         .filter(|name| !name.starts_with("__"))

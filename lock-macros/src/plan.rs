@@ -44,19 +44,19 @@ pub(crate) enum Key {
 
 pub(crate) enum KeyPart {
     Literal(String),
-    /// An expression that borrows the value.
+    /// The expression for a placeholder, such as `order.id`.
     Value(TokenStream),
 }
 
-/// The option `compensate`, and the parameters in it.
+/// The `compensate` expression, and the parameters that it uses.
 pub(crate) struct Compensation {
     pub(crate) call: TokenStream,
-    /// The span for errors about its type.
+    /// Where the compiler reports type errors in `call`.
     pub(crate) span: Span,
-    /// The parameters to clone before the body starts: the name in the call, and the name of the
-    /// clone. They differ only for `self`, because no variable can be called `self`.
+    /// The parameters to clone before the body starts, as (parameter name, name of the clone). The
+    /// names differ only for `self`, which is not a valid variable name.
     pub(crate) kept: Vec<(Ident, Ident)>,
-    /// The token `reason`, if the call uses it.
+    /// The variable `reason` (the `LostReason`), if `call` uses it.
     pub(crate) reason: Option<Ident>,
 }
 

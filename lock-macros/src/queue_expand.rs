@@ -21,9 +21,9 @@ use quote::{format_ident, quote_spanned};
 /// submit! { Registered::new(&__DISTRIBUTED_LOCK_FUNCTION) }
 /// ```
 ///
-/// These items are placed inside the function, so that they do not conflict with the items of
-/// another function in the same module. Each type appears in one constant, so that a type that
-/// cannot be stored causes only one error.
+/// These items are placed inside the function, so that they cannot conflict with those of another
+/// function. Each parameter's type is checked in one constant, so that a type that cannot be stored
+/// causes only one error.
 pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenStream {
     let function = function();
     let run = run_name();
@@ -68,8 +68,8 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
 
 /// Output: `.formerly(&["shop::send"])`
 ///
-/// Uses the span of the first path. If a former path equals the current path, the compiler reports
-/// the error there.
+/// Uses the span of the first path, so that the compile error for listing the function's current
+/// path points at `formerly`.
 fn former_paths(queue: &QueuePlan) -> Option<TokenStream> {
     let paths = &queue.formerly;
     let span = located(paths.first()?);
@@ -123,9 +123,9 @@ fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
 /// The worker calls the function by its name, as the user does, so that the lock and all other
 /// attributes of the function apply.
 ///
-/// A method cannot be called by its bare name. If no function has that name, the compiler reports
-/// an error at `"queue"`. If an unrelated function has it, the runtime reports an error, because
-/// the call succeeded without requesting the lock.
+/// This fails if the attribute is on an associated function, which has no bare name. Usually the
+/// compiler then reports an error at `"queue"`. If an unrelated free function has the same name,
+/// the worker calls it, and the runtime reports that the call did not request the lock.
 fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenStream {
     let run = run_name();
     let job_run = mixed("__job_run");

@@ -23,7 +23,6 @@ pub(crate) struct Placeholder {
     pub(crate) text: String,
 }
 
-/// One access to a part of a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Access {
     /// `.name`, without `r#`
@@ -107,7 +106,6 @@ pub(crate) fn placeholder(text: &str) -> Result<Placeholder, String> {
         )
     };
     let mut steps = text.split('.');
-    // `split` yields at least one piece.
     let root = steps.next().unwrap_or_default();
     let root = match root.strip_suffix("()") {
         Some(_) => return Err(malformed("calls a function")),
@@ -118,7 +116,7 @@ pub(crate) fn placeholder(text: &str) -> Result<Placeholder, String> {
         let access = if let Some(method) = step.strip_suffix("()") {
             name(method).filter(|name| name != "self").map(Access::Method)
         } else if step.chars().all(|c| c.is_ascii_digit()) {
-            // Rust does not accept `.00` and `.01`.
+            // Reject leading zeros (`.01`), as Rust does.
             step.parse()
                 .ok()
                 .filter(|index: &u32| index.to_string() == step)
@@ -149,13 +147,13 @@ fn not_a_name(piece: &str) -> String {
 fn name(text: &str) -> Option<String> {
     let plain = text.strip_prefix("r#").unwrap_or(text);
     let raw = format!("r#{plain}");
-    // `r#self` is not allowed in Rust.
+    // `self` is a special case, because `r#self` is not a valid identifier.
     let is_name = text == "self" || (text != "_" && is_identifier(&raw));
     is_name.then(|| plain.to_owned())
 }
 
 fn is_identifier(text: &str) -> bool {
-    // syn would ignore white space and comments.
+    // Reject white space and comments first, because syn would skip them.
     !text.contains(|c: char| c.is_whitespace() || c == '/') && syn::parse_str::<syn::Ident>(text).is_ok()
 }
 

@@ -191,9 +191,9 @@ impl LockManagerBuilder {
     /// Default: true.
     ///
     /// Each waiter gets a new fencing token, while the owner token in the backend stays the same. A
-    /// lease is handed off for up to 100 ms after the backend granted it, to at most 63 callers,
-    /// and to no more callers than were waiting at the time of the grant. Redlock and PostgreSQL do
-    /// not support hand-offs.
+    /// lease is handed off for up to 100 ms after the backend granted it, and only to as many
+    /// callers as were waiting at that time (at most 63). Redlock and PostgreSQL do not support
+    /// hand-offs.
     ///
     /// Set this to false if each caller needs its own owner token, or if processes must get the
     /// lock in order of arrival.
@@ -208,8 +208,8 @@ impl LockManagerBuilder {
     /// A release atomically passes the lock to the next waiter that uses this library, so a polling
     /// client, such as redis-py's `Lock`, never finds it free. With this setting, an exclusive lock
     /// that always has waiters is left free for 110 ms after every 1.6 s, which costs 7 % of its
-    /// throughput. This applies only to a single Redis server, Sentinel and Cluster: the other
-    /// backends have no such wait queue or no such clients.
+    /// throughput. This applies only to a single Redis server, Sentinel and Cluster: other backends
+    /// ignore it.
     pub fn turns_for_pollers(mut self, turns: bool) -> Self {
         self.settings.turns_for_pollers = Some(turns);
         self
@@ -251,8 +251,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Marks a manager that never acquires locks, so it can also list and release locks on Redlock
-    /// servers that may not vote yet.
+    /// Marks a manager that never acquires locks. It needs fewer permissions, and can list and
+    /// release locks even on Redlock servers that may not grant locks yet.
     #[cfg(feature = "cli-core")]
     pub(crate) fn operator(mut self) -> Self {
         self.settings.is_operator = true;
@@ -295,7 +295,7 @@ impl LockManagerBuilder {
     /// least 100 ms.
     ///
     /// With Redlock, a server that has lost its data grants no locks until the longest ttl in use
-    /// has elapsed. If too few of the other servers know that ttl, the server waits for at least
+    /// has elapsed. If that ttl cannot be learned from the other servers, the pause lasts at least
     /// `default_ttl`.
     pub fn default_ttl(mut self, ttl: Duration) -> Self {
         self.settings.default_ttl = ttl;
@@ -305,8 +305,8 @@ impl LockManagerBuilder {
     /// Sets how long a call without its own `wait` waits for a held lock or an unavailable backend.
     ///
     /// Default: 10 s for the backend. For the lock, the default is 10 s or the call's `ttl` + 5 s,
-    /// whichever is longer, so that a call outlasts a killed holder with the same `ttl`. Calls with
-    /// `on_conflict = "skip"` wait for the backend only.
+    /// whichever is longer, so that a killed holder's lease with the same `ttl` expires during the
+    /// wait. Calls with `on_conflict = "skip"` wait for the backend only.
     pub fn default_wait(mut self, wait: Duration) -> Self {
         self.default_wait = Some(wait);
         self
@@ -316,9 +316,9 @@ impl LockManagerBuilder {
     /// application may start before its server.
     ///
     /// Until the server is reachable, calls return an error for which
-    /// [`is_unavailable`](LockError::is_unavailable) is true. Calls also return the errors that
-    /// [`connect`](Self::connect) would return if the server is a replica, is too old or rejects
-    /// the password. Once the cause is fixed, calls succeed without a restart.
+    /// [`is_unavailable`](LockError::is_unavailable) is true. If the server is a replica, is too
+    /// old or rejects the password, calls return the same error as [`connect`](Self::connect). Once
+    /// the cause is fixed, calls succeed without a restart.
     ///
     /// # Errors
     ///
@@ -350,8 +350,8 @@ impl LockManagerBuilder {
             ));
         };
         let (backend, clock_source) = url::open(&address, &self.settings)?;
-        // Registered here because the manager is usually created on the main thread, while the
-        // first call may come from another thread.
+        // Make this thread wait for pending releases when it exits. It is usually the main thread,
+        // which the first call may not run on.
         crate::background::thread_exit::wait_at_thread_exit();
         let mut context = ManagerContext::new(backend, self.settings.namespace, &owner);
         (context.default_ttl, context.default_wait) = (self.settings.default_ttl, self.default_wait);
@@ -378,8 +378,7 @@ impl LockManagerBuilder {
         let manager = self.connect_lazy()?;
         let backend = Arc::clone(&manager.0.context.backend);
         let background = manager.0.background(&Key::from(""))?;
-        // Spawned, so that a connection that is still being opened is kept. Warnings from the check
-        // go to the caller's subscriber.
+        // Run the check on the background runtime, but log its warnings to the caller's subscriber.
         let check = async move { backend.check(CONNECT_TIMEOUT).await };
         match unconstrained(background.spawn(check.with_current_subscriber())).await {
             Ok(result) => result?,

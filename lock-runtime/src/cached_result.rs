@@ -43,7 +43,7 @@ impl Function {
             .inner_item
             .rsplit_once("::")
             .map_or(self.path, |(function, _)| function);
-        // Compilers differ in whether they print lifetimes.
+        // Strip closures and lifetimes, so that the name is the same with every compiler.
         ["::{{closure}}", "'_, ", "'_ ", "<'_>"]
             .iter()
             .filter(|noise| function.contains(*noise))
@@ -66,8 +66,8 @@ pub(crate) struct ResultSpec {
 }
 
 impl ResultSpec {
-    /// Builds the record of a success. If the value cannot be stored, the record holds the reason
-    /// instead, so that the body still does not run again.
+    /// Builds the record of a success. If the value cannot be serialized, the record holds the
+    /// error instead: later calls then fail rather than run the body again.
     pub(crate) fn record(&self, value: Result<&RawValue, &str>) -> String {
         let path = self.function.map(|function| function.path);
         let qualified = self.function.map(|function| function.qualified_path());
@@ -139,7 +139,7 @@ pub(crate) struct PendingResult {
     pub(crate) spec: ResultSpec,
     /// Set once the body has returned `Ok`.
     record: Mutex<Option<String>>,
-    /// Cancelled when the release that stores the record has ended.
+    /// Signals that the release, which also stores the record, has ended.
     pub(crate) released: CancellationToken,
 }
 

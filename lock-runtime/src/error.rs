@@ -23,7 +23,7 @@ pub enum LockError {
     )]
     #[non_exhaustive]
     Conflict {
-        /// The requested lock. If several were requested, this is the one that was held.
+        /// The requested lock. If several were requested, the one that another caller held.
         key: Key,
         /// How long the call waited.
         waited: Duration,
@@ -244,9 +244,9 @@ impl LockError {
         Self::backend(None, reason, None)
     }
 
-    /// Creates an [`Unavailable`](Self::Unavailable) that either prints its cause or returns it as
-    /// its source, so that a report shows it once. A cause in parentheses is a detail for log
-    /// lines, and is removed from `reason`. After a colon it is part of the explanation, and stays.
+    /// Creates an [`Unavailable`](Self::Unavailable) whose error chain shows the text of `source`
+    /// only once. If `reason` has that text in parentheses, it is removed from `reason`. If
+    /// `reason` has it anywhere else, `source` is dropped.
     pub(crate) fn backend(
         key: Option<Key>,
         reason: impl Into<String>,

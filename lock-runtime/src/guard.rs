@@ -12,10 +12,10 @@ use crate::lease::release::{PendingRelease, ReleaseOutcome};
 ///
 /// Dropping the guard releases the lock in the background. This works in a task, on a thread
 /// without a runtime, and while a runtime shuts down. An exiting thread waits up to 1 s for these
-/// releases, except on Windows, and except for the main thread with musl and on Android. On those
-/// platforms, if the process exits right after the drop, the lock may stay held until its ttl
-/// expires. To prevent this, call [`release`](Self::release) or
-/// [`shutdown`](crate::LockManager::shutdown) before exiting.
+/// releases. On Windows no thread waits, and with musl or on Android the main thread does not:
+/// there, exiting right after the drop may leave the lock held until its ttl expires. To prevent
+/// this, call [`release`](Self::release) or [`shutdown`](crate::LockManager::shutdown) before
+/// exiting.
 ///
 /// Unlike a drop, [`release`](Self::release) reports whether the lock was still held.
 /// `std::mem::forget` keeps the lock forever, unless [`max_hold`](crate::LockRequest::max_hold) is
@@ -84,7 +84,7 @@ impl LockGuard {
 impl Drop for LockGuard {
     fn drop(&mut self) {
         if !std::thread::panicking() {
-            // A guard has no body that a drop could interrupt.
+            // Release explicitly, or dropping the handle would count as a cancelled body.
             drop(self.handle.release());
         }
     }

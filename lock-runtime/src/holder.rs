@@ -32,7 +32,7 @@ pub(crate) struct HeldLock {
     pub(crate) waiting: Vec<WaitingProcess>,
 }
 
-/// The holder of a lock at the time of the request.
+/// A snapshot of who holds a lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
     key: Key,
@@ -45,7 +45,8 @@ pub struct Holder {
 /// A process that waits for a lock. [`Holder::waiting`] lists them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WaitingProcess {
-    /// The value that the process would store as the holder. Empty if the backend does not know it.
+    /// The lock value that the process will store once it gets the lock. Empty if the backend does
+    /// not know it.
     pub(crate) value: String,
     pub(crate) calls: u64,
 }
@@ -59,8 +60,8 @@ struct ValueParts<'a> {
 
 impl<'a> ValueParts<'a> {
     fn of(value: &'a str) -> Self {
-        // A value that does not start with one of our owner tokens could be anything, even a
-        // secret, so none of it is shown as a label.
+        // Show no labels unless the value starts with one of our owner tokens: another client's
+        // value could contain a secret.
         let Some((token, label)) = value
             .split_once(' ')
             .filter(|(token, _)| Uuid::try_parse(token).is_ok())
@@ -149,7 +150,7 @@ impl Holder {
     /// another client library holds the lock.
     ///
     /// If several calls in one process waited for the lock, it may be handed off from one to the
-    /// next. In that case, this is the function of the first call.
+    /// next. This method then still returns the function of the call that first acquired it.
     #[must_use]
     pub fn function(&self) -> &str {
         self.parts().function
@@ -189,8 +190,8 @@ impl Holder {
         self.holders
     }
 
-    /// The number of calls that wait for the lock, across all processes. Each process updates its
-    /// count with its next request, which is within half a second unless the call has a longer
+    /// The number of calls that wait for the lock, across all processes. Each process reports its
+    /// count with every request, so the number lags by up to half a second, or more with a longer
     /// [`backoff`](crate::LockRequest::backoff).
     ///
     /// With Redlock, this is the number of waiting processes. Always 0 for a holder that comes from

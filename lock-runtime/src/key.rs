@@ -92,7 +92,6 @@ impl Key {
         self.namespace_len = namespace.len();
     }
 
-    /// An empty key, which a template fills.
     pub(crate) const fn empty() -> Self {
         Self {
             text: String::new(),
@@ -158,7 +157,6 @@ impl Keys {
         self.all().iter().any(|key| key.name() == name)
     }
 
-    /// Applies `change` to each key, and stops at the first error.
     pub(crate) fn try_change(&mut self, change: impl Fn(&mut Key) -> Result<(), LockError>) -> Result<(), LockError> {
         change(&mut self.first)?;
         if let Some(all) = &self.all {
@@ -289,8 +287,7 @@ impl fmt::Display for Key {
 
 /// Appends `value` to `text`. Percent-encodes the characters that separate values in a key.
 pub(crate) fn encode_into(text: &mut String, value: &(impl Display + ?Sized)) {
-    // Writing to a `String` cannot fail. If the `Display` implementation itself fails, the key
-    // keeps the partial output, whereas `to_string` would panic.
+    // Ignore an error from the value's `Display`, and keep its partial output.
     let _ = write!(Encoder(text), "{value}");
 }
 
@@ -299,7 +296,6 @@ struct Encoder<'a>(&'a mut String);
 
 impl Write for Encoder<'_> {
     fn write_str(&mut self, part: &str) -> fmt::Result {
-        // Most values are numbers and words, which need no encoding.
         if !part.contains(must_be_encoded) {
             self.0.push_str(part);
             return Ok(());
@@ -318,8 +314,7 @@ impl Write for Encoder<'_> {
     }
 }
 
-/// Returns true for the separators that a template may have between two values, for `%`, for the
-/// braces of a Redis Cluster hash tag, and for characters that are invisible in a log.
+/// Returns true for key separators, `%`, Redis Cluster hash tag braces, and invisible characters.
 fn must_be_encoded(character: char) -> bool {
     matches!(character, '\0'..=' ' | '%' | ':' | '/' | '|' | '#' | '{' | '}' | '\u{7f}'..='\u{9f}')
 }

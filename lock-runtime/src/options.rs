@@ -24,7 +24,7 @@ const DEFAULT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Durati
 /// Whether a call is made from inside a locked body. A shutdown treats the two cases differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Caller {
-    /// Refused when a shutdown begins.
+    /// Not nested in a body. Refused as soon as a shutdown begins.
     Outside,
     /// Nested in a running body, which may need this lock to finish. Refused only when the
     /// shutdown's grace period has ended.
@@ -46,10 +46,10 @@ pub(crate) enum OnLost {
     Continue,
 }
 
-/// Who would drop a body before it finishes.
+/// Who is expected to drop a body early. Decides whether that logs a warning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StoppedBy {
-    /// The caller, usually by accident. A shield prevents this; without one, a warning is logged.
+    /// The caller, usually by accident, so a warning is logged. A shield prevents the drop.
     Caller,
     /// Leader election (`lead`) or a worker, both of which drop bodies by design.
     Library,
@@ -93,8 +93,8 @@ pub(crate) enum Renew {
     Never,
 }
 
-/// The code that requests a lock, as shown to operators. It is known at compile time, so the number
-/// of distinct values does not grow with the number of keys.
+/// The code that requests a lock, as shown to operators. It contains no run-time keys, so it is
+/// safe as a metric label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CallSite {
     /// The template of the key, such as `order:<id>`, or the name of a request.
@@ -284,13 +284,11 @@ pub(crate) struct ResolvedOptions {
     pub(crate) wait: WaitLimits,
     pub(crate) backoff: (Duration, Duration),
     pub(crate) mode: LockMode,
-    /// Depends on where the call is made, not on its options.
+    /// Whether the call is nested in a locked body.
     pub(crate) caller: Caller,
-    /// True if the call has `once`, and so stops needing the lock when another call caches a
-    /// result.
+    /// True if the call has `once`: it stops waiting when another call caches a result.
     pub(crate) awaits_result: bool,
-    /// The time already spent waiting for a limit on concurrent requests. It counts towards the
-    /// call's `wait`.
+    /// How much of its `wait` the call has already spent queued at a concurrency limit.
     pub(crate) delay: Duration,
 }
 
@@ -298,8 +296,8 @@ pub(crate) struct ResolvedOptions {
 pub(crate) struct WaitLimits {
     /// How long to wait for a held lock. `None` means no waiting.
     pub(crate) holder: Option<Duration>,
-    /// How long to wait for an unavailable backend. `None` means only until the outcome of the
-    /// request is known.
+    /// How long to wait for an unavailable backend. `None`: wait only to learn whether the request
+    /// succeeded.
     pub(crate) backend: Option<Duration>,
 }
 
@@ -307,7 +305,8 @@ pub(crate) struct WaitLimits {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LeaseOptions {
     pub(crate) metrics: LockMetrics,
-    /// [`CallSite::function`]. After a hand-off, it can differ from the function in the claim.
+    /// The current holder's [`CallSite::function`]. After a hand-off, the claim still names the
+    /// first holder's.
     pub(crate) function: &'static str,
     pub(crate) stopped_by: StoppedBy,
     pub(crate) ttl: Duration,
@@ -321,8 +320,8 @@ impl CallOptions {
     fn wait_limits(&self, default_wait: Option<Duration>, ttl: Duration) -> WaitLimits {
         let (holder, backend) = match (self.on_conflict, self.wait.or(default_wait)) {
             (OnConflict::Fail | OnConflict::Queue, _) => (None, None),
-            // A scheduled task fires on all replicas in the same second. Without a wait for the
-            // backend, a short outage would make all of them miss the run.
+            // Wait for the backend even with `skip`: all replicas start a scheduled task together,
+            // so a short outage would make them all miss the run.
             (OnConflict::Skip, _) => (None, Some(default_wait.unwrap_or(DEFAULT_WAIT))),
             (OnConflict::Retry, Some(wait)) => (Some(wait), Some(wait)),
             (OnConflict::Retry, None) => {

@@ -77,7 +77,7 @@ impl LockManager {
     }
 
     fn request_for(&self, keys: Keys, caller: &'static Location<'static>) -> LockRequest {
-        // The line number is left out, because unrelated edits to the file would change it.
+        // The default name is the file without the line number, which unrelated edits would change.
         let file = caller.file();
         LockRequest {
             manager: self.clone(),
@@ -208,7 +208,7 @@ impl LockRequest {
         self
     }
 
-    /// Splits a request that caches no result into its parts, and rejects a fingerprint.
+    /// Splits the request into its parts. Fails if it has a fingerprint, which needs `run_once`.
     fn without_result(self) -> Result<(LockManager, Keys, CallOptions), LockError> {
         #[cfg(feature = "once")]
         if self.fingerprint.is_some() {
@@ -226,9 +226,8 @@ impl LockRequest {
     /// # Errors
     ///
     /// - [`LockError::Conflict`] if the lock is still held when the wait ends.
-    /// - [`LockError::Unavailable`] if the backend has given no definite reply 1 s after the wait
-    ///   ends. This takes 11 s if neither the request nor the manager sets a wait, and up to 5 s if
-    ///   the wait is zero.
+    /// - [`LockError::Unavailable`] if the backend has given no definite reply within the wait plus
+    ///   1 s: 11 s by default. With a wait of zero, the limit is 5 s.
     /// - [`LockError::Lost`] if a [`reentrant`](Self::reentrant) request would share a lease that
     ///   is lost.
     /// - [`LockError::InvalidKey`], [`LockError::InvalidOption`], [`LockError::Unsupported`],
@@ -287,9 +286,9 @@ impl LockRequest {
     /// The key or the [`fingerprint`](Self::fingerprint) must cover everything that the result
     /// depends on. The first `Ok` is cached for `result_ttl`, counted from the end of the call.
     /// After an `Err`, a panic, a lost lease or a crash, nothing is cached: the next call runs its
-    /// body, and a call that is already waiting does so immediately. The lock is held until the
-    /// result is stored. If storing does not succeed within one ttl, a warning is logged, and the
-    /// next call runs its body again. [`LockManager::forget`] removes a cached result.
+    /// body, immediately if it is already waiting. The lock is held until the result is stored. If
+    /// storing does not succeed within one ttl, a warning is logged, and the next call runs its
+    /// body again. [`LockManager::forget`] removes a cached result.
     ///
     /// Requires the feature `once`. Not supported with Redlock.
     ///
@@ -392,8 +391,8 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// - [`LockError::ShutDown`] as soon as [`LockManager::shutdown`] begins, because the grace
-    ///   period is meant for work that finishes by itself. The future of `work` is dropped, and the
+    /// - [`LockError::ShutDown`] as soon as [`LockManager::shutdown`] begins. A leader gets no
+    ///   grace period, because its work may never finish. The future of `work` is dropped, and the
     ///   next replica takes over immediately.
     /// - [`LockError::InvalidOption`] with [`wait`](Self::wait) or
     ///   [`continue_when_lost`](Self::continue_when_lost), which have no meaning here.
@@ -413,8 +412,8 @@ impl LockRequest {
             loop {
                 let handle = match manager.acquire(keys.clone(), &options).await {
                     Ok(handle) => handle,
-                    // The login was refused, or a permission is missing. Keep retrying, because
-                    // nobody would restart a standby replica after the fix.
+                    // The login was refused, or a permission is missing. Keep retrying, so that
+                    // this replica recovers without a restart once that is fixed.
                     Err(LockError::Unavailable { reason, .. }) => {
                         let (context, background) = (&manager.0.context, manager.0.background(keys.first())?);
                         if refusals.is_due(background.clock.now()) {

@@ -24,10 +24,10 @@ const ATTEMPTS: u32 = 20;
 
 const QUEUE: &str = "`on_conflict = \"queue\"`";
 
-/// Returns the job options, or `None` with another policy or after an error.
+/// Returns the job options, or `None` if `on_conflict` is not `"queue"` or a check failed.
 pub(crate) fn check(args: &Args, item: &Item, errors: &mut Errors) -> Option<QueuePlan> {
     let Some(policy) = args.on_conflict.as_ref().filter(|given| given.value == Policy::Queue) else {
-        // An invalid `on_conflict` has already been reported, and may be a misspelling of "queue".
+        // Skip this check if `on_conflict` is invalid: the user may have meant "queue".
         if args.on_conflict.is_some() || !args.has("on_conflict") {
             check_no_queue_attributes(item, errors);
         }
@@ -35,7 +35,7 @@ pub(crate) fn check(args: &Args, item: &Item, errors: &mut Errors) -> Option<Que
     };
     check_is_free(item, errors);
     if async_trait::is_rewritten(&item.sig) {
-        // `#[async_trait]` wrote the rest of the signature: errors about it would confuse the user.
+        // Skip the other checks: they would report code that `#[async_trait]` generated.
         return None;
     }
     check_is_safe(item, errors);
@@ -70,7 +70,7 @@ pub(crate) fn check(args: &Args, item: &Item, errors: &mut Errors) -> Option<Que
     })
 }
 
-/// Reports `#[state]` and `#[serde(..)]` with other policies.
+/// Reports any `#[state]` or `#[serde(..)]`: both need `on_conflict = "queue"`.
 fn check_no_queue_attributes(item: &Item, errors: &mut Errors) {
     for queue_attrs in item.params.iter().map(|param| &param.queue_attrs) {
         for attr in queue_attrs.state.iter().chain(&queue_attrs.serde) {
@@ -313,9 +313,9 @@ fn no_opaque() -> String {
     )
 }
 
-/// Returns the paths in `formerly` and reports invalid ones. A path consists of the crate, the
-/// modules and the function name. The macro does not know the function's current path, so a
-/// constant in the expansion checks that it is not listed.
+/// Returns the paths in `formerly` (`crate_name::module::function`) and reports invalid ones.
+/// Listing the function's current path is also an error, but the generated code checks that,
+/// because the macro does not know the module.
 pub(crate) fn former_paths(args: &Args, errors: &mut Errors) -> Vec<LitStr> {
     let paths = args
         .formerly
@@ -342,7 +342,7 @@ pub(crate) fn former_paths(args: &Args, errors: &mut Errors) -> Vec<LitStr> {
     paths
 }
 
-/// Returns true for identifiers and keywords: `r#type` is stored as `type`.
+/// Returns true for an identifier. Keywords count too, because `r#type` is stored as `type`.
 fn is_name(text: &str) -> bool {
     Ident::parse_any.parse_str(text).is_ok_and(|name| name == text)
 }

@@ -20,10 +20,11 @@ use crate::lease::state::{HandOffBudget, NewLease, deadline, next_renewal};
 use crate::options::{Caller, LeaseOptions, LockMode, ResolvedOptions};
 use crate::telemetry::Telemetry;
 
-/// Shorter failures are not reported as an outage: servers and proxies close idle connections.
+/// Failures count as an outage only once they last this long, because servers and proxies routinely
+/// close idle connections.
 const SHORTEST_OUTAGE: Duration = Duration::from_millis(500);
-/// A single request that fails after this long counts as an outage. A dead connection is replaced
-/// sooner than that.
+/// A single request that fails after this long counts as an outage. Replacing a dead connection
+/// takes less time.
 const LONG_SILENCE: Duration = Duration::from_secs(2);
 
 /// Creates a claim for a new lease. The owner token comes from the operating system's random number
@@ -91,10 +92,9 @@ pub(crate) struct Attempt<'a> {
     caller: Caller,
     /// The index of the key that was held when the last request was refused.
     pub(crate) busy_key: Option<usize>,
-    /// The indices of all keys, in the order in which the claim reserves them while it waits. Empty
-    /// if it reserves none.
+    /// The key indices in the order of the current [reservation](super::reservation). Empty if
+    /// there is none.
     pub(crate) reserves: Vec<usize>,
-    /// How long the last request with a reply took.
     pub(crate) latency: Duration,
     /// The maximum request timeout. It doubles each time it expires.
     timeout: Duration,
@@ -136,8 +136,8 @@ impl<'a> Attempt<'a> {
         if context.is_closed_to(self.caller) {
             return Err(NotGranted::ShutDown);
         }
-        // Read the clock before every request is sent, because the lease counts from here (Redis
-        // documentation; node-redlock#296 shows what happens otherwise).
+        // Read the clock before sending: the ttl must count from the request, not from the reply
+        // (Redis documentation; node-redlock#296).
         let sent = clock.now();
         let reply = if claim.keys.are_several() {
             let timeout = || self.timeout.min(until.since(clock.now()));
@@ -186,8 +186,8 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Warns if the holder uses a different number of semaphore permits than this claim. Outside a
-    /// deploy, that is a mistake.
+    /// Warns if the holder and this claim disagree on the number of semaphore permits. That is a
+    /// mistake, unless a deploy is changing the number.
     fn compare_permits(&self, claim: &Claim, holder: Option<&StoredLock>) {
         if let LockMode::Permits(own) = claim.value.mode
             && let Some(theirs) = holder.and_then(|holder| permits_of(&holder.value))
@@ -199,9 +199,10 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Counts this acquire as failing, until it gets a reply or is dropped.
+    /// Records a failure for the outage log. The acquire counts as failing until it gets a reply or
+    /// is dropped.
     fn record_failure(&mut self, key: &Key, sent: BootInstant, failure: &BackendError) {
-        // A conflict is not an outage, and a permanent failure is reported to the caller.
+        // Skip conflicts, which are no outage, and permanent failures, which the caller receives.
         if matches!(
             failure.kind,
             BackendErrorKind::Transient | BackendErrorKind::Releasing | BackendErrorKind::Unconfirmed
@@ -234,7 +235,6 @@ impl Acquirer {
         Err(not_granted)
     }
 
-    /// Releases a claim that nobody needs any more, in the background.
     pub(crate) fn give_up(&self, claim: Claim, ttl: Duration) {
         drop(release::give_up(self.context(), self.background(), claim, ttl));
     }

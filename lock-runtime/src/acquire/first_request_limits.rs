@@ -1,9 +1,8 @@
-//! Limits the first requests of calls that do not wait for each other: readers of one lock, and
-//! calls with `once`.
+//! Limits the concurrent first requests of readers of one lock and of `once` calls. These calls do
+//! not queue behind each other before their first request.
 //!
-//! In a burst, all of those requests would pile up in the backend's backlog, and building and
-//! shedding them would take time from the other requests. A call that waits here has not built a
-//! request yet.
+//! Without a limit, a burst would build many requests only for the backend to shed them, which
+//! slows down other requests. A call waits here before it builds its request.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,16 +17,16 @@ use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
 use crate::mutex::Mutex;
 
-/// The limit per lock. It exceeds what a connection has in flight, so it does not slow down a
-/// single burst. Unit tests use a smaller limit.
+/// The maximum number of readers of one lock that send their first request at once. It is more than
+/// a connection keeps in flight, so it costs no throughput.
 pub(super) const MAX_READER_REQUESTS: usize = if cfg!(test) { 256 } else { 8_192 };
-/// The limit across all locks. It allows 25,000 calls per second at a round-trip time of 80 ms,
-/// which is about what two cores can send.
+/// The maximum number of concurrent cached-result reads, across all locks. At a round-trip time of
+/// 80 ms it allows 25,000 calls per second, about what two cores can send.
 #[cfg(feature = "once")]
 pub(super) const MAX_RESULT_READS: usize = MAX_READER_REQUESTS / 4;
 
-/// If no call gets a permit for this long, the cause is not overload: the server is unreachable, or
-/// the calls that hold the permits are not being polled.
+/// A limit is stuck, and lets all waiting calls through, if none gets a permit for this long. The
+/// cause is then an unreachable server or permit holders that are not polled, not overload.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
 
 pub(crate) struct Limit {
@@ -36,7 +35,6 @@ pub(crate) struct Limit {
     permits: Mutex<Arc<Semaphore>>,
     /// Counts the calls that have waited for a permit and got it.
     passed: AtomicU64,
-    /// A task runs [`watch`](Self::watch).
     is_watched: AtomicBool,
 }
 
@@ -67,8 +65,8 @@ impl Limit {
         })
     }
 
-    /// Waits for a permit, and sheds the call at `until`. Returns `None` if the limit was stuck;
-    /// the call then continues without a permit.
+    /// Waits for a permit, and fails as overloaded at `until`. Returns `None` after [`STUCK_AFTER`]
+    /// without progress; the call then continues without a permit.
     pub(super) async fn pass(
         self: Arc<Self>,
         background: &BackgroundRuntime,
@@ -88,8 +86,8 @@ impl Limit {
         }))
     }
 
-    /// Lets all calls through once no call has got a permit for a whole `interval`. This also ends
-    /// the task when no calls are waiting.
+    /// Waits for an `interval` in which no waiting call gets a permit. Then lets any waiting calls
+    /// through, and ends.
     async fn watch(self: Arc<Self>, interval: Duration) {
         loop {
             let before = self.passed.load(Ordering::Relaxed);
@@ -130,7 +128,6 @@ impl FirstRequestLimits {
         if let Some(limit) = by_name.get(name).and_then(Weak::upgrade) {
             return Some(limit);
         }
-        // Prune only when the map is about to grow, which keeps the amortized cost constant.
         if by_name.len() == by_name.capacity() {
             by_name.retain(|_, limit| limit.strong_count() > 0);
             let len = by_name.len();

@@ -36,11 +36,9 @@ use crate::telemetry::Telemetry;
 
 /// The total time for all requests of a call without `wait`. Such a call must return within 5 s.
 const NO_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Under high contention, a call with less time left than this gets no acquire task. A thousand
-/// calls are ahead of it, and tasks that end immediately would take background thread time from the
-/// task whose turn it is.
+/// A call still waiting in `wait_for_entry` gets no acquire task once it has less time left than
+/// this. With a thousand calls ahead of it, its task would only waste background thread time.
 const MIN_TASK_WAIT: Duration = Duration::from_millis(100);
-/// The minimum and maximum backoff after a failure.
 pub(crate) const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
 /// Cancel safe: after a drop, whatever it has locked is released in the background.
@@ -89,8 +87,9 @@ impl Acquirer {
         }
         let telemetry = || Telemetry::capture(context.redact_keys);
         let started = self.clock().now().minus(options.delay);
-        // The first requests of many concurrent callers would delay the call whose turn it is. Only
-        // exclusive calls skip theirs, because in other modes the lock may still have room.
+        // An exclusive multi-key call that waits skips its first request if a key is known to be
+        // held: many such requests would delay the call that is next in line. Other modes always
+        // try, because a held lock may still have room.
         let may_skip =
             keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
         let (_permit, entered) = if may_skip {
@@ -144,8 +143,8 @@ impl Acquirer {
         }
     }
 
-    /// Waits until `limit` admits the first requests of a call. Stops early enough to leave time
-    /// for the replies, but may use up all of `wait`.
+    /// Waits for a permit from `limit` to send a call's first requests. Gives up shortly before the
+    /// call must return, to leave time for the replies.
     pub(crate) async fn pass_limit(
         &self,
         limit: Arc<Limit>,
@@ -154,8 +153,8 @@ impl Acquirer {
         started: BootInstant,
     ) -> Result<Option<Permit>, LockError> {
         let time = wait.backend.map_or(NO_WAIT_TIMEOUT, |wait| wait + REPLY_GRACE);
-        // A shutdown needs no check here: it ends the calls ahead of this one, which frees their
-        // permits.
+        // No shutdown check is needed: a shutdown ends the calls that hold the permits, so this
+        // wait ends too.
         let until = started.plus(time - REPLY_GRACE.min(time / 4));
         let passed = limit.pass(self.background(), until).await;
         passed.map_err(|failure| failure.into_lock_error(key))
@@ -172,7 +171,8 @@ impl Acquirer {
         let Some(entry) = self.waiters.turns.entry(keys, options.mode) else {
             return Ok(None);
         };
-        // A shutdown or an outage ends the calls ahead of this one, which frees their permits.
+        // A shutdown or an outage also ends this wait, because it fails the calls that hold the
+        // permits.
         let deadline = started.plus(options.wait.holder.unwrap_or_default());
         let last_entry = deadline.minus(MIN_TASK_WAIT);
         if let Ok(permit) = self.background().timeout_at(last_entry, entry.acquire_owned()).await {
@@ -192,8 +192,8 @@ impl Acquirer {
         }
     }
 
-    /// Retries until the lock is granted, a reply is final, or the wait for the backend times out.
-    /// That wait starts at `entered`.
+    /// Retries until the lock is granted, a reply is final, or `wait.backend` has passed since
+    /// `entered`.
     async fn try_acquire(
         &self,
         keys: &Keys,
@@ -228,8 +228,8 @@ impl Acquirer {
                     return LeaseHandle::start(&self.active_leases, lease, options.lease, options.caller, telemetry)
                         .ok_or(NotGranted::ShutDown);
                 }
-                // A call that waits can queue behind the claim being released, like behind any
-                // other holder.
+                // An earlier claim is still being released. Treat it as a holder, so that this call
+                // queues behind it.
                 Err(NotGranted::Failed(failure))
                     if failure.kind == BackendErrorKind::Releasing && options.wait.holder > Some(Duration::ZERO) =>
                 {
@@ -242,8 +242,8 @@ impl Acquirer {
                 return Err(not_granted);
             }
             if now >= retries_until {
-                // The last request may have had too little time for a reply. In that case the
-                // previous failure is the real cause.
+                // If the last request merely ran out of time, report the previous failure as the
+                // cause.
                 let cause = previous.filter(|_| now >= replies_until);
                 return Err(cause.map_or(not_granted, |failure: Box<_>| NotGranted::Failed(*failure)));
             }
@@ -257,7 +257,6 @@ impl Acquirer {
                 return Err(NotGranted::ShutDown);
             }
             if clock.now() >= replies_until {
-                // No time is left for a reply.
                 return Err(not_granted);
             }
             previous = match not_granted {

@@ -10,8 +10,8 @@ use crate::background::join_all::join_all;
 use crate::fence::Fence;
 use crate::lease::release::release_each;
 
-/// A release that takes longer than this may have been sent twice, unless the server is known to be
-/// slow.
+/// A release that takes longer than this may have been retried, so a duplicate may still be in
+/// flight. The threshold is raised for a slow server.
 const SLOW_RELEASE: Duration = Duration::from_millis(200);
 
 /// The locks that a claim holds while it requests the rest. Dropping this releases them in the
@@ -30,9 +30,9 @@ impl Drop for Taken<'_> {
     }
 }
 
-/// Acquires all locks of `claim`, or none. Locks that the backend can grant in one step share one
-/// request. `busy_key` is the index of the key that was held last time. `reserves` is the key order
-/// of a [reservation](super::reservation), or empty.
+/// Acquires all locks of `claim`, or none. Sends one request per step: a group of locks that the
+/// backend can grant atomically. `busy_key` is the index of the key that blocked the previous
+/// attempt. `reserves` is the key order of a [reservation](super::reservation), or empty.
 ///
 /// Cancel safe: after a drop, all locks are released in the background.
 pub(super) async fn acquire(
@@ -83,10 +83,9 @@ enum Refusal {
     KeepsEarlier,
 }
 
-/// Sends the steps in a fixed order, in two rounds of parallel requests. The first round ends with
-/// the step that contains `busy_key`, or else has only the first step. Claims with keys in common
-/// therefore wait for the first common key, and do not take the other keys from the claim that
-/// holds it.
+/// Sends the steps in a fixed order, in two rounds of parallel requests. Round one goes up to the
+/// step with `busy_key` (by default, the first step). Round two follows only if all of those are
+/// granted. So competing claims wait at their first common key, instead of each taking some keys.
 async fn in_steps(
     acquirer: &Acquirer,
     claim: &Claim,
@@ -96,7 +95,8 @@ async fn in_steps(
     timeout: &(dyn Fn() -> Duration + Sync),
 ) -> BackendResult<Acquired> {
     let backend = &acquirer.context().backend;
-    // A release must not grant one of the locks to a claim that waits for all of them.
+    // Disable grants by another holder's release: they would give this claim only some of its
+    // locks.
     let queue = request.queue.map(|queue| QueueRequest {
         grant_ttl: Duration::ZERO,
         ..queue
@@ -106,8 +106,8 @@ async fn in_steps(
     let busy_step = steps
         .iter()
         .position(|step| busy_key.is_some_and(|key| step.keys.all().contains(key)));
-    // Raising the fencing token takes a third round trip, and a call that does not wait has no time
-    // for three slow ones.
+    // Send all steps in one round if the server is slow and the call does not wait. Two rounds,
+    // plus one to raise the fencing tokens, could exceed the timeout.
     let is_hurried = request.queue.is_none() && acquirer.background().latency.get() * 4 > timeout();
     let last_of_first = if is_hurried {
         steps.len() - 1
@@ -136,7 +136,8 @@ async fn in_steps(
             Refusal::KeepsEarlier if is_queued => 0..index + 1,
             _ => index..index + usize::from(is_queued),
         };
-        // After other replies, the backend cleans up itself.
+        // Select the steps to release. A step that was busy or failed needs no release: the backend
+        // cleans it up.
         let is_left = |other: &usize| match replies.get(*other) {
             Some(reply) => !kept.contains(other) && matches!(reply, Ok(Acquired::Granted { .. } | Acquired::Queued(_))),
             None => request.is_repeated(),
@@ -151,7 +152,8 @@ async fn in_steps(
         if is_confirmed {
             taken.steps.clear();
         } else if is_queued {
-            // A release may still arrive. It must not end a lease that the same claim gets later.
+            // Fail, so that the retry uses a new claim. If this claim were reused, the unconfirmed
+            // release could arrive late and end its lease.
             return Err(BackendError::transient(
                 "the server has not confirmed the release of a partly acquired set of locks",
             ));
@@ -189,8 +191,8 @@ async fn acquire_each(
 /// Returns the index of the reply that decides the outcome of the whole claim, or `None` if all
 /// steps were granted.
 ///
-/// A claim may be reused only after `Queued`, so `Queued` is chosen only if no step was refused in
-/// another way.
+/// `Queued` ranks last, because it lets the caller reuse the claim, which is not allowed if any
+/// step was busy or failed.
 fn worst_refusal(replies: &[BackendResult<Acquired>]) -> Option<usize> {
     let ranked = replies.iter().enumerate().filter_map(|(index, reply)| match reply {
         Err(failure) if failure.kind.is_final() => Some((0, index)),

@@ -5,8 +5,8 @@
 //! blocked by a lock that it has already waited for, it starts a reservation: it acquires the locks
 //! in a fixed order, and keeps the ones it has while it waits for the next.
 //!
-//! The holder of that next lock may need a reserved lock in a nested call, which would deadlock. So
-//! a reservation expires. The next reservation lasts longer and starts with the lock that blocked
+//! A reservation expires, to break deadlocks: the holder of the awaited lock may need a reserved
+//! lock in a nested call. The next reservation lasts longer and starts with the lock that blocked
 //! the previous one.
 
 use std::time::Duration;
@@ -17,17 +17,16 @@ use crate::key::Keys;
 /// The length of the first reservation, without the time for its requests.
 const FIRST_LENGTH: Duration = Duration::from_millis(400);
 
-/// The keys are indices into the keys of the call.
+/// Identifies each key by its index in the call's key list.
 #[derive(Default)]
 pub(super) struct Reservation {
     /// The keys found held since the last reservation. The call is waiting for the last one.
     waited_for: Vec<usize>,
-    /// All keys. Empty before the first reservation.
+    /// All keys, in the order of reserving. Empty before the first reservation.
     order: Vec<usize>,
     length: Duration,
     /// `Some` during a reservation.
     until: Option<BootInstant>,
-    /// How many times `until` was extended.
     extensions: usize,
 }
 
@@ -70,7 +69,7 @@ impl Reservation {
         if self.until.is_some() { &self.order } else { &[] }
     }
 
-    /// Returns true if the call reserves a lock that others also want.
+    /// Returns true if the call has reserved a contended lock: one that it had to wait for earlier.
     pub(super) fn keeps_busy_key(&self) -> bool {
         let mut kept = self
             .order()

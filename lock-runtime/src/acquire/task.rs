@@ -35,13 +35,13 @@ use crate::options::{Caller, LockMode};
 /// The ttl of a lock that a release grants to the head of the wait queue, excluding request
 /// latency. It limits how long the lock stays held if the receiving process has died.
 const GRANT_TTL: Duration = Duration::from_millis(1_500);
-/// How long the task waits for a caller to send its own requests, or to leave with a cached result,
-/// before it continues for the other waiters.
+/// How long a slow caller may hold up the other waiters, while it sends its own requests or picks
+/// up a cached result.
 const CALLER_TIMEOUT: Duration = Duration::from_millis(100);
 /// After a grant to this process, the task waits this long before its next request, so that a short
 /// body's release is sent first.
 const SHORT_BODY: Duration = Duration::from_millis(2);
-/// A wait queue position stays valid for this long after its next request is due.
+/// The backend keeps a wait queue position for this long after the task's next poll is due.
 const QUEUE_POSITION_GRACE: Duration = Duration::from_secs(1);
 
 /// Acquires the lock `name` repeatedly, until no waiter needs the backend. `changed` is notified
@@ -183,7 +183,8 @@ impl<'a> TaskClaim<'a> {
     /// Returns `None` if the backend stores nothing for the claim. The release continues if the
     /// future is dropped.
     fn release(&mut self) -> Option<RunToEnd<()>> {
-        // While the position is valid, another holder's release may still grant it the lock.
+        // Add `position_ttl`, because another holder's release may grant this claim the lock until
+        // its wait queue position expires.
         let (acquirer, ttl) = (self.acquirer, self.ttl + self.position_ttl);
         let give_up = || release::give_up(acquirer.context(), acquirer.background(), self.claim.clone(), ttl);
         std::mem::take(&mut self.is_stored).then(give_up)
@@ -207,14 +208,14 @@ struct Acquisition<'a> {
     /// The backoff between polls while the lock is held.
     checks: JitteredBackoff,
     failures: JitteredBackoff,
-    /// Only for a call with several keys.
     turn: Option<Turn<'a>>,
     reservation: Reservation,
 }
 
 impl<'a> Acquisition<'a> {
     fn new(task: &'a AcquireTask, waiter: Arc<Waiter>) -> Self {
-        // A shutdown removes the waiters that it refuses, so this task must keep serving the rest.
+        // Use `InBody` so that the task keeps sending requests during a shutdown's grace period.
+        // The shutdown itself removes the waiters that it refuses.
         let mut attempt = Attempt::new(&task.acquirer, Caller::InBody);
         attempt.busy_key = waiter.busy_key.get().copied();
         Self {
@@ -265,20 +266,22 @@ impl<'a> Acquisition<'a> {
         let queue = match permission {
             Permission::Queue { calls_behind } => Some(self.queue_request(calls + calls_behind, check_delay)),
             Permission::TryOnce | Permission::Wait => {
-                // A wait queue position would block the task whose turn it is.
+                // Give up any position in the backend's wait queue: it would block the task whose
+                // turn it is.
                 self.replace_claim();
                 None
             }
         };
-        // An overdue waiter needs one last reply to distinguish a conflict from an outage.
+        // Sleep until this task's turn, unless an overdue waiter needs one last reply to
+        // distinguish a conflict from an outage.
         if permission == Permission::Wait && !task.any(Waiter::is_overdue) {
-            // The timeout only keeps the reported number of waiting calls up to date.
             task.wait_for_change(self.waiter.options.backoff.1.max(CALLER_TIMEOUT))
                 .await;
             return Continue(());
         }
         let now = task.now();
-        // When many calls time out together, they must not each send a request.
+        // Fail overdue waiters with the holder that another task saw, so that many simultaneous
+        // timeouts do not each send a request.
         if permission == Permission::Wait
             && let Some(holder) =
                 task.acquirer
@@ -315,17 +318,17 @@ impl<'a> Acquisition<'a> {
         if !self.claim.is_stored {
             self.replace_claim();
         } else if self.reservation.until().is_none() {
-            // A later grant must show when the lock was acquired, not when its holder began to
-            // wait.
+            // Refresh `since`, so that it shows when the lock was acquired, not when the wait
+            // began.
             self.claim.claim.value.since = wall_time();
         }
         Continue(())
     }
 
-    /// Releases the claim and replaces it with a new one.
     fn replace_claim(&mut self) {
         if self.claim.requests > 0 {
-            // Subscribed before the old subscription ends, so that no notification is missed.
+            // The new claim subscribes before the old one is dropped, so that no notification is
+            // missed.
             self.claim = TaskClaim::new(&self.task.acquirer, &self.waiter, self.claim.ttl);
         }
     }
@@ -376,8 +379,8 @@ impl<'a> Acquisition<'a> {
             }
             Err(NotGranted::Failed(failure)) => {
                 task.with_queue(|queue| queue.record_missing_reply(sent, &failure.reason));
-                // Pass the turn on. The other tasks may not need the failing server, and if they
-                // do, they must notice the outage themselves.
+                // Pass the turn to the next task: it either uses another server, or must see the
+                // failure for itself.
                 self.turn = None;
             }
             Ok(_) | Err(NotGranted::ShutDown) => {}
@@ -399,8 +402,8 @@ impl<'a> Acquisition<'a> {
         reply
     }
 
-    /// Queues a multi-key call for its [`Turn`] at the key that was held, unless it is already
-    /// queued there.
+    /// Queues a multi-key call for its [`Turn`] to poll the key that blocked it, unless it is
+    /// already queued for that key.
     fn queue_for_turn(&mut self) {
         let (task, keys) = (self.task, &self.waiter.keys);
         let Some(key) = self
@@ -432,7 +435,7 @@ impl<'a> Acquisition<'a> {
         let (delay, listens) = match not_granted {
             NotGranted::Busy(holder) | NotGranted::Queued(holder) => {
                 let remaining = holder.as_ref().and_then(|holder| holder.remaining);
-                // Servers round down to whole milliseconds.
+                // Add 1 ms, because servers round the remaining ttl down.
                 (
                     remaining.map_or(check_delay, |left| check_delay.min(left + Duration::from_millis(1))),
                     true,
@@ -458,9 +461,9 @@ impl<'a> Acquisition<'a> {
             return None;
         };
         let (sent, now) = (self.claim.replied_at, self.task.now());
-        // A grant for an earlier request may have expired before the latest reply. The time of the
-        // grant is unknown, so the lease counts from the last request that got a reply. Enough of
-        // the lease must remain for its first renewal.
+        // Accept only a grant for the latest request, because an older grant may have expired. Its
+        // exact time is unknown, so count its ttl from when that request was sent. Half of the ttl
+        // must remain, for the first renewal.
         (request_number == request.request_number && now < sent.plus(request.grant_ttl / 2)).then_some(Granted {
             fences: Fences {
                 first: fence,
@@ -478,8 +481,8 @@ impl<'a> Acquisition<'a> {
     #[cfg(feature = "once")]
     async fn load_result(&mut self) {
         let (task, context) = (self.task, self.task.acquirer.context());
-        // An overdue waiter has time for one more request only, and reads the result itself after a
-        // conflict.
+        // Skip this read if a waiter is overdue: it has time for only one more request, and reads
+        // the result itself after a conflict.
         if !task.any(|waiter| waiter.options.awaits_result) || task.any(Waiter::is_overdue) {
             return;
         }

@@ -16,16 +16,16 @@ use crate::key::{Key, Keys};
 use crate::mutex::Mutex;
 use crate::options::LockMode;
 
-/// The server counts as available for this long after a reply about a lock. By default, the task
-/// whose turn it is polls every 500 ms.
+/// How long a reply that names a lock's holder counts as current. It exceeds the default poll
+/// interval of 500 ms.
 const REPLY_LIFETIME: Duration = Duration::from_millis(700);
 
-/// The latency from which a task sends its request right behind a local release. With a faster
-/// server, the release notification arrives just as soon.
+/// At this latency or above, a task sends its request right after a release by this process,
+/// without waiting for the release notification. Below it, that would save no time.
 const FAR_AWAY: Duration = Duration::from_millis(8);
 
-/// Calls beyond this limit wait in their own futures. A task for each would overload the background
-/// thread, which also renews leases.
+/// The maximum number of calls per contended key that get an acquire task; the rest wait for a
+/// permit. More tasks would overload the background thread, which also renews leases.
 const MAX_CALLS_WITH_TASKS: usize = 1_024;
 
 /// A call's start time, and a sequence number that breaks ties.
@@ -48,7 +48,6 @@ struct TurnQueue {
     last_number: u64,
     /// The holder that the server last reported to one of the tasks, and when.
     holder: Option<(StoredLock, BootInstant)>,
-    /// The last reply took at least [`FAR_AWAY`].
     is_far_away: bool,
     /// This process may be about to release the lock. A request sent right behind that release
     /// saves a round trip.
@@ -56,8 +55,8 @@ struct TurnQueue {
     entry: Entry,
 }
 
-/// Limits how many new calls may start a task. The semaphore is closed when its queue is dropped,
-/// because the calls that hold its permits may be waiting for other keys by then.
+/// Limits how many new calls may start a task. Dropping it closes the semaphore to let waiting
+/// calls through, because the permit holders may keep their permits while they wait for other keys.
 struct Entry(Arc<Semaphore>);
 
 impl Entry {
@@ -87,7 +86,6 @@ struct WaitingTask {
     may_try: bool,
 }
 
-/// What a task may do now.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Permission {
     /// Join the backend's wait queue. The request also reports the calls waiting behind this task,
@@ -107,8 +105,8 @@ pub(super) struct Turn<'a> {
     priority: Priority,
 }
 
-/// Names the turn queue of a key. It includes the mode, because a writer needs its own position on
-/// the server. Otherwise later readers could overtake it behind this process's readers.
+/// Names the turn queue of a key. Each mode has its own, so that a writer joins the server's wait
+/// queue at once. If it waited for this process's readers, later readers could overtake it.
 pub(super) fn turn_name(key: &Key, mode: LockMode) -> String {
     format!("{}\n{mode:?}", key.name())
 }
@@ -145,8 +143,8 @@ impl Turns {
         Some(Arc::clone(&longest.entry.0))
     }
 
-    /// Wakes the tasks whose turn it is at `keys`, which a lease of this process is about to
-    /// release.
+    /// Call this when this process is about to release `keys`. If the server is slow, wakes the
+    /// task that polls each key, so that its request closely follows the release.
     pub(super) fn release_begins(&self, keys: &Keys, mode: LockMode) {
         if !keys.are_several() || mode != LockMode::Exclusive {
             return;
@@ -205,7 +203,7 @@ impl Turn<'_> {
             .is_some_and(|queue| !queue.waiting.contains_key(&self.priority))
     }
 
-    /// `calls` is the number of calls that this task serves.
+    /// Returns what this task may do now, and records that it serves `calls` calls.
     pub(super) fn check(&self, calls: u64) -> Permission {
         let mut by_name = self.turns.by_name.lock();
         let Some(queue) = by_name.get_mut(&self.name) else {

@@ -22,17 +22,16 @@ pub(crate) const REPLY_GRACE: Duration = Duration::from_millis(700);
 pub(crate) struct WaitEntry<'a> {
     acquirer: &'a Acquirer,
     waiter: Arc<Waiter>,
-    /// `None` after it has returned the result.
     outcome: Option<oneshot::Receiver<Outcome>>,
     /// This caller came first and sends its own requests. No requests are sent for the waiters
     /// behind it in the meantime.
     tries_itself: bool,
-    /// The caller's own requests are for a semaphore permit, so the wait queue counts them.
+    /// The caller is counted in the wait queue's `first_requests` (semaphores only).
     is_counted: bool,
 }
 
 impl<'a> WaitEntry<'a> {
-    /// Joins the queue at its end.
+    /// Joins the end of the wait queue.
     ///
     /// # Errors
     ///
@@ -103,7 +102,8 @@ impl<'a> WaitEntry<'a> {
             if now >= deadline {
                 break;
             }
-            // The wait for a holder may be longer than the wait for a backend that does not reply.
+            // Fail early if the backend has not replied for `wait.backend`, which may be shorter
+            // than `wait.holder`.
             let missing_reply = self.with_queue(|queue| queue.missing_reply());
             let backend_deadline = waiter.backend_deadline(missing_reply.as_ref().map_or(now, |(since, _)| *since));
             if let Some((_, reason)) = missing_reply
@@ -113,15 +113,15 @@ impl<'a> WaitEntry<'a> {
             }
             next = deadline.min(backend_deadline);
         }
-        // If no reply is needed, another caller in this process holds the lock or will get it by
-        // hand-off.
+        // The wait has timed out. Wait for one last backend reply, unless the lock is already known
+        // to be held.
         if let Some(wake) = self.with_queue(|queue| queue.request_last_reply(&waiter, clock.now())) {
             self.wake(wake);
             if let Some(outcome) = self.outcome_until(deadline.plus(REPLY_GRACE)).await {
                 return outcome;
             }
-            // A slow server may not have had time for another reply, so a recent "busy" reply still
-            // counts.
+            // No last reply came. Report a backend error, unless the server is slow and recently
+            // replied "busy".
             let (patience, now) = (acquirer.background().latency.at_least(Duration::ZERO), clock.now());
             if self.with_queue(|queue| queue.awaits_reply(&waiter) && !queue.was_busy_within(patience, now)) {
                 return Err(task::no_reply_error(waiter.key()));
@@ -162,7 +162,8 @@ impl<'a> WaitEntry<'a> {
 impl Drop for WaitEntry<'_> {
     fn drop(&mut self) {
         self.end_first_request();
-        // If a result was received, its sender has already removed the waiter.
+        // Leave the queue only if no result arrived: whoever sends a result also removes the
+        // waiter.
         if let Some(outcome) = self.outcome.take() {
             self.wake(self.with_queue(|queue| queue.leave(&self.waiter)));
             drop(outcome);

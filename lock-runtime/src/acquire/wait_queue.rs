@@ -17,25 +17,25 @@ use crate::options::LockMode;
 
 /// The time for which a "busy" reply of the backend counts as current.
 const BUSY_REPLY_LIFETIME: Duration = Duration::from_millis(100);
-/// The minimum size limit for a batch that follows a batch with refusals.
+/// Refusals shrink the next batch, but never below this size.
 const MIN_BATCH_LIMIT: usize = 128;
 
 #[derive(Default)]
 pub(super) struct WaitQueue {
     waiters: VecDeque<Arc<Waiter>>,
-    /// The first waiter still sends its own first requests.
+    /// The first waiter is still trying to acquire the lock by itself, without the acquire task.
     first_tries: bool,
     /// The number of semaphore callers whose first requests are in flight. They are not in
     /// `waiters`.
     first_requests: u32,
-    /// Requests for all waiters are in flight and the lock has room for more, so a new caller need
-    /// not queue behind them.
+    /// The current batch covers all waiters and the lock has room for more holders, so a new caller
+    /// may send its own request instead of queueing.
     has_room: bool,
     /// During a batch, the start time of its last waiter. Requests are in flight for all waiters up
     /// to that one.
     batch_end: Option<BootInstant>,
-    /// The size limit of the next batch. Readers behind the next writer are refused, so unlimited
-    /// batches would take quadratic time in a queue with many writers.
+    /// The size limit of the next batch. The server refuses all readers that arrived after a
+    /// waiting writer, so with many writers, unlimited batches would take quadratic time.
     batch_limit: Option<usize>,
     position_delay: Duration,
     busy_at: Option<BootInstant>,
@@ -46,12 +46,11 @@ pub(super) struct WaitQueue {
     missing_reply: Option<(BootInstant, String)>,
     /// Notifies the acquire task. `None` if no task is running.
     task: Option<Arc<Notify>>,
-    /// Set when the last waiter got a lease by hand-off. The release of that lease waits until this
-    /// guard is dropped.
+    /// Set when a hand-off empties the queue. The new holder's release does not return until the
+    /// task drops this guard; see `take_awaited_release`.
     awaited_release: Option<DropGuard>,
 }
 
-/// Whether the acquire task must be woken or started.
 #[must_use]
 #[derive(Default)]
 pub(super) enum Wake {
@@ -67,13 +66,11 @@ pub(super) enum NextStep {
     Waiter(Arc<Waiter>),
     /// Wait, because the first waiter is sending its own requests.
     FirstTries,
-    /// No waiter is left.
     #[default]
     End,
 }
 
 impl WaitQueue {
-    /// A queue with one waiter, which sends its own requests.
     pub(super) fn with_first(waiter: Arc<Waiter>) -> Self {
         Self {
             waiters: VecDeque::from([waiter]),
@@ -90,9 +87,8 @@ impl WaitQueue {
         self.waiters.is_empty() && self.task.is_none()
     }
 
-    /// Returns true if a new caller may send its own request. The backend would refuse requests
-    /// beyond the number of semaphore permits, and in a burst those refusals would delay the useful
-    /// requests.
+    /// Returns true if a new caller may send its own request. A semaphore allows only as many such
+    /// requests as it has permits: more would be refused, and delay the useful ones.
     pub(super) fn may_try(&self, mode: LockMode) -> bool {
         let is_at_limit = matches!(mode, LockMode::Permits(permits) if self.first_requests >= permits);
         (self.has_room || self.is_idle()) && !is_at_limit
@@ -117,7 +113,6 @@ impl WaitQueue {
 
     pub(super) fn push(&mut self, waiter: Arc<Waiter>) -> Wake {
         self.waiters.push_back(waiter);
-        // A running task must learn of the first waiter.
         self.wake_if(self.waiters.len() == 1)
     }
 
@@ -128,8 +123,8 @@ impl WaitQueue {
             self.first_tries = false;
         } else {
             let index = if waiter.is_plain() {
-                // The task skipped this caller in the meantime. It rejoins at the front, but behind
-                // a caller that is sending its own requests.
+                // `skip_first` removed this caller for being slow. It rejoins at the front, or
+                // second if the first waiter is sending its own requests.
                 usize::from(self.first_tries)
             } else {
                 // The caller was never in the queue. Insert it by start time, because replies to
@@ -160,8 +155,8 @@ impl WaitQueue {
     /// needs no reply.
     pub(super) fn request_last_reply(&mut self, waiter: &Arc<Waiter>, now: BootInstant) -> Option<Wake> {
         let goes_on = self.waiters.len() > 1;
-        // Under high contention, each batch serves the waiters that are about to time out. If they
-        // left, all grants would be wasted.
+        // A waiter in the current batch stays for its reply. Under high contention, a batch
+        // consists of waiters about to time out, so if they left, all its grants would be wasted.
         let is_in_batch = self.batch_end.is_some_and(|end| waiter.started() <= end);
         if !self.awaits_reply(waiter) || (goes_on && !is_in_batch && self.is_busy_at(now)) {
             return None;
@@ -170,12 +165,13 @@ impl WaitQueue {
         Some(self.wake_if(true))
     }
 
-    /// Returns true if the caller is in the queue, and so needs a reply of the backend.
+    /// Returns true if the caller is still queued, and the task or the first waiter is sending
+    /// requests.
     pub(super) fn awaits_reply(&self, waiter: &Arc<Waiter>) -> bool {
         self.index_of(waiter).is_some() && (self.first_tries || self.task.is_some())
     }
 
-    /// After [`NextStep::End`], the next waiter starts a new task.
+    /// Returns what the task does next. After [`NextStep::End`], the next waiter starts a new task.
     pub(super) fn next_step(&mut self) -> NextStep {
         match self.first() {
             Some(first) => NextStep::Waiter(first),
@@ -187,8 +183,8 @@ impl WaitQueue {
         }
     }
 
-    /// The task drops the guard once it has released its position in the backend's wait queue, or
-    /// needs that position again.
+    /// Takes the guard that a releasing holder waits for. The task drops it after leaving the
+    /// backend's wait queue, or when a new waiter needs the task to stay there.
     pub(super) fn take_awaited_release(&mut self) -> Option<DropGuard> {
         self.awaited_release.take()
     }
@@ -219,9 +215,10 @@ impl WaitQueue {
     /// How much to subtract from the first waiter's age when the task next joins the backend's wait
     /// queue.
     ///
-    /// The server computes a call's age from `waited`, so a request delayed in a batch looks
-    /// younger and is refused in favor of a writer that arrived just after it. With its true age,
-    /// the position would be ahead of that writer again, and each grant would admit only one call.
+    /// Normally zero. After a batch with refusals, it is the time that the first refusal took. The
+    /// server dates a request by its arrival minus `waited`, so a delayed batch can rank behind a
+    /// slightly younger writer. The task must rank behind that writer too, or each of its grants
+    /// would admit only one call.
     pub(super) fn position_delay(&self) -> Duration {
         self.position_delay
     }
@@ -321,7 +318,6 @@ impl WaitQueue {
         })
     }
 
-    /// Returns true if the backend recently replied that the lock is held.
     pub(super) fn is_busy_at(&self, now: BootInstant) -> bool {
         self.was_busy_within(BUSY_REPLY_LIFETIME, now)
     }
@@ -340,7 +336,7 @@ impl WaitQueue {
             .find(is_at)
     }
 
-    /// Returns true if a waiter does not send its own requests.
+    /// Returns true if any waiter relies on the acquire task to send its requests.
     fn needs_task(&self) -> bool {
         self.waiters.len() > usize::from(self.first_tries)
     }

@@ -6,8 +6,8 @@
 //! deadline, and the options of its own call. Hand-offs are limited to the waiters that were
 //! present at the grant, and to [`HAND_OFF_PERIOD`], because other processes are waiting too.
 //!
-//! If the lock has room for more holders after a grant, the task sends the requests for all waiters
-//! that fit in one write.
+//! If the lock has room for more holders after a grant, the task sends a batch: one request for
+//! each waiter that fits, all in one write.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -84,7 +84,7 @@ impl WaitQueues {
         {
             return Ok(Some(queue.push(Arc::clone(waiter))));
         }
-        // Calls that can hold the lock together do not wait for each other's first requests.
+        // Only an exclusive single-key call makes later callers queue behind its first request.
         if waiter.is_plain() {
             by_name.insert(
                 waiter.queue_name().to_owned(),
@@ -113,7 +113,8 @@ impl WaitQueues {
             .end_first_try(waiter))
     }
 
-    /// Fails the waiters that a shutdown refuses. Later callers check for the shutdown themselves.
+    /// Fails the queued waiters that a shutdown refuses. Callers that join later fail in
+    /// `check_open`.
     pub(crate) fn shut_down(&self, context: &ManagerContext) {
         let names: Vec<String> = self.by_name.lock().keys().cloned().collect();
         for name in names {
@@ -129,8 +130,8 @@ impl WaitQueues {
     }
 }
 
-/// Call this under the mutex. A later shutdown takes the same mutex, so it finds every waiter that
-/// is not refused here.
+/// Fails if a shutdown refuses the caller. Call this under the queues' mutex, so that a concurrent
+/// shutdown either is seen here or finds the waiter in its queue.
 fn check_open(waiter: &Waiter, context: &ManagerContext) -> Result<(), LockError> {
     if context.is_closed_to(waiter.options.caller) {
         return Err(waiter.shut_down_error());
@@ -141,14 +142,13 @@ fn check_open(waiter: &Waiter, context: &ManagerContext) -> Result<(), LockError
 impl HandOff for WaitQueues {
     fn hand_off(&self, lease: &LeaseInner, active_leases: &Arc<ActiveLeases>, loss: Option<LostReason>) -> bool {
         let HandOffBudget { left, until, .. } = lease.hand_offs;
-        // Most leases have no waiters, so avoid reading the clock for them.
         let now = if left > 0 { lease.clock.now() } else { until };
         let may_hand_off = loss.is_none()
             && now < until
             && lease.options.hold_at_least.is_none()
             && !lease.context.is_closed_to(Caller::Outside);
-        // A later caller may have seen a larger fencing token, if the server lost this lock and
-        // granted it again.
+        // Hand off only to callers that started before the grant. If the server has since lost the
+        // lock and granted it again, a later caller may have seen a larger fencing token.
         let was_there = |waiter: &Waiter| waiter.started().plus(HAND_OFF_PERIOD) <= until;
         let can_use = |waiter: &Waiter| was_there(waiter) && is_enough_for(lease, waiter, now);
         let take = |queue: &mut WaitQueue| queue.take_for_hand_off(can_use);
@@ -183,8 +183,6 @@ impl HandOff for WaitQueues {
     }
 }
 
-/// Returns the hand-off limits for a grant with `fences` fencing tokens, while `others` callers are
-/// waiting.
 pub(crate) fn hand_off_budget(granted_at: BootInstant, fences: u64, others: usize) -> HandOffBudget {
     HandOffBudget {
         left: (others as u64).min(fences - 1),

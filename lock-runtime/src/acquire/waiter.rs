@@ -23,13 +23,12 @@ pub(crate) struct Waiter {
     /// See [`queue_name`]. `None` if it equals the lock name.
     queue_name: Option<String>,
     pub(crate) options: ResolvedOptions,
-    /// The index of the key that was held when the caller sent its own request.
+    /// The index of the key that the caller's own request found held.
     pub(crate) busy_key: OnceLock<usize>,
     telemetry: Telemetry,
     started: BootInstant,
     /// The wait has timed out, and the caller only waits for one last reply.
     overdue: AtomicBool,
-    /// `None` after the result was sent.
     result: Mutex<Option<oneshot::Sender<Outcome>>>,
 }
 
@@ -61,7 +60,6 @@ impl Waiter {
         (waiter, receiver)
     }
 
-    /// The first key, for errors.
     pub(crate) fn key(&self) -> &Key {
         self.keys.first()
     }
@@ -83,8 +81,6 @@ impl Waiter {
         self.started
     }
 
-    /// Builds the error for a wait that timed out while `holder` held the lock. `None` means that
-    /// the holder is unknown.
     pub(crate) fn conflict_error(&self, now: BootInstant, holder: Option<StoredLock>) -> LockError {
         LockError::held_by(&self.keys, now.since(self.started), holder)
     }
@@ -126,7 +122,6 @@ impl Waiter {
             .plus(self.options.wait.backend.unwrap_or_default())
     }
 
-    /// Returns the time at which the caller stops waiting for another holder.
     pub(crate) fn deadline(&self) -> BootInstant {
         self.started.plus(self.options.wait.holder.unwrap_or_default())
     }

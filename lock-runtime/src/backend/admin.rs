@@ -51,7 +51,7 @@ pub(crate) enum Search {
 #[cfg(feature = "cli-core")]
 pub(crate) struct SearchPage {
     pub(crate) namespaces: Vec<String>,
-    /// Candidate lock names.
+    /// Names that may be held locks. [`AllNamespaces::read`] returns those that are.
     pub(crate) names: Vec<String>,
 }
 

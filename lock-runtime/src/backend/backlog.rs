@@ -11,7 +11,8 @@ use super::{Applied, BackendError, BackendErrorKind};
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::runtime::Deadline;
 
-/// A shorter backlog drains quickly, so even a stale request may still get its reply in time.
+/// Shed nothing while the backlog is shorter than this. It then drains so quickly that even an old
+/// request may get its reply in time.
 const MIN_SHED_LEN: usize = 256;
 
 #[derive(Clone, Copy)]
@@ -38,7 +39,6 @@ impl Sheddable {
 /// First in, first out for each key, and round robin among the keys.
 pub(super) struct Backlog<T> {
     by_key: HashMap<u64, VecDeque<(Sheddable, T)>>,
-    /// Each key of `by_key`, once.
     turns: VecDeque<u64>,
     len: usize,
 }
@@ -78,8 +78,8 @@ impl<T> Backlog<T> {
             if requests.is_empty() {
                 self.by_key.remove(&key_hash);
             } else if is_shed {
-                // The key keeps its turn. After another round, its next request would be stale,
-                // too.
+                // Try the same key again. If it waited for another round, its next request would be
+                // shed too.
                 self.turns.push_front(key_hash);
             } else {
                 self.turns.push_back(key_hash);

@@ -26,13 +26,13 @@ pub(crate) struct Capabilities {
     pub(crate) has_shared_holders: bool,
     /// The application's own transactions can access the locks and jobs.
     pub(crate) has_transactions: bool,
-    /// A release wakes a waiter in the same process early enough to send the release and the
-    /// acquire together.
+    /// The backend wakes a local waiter just before it sends a release, so that the waiter's
+    /// acquire goes in the same batch.
     pub(crate) acquires_with_release: bool,
     /// Replaces the default of [`renewal_window`](Self::renewal_window).
     pub(crate) long_renewal_window: Option<Duration>,
-    /// The manager sets the runtime of these retries, which the backend also uses, and waits for
-    /// them on shutdown.
+    /// The background retries of failed releases. The manager waits for them on shutdown. It also
+    /// sets their runtime, which the whole backend shares.
     pub(crate) releases: ReleaseRetries,
 }
 

@@ -63,7 +63,7 @@ pub(crate) struct OwnerToken {
     pub(crate) function: &'static str,
     /// The time of the request, in Unix milliseconds.
     pub(crate) since: u64,
-    /// The scripts read it from the stored text.
+    /// Part of the stored text, so that the Redis scripts can read it.
     pub(crate) mode: LockMode,
 }
 

@@ -23,8 +23,8 @@ pub(super) trait Server: Clone + Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = BackendResult<Released>> + Send;
 
-    /// Returns a function that releases one lock and is ordered after `request`, or `None` if the
-    /// request was never sent.
+    /// Cancels an acquire. Returns a function that sends the release of one lock after `request`,
+    /// or `None` if `request` was never sent.
     fn cancel(&self, request: Self::Request) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>>;
 }
 
@@ -34,7 +34,7 @@ pub(super) enum InFlight<R> {
     /// A position in the wait queue.
     Position,
     Request(R),
-    /// A request that may arrive after any release.
+    /// An unanswered request that may still reach the server, even after a release.
     Lost,
 }
 
@@ -84,8 +84,8 @@ impl<S: Server> Drop for AcquireGuard<'_, S> {
                 release_behind => (false, release_behind),
             },
         };
-        // Until the wait queue position expires, another holder's release can still grant the lock
-        // to this claim.
+        // Also retry for `position_ttl`: while the claim is in the wait queue, the server can still
+        // grant it the lock.
         let ttl = self.request.ttl + self.request.queue.map_or(Duration::ZERO, |queue| queue.position_ttl);
         self.server.releases().record_released(self.claim.value.token);
         for part in self.claim.parts().iter() {
@@ -108,7 +108,6 @@ pub(super) async fn release<S: Server>(
     ttl: Duration,
 ) -> BackendResult<Released> {
     let releases = server.releases();
-    // Two steps, so that the claim is only cloned in the rare case of a background retry.
     let released = releases.release_now(after, |after, timeout| server.send_release(claim, after, timeout));
     let released = released
         .await

@@ -26,8 +26,8 @@ impl BackendError {
         Self::new(BackendErrorKind::Transient, Applied::No, reason)
     }
 
-    /// The lock is held by an abandoned claim that runs no body, so a call with `"skip"` must not
-    /// treat this as a conflict.
+    /// The lock is held only by a claim that this process has abandoned. This is an error instead
+    /// of a conflict, so that a `"skip"` call is not skipped while no body runs.
     pub(super) fn releasing() -> Self {
         let reason = "an earlier request of this process has locked the key, and its release has no reply yet";
         Self::new(BackendErrorKind::Releasing, Applied::No, reason)
@@ -105,8 +105,8 @@ pub(crate) enum Applied {
     Unknown,
 }
 
-/// Formats a cause for the end of a reason. The text of an operating system's error is only a
-/// detail; see [`LockError::backend`].
+/// Formats `error` as a suffix for a reason. An OS error goes in parentheses, so that
+/// [`LockError::backend`] removes it and shows it only as the source.
 pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
     match error.downcast_ref().and_then(std::io::Error::raw_os_error) {
         Some(_) => format!(" ({error})"),

@@ -101,7 +101,7 @@ impl Fences {
 pub(crate) struct AcquireRequest {
     /// The ttl of the lease if this request gets the lock.
     pub(crate) ttl: Duration,
-    /// How long the caller has waited. Waiters that arrived later do not block this claim.
+    /// How long the caller has waited, which determines its place in the wait queue.
     pub(crate) waited: Duration,
     /// `None` if the claim does not join the wait queue.
     pub(crate) queue: Option<QueueRequest>,
@@ -131,15 +131,15 @@ impl AcquireRequest {
 /// it or keeps its position.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QueueRequest {
-    /// Counts the requests of this claim.
+    /// 1 for the claim's first request, 2 for its second, and so on.
     pub(crate) request_number: u64,
     /// The number of fencing tokens to request, at least 1.
     pub(crate) fences: u64,
     /// How many calls of this process wait for the lock, for operators.
     pub(crate) calls: u64,
-    /// The lease ttl if a later release grants the lock to this claim. It is short because the
-    /// process may have died; a live process renews the lease. If zero, a release only notifies the
-    /// claim.
+    /// The initial ttl if the server grants the lock to this claim during another holder's release.
+    /// It is short in case this process has died. If zero, a release grants nothing and only
+    /// notifies the claim.
     pub(crate) grant_ttl: Duration,
     /// How long the claim stays in the wait queue without another request.
     pub(crate) position_ttl: Duration,

@@ -43,7 +43,7 @@ impl NotifierSubscription {
     pub(super) async fn changed(&mut self) {
         loop {
             let mut changed = pin!(self.topic.changed.notified());
-            // Register before reading the count, so that no notification is missed in between.
+            // Register first, or a notification sent right after reading the count would be missed.
             changed.as_mut().enable();
             let count = self.topic.count.load(Ordering::Acquire);
             if count != self.seen {

@@ -23,12 +23,11 @@ use crate::mutex::Mutex;
 
 /// How long a caller waits for the result of its release, unless the server is known to be slower.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The delay between retries while the caller is still waiting.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
-/// How long an unanswered request may still reach the server, measured from a later reply. TCP
-/// drops a connection whose data is unacknowledged for 5 s (`TCP_USER_TIMEOUT`).
+/// How long to keep resending a release after its first reply, in case an unanswered acquire
+/// arrives late. TCP stops retransmitting that acquire after 5 s (`TCP_USER_TIMEOUT`).
 pub(super) const LATE_REQUEST_PERIOD: Duration = Duration::from_secs(10);
-/// A burst of retries would keep a slow server overloaded and cause even more retries.
+/// Limits concurrent retries, because a burst would keep a slow server overloaded.
 const MAX_RETRIES_IN_FLIGHT: usize = 256;
 /// How many released owner tokens are kept. This exceeds the number of releases in flight at any
 /// time.
@@ -43,7 +42,6 @@ struct RetriesShared {
     tasks: TaskTracker,
     /// Cancelled shortly before the end of a shutdown: each task sends one more release, and ends.
     last_call: CancellationToken,
-    /// The owner tokens of recently released claims.
     released_tokens: Mutex<VecDeque<Uuid>>,
     retry_permits: RetryPermits,
 }
@@ -56,7 +54,7 @@ impl Default for RetryPermits {
     }
 }
 
-/// The first release of a claim never waits behind the retries of other claims.
+/// Only a `Retry` counts against [`MAX_RETRIES_IN_FLIGHT`]. A `First` try is sent at once.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Try {
     First,
@@ -67,8 +65,8 @@ enum Try {
 pub(super) enum LateRequest {
     None,
     Possible,
-    /// The acquire arrives before this release, which uses the same connection. If the release
-    /// fails, the acquire may still arrive late.
+    /// Holds a release that was sent after the acquire on the same connection. The acquire can only
+    /// arrive late if that release fails.
     Before(BackendFuture<'static, Released>),
 }
 
@@ -106,7 +104,7 @@ impl ReleaseRetries {
         released.map_err(|(failure, after)| self.release_later(failure, after, ttl, send))
     }
 
-    /// The second half of [`release`](Self::release). Returns `failure`.
+    /// Retries a failed release in the background. Returns `failure` unchanged.
     pub(super) fn release_later(
         &self,
         failure: BackendError,
@@ -120,8 +118,8 @@ impl ReleaseRetries {
         failure
     }
 
-    /// The first half of [`release`](Self::release), in which `send` may borrow. An error includes
-    /// the remaining time of `after`.
+    /// Releases with brief retries while the caller waits. On failure, also returns `after` minus
+    /// the elapsed time, for [`release_later`](Self::release_later).
     pub(super) async fn release_now<F: Future<Output = BackendResult<Released>>>(
         &self,
         after: AfterRelease,
@@ -213,8 +211,8 @@ impl ReleaseRetries {
                     permit = retries.0.retry_permits.0.acquire() => permit.ok(),
                 };
                 next = Try::Retry;
-                // Read before sending, so that a release in flight when `last_call` fires is sent
-                // once more.
+                // Read the flag before sending: if shutdown sets it during the send, one more try
+                // follows.
                 let is_last = retries.0.last_call.is_cancelled();
                 let reply = send(after.later(clock.now().since(started)), REPLY_TIMEOUT).await;
                 drop((permit, in_progress.take()));
@@ -248,8 +246,8 @@ impl ReleaseRetries {
         released.push_front(token);
     }
 
-    /// Returns true if this process has released the claim `holder`, so its release is in flight.
-    /// `holder` is the stored value: the owner token, a space, and the owner label.
+    /// Returns true if this process has recently started to release the claim `holder`. `holder` is
+    /// the stored value: the owner token, a space, and the owner label.
     pub(super) fn is_released(&self, holder: &[u8]) -> bool {
         let token = holder.split(|byte| *byte == b' ').next().unwrap_or_default();
         Uuid::try_parse_ascii(token).is_ok_and(|token| self.0.released_tokens.lock().contains(&token))

@@ -7,7 +7,7 @@ use crate::cached_result::NewResult;
 
 pub(crate) trait ResultStore: Send + Sync {
     /// Caches the result of a call. With `release`, also releases the lock, either atomically or
-    /// afterwards. Returns false and changes nothing if the claim does not hold the lock and no
+    /// afterwards. If the claim no longer holds the lock, changes nothing and returns whether an
     /// earlier request cached the result. `ttl` is the lease's ttl.
     fn store<'a>(
         &'a self,

@@ -22,7 +22,8 @@ pub(crate) struct BackendSettings {
     /// A direct PostgreSQL URL that bypasses the pooler.
     pub(crate) notifications_url: Option<String>,
     pub(crate) min_replicas: usize,
-    /// If `None`, enabled only in the empty namespace.
+    /// Whether to leave a contended Redis lock free occasionally, for clients that poll. `None`:
+    /// only if the namespace is empty.
     pub(crate) turns_for_pollers: Option<bool>,
     /// True if the backend opens a connection on each runtime that acquires locks.
     pub(crate) runtime_connections: bool,
@@ -44,8 +45,8 @@ impl Default for BackendSettings {
             notifications_url: None,
             min_replicas: 0,
             turns_for_pollers: None,
-            // A runtime without I/O panics when a connection is opened on it. With
-            // `panic = "abort"` that would end the process.
+            // Off with `panic = "abort"`: connecting on a runtime without I/O panics, which would
+            // end the process.
             runtime_connections: cfg!(panic = "unwind"),
             is_operator: false,
             network: None,

@@ -10,7 +10,7 @@ use crate::fence::Fence;
 pub(crate) enum SubscribeTo<'a> {
     /// The release of the lock with this name.
     Release(&'a str),
-    /// The release of each of the claim's locks, and its grant to this claim.
+    /// The release of any of the claim's locks, or a grant to this claim.
     Grant(&'a Claim),
     /// A channel of the [`JobStore`](super::job_store::JobStore).
     #[cfg(feature = "queue")]

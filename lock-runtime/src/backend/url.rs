@@ -119,7 +119,6 @@ fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, L
     }
 }
 
-/// Parses the URL of one Redlock server.
 #[cfg(feature = "redis")]
 fn single_server_url(url: &str) -> Result<Url, LockError> {
     check_login(url)?;

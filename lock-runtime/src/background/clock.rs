@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 pub(crate) struct BootInstant(u64);
 
 impl BootInstant {
-    /// Later than every other moment.
     pub(crate) const NEVER: Self = Self(u64::MAX);
 
     pub(crate) const fn from_nanos(nanos: u64) -> Self {
@@ -35,7 +34,7 @@ impl BootInstant {
         Self(self.0.saturating_add(nanos))
     }
 
-    /// Returns how long this is after `earlier`. Zero if it is not.
+    /// Returns the time since `earlier`, or zero if `earlier` is in the future.
     pub(crate) fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -63,9 +62,8 @@ pub(crate) enum ClockSource {
 impl Clock {
     /// Returns the clock that the caller follows: tokio's if it is paused on the current runtime.
     ///
-    /// Tokio does not expose whether its clock is paused. A running clock reads between two
-    /// readings of the real clock. A paused clock reads earlier than both, or later if a test has
-    /// advanced it.
+    /// Tokio does not expose whether its clock is paused, so read it between two readings of the
+    /// real clock. If its time is outside that range, it is paused.
     pub(crate) fn for_caller() -> Self {
         let before = Instant::now();
         let tokio = tokio::time::Instant::now().into_std();
@@ -83,7 +81,8 @@ impl Clock {
             Self::Paused => {
                 let (instant, moment) = *ORIGIN;
                 let now = tokio::time::Instant::now().into_std();
-                // A clock that was paused before `ORIGIN` was read lies before it.
+                // `now` is earlier than `ORIGIN` if the clock was paused before `ORIGIN` was
+                // initialized.
                 match now.checked_duration_since(instant) {
                     Some(after) => moment.plus(after),
                     None => BootInstant(moment.0.saturating_sub(nanos(instant.duration_since(now)))),
@@ -92,8 +91,6 @@ impl Clock {
         }
     }
 
-    /// Returns a function that reads this clock: the time since an origin that only this process
-    /// knows.
     pub(crate) fn reader(self) -> fn() -> Duration {
         match self {
             Self::Real => || Self::Real.now().since_origin(),
@@ -128,7 +125,6 @@ impl Clock {
 /// The same moment on both clocks, to convert between them.
 static ORIGIN: LazyLock<(Instant, BootInstant)> = LazyLock::new(|| (Instant::now(), real_now()));
 
-/// Converts to nanoseconds. The maximum is more than 500 years.
 pub(crate) fn nanos(duration: Duration) -> u64 {
     let seconds = duration.as_secs().saturating_mul(1_000_000_000);
     seconds.saturating_add(u64::from(duration.subsec_nanos()))
@@ -154,7 +150,7 @@ fn real_now() -> BootInstant {
 /// clock that does.
 #[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
 fn real_now() -> BootInstant {
-    // One day after zero, so that no subtraction underflows.
+    // Start the clock at one day, so that no subtraction underflows.
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     BootInstant(86_400_000_000_000).plus(START.elapsed())
 }

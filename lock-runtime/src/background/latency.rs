@@ -3,10 +3,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The bounds of [`Latency::stall_timeout`] for a server that replies quickly.
+/// The minimum and maximum [`Latency::stall_timeout`] for a fast server.
 pub(crate) const STALL_TIMEOUT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
-/// How long a stalled connection may still take after another connection got a reply. A server that
-/// was paused replies to both at the same time.
+/// How long to keep waiting on a stalled connection once another connection gets a reply. If the
+/// server was only paused, it replies on both at about the same time.
 pub(crate) const STALL_GRACE: Duration = Duration::from_millis(50);
 /// A latency below this affects no timeout. It is stored as zero, so that threads do not contend on
 /// the value.
@@ -27,12 +27,12 @@ impl Latency {
         }
     }
 
-    /// Zero if it is negligible.
+    /// Returns the last latency, or zero if it was below [`NEGLIGIBLE`].
     pub(crate) fn get(&self) -> Duration {
         Duration::from_millis(self.millis.load(Ordering::Relaxed))
     }
 
-    /// Returns `timeout`, or more if that is too short for this server.
+    /// Returns `timeout` or twice the last latency, whichever is longer.
     pub(crate) fn at_least(&self, timeout: Duration) -> Duration {
         timeout.max(self.get() * 2)
     }
@@ -41,7 +41,8 @@ impl Latency {
     /// request's remaining time, part of which is kept for a reconnect and a retry.
     pub(crate) fn stall_timeout(&self, left: Duration) -> Duration {
         let least = (left / 3).clamp(STALL_TIMEOUT.0, STALL_TIMEOUT.1);
-        // One slow reply, perhaps long ago, must not use up the time kept for the retry.
+        // Extend the timeout for a slow server only up to half of `left`, to keep time for the
+        // retry.
         self.at_least(least).min(least.max(left / 2))
     }
 }

@@ -20,8 +20,8 @@ use crate::background::thread::BackgroundThread;
 use crate::background::thread_exit;
 use crate::background::timer::{DriverGuard, Timer, TimerKey};
 
-// Each call changes the reference count, which must not share a cache line with fields that other
-// threads read.
+// Aligned to keep the `Arc`'s reference count, which each call writes, off the cache line of the
+// fields that other threads read.
 #[repr(align(64))]
 pub(crate) struct BackgroundRuntime {
     pub(crate) clock: Clock,
@@ -51,7 +51,6 @@ impl BackgroundRuntime {
         })
     }
 
-    /// Uses the caller's runtime, whose clock is paused.
     pub(crate) fn on_caller_runtime(handle: Handle) -> Self {
         Self {
             clock: Clock::Paused,
@@ -92,7 +91,8 @@ impl BackgroundRuntime {
                 waker = Some(context.waker().clone());
                 alarm.set(limit, context.waker());
             }
-            // Checked after the alarm was set, so that a stop in between is noticed.
+            // Check only after setting the alarm, so that a concurrent `stop` either wakes this
+            // task or is seen here.
             if self.clock.now() >= limit || self.is_stopped() {
                 return Poll::Ready(Err(Elapsed));
             }
@@ -143,7 +143,6 @@ async fn wake_tasks(wakers: Arc<Timer<Waker>>, clock: Clock) {
         let now = clock.now();
         wakers.take_due(now).into_iter().for_each(Waker::wake);
         let next = wakers.next_wake(now);
-        // Both branches only start the next round.
         tokio::select! {
             biased;
             () = wakers.changed() => {}
@@ -201,7 +200,6 @@ impl Deadline {
         }
     }
 
-    /// Returns this deadline or `time` from now, whichever is earlier.
     pub(crate) fn within(&self, time: Duration) -> Self {
         Self {
             runtime: Arc::clone(&self.runtime),
@@ -245,7 +243,7 @@ impl Deadline {
 pub(crate) struct RuntimeRef(Arc<OnceLock<Weak<BackgroundRuntime>>>);
 
 impl RuntimeRef {
-    /// Only the first call has an effect. Only simulated managers have several runtimes.
+    /// Sets the runtime. Later calls are ignored; only a simulated manager has several runtimes.
     pub(crate) fn set(&self, runtime: &Arc<BackgroundRuntime>) {
         self.0.get_or_init(|| Arc::downgrade(runtime));
     }

@@ -1,9 +1,9 @@
 //! The background thread. It has its own tokio runtime for renewals, releases and connections.
 //!
-//! The application's runtime is not used, for three reasons. Renewals stop when it is blocked
-//! (measured with both workers blocked for 3 s, and a renewal every 0.2 s: the longest gap is 3.1 s
-//! there, and 0.2 s here). Connections die with the runtime that made them, which may be only one
-//! of several. A guard may be dropped where there is no runtime.
+//! The application's runtime is not used, for three reasons. Blocking it would stop renewals (in a
+//! test, blocking both workers for 3 s stretched a 0.2 s renewal interval to 3.1 s). Connections
+//! die with their runtime, and an application may have several. A guard may be dropped outside any
+//! runtime.
 
 use std::sync::mpsc;
 use std::{io, thread};
@@ -34,7 +34,6 @@ impl BackgroundThread {
         let run = move || {
             let runtime = match Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => runtime,
-                // An error means that the caller is gone, and nothing needs the thread.
                 Err(error) => return drop(report.send(Err(error))),
             };
             if report.send(Ok(runtime.handle().clone())).is_ok() {

@@ -43,7 +43,6 @@ pub(crate) fn begin_release() -> ReleaseInProgress {
 /// Makes this thread wait for releases when it ends, even if it drops no guard itself. The main
 /// thread waits for the releases of all threads.
 pub(crate) fn wait_at_thread_exit() {
-    // An error means that the thread is ending.
     let _ = THIS_THREAD.try_with(|_| ());
 }
 
@@ -60,7 +59,7 @@ impl UnfinishedReleases {
 
 impl Drop for UnfinishedReleases {
     fn drop(&mut self) {
-        // On Windows all other threads are gone at this point.
+        // Do not wait on Windows: at process exit, the background thread is already gone.
         if cfg!(windows) {
             return;
         }

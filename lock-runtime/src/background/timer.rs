@@ -73,7 +73,6 @@ impl<T> Default for Timer<T> {
 
 impl<T: Clone> Timer<T> {
     fn state(&self) -> MutexGuard<'_, TimerState<T>> {
-        // Poisoning is harmless: nothing panics between two changes that belong together.
         self.state.lock()
     }
 
@@ -102,8 +101,8 @@ impl<T: Clone> Timer<T> {
         (key, !std::mem::replace(&mut state.has_driver, true))
     }
 
-    /// Reschedules entries, and ignores removed ones. Consumes the iterator under the mutex, so
-    /// that the last of several concurrent updates has the newest time.
+    /// Reschedules entries, and ignores removed ones. The iterator runs under the mutex, so a time
+    /// that it computes cannot overwrite a newer one from a concurrent update.
     pub(crate) fn update(&self, entries: impl IntoIterator<Item = (TimerKey, BootInstant)>) {
         let mut state = self.state();
         for (key, at) in entries {
@@ -170,7 +169,8 @@ impl<T: Clone> Timer<T> {
         due
     }
 
-    /// Returns when the driver must wake next, if nothing changes. `now`: when it woke last.
+    /// Returns when the driver must wake next, if nothing changes. `now` is the time of its latest
+    /// wake-up.
     pub(crate) fn next_wake(&self, now: BootInstant) -> BootInstant {
         let mut state = self.state();
         state.sort();
@@ -231,7 +231,7 @@ impl<T> TimerState<T> {
     }
 }
 
-/// Marks the timer as driven while it exists. After its drop the next entry starts another driver.
+/// Held by the timer's driver task. Once it is dropped, the next `insert` asks for a new driver.
 pub(crate) struct DriverGuard<T: Clone>(pub(crate) Arc<Timer<T>>);
 
 impl<T: Clone> Drop for DriverGuard<T> {

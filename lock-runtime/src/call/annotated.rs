@@ -33,15 +33,13 @@ pub struct Call<R> {
 /// The progress of a call.
 ///
 /// Large variants are boxed, because this type is part of the future of every annotated function
-/// and of all its callers. The manager is a trait object for the same reason as in a
-/// [`Lease`](crate::Lease).
+/// and of all its callers. The manager is a trait object to save compile time (see [`AnyManager`]).
 enum CallPhase<R> {
     /// The key and the manager are being set.
     NotStarted {
         key: Template,
         /// `None`: the installed manager.
         manager: Option<Arc<dyn AnyManager>>,
-        /// Boxed, because few calls have it.
         rare: Option<Box<RareParts>>,
     },
     Acquiring(PendingAcquire),
@@ -102,8 +100,8 @@ impl<R> Call<R> {
         }
     }
 
-    /// Appends literal text and the encoded value of the placeholder that follows it. The two are
-    /// combined because most keys consist of exactly one such pair.
+    /// Appends literal text and the encoded value of the placeholder that follows it. One method
+    /// does both, because most keys need only this one call.
     pub fn part<V: KeyValue + ?Sized>(&mut self, text: &str, value: &V) {
         if let Some(key) = self.template() {
             key.part(text, value);
@@ -170,7 +168,7 @@ impl<R> Call<R> {
 
     pub(crate) fn poll_complete(&mut self, body: &mut dyn BodySlot<R>, context: &mut Context<'_>) -> Poll<R> {
         if let Some(running) = body.running() {
-            // A mutable reference, because the output may be large and a move would copy it.
+            // `output` is an out parameter, because returning a large value would copy it.
             let mut output = Poll::Pending;
             let end = ready!(self.poll_run(running, context, &mut output));
             body.clear();
@@ -182,8 +180,8 @@ impl<R> Call<R> {
         self.poll_release(context)
     }
 
-    /// Releases the lock after the body was dropped. Moves `output` into the phase if the call must
-    /// wait for the release.
+    /// Releases the lock after the body was dropped. If the call must wait for the release,
+    /// `output` is kept in `CallPhase::Releasing` until then.
     fn release_after(&mut self, end: BodyEnd, output: &mut Poll<R>) {
         let lost = match end {
             BodyEnd::Lost(reason) => self.lost(reason),
@@ -356,7 +354,8 @@ impl<R> Call<R> {
         })
     }
 
-    /// Not an `async fn`, because its future would contain the output twice.
+    /// Releases the lock, then maps `outcome`. Not an `async fn`, which would store `outcome`
+    /// twice.
     fn release<T>(
         &mut self,
         outcome: BodyOutcome<R>,
@@ -406,9 +405,9 @@ fn no_key() -> LockError {
 /// Acquires the lock, polls the body, drops it together with the parameters, and releases the lock.
 /// If the lease was lost, the output is an error.
 ///
-/// The fields are public because a constructor would be monomorphized for each body.
+/// It has public fields instead of a constructor, which would be compiled again for each body.
 pub struct Complete<'a, R, F> {
-    /// Declared before the body.
+    /// The generated code declares the call before the body, so that the body is dropped first.
     pub call: &'a mut Call<R>,
     /// Set to `None` before the lock is released.
     pub body: Pin<&'a mut Option<F>>,

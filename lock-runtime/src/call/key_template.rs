@@ -113,7 +113,7 @@ impl<M: AsRef<LockManager> + ?Sized> ManagerRef for M {
 }
 
 /// A manager as a trait object. It hides the manager's fields from the compiler, which would
-/// otherwise check them again for each annotated function.
+/// otherwise check them for auto traits such as `Send` in each annotated function.
 pub(crate) trait AnyManager: Send + Sync {
     fn manager(self: Arc<Self>) -> LockManager;
 }

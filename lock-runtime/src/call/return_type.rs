@@ -156,17 +156,16 @@ pub fn convert<E>(error: LockError, by: impl FnOnce(LockError) -> E) -> E {
     by(error)
 }
 
-/// Creates the output of a refused call. The generated code avoids a plain `Err(…)`, because the
-/// compile error for a wrong error type would then quote the source of `core` on machines where it
-/// is installed.
+/// Creates the output of a refused call. It replaces a plain `Err(…)` in generated code, whose type
+/// errors would quote the source of `core` if `rust-src` is installed.
 pub fn failed<T, E>(error: E) -> Result<T, E> {
     Err(error)
 }
 
 /// Makes the output of a function whose body did not run.
 ///
-/// The generated code creates it once, at the span of the return type, so that an unsuitable return
-/// type causes a single compile error.
+/// The macro creates it once, with the return type's source span, so that an unsuitable type causes
+/// one compile error, at that type.
 pub struct Returns<R> {
     pub(crate) refused: fn(LockError) -> R,
     /// Makes the output for "skipped"; `None` under the other policies.

@@ -43,17 +43,17 @@ impl Held {
         Self::new(namespace, Holder::new(key, held, |_| None))
     }
 
-    /// Returns false for a string key that is probably not a lock. In the empty namespace, all of
-    /// the application's string keys look like locks. So do the helper keys of a longer namespace
-    /// that starts with this one. `is_named` is true if the operator specified the namespace.
+    /// Returns false for a Redis string that is probably not a lock. An entry needs an acquisition
+    /// time to count as a lock in two cases. First, the namespace is empty and the operator did not
+    /// specify it (`is_named`), so any application key matches. Second, the key contains
+    /// `RESERVED_PREFIX`, so it may be an internal key of a nested namespace.
     pub(super) fn is_lock(&self, is_named: bool) -> bool {
         let is_any_text = self.namespace.is_empty() && !is_named;
         let may_be_text = is_any_text || self.holder.key().as_str().contains(RESERVED_PREFIX);
         !may_be_text || self.holder.since().is_some()
     }
 
-    /// Returns `None` if the holder is another client library, which does not store the acquisition
-    /// time.
+    /// Returns how long the lock has been held. `None` if another client library holds it.
     pub(super) fn duration(&self) -> Option<Duration> {
         self.holder.since().map(age)
     }
@@ -108,7 +108,7 @@ pub(super) fn owner_and_others(holder: &Holder) -> String {
     }
 }
 
-/// Sorts the locks that are held for the longest time first.
+/// Sorts the locks, longest-held first.
 pub(super) fn sort(held: &mut [Held]) {
     // Entries without an acquisition time go last, because they may not be locks at all.
     held.sort_by_key(|held| {

@@ -7,8 +7,7 @@ use serde_json::Value;
 
 pub(super) struct Output {
     pub(super) json: bool,
-    /// The widths of the columns so far: a table is printed in batches, while its rows are still
-    /// being read.
+    /// The column widths of the current table, kept between its batches of rows.
     widths: Vec<usize>,
 }
 

@@ -71,8 +71,8 @@ pub(super) async fn change(target: &Target, change: QueueChange, output: &mut Ou
                 ticket: Some(ticket), ..
             } => u64::from(queue.retry(*ticket).await?),
             QueueChange::Retry { ticket: None, .. } => queue.retry_all().await?,
-            // Cancelling an already cancelled job succeeds for a few minutes, and must not be
-            // counted.
+            // Check that the job exists first: `cancel` also reports success for a job that was
+            // cancelled a few minutes ago.
             QueueChange::Cancel { ticket } if queue.get(*ticket).await?.is_none() => 0,
             QueueChange::Cancel { ticket } => match queue.cancel(*ticket).await? {
                 Cancellation::Cancelled => 1,

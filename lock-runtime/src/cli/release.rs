@@ -23,8 +23,8 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Outp
         }
     };
     if yes && held.holder.key().as_str() != key {
-        // Ambiguous: the lock `shop:1` may be free, while the match is the lock `1` in the
-        // namespace `shop:`.
+        // Without a prompt, refuse a key that includes the namespace: `shop:1` matched the lock `1`
+        // in `shop:`, but the operator may mean a lock named `shop:1`.
         return Err(CliError::Usage(format!(
             "{key:?} includes the namespace; use `--namespace {:?} release {:?}`",
             held.namespace,

@@ -42,9 +42,8 @@ use crate::queue::Ticket;
 const PAGE: &str = include_str!("page.html");
 const MOST_LOCKS: usize = 200;
 const MOST_DEAD_LETTERS: u32 = 100;
-/// The minimum interval between reads. The interval is also at least ten times the duration of the
-/// last read, so that even with millions of locks the server spends only a tenth of its time on the
-/// page.
+/// The minimum pause between reads of the page's data from the backend. After a slow read, the
+/// pause is ten times its duration, to limit the load on the backend.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
 /// A browser gets the previous state if a refresh takes longer than this.
 const STATE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,14 +64,11 @@ struct Site {
 struct PageState {
     shown: Result<Value, String>,
     read_at: Instant,
-    /// No task reads again before this time.
     fresh_until: Instant,
 }
 
-/// The status and the text of an error response.
 type Refusal = (StatusCode, String);
 
-/// Runs until the process exits.
 pub(super) async fn run(
     target: Target,
     port: u16,
@@ -115,7 +111,7 @@ async fn protect(request: Request, next: Next) -> Response {
         return (StatusCode::FORBIDDEN, refused).into_response();
     }
     let asked_by = request.headers().get("sec-fetch-site").map(HeaderValue::as_bytes);
-    // A link on another site may lead to the page itself.
+    // Exempt `/`, so that other sites can link to the page.
     if request.uri().path() != "/" && !matches!(asked_by, None | Some(b"same-origin" | b"none")) {
         return (StatusCode::FORBIDDEN, "cross-site requests are not allowed\n").into_response();
     }
@@ -130,7 +126,7 @@ async fn protect(request: Request, next: Next) -> Response {
 }
 
 async fn state(State(site): State<Arc<Site>>) -> Response {
-    // Spawned, so that the work is not lost if the browser cancels the request.
+    // Spawn the refresh, so that it completes even if the browser cancels the request.
     let refreshed = tokio::spawn(Arc::clone(&site).refresh());
     let _late = timeout(STATE_TIMEOUT, refreshed).await;
     let state = site.state.borrow().clone();
@@ -163,10 +159,10 @@ impl Site {
         let shown = self.read().await.map_err(|error| format!("{error}\n"));
         let read_at = Instant::now();
         let pause = match &shown {
-            // A change was made during the read, so the result may be stale.
+            // Do not cache the result: a change made during the read may be missing from it.
             Ok(_) if changes != self.changes.load(Ordering::Relaxed) => Duration::ZERO,
             Ok(_) => MIN_INTERVAL.max((read_at - began) * 10),
-            // A failed read put no load on the server, which may be back soon.
+            // Retry soon: a failed read put no load on the backend.
             Err(_) => MIN_INTERVAL,
         };
         self.state.send_replace(Some(PageState {
@@ -216,7 +212,7 @@ impl Site {
 
     fn changed(&self, is_changed: bool) -> Response {
         self.changes.fetch_add(1, Ordering::Relaxed);
-        // The page refreshes immediately after a change.
+        // Expire the cached state, so that the page's next refresh shows the change.
         self.state.send_modify(|state| {
             if let Some(state) = state {
                 state.fresh_until = Instant::now();

@@ -16,8 +16,8 @@ use crate::key::RESERVED_PREFIX;
 use crate::manager::LockManager;
 
 const DEFAULT_NAMESPACE: &str = "lock:";
-/// The number of keys scanned before the first locks are shown. Most servers have fewer, so all
-/// namespaces are known by then.
+/// How many keys to scan for namespaces before the first locks are shown. On most servers, this
+/// covers all keys.
 const FIRST_KEYS: usize = 10_000;
 const LOCKS_PER_READ: usize = 500;
 
@@ -72,8 +72,8 @@ impl TargetArgs {
 
 impl Target {
     /// Rejects an unknown namespace that is a prefix of an existing one, such as `shop` instead of
-    /// `shop:`. The scan is slow with millions of keys, so it only runs for names that end with a
-    /// letter or digit, which is rare.
+    /// `shop:`. Only checks names that end with a letter or digit, because the check scans all
+    /// keys.
     async fn check_namespace(&self) -> Result<(), CliError> {
         let named = self.named.as_deref();
         let Some(named) = named.filter(|name| name.ends_with(char::is_alphanumeric)) else {
@@ -102,7 +102,6 @@ impl Target {
         all.ok_or_else(|| CliError::Usage("the locks at this URL cannot be inspected from another process".to_owned()))
     }
 
-    /// The namespace that the operator has named, or all that are on the server.
     pub(super) async fn namespaces(&self) -> Result<BTreeSet<String>, CliError> {
         match &self.named {
             Some(named) => Ok(BTreeSet::from([named.clone()])),
@@ -115,11 +114,11 @@ impl Target {
         Ok(locks.unwrap_or_else(|| self.first.clone()))
     }
 
-    /// Calls `visit` for each held lock whose key starts with `prefix`. The first locks are visited
-    /// immediately, even if there are millions.
+    /// Calls `visit` for each held lock whose key starts with `prefix`, starting before the scan is
+    /// complete.
     ///
-    /// Locks in a namespace that the scan discovers late come last. If an earlier namespace is a
-    /// prefix of the late one, they are attributed to the earlier namespace.
+    /// Locks in a namespace that the scan discovers late are visited last. Exception: if `a:b:` is
+    /// discovered late and `a:` is already known, the locks of `a:b:` are reported under `a:`.
     pub(super) async fn visit_held(
         &self,
         prefix: &str,
@@ -163,7 +162,8 @@ impl Target {
                 locks.visit(page.names, &found).await?;
             }
         }
-        // Ignore errors for an unused default namespace: the user may lack permission for it.
+        // Report errors only for namespaces that the scan found. The default namespace is always
+        // tried, and the user may lack permission for it.
         let failure = locks
             .failures
             .into_iter()
@@ -189,7 +189,8 @@ impl Target {
             match self.in_namespace(namespace)?.inspect(&name[namespace.len()..]).await {
                 Ok(holder) => found.extend(holder.map(|holder| Held::new(namespace, holder))),
                 Err(error) if used.contains(namespace) => failure = Some(error),
-                // As in `visit_held`.
+                // Ignore errors in an unused default namespace: the user may lack permission for
+                // it.
                 Err(_) => {}
             }
         }
@@ -210,7 +211,6 @@ struct AllLocks<'a, V> {
 }
 
 impl<V: FnMut(Held) -> Result<(), CliError>> AllLocks<'_, V> {
-    /// Visits the locks among these names, if they are in one of the namespaces.
     async fn visit(&mut self, names: Vec<String>, namespaces: &BTreeSet<String>) -> Result<(), CliError> {
         let mut by_namespace: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for name in names {
@@ -240,7 +240,8 @@ impl<V: FnMut(Held) -> Result<(), CliError>> AllLocks<'_, V> {
     }
 }
 
-/// Adds the default namespace, where other client libraries store locks without fencing tokens.
+/// Adds the default namespace. The scan misses it if only other client libraries use it, because
+/// they store no fencing tokens.
 fn with_default(found: &BTreeSet<String>) -> BTreeSet<String> {
     let default = [DEFAULT_NAMESPACE.to_owned()];
     found.iter().cloned().chain(default).collect()
@@ -258,7 +259,7 @@ fn namespace_of<'a>(name: &str, namespaces: &'a BTreeSet<String>) -> Option<&'a 
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (scheme, rest) = self.url.split_once("://").unwrap_or(("", &self.url));
-        // Sentinels may have a password in the query.
+        // Drop the query, which may contain the Sentinel password.
         let rest = rest.split('?').next().unwrap_or_default();
         let address = rest.rsplit_once('@').map_or(rest, |(_, address)| address);
         write!(f, "on {scheme}://{address}")?;
@@ -273,7 +274,7 @@ fn failed(BackendError { reason, source, .. }: BackendError) -> LockError {
     LockError::backend(None, reason, source)
 }
 
-/// Returns the operator's user name. Containers often do not set the environment variables.
+/// Returns the operator's user name. Falls back to `id -un`, because containers often lack `$USER`.
 fn user() -> String {
     let variables = ["USER", "LOGNAME"].into_iter().filter_map(|name| env::var(name).ok());
     let by_id = || {

@@ -11,7 +11,6 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Moves the cursor to the beginning, and clears what is below (ECMA-48).
 const CLEAR: &str = "\x1b[H\x1b[J";
 
-/// Runs until Ctrl-C.
 pub(super) async fn run(target: &Target, prefix: &str, output: &mut Output) -> Result<Outcome, CliError> {
     if output.json || output.terminal_lines().is_none() {
         let instead = "`watch` needs a terminal; use `list` for a file or a script";
@@ -37,7 +36,7 @@ pub(super) async fn oldest(target: &Target, prefix: &str, most: usize) -> Result
     let visited = target.visit_held(prefix, |held| {
         count += 1;
         oldest.push(held);
-        // There may be millions of locks.
+        // Trim the list periodically, because there may be millions of locks.
         if oldest.len() > 2 * most + 1_000 {
             sort(&mut oldest);
             oldest.truncate(most);

@@ -24,8 +24,8 @@ use crate::telemetry;
 const CANCELLED_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Shared by all clones of a manager, and by its leases.
-// Each call changes the reference count, which must not share a cache line with fields that other
-// threads read.
+// Aligned to keep the `Arc`'s reference count, which each call writes, off the cache line of the
+// fields that other threads read.
 #[repr(align(64))]
 pub(crate) struct ManagerContext {
     pub(crate) backend: Arc<dyn Backend>,
@@ -47,7 +47,6 @@ pub(crate) struct ManagerContext {
     pub(crate) result_waiters: result_waiters::ResultWaiters,
     pub(crate) outage: Outage,
     pub(crate) late_renewals: Mutex<LogThrottle>,
-    /// Rate-limits the warning about mismatched semaphore permits.
     differing_permits: Mutex<LogThrottle>,
     /// The earliest time at which a cancelled body may be reported again, per function.
     cancelled_bodies: Mutex<HashMap<&'static str, BootInstant>>,
@@ -55,8 +54,8 @@ pub(crate) struct ManagerContext {
     pub(crate) shutdown_started: CancellationToken,
     /// Cancelled when a shutdown's grace period ends.
     pub(crate) grace_over: CancellationToken,
-    /// Cancelled shortly before the end of a shutdown: background releases send one last deletion,
-    /// and end.
+    /// Cancelled shortly before a shutdown ends. Background releases then make one last attempt and
+    /// stop retrying.
     pub(crate) last_deletion: CancellationToken,
     /// Has a token for each acquire that is not finished.
     pub(crate) pending_acquires: TaskTracker,
@@ -70,7 +69,6 @@ pub(crate) struct ManagerContext {
 }
 
 impl ManagerContext {
-    /// Creates a context with the default settings.
     pub(crate) fn new(backend: Arc<dyn Backend>, namespace: String, owner: &str) -> Self {
         Self {
             redact_keys: false,
@@ -127,7 +125,8 @@ impl ManagerContext {
         }
     }
 
-    /// Returns true at most once a minute per function, because clients disconnect all the time.
+    /// Returns true if a cancelled body should be logged: at most once a minute per function,
+    /// because client disconnects cancel bodies all the time.
     pub(crate) fn must_report_cancelled(&self, now: BootInstant, function: &'static str) -> bool {
         let mut next_reports = self.cancelled_bodies.lock();
         let next = next_reports.entry(function).or_insert(now);
@@ -138,7 +137,6 @@ impl ManagerContext {
         is_due
     }
 
-    /// Adds the manager's defaults to the options of a call, and checks them.
     pub(crate) fn resolve_options(&self, options: &CallOptions, key: &Key) -> Result<ResolvedOptions, LockError> {
         let resolved = ResolvedOptions::new(options, self.default_ttl, self.default_wait, key)?;
         if resolved.mode != LockMode::Exclusive {
@@ -147,7 +145,6 @@ impl ManagerContext {
         Ok(resolved)
     }
 
-    /// Checks the key, and adds the manager's namespace.
     pub(crate) fn add_namespace(&self, key: &mut Key) -> Result<(), LockError> {
         key.check()?;
         key.set_namespace(&self.namespace);

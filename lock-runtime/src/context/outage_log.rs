@@ -20,7 +20,8 @@ const MAX_DELAY_AFTER_OUTAGE: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(crate) struct Outage {
-    /// The number of failing operations of each [`FailingOperation`]. They are retried.
+    /// How many operations are currently failing and being retried, indexed by
+    /// [`FailingOperation`].
     failing: [AtomicUsize; 3],
     /// An operation has failed since the end of the last outage.
     has_failures: AtomicBool,
@@ -31,7 +32,6 @@ pub(crate) struct Outage {
 #[derive(Default)]
 struct OutageState {
     since: Option<BootInstant>,
-    /// An event has reported this outage.
     is_logged: bool,
     throttle: LogThrottle,
 }
@@ -151,8 +151,8 @@ impl Drop for FailureGuard {
     }
 }
 
-/// Rate-limits the events about a persistent problem, with growing intervals. `None` before the
-/// first event.
+/// Rate-limits the events about a persistent problem, with growing intervals. Holds the earliest
+/// time of the next event and the current interval, or `None` before the first event.
 #[derive(Debug, Default)]
 pub(crate) struct LogThrottle(Option<(BootInstant, Duration)>);
 
@@ -169,7 +169,8 @@ impl LogThrottle {
         true
     }
 
-    /// Limits the delay of the next event, because the problem is over.
+    /// Call this when the problem ends, so that a new one is logged within
+    /// [`MAX_DELAY_AFTER_OUTAGE`].
     fn limit_delay(&mut self, now: BootInstant) {
         if let Some((next, _)) = &mut self.0 {
             *next = (*next).min(now.plus(MAX_DELAY_AFTER_OUTAGE));

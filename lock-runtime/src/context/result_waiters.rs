@@ -32,8 +32,8 @@ struct Found {
     read: Read,
 }
 
-/// The number of calls that had subscribed when a read was sent. Later subscribers must ignore that
-/// read, because they may have started after a `forget`.
+/// The number of calls that had subscribed when a read was sent. Later subscribers ignore that
+/// read, because a `forget` may have deleted its result before they started.
 #[derive(Default, Clone, Copy, PartialEq, PartialOrd)]
 pub(crate) struct Read(u64);
 

@@ -6,8 +6,8 @@
 //! Patch { note: Some(None) }    {"$ron":"{\"note\":Some(None)}"}
 //! ```
 //!
-//! RON serializes a [`Value`] rather than the user's type, because RON's struct syntax rejects
-//! field names such as `@type`, and tagged enums cannot read RON's newtypes (see the README of ron
+//! The user's value is converted to a [`Value`] before it is written as RON. Written directly,
+//! field names such as `@type` and newtypes in tagged enums would fail (see the README of ron
 //! 0.12).
 
 mod to_value;
@@ -29,13 +29,13 @@ pub(crate) type EncodingError = Box<dyn std::error::Error + Send + Sync>;
 /// round large integers.
 pub(crate) type Fields = BTreeMap<String, Box<RawValue>>;
 
-/// [`read_back`] for the type that will read a value.
+/// A pointer to [`read_back`], instantiated for the type that the value will be decoded as.
 pub(crate) type ReadBack = fn(&str) -> Result<Value, EncodingError>;
 
 /// The only field of a JSON object that wraps RON text.
 const RON_FIELD: &str = "$ron";
 
-/// Encodes `value` in the first format in which it round-trips unchanged.
+/// Encodes `value` as JSON if it round-trips unchanged, and otherwise as RON.
 pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> Result<Box<RawValue>, EncodingError> {
     let checked = |text: Box<RawValue>| Ok::<_, EncodingError>((read_back(text.get())?, text));
     let as_json = || match to_raw_value(&value)? {
@@ -48,8 +48,8 @@ pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> R
         Ok((found, text)) if found == expected => return Ok(text),
         json => json,
     };
-    // True if the format lost nothing, and the value differs only because the type does not read
-    // everything it writes, as with `skip_deserializing`.
+    // Some types never round-trip exactly, as with `skip_deserializing`. Accept a changed value if
+    // it is not null and has kept its ambiguous nulls, such as `Some(None)` or NaN.
     let is_intact = |found: &Value| found.ambiguous_nulls() == expected.ambiguous_nulls() && !found.is_null();
     match (json, as_ron()) {
         (Ok((found, text)), Ok((same, _))) if found == same && is_intact(&found) => Ok(text),

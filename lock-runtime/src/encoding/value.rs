@@ -7,9 +7,9 @@ use serde::de::{self, Deserialize, Deserializer, IntoDeserializer, Visitor};
 use serde::{Serialize, Serializer};
 use serde_json::Error;
 
-/// JSON's data model, extended with the values that JSON cannot represent. As in JSON, a struct is
-/// a map, a variant is its name or a map with one entry, and a newtype is its content, because
-/// serde's tagged, untagged and flattened types cannot read other shapes.
+/// JSON's data model, extended with the values that JSON cannot represent. It keeps JSON's shapes,
+/// the only ones that serde's tagged, untagged and flattened types can read: a struct is a map, a
+/// variant is its name or a one-entry map, and a newtype is its content.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Value {
     /// `()`, and a struct without fields.
@@ -171,7 +171,7 @@ impl<'de> Deserializer<'de> for Value {
             Self::None => visitor.visit_none(),
             Self::Some(inner) => visitor.visit_some(*inner),
             Self::Bool(flag) => visitor.visit_bool(flag),
-            // Most visitors do not accept 128-bit integers.
+            // Use 64 bits if possible: most visitors reject 128-bit integers.
             Self::Unsigned(number) => match u64::try_from(number) {
                 Ok(small) => visitor.visit_u64(small),
                 Err(_) => visitor.visit_u128(number),
@@ -197,8 +197,8 @@ impl<'de> Deserializer<'de> for Value {
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Result<V::Value, Error> {
-        // serde_json's `RawValue` writes a struct with one field, and asks for a newtype of that
-        // field's name.
+        // Special case for serde_json's `RawValue`: it asks for a newtype named `$…`, but expects
+        // the one-entry map that it wrote.
         if name.starts_with('$')
             && let Self::Map(entries) = &self
             && matches!(&entries[..], [(Self::String(field), _)] if field == name)

@@ -58,8 +58,8 @@ impl Gate {
 
     /// Accepts `fence` for `resource`, unless it is stale.
     ///
-    /// Hold one mutex across both this call and the write. Otherwise another holder may write in
-    /// between.
+    /// Hold one mutex across both this call and the write. Otherwise a newer holder may write
+    /// between the check and your write.
     ///
     /// # Errors
     ///

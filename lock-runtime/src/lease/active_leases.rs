@@ -14,8 +14,8 @@ use crate::lease::state::LeaseInner;
 use crate::lease::timer::LeaseTimer;
 use crate::telemetry::metrics::HoldEnd;
 
-// Each call changes the reference count, which must not share a cache line with fields that other
-// threads read.
+// Aligned to keep the `Arc`'s reference count, which each call writes, off the cache line of the
+// fields that other threads read.
 #[repr(align(64))]
 pub(crate) struct ActiveLeases {
     pub(crate) context: Arc<ManagerContext>,
@@ -58,14 +58,15 @@ impl ActiveLeases {
             let driver = renewal::run(Arc::clone(&self.timer), &self.background, &self.context);
             self.background.spawn(driver);
         }
-        // Checked after the lease was inserted: `renew_all` finds it from then on.
+        // Check for a data loss only after the insert, so that a concurrent `renew_all` either
+        // finds the lease or is seen here.
         if self.timer.may_be_lost(lease) {
             lease.renew_now(self.background.clock.now());
             self.timer.update([lease]);
         }
     }
 
-    /// Renews the leases on the lock `name` immediately, so that they notice that it was deleted.
+    /// Renews the leases on the lock `name` immediately, to detect whether the lock was deleted.
     pub(crate) fn check(&self, name: &str) {
         let now = self.background.clock.now();
         for lease in self.all().iter().filter(|lease| lease.claim.keys.contain(name)) {
@@ -80,7 +81,6 @@ impl ActiveLeases {
         self.timer.inner.find_map(fence)
     }
 
-    /// Returns every lease that is not released yet.
     pub(crate) fn all(&self) -> Vec<Arc<LeaseInner>> {
         self.timer.inner.values()
     }
@@ -109,7 +109,7 @@ impl ActiveLeases {
         };
         lease.release_started();
         lease.metrics.released(|| lease.held_until_release(), end, lost);
-        // Last, because it runs a subscriber's code, which may panic.
+        // Log last, because the tracing subscriber may panic.
         lease
             .telemetry
             .released(lease.key(), || lease.held_until_release(), lost);

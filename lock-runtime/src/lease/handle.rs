@@ -19,8 +19,8 @@ pub(crate) struct LeaseHandle {
     lease: Lease,
     active_leases: Arc<dyn AnyActiveLeases>,
     kind: HandleKind,
-    /// Held from the start of the body until its call ends. With a compensation, that is after the
-    /// lease ends.
+    /// Keeps an enclosing shield running from the start of the body to the end of the call,
+    /// including a compensation that runs after the lease ends.
     shield: Option<ShieldToken>,
 }
 
@@ -75,7 +75,7 @@ impl LeaseHandle {
         let lease = Arc::new(LeaseInner::new(grant, options, context, clock, telemetry));
         let handle = Self::new(Arc::clone(&lease), Arc::clone(active_leases));
         active_leases.watch(&lease);
-        // A shutdown that began before `watch` has not seen the lease.
+        // Check for a shutdown again: one that began before `watch` has missed this lease.
         if lease.context.is_closed_to(caller) {
             lease.mark_lost(LostReason::Shutdown);
             return None;
@@ -88,7 +88,7 @@ impl LeaseHandle {
         matches!(self.kind, HandleKind::First | HandleKind::Running)
     }
 
-    /// Call it before each poll of the body.
+    /// Marks the body as started. Call this before each poll; repeated calls do nothing.
     pub(crate) fn begin_body(&mut self) {
         if self.kind == HandleKind::First {
             self.kind = HandleKind::Running;
@@ -117,7 +117,8 @@ impl LeaseHandle {
             return None;
         }
         let handles = &self.inner().handles;
-        // A count of 1 cannot grow, because only a handle can create another handle.
+        // Skip the decrement if the count is 1: no other handle exists that could be cloned
+        // concurrently.
         let is_last = handles.load(Ordering::Acquire) == 1 || handles.fetch_sub(1, Ordering::AcqRel) == 1;
         let lease = self.lease.clone_inner();
         if is_last {

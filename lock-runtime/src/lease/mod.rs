@@ -118,7 +118,7 @@ impl Lease {
     pub async fn lost(&self) -> LostReason {
         loop {
             let lost = self.inner().wait_lost();
-            // Checked after `lost` was created, so that a loss in between is noticed.
+            // Create the future before this check: it misses a loss from before its creation.
             if let Some(reason) = self.inner().loss() {
                 return reason;
             }

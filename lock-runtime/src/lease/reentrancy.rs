@@ -17,8 +17,8 @@ thread_local! {
     static HELD_LEASES: RefCell<HeldLeases> = const { RefCell::new(HeldLeases { handles: Vec::new(), tasks: Vec::new() }) };
 }
 
-/// Two lists, because a list of pairs stalls the processor's store forwarding in each poll of a
-/// body.
+/// Uses two parallel lists for speed: one list of pairs caused a store-forwarding stall in each
+/// poll of a body.
 struct HeldLeases {
     handles: Vec<LeaseHandle>,
     /// The task in which each body was polled. An executor inside a body (for example a `LocalSet`)

@@ -39,7 +39,7 @@ impl PendingRelease {
     pub(crate) async fn wait(self) -> ReleaseOutcome {
         match self {
             Self::Done(outcome) => outcome,
-            // Unconstrained for the reason in `LockManager::acquire`.
+            // Opt out of tokio's cooperative budget; see `LockManager::acquire`.
             Self::Running(release) => unconstrained(release).await,
         }
     }
@@ -52,7 +52,6 @@ pub(crate) fn start(
     background: &Arc<BackgroundRuntime>,
     lost: Option<LostReason>,
 ) -> PendingRelease {
-    // A shutdown waits for this token.
     let token = lease.context.releases.token();
     let (releases, lease, owned) = (&lease.context.releases, Arc::clone(lease), Arc::clone(background));
     let release = async move {
@@ -101,7 +100,7 @@ pub(crate) fn start_storing(lease: &Arc<LeaseInner>, background: &Arc<Background
     let result = lease.result.get()?.get()?;
     let (releases, lease, owned) = (&lease.context.releases, Arc::clone(lease), Arc::clone(background));
     let store = async move {
-        // The release stores it again, and reports a failure.
+        // Ignore a failure here: the final release stores the result again, and reports failures.
         drop(store_result(&lease, &result, false, &owned).await);
         ReleaseOutcome::Released
     };
@@ -122,7 +121,7 @@ pub(crate) fn start_with_result(
     None
 }
 
-/// Retries for up to one ttl, and keeps the lock in the meantime.
+/// Caches the result. Retries for up to one ttl, and keeps the lock in the meantime.
 #[cfg(feature = "once")]
 async fn store_result(
     lease: &LeaseInner,
@@ -140,8 +139,8 @@ async fn store_result(
         let release = must_release.then(|| after_release(lease));
         let stored = results.store(claim, result, release, ttl, timeout()).await;
         if stored.is_err() && lease.options.renew_every.is_some() {
-            // A server that is out of memory rejects the result but still accepts renewals. The
-            // next attempt shows whether the renewal worked.
+            // Renew the lock before the retry: a server that is out of memory rejects the result
+            // but accepts renewals. If the lock is lost, the retry detects it.
             drop(backend.renew(&[(claim, ttl)], timeout()).await);
         }
         stored
@@ -169,8 +168,9 @@ async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: 
     let claim = claim_to_release(lease);
     let reply = release_each(&lease.context, &claim, after_release(lease), lease.options.ttl).await;
     if let (Ok(_), Some(released)) = (&reply, &lease.hand_offs.position_released) {
-        // This release may have granted the lock to our own leftover wait queue position. Wait
-        // until that is released, so that the caller's next call finds the lock free.
+        // This process may still have an unneeded position in the backend's wait queue, which the
+        // release may have granted the lock. Wait until the acquire task gives it up, so that the
+        // caller's next call finds the lock free.
         let limit = lease.clock.now().plus(background.latency.at_least(STALL_TIMEOUT.1));
         let _released_or_slow = Box::pin(background.timeout_at(limit, released.cancelled())).await;
     }
@@ -266,7 +266,6 @@ pub(crate) fn give_up(
 ) -> RunToEnd<()> {
     let (owned, token) = (Arc::clone(context), context.releases.token());
     let release = async move {
-        // The backend retries a failed release.
         drop(release_each(&owned, &claim, AfterRelease::Nothing, ttl).await);
         drop(token);
     };

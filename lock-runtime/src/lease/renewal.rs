@@ -16,8 +16,8 @@ use crate::lease::release;
 use crate::lease::state::LeaseInner;
 use crate::lease::timer::LeaseTimer;
 
-/// Limits the keys of one renewal script. 250 keys block a server for about half a millisecond; its
-/// own search for expired keys takes up to 1 ms at a time.
+/// The maximum number of leases per renewal request. 250 keys block Redis for about 0.5 ms, less
+/// than its own expiry scan (up to 1 ms).
 const LEASES_PER_RENEWAL: usize = 250;
 
 /// Renews the leases of `timer` until its runtime ends or the manager is shut down.
@@ -77,7 +77,8 @@ async fn run_loop(renewals: Renewals) {
     let Renewals {
         timer, clock, backend, ..
     } = &renewals;
-    // A panic may have interrupted renewals: their leases are scheduled again.
+    // Reschedule all leases, in case this loop was restarted after a panic in the middle of a
+    // renewal.
     let leases = timer.inner.values();
     for lease in &leases {
         lease.end_renewal();
@@ -87,8 +88,8 @@ async fn run_loop(renewals: Renewals) {
     let mut data_loss = backend.data_loss_epoch();
     while !timer.inner.is_stopped() {
         let now = clock.now();
-        // Grouped by timeout, in powers of two, so that a short lease does not shorten the timeout
-        // of long ones.
+        // Batch the leases by request timeout (in powers of two), so that a short lease does not
+        // shorten the timeout of long ones.
         let mut batches: Vec<RenewalBatch> = Vec::new();
         for lease in timer.inner.take_due(now.plus(renewals.window)) {
             if !lease.begin_renewal(now) {
@@ -96,8 +97,8 @@ async fn run_loop(renewals: Renewals) {
                 continue;
             }
             let timeout = renewals.retry_after(&lease, now);
-            // While the renewal is in flight, the timer is needed only if the lease may end before
-            // the renewal does.
+            // Set the timer only if the lease may expire during this renewal. Otherwise it is
+            // enough that the batch reschedules the lease when it ends.
             if lease.next_event() < now.plus(timeout * 2) {
                 timer.update([&lease]);
             }
@@ -117,7 +118,6 @@ async fn run_loop(renewals: Renewals) {
             tokio::spawn(boxed(renew_batch(batch)));
         }
         let next = timer.inner.next_wake(now);
-        // Every branch only starts the next round, which checks everything again.
         tokio::select! {
             biased;
             () = data_loss_changed(&mut data_loss) => {
@@ -129,7 +129,6 @@ async fn run_loop(renewals: Renewals) {
     }
 }
 
-/// Resolves when the backend may have lost data. Cancel safe.
 async fn data_loss_changed(data_loss: &mut Option<watch::Receiver<u64>>) {
     if let Some(count) = data_loss
         && count.changed().await.is_ok()
@@ -211,14 +210,15 @@ fn apply_replies(
         {
             failed = Some((lease, failure.reason.clone()));
         }
-        // Check this first: a loss wakes the body, which may release the lease immediately.
+        // Read `is_released` before applying the reply: a loss wakes the body, which may release
+        // the lease immediately.
         let is_gone = matches!(reply, Ok(Renewed::Missing | Renewed::Taken)) && !lease.is_released();
         lease.apply_reply(sent, now, reply);
         if is_gone && let Some(background) = renewals.background.upgrade() {
             release::explain_loss(lease, &background);
         }
     }
-    // Logged once for all failures of the batch, after all of them are counted.
+    // Log once per batch, and only now, so that the event counts all failing leases.
     match (failed, leases.first()) {
         (Some((lease, reason)), _) => {
             let key = Some(lease.key());
@@ -229,7 +229,7 @@ fn apply_replies(
     }
 }
 
-/// The server may have applied a renewal after the release, and so extended a key that
+/// Releases already released leases again, because a late renewal may have extended a key that
 /// `hold_at_least` keeps.
 fn undo_if_released(renewals: &Renewals, leases: &[Arc<LeaseInner>]) {
     if let Some(background) = renewals.background.upgrade() {
@@ -241,7 +241,7 @@ fn undo_if_released(renewals: &Renewals, leases: &[Arc<LeaseInner>]) {
 
 /// Combines the replies for a multi-key lease, which is lost as soon as one of its locks is lost.
 fn first_loss(replies: impl Iterator<Item = BackendResult<Renewed>>) -> Option<BackendResult<Renewed>> {
-    // A failure of one lock does not hide the loss of another.
+    // Rank a loss above a failed request, so that a failure cannot hide a lost lock.
     let severity = |reply: &BackendResult<Renewed>| match reply {
         Ok(Renewed::Extended) => 0,
         Err(failure) if failure.kind != BackendErrorKind::WrongType => 1,

@@ -14,12 +14,11 @@ use crate::options::OnLost;
 
 /// Registers the task of a body, so that a loss of the lease wakes it.
 pub(crate) enum LossWatch {
-    /// The body was not polled yet.
     New,
     /// The task's waker is registered with the lease.
     Registered,
-    /// As `Registered`, for a re-entered call. Boxed, because it would make the future of every
-    /// annotated function larger.
+    /// A re-entrant call waits for the loss with this future. Boxed to keep the futures of
+    /// annotated functions small.
     Waiting(BoxFuture<'static, ()>),
 }
 
@@ -79,11 +78,10 @@ pub(crate) fn poll<T>(
     };
     let lease = handle.inner();
     match output {
-        // The lease is checked again: a body that blocked its thread past the deadline did not
-        // finish under the lock.
+        // Check the lease again: the body may have blocked its thread past the deadline.
         Poll::Ready(_) => {
             if let LossWatch::Registered = watch {
-                // A clone of the lease may be long-lived and must not keep the task alive.
+                // Drop the waker, or a long-lived clone of the lease would keep the task alive.
                 drop(lease.body_waker.take());
             }
             let lost = lease.finish().filter(|_| aborts);
@@ -118,7 +116,6 @@ impl LossWatch {
         if let Self::Waiting(lost) = self
             && lost.as_mut().poll(context).is_ready()
         {
-            // The lease has recorded the loss by now.
             *self = Self::New;
         }
     }
@@ -136,7 +133,7 @@ pub(crate) async fn run<F: Future>(handle: LeaseHandle, on_lost: OnLost, body: F
     end(handle, outcome).await
 }
 
-/// Releases the lease of a body that was dropped.
+/// Releases the lease. Call this after the body has been dropped.
 pub(crate) async fn end<T>(mut handle: Option<LeaseHandle>, outcome: Result<T, LostReason>) -> Result<T, LockError> {
     let key = handle
         .as_ref()
@@ -162,11 +159,10 @@ pub(crate) enum BodyEnd {
 /// Returns the release if the call must wait for its reply.
 pub(crate) fn release_to_await(pending: Option<PendingRelease>, end: BodyEnd) -> Option<PendingRelease> {
     match (pending, end) {
-        // The lease may have expired because the backend hangs, so the call does not wait for it.
+        // Do not wait after an expiry: its cause may be a hanging backend.
         (_, BodyEnd::Lost(LostReason::Expired))
         // The body did not run, so the caller has no reason to wait.
         | (_, BodyEnd::Refused)
-        // The release has already finished.
         | (Some(PendingRelease::Done(_)) | None, _) => None,
         (pending, _) => pending,
     }

@@ -16,7 +16,7 @@ pub(crate) struct LeaseTimer {
 }
 
 impl LeaseTimer {
-    /// Returns true if a driver must be started.
+    /// Adds a lease. Returns true if the caller must start the renewal task.
     #[must_use]
     pub(crate) fn insert(&self, lease: &Arc<LeaseInner>) -> bool {
         let make = |key| {
@@ -41,7 +41,7 @@ impl LeaseTimer {
 
     /// Makes the renewal of every lease due: the backend may have lost its data.
     pub(crate) fn renew_all(&self, now: BootInstant) {
-        // Stored first, for leases that are inserted meanwhile.
+        // Store the time first, so that a lease inserted concurrently sees it in `may_be_lost`.
         self.data_loss_at.store(now.as_nanos(), Ordering::SeqCst);
         let leases = self.inner.values();
         for lease in &leases {

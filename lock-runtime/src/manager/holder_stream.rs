@@ -32,7 +32,7 @@ impl Holders {
             if context.is_closed_to(Caller::InBody) {
                 return Err(LockError::ShutDown { key: None });
             }
-            // The backend needs the background runtime.
+            // Start the background runtime: the backend needs it.
             manager.0.background(&Key::from(&prefix))?;
             let namespace = context.namespace.clone();
             let pages = context.capabilities.admin(None)?.list(&format!("{namespace}{prefix}"));
@@ -77,7 +77,7 @@ impl Stream for Holders {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let next = self.holders.as_mut().poll_next(context);
         if let Poll::Ready(Some(Err(_))) = next {
-            // The remaining pages would most likely fail too.
+            // End the stream: the remaining pages would most likely fail too.
             self.holders = Box::pin(stream::empty());
         }
         next

@@ -59,16 +59,14 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(4);
 pub struct LockManager(pub(crate) Arc<ManagerInner>);
 
 /// Shared by all clones of a manager, but not by its leases.
-// Each call changes the reference count, which must not share a cache line with fields that other
-// threads read.
+// Aligned to avoid false sharing between these fields and the `Arc`'s reference count.
 #[repr(align(64))]
 pub(crate) struct ManagerInner {
     pub(crate) context: Arc<ManagerContext>,
     clock_source: ClockSource,
-    /// Runs on the background thread, which is started by the first call that needs it.
+    /// The acquirer on the background thread. The first call that needs it starts the thread.
     background: OnceLock<Acquirer>,
-    /// For tests: one acquirer per runtime with a paused clock (in-process backend), or per runtime
-    /// (simulated network).
+    /// For tests with a paused clock or a simulated network: one acquirer per calling runtime.
     on_caller_runtimes: Mutex<HashMap<runtime::Id, Acquirer>>,
 }
 
@@ -140,7 +138,7 @@ impl LockManager {
     /// ```
     ///
     /// With the empty namespace, unrelated string keys in the Redis database are listed too,
-    /// because a call for such a key would find it held.
+    /// because they are indistinguishable from held locks.
     ///
     /// # Errors
     ///
@@ -169,9 +167,9 @@ impl LockManager {
 
     /// Deletes the lock `key`, whoever holds it, and wakes its waiters. Returns true if the lock
     /// was held. Intended for operators: the holder only notices the loss at its next renewal, and
-    /// may keep writing until then. The holder logs this manager's owner label. With PostgreSQL, a
-    /// transaction that is already tied to the lease keeps the lock held until the transaction
-    /// ends.
+    /// may keep writing until then. The holder's log names this manager's owner label as the cause.
+    /// With PostgreSQL, a transaction that is already tied to the lease keeps the lock held until
+    /// the transaction ends.
     ///
     /// # Errors
     ///
@@ -280,13 +278,12 @@ impl LockManager {
         (resolved.caller, resolved.awaits_result, resolved.delay) = (caller, result.is_some(), delay);
         let manager = Arc::clone(&self.0);
         let (lock, on_conflict) = (resolved.lease.metrics, options.on_conflict);
-        // Unconstrained, because tokio's channels may never become ready when another executor
-        // polls this inside one poll of a tokio task: the task's cooperative budget is not renewed
-        // there.
+        // Opt out of tokio's cooperative budget. An executor nested in a tokio task never refills
+        // the budget, so tokio's channels could stay pending forever.
         Box::pin(unconstrained(async move {
             if scope::is_finished() {
-                // Lets the shield drop this call, which it does unless something else also polls
-                // the call.
+                // The surrounding shield is about to drop this call. Yield, so that it can do so
+                // before the acquire starts.
                 tokio::task::yield_now().await;
             }
             let acquirer = manager.acquirer(keys.first())?;
@@ -323,8 +320,7 @@ impl LockManager {
         if context.is_closed_to(Caller::InBody) {
             return Err(LockError::ShutDown { key: Some(key) });
         }
-        // Starts the background runtime, which the backend needs whichever executor polls the
-        // request.
+        // Start the background runtime: the backend needs it.
         self.0.acquirer(&key)?;
         let reply = unconstrained(request(key.name())).await;
         reply.map_err(|failure| failure.into_lock_error(&key))
@@ -408,16 +404,16 @@ impl ManagerInner {
 }
 
 /// How long a shutdown waits for bodies with lost leases to be dropped before it releases their
-/// locks anyway. An abortable body is dropped at its next poll.
+/// locks anyway. With `on_lost = "abort"`, a body is dropped at its next poll.
 const BODY_DROP_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a shutdown waits for the final releases. Any remaining locks expire with their ttl.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long background releases wait before they send their final deletion. Until then, an acquire
-/// that timed out may still reach the server, even if all releases were confirmed.
+/// How long a shutdown waits for timed-out acquires that may still reach the server. Background
+/// releases then send one last deletion, to remove any lock that those acquires created.
 const LAST_DELETION_AFTER: Duration = Duration::from_millis(1_500);
 
 pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
-    // Running bodies may need further locks to finish.
+    // Refuse only outside callers for now: running bodies may need more locks to finish.
     close_to(manager, Caller::Outside);
     let context = &manager.context;
     for tracker in [&context.pending_acquires, &context.releases] {
@@ -425,7 +421,7 @@ pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
     }
     let work = wait_and_release(Arc::clone(manager), grace);
     match manager.background.get() {
-        // On the background runtime: the caller's clock may be paused, and would skip all waiting.
+        // Wait on the background runtime: if the caller's clock is paused, timeouts fire at once.
         Some(acquirer) => {
             if let Err(error) = acquirer.active_leases.background.spawn(work).await {
                 // A concurrent shutdown has stopped the thread, so it has already done all the
@@ -433,7 +429,7 @@ pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
                 tracing::debug!(%error, "the shutdown was finished by a concurrent shutdown");
             }
         }
-        // The manager was never used, and the caller may not be on a runtime.
+        // The manager was never used. Skip `work`, whose timers need a tokio runtime.
         None if manager.acquirers().is_empty() => {}
         None => work.await,
     }
@@ -470,7 +466,7 @@ async fn wait_and_release(manager: Arc<ManagerInner>, grace: Duration) {
     close_to(&manager, Caller::InBody);
     mark_all_lost(&manager);
     let _ = timeout(BODY_DROP_TIMEOUT, context.unreleased_leases.wait()).await;
-    // Catches leases that were granted in the meantime.
+    // Again, for leases that were granted during the wait above.
     mark_all_lost(&manager);
     for acquirer in manager.acquirers() {
         for lease in acquirer.active_leases.all() {

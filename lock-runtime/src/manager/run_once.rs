@@ -26,8 +26,8 @@ use crate::telemetry::metrics::LockMetrics;
 /// How long a call waits for its first cache read before it also starts to acquire the lock.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Stores and reads the output `R` of a body. The generated code creates it at the span of the
-/// return type, so that an unsuitable type causes a single compile error there.
+/// Stores and reads the output `R` of a body. The macro creates it with the return type's source
+/// span, so that an unsuitable type causes one compile error, at that type.
 pub struct ResultCodec<R> {
     pub(crate) is_success: fn(&R) -> bool,
     /// Encodes the value of a success.
@@ -45,7 +45,7 @@ enum Found {
 }
 
 enum NotAcquired {
-    /// Another call has read the result meanwhile.
+    /// A cached result was found while the call waited for the lock.
     Record(String),
     Error(LockError),
 }
@@ -95,12 +95,13 @@ impl LockManager {
         };
         let pending = lease.inner().result.get_or_init(|| Box::new(PendingResult::new(spec)));
         let outcome = run_while_held(handle, options.on_lost, body).await;
-        // There is no await from here on, so the call cannot be cancelled between the body's `Ok`
-        // and setting the record.
+        // Do not await below: a cancellation there would lose the body's `Ok` before it is
+        // recorded.
         if let Ok(output) = &outcome
             && (result_codec.is_success)(output)
         {
-            // Record the success first, in case the user's `Serialize` panics.
+            // Set a placeholder first, so that the body does not run again even if `Serialize`
+            // panics.
             pending.set(Err("its `Serialize` or `Deserialize` panicked"));
             let value = (result_codec.write)(output).map_err(|error| error.to_string());
             pending.set(value.as_deref().map_err(String::as_str));
@@ -111,10 +112,10 @@ impl LockManager {
         Ok(outcome)
     }
 
-    /// Returns a permit for the first read of a result, and how long the call has waited for it.
+    /// Waits at the concurrency limit for cache reads. Returns the permit and the time waited.
     async fn permit_to_read(&self, key: &Key, wait: WaitLimits) -> Result<(Option<Permit>, Duration), LockError> {
-        // The limit counts keys, not calls, so that a burst of calls for one key does not delay
-        // other keys.
+        // Skip the limit if another call already waits for this key's result, so that a burst for
+        // one key does not delay other keys.
         if self.0.context.result_waiters.has_subscribers(key.name()) {
             return Ok((None, Duration::ZERO));
         }
@@ -187,7 +188,8 @@ impl LockManager {
                 Ok(handle) => handle,
                 Err(NotAcquired::Record(record)) => return Ok(Found::Record(record)),
                 Err(NotAcquired::Error(error)) if error.is_conflict() => {
-                    // The holder may have succeeded a moment ago.
+                    // Check the cache before reporting a conflict: the holder may have just
+                    // succeeded.
                     let record = self
                         .request(key.clone(), async |name| {
                             Ok(results.load_after_acquire(name, timeout()).await)
@@ -197,9 +199,9 @@ impl LockManager {
                 }
                 Err(NotAcquired::Error(error)) => return Err(error),
             };
-            // The previous holder may have succeeded since the first read. Keep the lock while a
-            // failed read is retried, because other replicas have skipped their calls on finding it
-            // held.
+            // Read the cache again: the previous holder may have just succeeded. If the read fails,
+            // retry it without releasing the lock, because other replicas may have skipped their
+            // calls and rely on this one.
             let (look, read) = (
                 Deadline::after(background, timeout()),
                 context.result_waiters.begin_read(),
@@ -226,7 +228,7 @@ impl LockManager {
                     let (key, reason) = (key.clone(), lost.unwrap_or(LostReason::Expired));
                     return Err(LockError::Lost { key, reason });
                 }
-                // The server was briefly unavailable, possibly for longer than the lease.
+                // The read failed or the lease was lost, but there is time left: acquire again.
                 Ok(None) | Err(_) => {}
             }
             if wait.holder.is_some() {

@@ -133,8 +133,8 @@ impl Queue {
         let client = JobStoreClient::new(&self.manager, None)?;
         let channel = client.store().end_channel(ticket.0);
         let mut subscription = client.backend().subscribe(SubscribeTo::Jobs(&channel));
-        // Subscribe before reading the state, or a job that finishes in between is missed. If the
-        // subscription fails, the loop falls back to polling.
+        // Subscribe before reading the state, so that the job's end notification cannot be missed.
+        // If the subscription fails, the loop still polls.
         let _subscribed = unconstrained(timeout(WAIT_POLL_INTERVAL / 4, subscription.ready())).await;
         loop {
             match self.find(ticket).await? {
@@ -198,8 +198,7 @@ impl Queue {
         self.sweep_dead(DeadJobAction::Forget, older_than).await
     }
 
-    /// Tells the workers what an operator changed, so that they log it. A failure loses only that
-    /// log line.
+    /// Tells the workers what an operator changed, so that they log it.
     #[cfg(feature = "cli-core")]
     pub(crate) async fn announce(&self, change: &str) -> Result<(), LockError> {
         let change = format!("{}: {change}", self.manager.0.context.owner);
@@ -210,7 +209,8 @@ impl Queue {
     async fn sweep_dead(&self, action: DeadJobAction, age: Duration) -> Result<u64, LockError> {
         let counts = self.request(|store, timeout| store.count(timeout)).await?;
         let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-        // A retried job that fails again dies after `until`, so it is not moved twice.
+        // Sweep only jobs that died by `until`, so that a retried job that dies again is not
+        // retried twice.
         let Some(until) = counts.now.checked_sub(age) else {
             return Ok(0);
         };

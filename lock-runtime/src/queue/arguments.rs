@@ -33,8 +33,8 @@ impl<T: Serialize + DeserializeOwned> Argument for T {
     }
 }
 
-/// A parameter of an annotated function. The expansion names its type only once, so that a type
-/// that cannot be stored is one compile error and not two.
+/// A parameter of an annotated function. The macro writes `T` only once, here, so that a type that
+/// cannot be stored causes one compile error instead of two.
 pub struct Parameter<T> {
     name: &'static str,
     /// The parameter's names in earlier versions of the application.
@@ -94,8 +94,8 @@ impl<T> Parameter<T> {
         match found {
             Some(text) => (self.restore)(text)
                 .map_err(|error| Unreadable::argument(format!("the argument `{name}` cannot be read: {error}"))),
-            // serde does the same for a missing field: `null` becomes `None` for an `Option`, and
-            // an error for most others.
+            // Treat a missing argument as `null`, like serde: an `Option` becomes `None`, and most
+            // other types fail.
             None => (self.restore)("null").map_err(|_| {
                 Unreadable::argument(format!(
                     "the argument `{name}` is missing: the job was enqueued by another version of the application, where this parameter did not exist or had another name; write `#[serde(default)]` or `#[serde(alias = \"former name\")]` on the parameter"
@@ -110,7 +110,7 @@ impl<T> Input for Parameter<T> {
         None
     }
 
-    /// Does not call the default function, which may be user code.
+    /// Accepts a missing argument that has a default, without computing the default (user code).
     fn check(&self, arguments: &Stored) -> Result<(), Unreadable> {
         match (self.find(arguments), self.default) {
             (None, Some(_)) => Ok(()),

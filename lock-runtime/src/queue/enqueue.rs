@@ -33,8 +33,8 @@ pub(super) async fn key_with_unfinished_jobs(
     let resolved = context.resolve_options(options, &key)?;
     let client = JobStoreClient::new(manager, Some(&key))?;
     let (surrounding, caller) = find_held(context, &key.clone().into(), resolved.mode);
-    // Leave it to the acquire, which either re-enters the enclosing lease (possibly held by one of
-    // these jobs) or rejects the call.
+    // Skip the check: the acquire will re-enter the enclosing lease or reject the call. The
+    // enclosing lease may belong to one of the unfinished jobs.
     if surrounding.is_some() || context.is_closed_to(caller) {
         return Ok(None);
     }
@@ -142,8 +142,7 @@ pub(super) fn new_job(
         id: Ticket::random().0,
         group: key.as_str().to_owned(),
         payload,
-        // Backends count whole milliseconds, and a delay of zero would stay zero when it is
-        // doubled.
+        // Use at least 1 ms: backends count whole milliseconds, and a backoff cannot double zero.
         delay: delay.unwrap_or(function.delay).max(Duration::from_millis(1)),
         max_attempts: function.attempts,
         limit: settings.max_calls,

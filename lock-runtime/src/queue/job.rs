@@ -195,10 +195,11 @@ impl Job {
         self.record.attempts_made
     }
 
-    /// Returns the option `attempts` of the attribute. After this many attempts, the job becomes a
-    /// dead letter.
+    /// Returns the attribute's `attempts` option. After this many attempts, the job becomes a dead
+    /// letter.
     ///
-    /// If the last attempt ended because its worker was killed, the limit is at least three.
+    /// If an attempt ends because its worker was killed, the job is retried until it has had at
+    /// least three attempts, even if the option is lower.
     #[must_use]
     pub fn max_attempts(&self) -> u32 {
         self.record.max_attempts

@@ -37,7 +37,8 @@ pub struct JobCall<R> {
     /// `Some` if a worker makes this call.
     job: Option<JobRun>,
     manager: Option<LockManager>,
-    /// The key, if its lock is held or earlier jobs are waiting for it.
+    /// The key to enqueue the job under. Set if its lock is held or earlier jobs are waiting for
+    /// it.
     taken: Option<Key>,
 }
 
@@ -98,7 +99,8 @@ impl<R> JobCall<R> {
         match &self.job {
             Some(job) => {
                 self.inner.manager(job.manager());
-                // Without waiting, the job would never get a lock that always has other waiters.
+                // At its scheduled time, a job joins the wait queue: otherwise it would never get a
+                // lock that always has waiters.
                 let wait = if job.lease().is_early {
                     Duration::ZERO
                 } else {
@@ -116,10 +118,10 @@ impl<R> JobCall<R> {
         match (self.inner.acquire().await, &self.job) {
             (Ok(()), None) => Ok(Entered::Held),
             (Ok(()), Some(job)) => {
-                // The job lease may have expired during the wait, and another worker may have run
-                // the job.
+                // Confirm the job lease: if it expired while we waited for the lock, another worker
+                // may have run the job.
                 if job.lease().start().await? {
-                    // The lock's lease may have been lost during that request.
+                    // The lock may have been lost while `start` was in flight.
                     self.inner.ensure_held()?;
                     return Ok(Entered::Held);
                 }
@@ -148,7 +150,6 @@ impl<R> JobCall<R> {
         Ok(())
     }
 
-    /// Converts the call into a job that the user's transaction enqueues.
     #[cfg(feature = "postgres")]
     fn prepare(&mut self, arguments: Arguments) -> Result<PreparedJob, LockError> {
         self.check_delay()?;
@@ -212,8 +213,8 @@ impl<R> JobCall<R> {
         self.inner.end(ended)
     }
 
-    /// Releases the lock and returns the output of the function, or the reason if the lease was
-    /// lost and the compensation must run.
+    /// Releases the lock and returns the function's output. `Err` means that the lease was lost, so
+    /// the compensation must run.
     pub fn end_or_lost(&mut self, ended: BodyOutcome<R>) -> impl Future<Output = Result<R, LostReason>> {
         self.inner.end_or_lost(ended)
     }

@@ -28,14 +28,12 @@ pub(super) struct JobLeases {
     lease: Duration,
     /// The lease token by job id.
     held: Mutex<BTreeMap<Uuid, Uuid>>,
-    /// The requests that store results.
     settling: TaskTracker,
-    /// True after `stop`: the worker leases no more jobs.
     stopping: AtomicBool,
     /// True if more jobs were due than the last poll could lease.
     has_backlog: AtomicBool,
-    /// The number of runs that freed their slot early: the body succeeded, and only releasing the
-    /// lock and storing the result remain.
+    /// The number of jobs that no longer count towards the worker's concurrency: their body has
+    /// succeeded, and they only have to release the lock and store the result.
     finishing: AtomicUsize,
     slot_freed: Notify,
 }
@@ -43,8 +41,8 @@ pub(super) struct JobLeases {
 impl JobLeases {
     /// Returns the leases, and the task that extends them. Dropping its handle ends the task.
     ///
-    /// The task runs on the background thread, so that a body that blocks the worker's runtime does
-    /// not cost the worker its leases.
+    /// The task runs on the background thread, so it keeps working if a body blocks the worker's
+    /// runtime.
     pub(super) fn new(client: JobStoreClient, lease: Duration) -> (Arc<Self>, AbortOnDropHandle<()>) {
         let leases = Arc::new(Self {
             client,
@@ -69,8 +67,7 @@ impl JobLeases {
         self.lease
     }
 
-    /// From now on, storing a result notifies the other workers, because this one leases no more
-    /// jobs.
+    /// Records that this worker leases no more jobs, so `settle` must notify the other workers.
     pub(super) fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
     }
@@ -83,7 +80,6 @@ impl JobLeases {
         self.has_backlog.store(has_backlog, Ordering::Relaxed);
     }
 
-    /// Returns how many runs do not count towards the worker's concurrency any more.
     pub(super) fn finishing(&self) -> usize {
         self.finishing.load(Ordering::Acquire)
     }
@@ -118,12 +114,12 @@ impl JobLeases {
         .await;
     }
 
-    /// Extends the leases, and stops tracking those that this worker has lost.
+    /// Extends the job leases, and stops tracking those that this worker has lost.
     ///
-    /// The body of such a job continues under its lock, and its result still counts.
+    /// A job whose job lease is lost keeps running under its lock, and its result still counts.
     async fn extend(&self, leases: Vec<(Uuid, Uuid)>) -> BackendResult<()> {
         let (sent, lease) = (leases.clone(), self.lease);
-        // The leases were extended a third of their TTL ago.
+        // Time out when the leases expire: a third of their TTL has already passed.
         let limits = lease * 2 / 3;
         let extended = self
             .client
@@ -152,8 +148,9 @@ impl JobLeases {
         }
     }
 
-    /// Stores the result of a job, and retries indefinitely, because the job would run again
-    /// without a result. The lease is extended meanwhile, so that no other worker starts the job.
+    /// Stores the result of a job. Retries indefinitely, because a job without a stored result
+    /// would run again. Keeps extending the job lease meanwhile, so that no other worker starts the
+    /// job.
     fn settle(
         self: &Arc<Self>,
         id: Uuid,
@@ -161,8 +158,8 @@ impl JobLeases {
         result: JobResult,
         has_left_slot: bool,
     ) -> oneshot::Receiver<BackendResult<SettleReply>> {
-        // After `Done` and `Dead`, this worker polls anyway if a slot becomes free, so no
-        // notification is needed.
+        // Notify the workers, unless the job has ended for good and frees a slot here: a free slot
+        // makes this worker poll for the next job anyway.
         let gets_room = !has_left_slot && !self.stopping.load(Ordering::Acquire);
         let notify = !gets_room || !matches!(result, JobResult::Done | JobResult::Dead { .. });
         let (sender, receiver) = oneshot::channel();
@@ -176,7 +173,6 @@ impl JobLeases {
             },
             move |reply| {
                 leases.forget(id, token);
-                // The receiver is gone if the run was dropped.
                 drop(sender.send(reply));
             },
         );
@@ -184,13 +180,13 @@ impl JobLeases {
     }
 }
 
-/// The lease of one job. Dropping it without a result hands the job back, unless its body has
-/// succeeded.
+/// The lease of one job. Dropping it without a result returns the job to the queue, unless its body
+/// has succeeded.
 pub(super) struct JobLease {
     leases: Arc<JobLeases>,
     id: Uuid,
     token: Uuid,
-    /// Lets `drop` schedule a retry if the library or a tracing subscriber panics.
+    /// The job's base retry delay, for the retry that `drop` schedules after a panic.
     delay: Duration,
     attempts_made: u32,
     /// The job was leased before its scheduled time, because its lock may be free.
@@ -203,7 +199,6 @@ pub(super) struct JobLease {
 }
 
 impl JobLease {
-    /// Adds the lease to those that are extended.
     pub(super) fn new(leases: &Arc<JobLeases>, job: &LeasedJob) -> Self {
         leases.held.lock().insert(job.id, job.token);
         Self {
@@ -224,8 +219,8 @@ impl JobLease {
         Ticket(self.id)
     }
 
-    /// Records that the body is starting, so that an expired lease counts as an attempt. Returns
-    /// false if this worker has lost the lease.
+    /// Tells the backend that the body is starting. From then on, an expiry of the job lease uses
+    /// up an attempt. Returns false if this worker has lost the job lease.
     pub(super) async fn start(&self) -> Result<bool, LockError> {
         let (id, token, lease, client) = (self.id, self.token, self.leases.lease, &self.leases.client);
         let started = client.request(
@@ -236,9 +231,9 @@ impl JobLease {
         started.await.map_err(|failure| client.error(None, failure))
     }
 
-    /// Marks the job as done, even if its run is dropped while releasing the lock. With a backlog,
-    /// this also frees the slot, so that the next job does not wait for the release or for the
-    /// result to be stored.
+    /// Records that the body succeeded, so that the job counts as done even if its task is dropped.
+    /// If more jobs are due, also frees the job's worker slot now, before the lock is released and
+    /// the result is stored.
     pub(super) fn record_success(&self) {
         if !self.has_succeeded.swap(true, Ordering::AcqRel) && self.leases.has_backlog() {
             self.has_left_slot.store(true, Ordering::Release);
@@ -247,7 +242,6 @@ impl JobLease {
         }
     }
 
-    /// Stores the result of the job, which ends the lease.
     pub(super) async fn settle(&self, result: JobResult) -> BackendResult<SettleReply> {
         self.settled.store(true, Ordering::Release);
         let has_left_slot = self.has_left_slot.load(Ordering::Acquire);
@@ -263,8 +257,8 @@ impl JobLease {
 }
 
 impl Drop for JobLease {
-    /// Hands the job back if the run was dropped before it succeeded. A panic counts as an attempt,
-    /// because it would probably recur.
+    /// Stores a result if `settle` was never called. A panic uses up an attempt, because it would
+    /// probably recur.
     fn drop(&mut self) {
         let has_left_slot = *self.has_left_slot.get_mut();
         self.leases.finishing.fetch_sub(has_left_slot.into(), Ordering::AcqRel);

@@ -1,9 +1,9 @@
 //! One run of a job: its input, and its result.
 //!
-//! A worker calls the annotated function itself, so that other attributes around it apply. The
-//! function's [`JobCall`](super::job_call::JobCall) learns from a task-local that a worker called
-//! it. This is safe because an annotated function creates its `JobCall` in its first poll, before
-//! any user code runs.
+//! A worker calls the annotated function itself, so that the function's other attributes apply. The
+//! worker passes the run to the function's [`JobCall`](super::job_call::JobCall) in a task-local.
+//! The body cannot take the run by mistake, because the function creates its `JobCall` before any
+//! user code runs.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -37,7 +37,6 @@ struct JobRunShared {
     arguments: Stored,
     state: WorkerState,
     lease: JobLease,
-    /// True once the function has created its `JobCall`.
     started: AtomicBool,
     report: Mutex<Option<RunReport>>,
 }
@@ -91,7 +90,7 @@ impl JobRun {
         state.ok_or_else(|| Unreadable::state(self.0.function.path, std::any::type_name::<T>()))
     }
 
-    /// Runs `call`, the future of the annotated function, as this run.
+    /// Awaits `call`, the annotated function's future, and passes this run to its `JobCall`.
     pub async fn within<F: Future>(&self, call: F) -> F::Output {
         let mut call = pin!(call);
         let mut pending_run = Some(self.clone());
@@ -101,8 +100,8 @@ impl JobRun {
             };
             STARTING.sync_scope(RefCell::new(Some(run)), || {
                 let polled = call.as_mut().poll(context);
-                // If a wrapper around the function has not called it yet, the next poll offers the
-                // run again.
+                // The run is still here if a wrapper has not called the function yet. Keep it for
+                // the next poll.
                 pending_run = STARTING.with(RefCell::take);
                 polled
             })
@@ -131,7 +130,7 @@ impl JobRun {
         }));
     }
 
-    /// Returns the run if the caller of `function` is a worker.
+    /// Returns the current run if a worker is calling `function`, and `None` for a direct call.
     pub(super) fn starting(function: &'static Function) -> Option<Self> {
         let take = |starting: &RefCell<Option<Self>>| {
             starting
@@ -221,8 +220,8 @@ impl<T, E> ShownByType for &Shown<'_, Result<T, E>> {
     }
 }
 
-/// For all other types. They already cause a compile error at the return type, and must not cause a
-/// second one here.
+/// The fallback for an output that is not a `Result`. Such a return type already causes a compile
+/// error, and this trait avoids a second one.
 pub trait ShownOtherwise {
     /// Returns `Ok`.
     ///

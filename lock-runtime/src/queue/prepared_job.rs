@@ -11,7 +11,8 @@ use crate::backend::postgres::{jobs, json};
 use crate::error::LockError;
 
 tokio::task_local! {
-    /// Exists while `PreparedJob::new` polls a call, which leaves its result here.
+    /// Set while `PreparedJob::new` polls an annotated function, which stores the prepared job
+    /// here.
     static PREPARED: Cell<Option<Result<PreparedJob, LockError>>>;
 }
 
@@ -27,7 +28,7 @@ pub struct PreparedJob {
 }
 
 impl PreparedJob {
-    /// The statement. `$1` is [`value`](Self::value) (`text`).
+    /// The statement that enqueues the job. Bind [`value`](Self::value) to `$1`, as `text`.
     pub const SQL: &str = "SELECT distributed_lock.store_call($1)";
 
     /// Takes the key and the arguments of a call that was not awaited:
@@ -85,8 +86,8 @@ pub(super) fn is_wanted() -> bool {
     PREPARED.try_with(|_| ()).is_ok()
 }
 
-/// Passes the result to [`PreparedJob::new`]. Returns the ticket for the output of the call, which
-/// `new` drops. Call it only if [`is_wanted`].
+/// Passes `prepared` to [`PreparedJob::new`]. Returns a ticket only so that the annotated function
+/// can build its return value. Panics unless [`is_wanted`] is true.
 pub(super) fn finish(prepared: Result<PreparedJob, LockError>) -> Ticket {
     let ticket = prepared.as_ref().map_or_else(|_| Ticket::random(), PreparedJob::ticket);
     PREPARED.with(|slot| slot.set(Some(slot.take().map_or(prepared, |_| Err(not_one_call())))));

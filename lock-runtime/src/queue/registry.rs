@@ -112,12 +112,11 @@ pub fn run_by_worker<F: Future<Output = ()> + Send + 'static>(run: F) -> Running
     Box::pin(run)
 }
 
-/// A `#[state]` parameter. The expansion names its type only once, as with
-/// [`Parameter`](super::arguments::Parameter).
+/// A `#[state]` parameter. The macro writes `T` only once, here, to avoid duplicate compile errors.
 pub struct State<T>(PhantomData<fn() -> T>);
 
-/// Returns the `#[state]` parameter of the type `&T`. Only `Worker::state` requires `T: Sync`, so
-/// that a type without it produces a single compile error.
+/// Returns the `#[state]` parameter of the type `&T`. There is no `T: Sync` bound here, because it
+/// would duplicate the compile error from `Worker::state`.
 #[must_use]
 pub const fn state<T: Any>() -> State<T> {
     State(PhantomData)
@@ -170,9 +169,8 @@ pub static DISTRIBUTED_LOCK_FUNCTIONS: [Registered];
 
 /// Adds an entry to the list of functions.
 ///
-/// The expansion is compiled in the user's crate, with the user's lints. So it must not name a
-/// platform that the compiler does not know: that is a warning, and an `#[allow]` below the crate's
-/// root does not switch it off (rustc 1.95).
+/// Do not name a platform that the compiler does not know in this macro. It would cause a warning
+/// in the user's crate, which only an `#[allow]` at that crate's root can silence (rustc 1.95).
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __submit {
@@ -195,8 +193,8 @@ impl Functions {
     /// function has two `#[state]` parameters of the same type.
     pub(super) fn of_this_program() -> Result<Self, LockError> {
         let functions = DISTRIBUTED_LOCK_FUNCTIONS.iter().map(|registered| registered.0);
-        // The `unsafe_code` lint rejects a linker entry in this crate. In other crates, it ignores
-        // code that the macro generates.
+        // Add the test function by hand: within this crate, the `unsafe_code` lint rejects
+        // registering it through the linker.
         #[cfg(test)]
         let functions = functions.chain([&super::tests::FUNCTION]);
         Self::of(functions)

@@ -60,7 +60,7 @@ impl JobStoreClient {
         &self.context.backend
     }
 
-    /// Logs the beginning of an outage. Used for a worker's requests, which are retried.
+    /// Logs the start of an outage, after a worker's request has failed.
     pub(super) fn record_failure(&self, failure: &BackendError) {
         let now = self.background.clock.now();
         self.context
@@ -89,8 +89,8 @@ impl JobStoreClient {
         Q: StoreRequest<T>,
     {
         let retrying = self.retry_request(timeout, request, read);
-        // If another executor runs inside a tokio task, the task's cooperative budget could stay
-        // exhausted forever.
+        // Bypass tokio's cooperative budget: it is never refilled while another executor blocks
+        // inside a tokio task.
         unconstrained(self.background.spawn(retrying))
             .await
             .unwrap_or_else(|error| {
@@ -160,7 +160,6 @@ impl JobStoreClient {
     }
 }
 
-/// A trait alias for closures that call a method of the store with a timeout.
 pub(super) trait StoreRequest<T>:
     for<'a> Fn(&'a dyn JobStore, Duration) -> BackendFuture<'a, T> + Send + Sync + 'static
 {

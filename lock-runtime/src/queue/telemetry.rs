@@ -99,8 +99,8 @@ pub(super) fn not_settled(job: &LeasedJob, reason: &str) {
     warn!(ticket = %job.id, reason, "the result of a job could not be stored; the job runs again when its `job_ttl` has expired");
 }
 
-/// Logs dead letters that the backend found: the worker of their last attempt stopped, or no worker
-/// could run them.
+/// Logs jobs that the backend itself turned into dead letters, because their worker stopped during
+/// the last attempt or no worker could run them.
 pub(super) fn dead_lettered(calls: &[Uuid]) {
     for ticket in calls {
         error!(%ticket, "job became a dead letter, because its workers stopped or no worker could run it; see `distributed-lock queue`");
@@ -118,8 +118,7 @@ pub(super) fn state_missing(missing: &str) {
     warn!("{missing}; if no other worker can run its jobs, they become dead letters after an hour");
 }
 
-/// Logs the first unsupported job of a function. `run_settled` logs each of them at the level
-/// debug.
+/// Warns that this worker cannot run a job of `function`. Called once per function.
 pub(super) fn unsupported(function: &str, reason: &str, redact: bool) {
     let reason = unless_redacted(reason, redact);
     warn!(

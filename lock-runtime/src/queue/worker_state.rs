@@ -4,7 +4,6 @@ use std::any::{Any, TypeId};
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// The values passed to `Worker::state`.
 #[derive(Clone, Default)]
 pub(in crate::queue) struct WorkerState(Arc<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>);
 

@@ -88,8 +88,8 @@ pub struct Shield<F: Future + Send + 'static> {
     limit: Duration,
     /// Set by the first poll.
     scope: Option<Arc<Scope>>,
-    /// Set by the first poll that leaves work to finish. The drop may happen on another thread, and
-    /// outside the span.
+    /// Captured at the first pending poll with work under a lock, because the shield may later be
+    /// dropped on another thread or outside the span.
     caller: Option<Caller>,
 }
 
@@ -114,7 +114,8 @@ impl<F: Future + Send + 'static> Future for Shield<F> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.get_mut();
-        // Taken, so that a future that has panicked is dropped and never polled again.
+        // Take the future out while polling, so that after a panic it is dropped and never polled
+        // again.
         let Some(mut future) = this.future.take() else {
             return Poll::Pending;
         };

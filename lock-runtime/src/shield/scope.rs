@@ -18,7 +18,8 @@ pub(super) struct Scope {
     tokens: AtomicUsize,
     /// The caller has dropped the shield.
     is_detached: AtomicBool,
-    /// Wakes the detached task, because another task may drop a guard that holds the last token.
+    /// Wakes the task that continues a dropped shield when the last token is dropped, which another
+    /// task may do.
     waker: AtomicWaker,
 }
 
@@ -80,8 +81,8 @@ impl Drop for ShieldToken {
     }
 }
 
-/// Returns true if a shield will drop the calling code after this poll, because its caller is gone
-/// and its work is done. Starting a new call now would keep it alive needlessly.
+/// Returns true if an enclosing shield was dropped and has no work left, so the calling code is
+/// dropped after this poll. It must not start a new call, which would keep it running.
 pub(crate) fn is_finished() -> bool {
     let is_finished = |scope: &Scope| scope.is_detached.load(Ordering::Acquire) && scope.is_idle();
     CURRENT

@@ -3,8 +3,8 @@
 //!
 //! Metrics go through the [`metrics`](https://docs.rs/metrics) facade, which most exporters
 //! support. An exporter sees them only if it uses the same version of that crate. OpenTelemetry's
-//! own API would make this problem worse: it has had a breaking release every three months, and its
-//! Prometheus exporter was discontinued.
+//! API is not used, because it has had a breaking release every three months, and its Prometheus
+//! exporter was discontinued.
 //!
 //! The label `lock` is known at compile time, so the number of time series does not grow with the
 //! number of keys.
@@ -118,8 +118,8 @@ mod recorded {
     #[cfg(feature = "queue")]
     const QUEUE_STATES: [&str; 5] = ["due", "delayed", "running", "unsupported", "dead"];
 
-    /// Registers the units and descriptions. Every new manager does this again, because a recorder
-    /// that was installed after the previous manager would not know them.
+    /// Registers the units and descriptions. Every new manager calls this, in case a recorder was
+    /// installed since the last call.
     pub(crate) fn describe() {
         describe_histogram!(
             ACQUIRE_DURATION,
@@ -164,8 +164,7 @@ mod recorded {
     /// The metric keys that every call for a lock needs. They are built once, because building them
     /// costs more than using them.
     ///
-    /// The metric handles are not kept, because an exporter may delete series that have been idle
-    /// for a while.
+    /// Gauges and histograms are looked up on each use, because an exporter may delete idle series.
     #[derive(Debug)]
     pub(crate) struct Series {
         lock: &'static str,
@@ -305,14 +304,14 @@ mod recorded {
             Self { pending: Some(pending) }
         }
 
-        /// Ends the acquire without an outcome, because its caller records one.
+        /// Ends the measurement without recording a duration; the caller records it instead.
         pub(crate) fn discard(mut self) {
             if let Some(pending) = self.pending.take() {
                 pending.gauge.decrement(1.0);
             }
         }
 
-        /// `granted` is the time of the grant according to `now`, or the error.
+        /// `granted` is the time of the grant, on the clock passed to `start`, or the error.
         pub(crate) fn finish(mut self, granted: Result<Duration, &LockError>) {
             let Some(pending) = self.pending.take() else {
                 return;

@@ -1,6 +1,7 @@
 //! The span and the events of a lease.
 //!
-//! The background thread emits many of them, so a lease stores the subscriber of its caller.
+//! A lease stores its caller's `tracing` subscriber, so that events from the background thread
+//! reach it too.
 
 pub(crate) mod metrics;
 
@@ -51,9 +52,9 @@ impl Telemetry {
         }
     }
 
-    /// Opens the span of a newly granted lease. `waited` returns how long the acquire took. If the
-    /// subscriber panics, the lease gets no span: nothing else knows about the grant yet, so
-    /// unwinding would leave the lock held.
+    /// Opens the span of a newly granted lease. `waited` returns how long the acquire took. A panic
+    /// in the subscriber is caught, and the lease gets no span. Unwinding would leave the lock
+    /// held, because no handle exists yet to release it.
     pub(crate) fn granted(&self, key: &Key, owner: &str, fence: Fence, waited: impl FnOnce() -> Duration) -> Self {
         let Some(subscriber) = &self.subscriber else {
             return Self::DISABLED;
@@ -114,7 +115,7 @@ impl Telemetry {
         self.emit(|subscriber| trace!(key = %subscriber.shown(key), fence = fence.get(), "lease renewed"));
     }
 
-    /// `held_leases` counts all leases of the manager, because their renewals may be late, too.
+    /// `held_leases` is the manager's total, logged to show how many leases may be affected.
     pub(crate) fn renewal_late(&self, key: &Key, late: Duration, held_leases: usize) {
         self.emit(|subscriber| {
             let late_ms = millis(late);
@@ -122,7 +123,7 @@ impl Telemetry {
         });
     }
 
-    /// Emits an event that is not about this lease alone.
+    /// Emits an event to the caller's subscriber, without entering the lease's span.
     pub(crate) fn in_subscriber(&self, event: impl FnOnce()) {
         match &self.subscriber {
             Some(subscriber) => dispatcher::with_default(&subscriber.dispatch, event),
@@ -167,7 +168,7 @@ impl Telemetry {
             return;
         };
         dispatcher::with_default(&subscriber.dispatch, || {
-            // Without an interested subscriber, the span is not entered.
+            // Skip the span and the event if the subscriber ignores even errors.
             if enabled!(Level::ERROR) {
                 subscriber.span.in_scope(|| event(subscriber));
             }

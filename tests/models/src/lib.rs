@@ -28,5 +28,5 @@ pub const NOW: u8 = TTL;
 /// client's clock.
 pub const SKEW: u8 = 1;
 
-/// What a client takes off the ttl for that (`drift` in `hold::deadline`).
+/// What a client takes off the ttl for that (see `lease::state::deadline`).
 pub const DRIFT: u8 = 1;

@@ -421,7 +421,7 @@ async fn a_master_that_only_the_sentinels_can_reach_is_not_blamed_on_the_url() {
     let sentinel = sentinel(master, "");
     let error = refused(&format!("redis+sentinel://127.0.0.1:{}/main", sentinel.port())).await;
     names(&error, &format!("127.0.0.1:{master}"));
-    names(&error, "the sentinels name the master by this address");
+    names(&error, "the sentinels report this address for the master");
     names(&error, "sentinel monitor");
 }
 

@@ -36,7 +36,8 @@ pub(super) enum Grant {
 }
 
 impl Acquisition<'_> {
-    /// Returns `Break` unless the first waiter needs another request.
+    /// Gives the grant to the first waiter, and sends a batch of requests for others that can share
+    /// the lock. Returns `Continue` if the first waiter needs another request.
     pub(super) async fn admit(&mut self, granted: Granted) -> ControlFlow<()> {
         let task = self.task;
         let room = match self.claim.claim.value.mode {
@@ -59,8 +60,8 @@ impl Acquisition<'_> {
         }
         let replies: FuturesUnordered<_> = batch.iter().map(|waiter| task.request_for(waiter)).collect();
         let mut replies = pin!(replies.peekable());
-        // Delay the first waiter's lease until the batch has reached the server. If its release
-        // arrived first, the lock would go to a later writer.
+        // Wait for the batch's first reply before granting the first waiter its lease. Otherwise
+        // its release could overtake the batch, and a later writer would get the lock.
         let remaining = deadline(granted.sent, granted.ttl).since(granted.granted_at);
         let limit = granted.granted_at.plus(remaining / 4);
         let _arrived_or_slow = task
@@ -81,8 +82,8 @@ impl Acquisition<'_> {
             if let Err(NotGranted::Busy(_)) = reply {
                 refused_after.get_or_insert_with(|| task.now().since(granted.granted_at));
             }
-            // After a refusal or a failure the waiter stays in the queue, and the next request
-            // finds the reason.
+            // Ignore a refusal or a failure: the waiter stays in the queue, and the task retries
+            // for it.
             if let Ok(granted) = reply
                 && !task.grant_to(waiter, &claim, granted, Grant::InBatch)
             {
@@ -91,8 +92,8 @@ impl Acquisition<'_> {
         }
         task.with_queue(|queue| queue.end_batch(admitted, refused_after));
         if !self.is_shared() && batch.len() == room {
-            // The batch took the last permit. Under high contention every request is granted, so
-            // overdue waiters would never get a "busy" reply.
+            // The batch took the last permit, so fail the overdue waiters now. They wait for a
+            // "busy" reply, which may never come if each later request is granted too.
             let (now, holder) = (task.now(), task.with_queue(|queue| queue.holder(task.now())));
             task.with_queue(|queue| queue.record_busy(holder.as_ref(), now));
             let _whether_any_is_left = task.refuse(&NotGranted::Busy(holder));
@@ -104,8 +105,8 @@ impl Acquisition<'_> {
         self.claim.claim.value.mode == LockMode::Shared
     }
 
-    /// Returns the waiter that may receive the claim's lease. A later reader must not inherit the
-    /// place of a reader that left, because a writer may have queued between them.
+    /// Returns the waiter that may receive the claim's lease. A shared claim serves only the reader
+    /// it was created for, because a later reader could overtake a waiting writer.
     fn receiver(&self) -> Option<Arc<Waiter>> {
         self.task.with_queue(|queue| {
             if self.is_shared() {
@@ -123,8 +124,8 @@ impl Acquisition<'_> {
     pub(super) fn grant_to_first(&mut self, granted: Granted, how: Grant) -> ControlFlow<()> {
         while let Some(waiter) = self.receiver() {
             let options = &waiter.options.lease;
-            // Even a longer lease is unusable: a renewal would shorten it, and its holder would
-            // notice too late.
+            // Request the lock again unless the ttls are equal. Even a longer ttl is unsafe: a
+            // renewal would shorten it on the server, while the holder trusts the old deadline.
             if self.claim.ttl != options.ttl || (how == Grant::ByMessage && options.renew_every.is_none()) {
                 self.claim.ttl = options.ttl;
                 return Continue(());
@@ -170,7 +171,7 @@ impl AcquireTask {
             return false;
         };
         if how != Grant::InBatch {
-            // The lock is now held, which serves as the last reply for overdue waiters.
+            // Fail the overdue waiters with a conflict: this grant proves that the lock is held.
             let _whether_any_is_left = self.refuse(&NotGranted::Busy(Some(holder)));
         }
         lease.hand_offs = hand_off_budget(now, granted.fences.count, others);

@@ -36,8 +36,8 @@ use crate::backend::BackendFuture;
 
 /// The longest delay between two attempts, unless the first delay is longer.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// The minimum number of attempts for a job whose worker is killed, even if `attempts` is lower.
-/// The worker may have been killed after [`JobStore::start`] but before the body began.
+/// A job whose worker is killed gets at least this many attempts, even if `attempts` is lower,
+/// because the kill may have come between [`JobStore::start`] and the start of the body.
 pub(crate) const MAX_WORKER_DEATHS: u32 = 3;
 /// A job dies after this many stalls, which are job leases that expire before [`JobStore::start`].
 /// Stalls do not count as attempts, so without this limit a job whose arguments abort the process
@@ -82,15 +82,15 @@ pub(crate) struct LeaseJobsRequest {
     pub(crate) lease: Duration,
     /// The human-readable owner label.
     pub(crate) worker: String,
-    /// Which jobs that are waiting for their lock to include in the reply, if there are fewer due
-    /// jobs than tokens.
+    /// Which jobs to return in [`LeasedJobs::upcoming`]. Only applies if there are fewer due jobs
+    /// than tokens.
     pub(crate) upcoming: LookAhead,
     pub(crate) worker_id: Uuid,
-    /// The position of the last unsupported job that this worker has checked.
+    /// The [`UnsupportedJob::position`] of the last job that this worker has checked.
     pub(crate) last_checked: u64,
-    /// The maximum number of unsupported jobs to return after that position.
+    /// The maximum number of unsupported jobs to return after `last_checked`.
     pub(crate) check_limit: usize,
-    /// The unsupported jobs that this worker can run. They are leased first.
+    /// Jobs that another worker marked unsupported but this one can run. They are leased first.
     pub(crate) supported: Vec<Uuid>,
     /// Jobs that stay unsupported for longer than this die once every worker has checked them.
     pub(crate) max_unsupported_time: Duration,
@@ -110,12 +110,12 @@ pub(crate) enum LookAhead {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LeasedJobs {
     pub(crate) leased: Vec<LeasedJob>,
-    /// The requested [`LookAhead`], limited to jobs that are waiting for their lock.
+    /// Jobs that are not due yet and wait for their lock, selected by [`LookAhead`].
     pub(crate) upcoming: Vec<UpcomingJob>,
     /// The jobs that died during this request, because their worker stopped during the last attempt
     /// or no worker could run them.
     pub(crate) dead: Vec<Uuid>,
-    /// The requested unsupported jobs, sorted by position.
+    /// Unsupported jobs that the worker has not checked yet, sorted by position.
     pub(crate) unsupported: Vec<UnsupportedJob>,
     /// The time until there may be another job to lease. `None` if no job will become due without a
     /// new request.
@@ -135,8 +135,8 @@ pub(crate) struct LeasedJob {
     pub(crate) attempts_made: u32,
     pub(crate) max_attempts: u32,
     pub(crate) delay: Duration,
-    /// The time until the planned attempt, if the job was leased early because its lock may be
-    /// free. Zero if it was due.
+    /// How long before its due time the job was leased, which happens when its lock may be free.
+    /// Zero if it was due.
     pub(crate) early: Duration,
     /// The time since the job was enqueued.
     pub(crate) age: Duration,
@@ -160,7 +160,8 @@ pub(crate) struct UnsupportedJob {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum JobResult {
-    /// The body has ended. This result counts even if another worker has the lease now.
+    /// The body has finished. The store accepts this result even if another worker has the job
+    /// lease now.
     Done,
     /// The job failed permanently.
     Dead { cause: String, error: String },
@@ -193,8 +194,8 @@ pub(crate) enum SettleReply {
     Settled,
     /// The job is dead, because that was its last attempt.
     Exhausted,
-    /// The worker no longer holds the job lease, or the job has ended. Nothing changes, except that
-    /// [`JobResult::Postponed`] refunds the attempt that was counted when a started lease expired.
+    /// The worker no longer holds the job lease, or the job has ended. Nothing changes, with one
+    /// exception: if the lease's expiry used up an attempt, [`JobResult::Postponed`] refunds it.
     NotLeased,
 }
 
@@ -315,8 +316,8 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Returns true if `group` has a job that has neither ended nor died.
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BackendFuture<'a, bool>;
 
-    /// Leases jobs to a worker: first the unsupported jobs that it can run, then jobs that are due
-    /// or whose lock may be free.
+    /// Leases jobs to a worker: first those in `request.supported`, then jobs that are due or whose
+    /// lock may be free.
     ///
     /// Expired job leases are ended first. An expired lease counts as a failed attempt if the body
     /// was [started](Self::start). Otherwise the job is handed back.
@@ -341,9 +342,9 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Stores the result of a job and ends its lease. If `notify` is set, notifies the workers when
     /// there may be another job to lease.
     ///
-    /// When a job leaves its group, the lock has probably just been released. If the next job is
-    /// waiting for that lock, it can be leased immediately. It is also rescheduled to at least its
-    /// delay from now, so this first try counts as early and does not wait for the lock.
+    /// When a job ends or dies, its lock is probably free, so a next job that waits for that lock
+    /// can be leased at once. That job's due time moves to at least its delay from now. The try is
+    /// thus an early one, which does not wait for the lock.
     fn settle<'a>(
         &'a self,
         id: Uuid,
@@ -380,8 +381,7 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Moves a dead job to the end of its group, resets its attempts, and makes it due immediately.
     /// Returns true if it was dead.
     ///
-    /// `request` deduplicates a resent request, because the job may have died again in the
-    /// meantime.
+    /// `request` is an idempotency key: a resent request does not retry a job that has died again.
     fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> BackendFuture<'_, bool>;
 
     /// Applies `action` to at most `limit` jobs that died at or before `until` (Unix milliseconds),

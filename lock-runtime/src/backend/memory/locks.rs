@@ -21,7 +21,6 @@ use crate::options::LockMode;
 #[derive(Default)]
 pub(crate) struct LockTable {
     state: Mutex<LockTableState>,
-    /// The jobs of each namespace.
     #[cfg(feature = "queue")]
     jobs: Mutex<HashMap<String, Arc<NamespaceJobs>>>,
 }
@@ -56,8 +55,8 @@ struct LockHolder {
     expires: BootInstant,
 }
 
-/// A process that waits for a lock. Later shared or semaphore claims never overtake it, and at most
-/// [`MAX_PASSES`] exclusive claims do.
+/// A process that waits for a lock. Later claims can overtake it only if they are exclusive, and at
+/// most [`MAX_PASSES`] times.
 struct WaitEntry {
     value: OwnerToken,
     calls: u64,
@@ -68,20 +67,19 @@ struct WaitEntry {
     passes: u32,
 }
 
-/// Nonzero, so that a call can acquire a free lock even if a cancelled waiter has not left the wait
-/// queue yet.
+/// How often a waiter can be overtaken. Not zero, or a cancelled waiter that is still in the wait
+/// queue would block a free lock.
 const MAX_PASSES: u32 = 3;
 
 const LOCKS_PER_PAGE: usize = 500;
 /// How many force-releases are kept. A holder looks up its entry at its next renewal.
 const MAX_FORCED_RELEASES: usize = 100;
-/// The smallest [`LockTableState::sweep_at`].
 const SWEEP_THRESHOLD: usize = 1_024;
 
 struct FenceCounter {
     /// The last fencing token issued for any lock.
     last: u64,
-    /// One instant in both Unix microseconds and lease clock time.
+    /// The creation time, in Unix microseconds and on the lease clock, to convert between the two.
     origin: (u64, BootInstant),
 }
 
@@ -116,7 +114,6 @@ impl FenceCounter {
 }
 
 impl LockTable {
-    /// Creates a table whose fencing tokens are larger than `fence`.
     pub(super) fn after(fence: u64) -> Self {
         let table = Self::default();
         table.state().fences.last = fence;
@@ -156,7 +153,7 @@ impl LockTable {
         };
         let refused_index = claim.keys.all().iter().position(refused);
         let refused_by = refused_index.map(|index| &claim.keys.all()[index]);
-        // The claim waits for one lock at a time.
+        // A claim waits for one lock at a time, so leave the wait queues of its other locks.
         let mut left = Vec::new();
         let others = claim.keys.all().iter().filter(|key| Some(*key) != refused_by);
         for key in others.take_while(|_| request.is_repeated()) {
@@ -279,7 +276,6 @@ impl LockTable {
         released.find_map(|(of, by)| (*of == token).then(|| by.clone()))
     }
 
-    /// Caches a result if `claim` holds the lock.
     #[cfg(feature = "once")]
     pub(super) fn store_result(&self, claim: &Claim, result: &str, result_ttl: Duration, now: BootInstant) -> bool {
         let mut state = self.state();
@@ -396,7 +392,6 @@ impl LockTableState {
         Acquired::Queued(holder)
     }
 
-    /// Returns true if the claim was in the wait queue of the lock `name`.
     fn leave_queue(&mut self, name: &str, claim: &Claim) -> bool {
         let Some(lock) = self.locks.get_mut(name) else {
             return false;
@@ -431,7 +426,6 @@ impl LockTableState {
 }
 
 impl Lock {
-    /// The holders whose leases have not expired.
     fn holders(&self, now: BootInstant) -> impl Iterator<Item = &LockHolder> {
         self.holders.iter().filter(move |holder| holder.expires > now)
     }
@@ -455,7 +449,6 @@ impl Lock {
         {
             return false;
         }
-        // Earlier waiters get the lock first.
         let ahead = self
             .waiting
             .iter()
@@ -489,7 +482,7 @@ impl Lock {
         })
     }
 
-    /// The oldest holder, and the time after which this claim may get the lock without a release.
+    /// Returns the oldest holder, and the time until expiry may make room for the claim `value`.
     fn in_the_way_of(&self, value: &OwnerToken, now: BootInstant) -> Option<StoredLock> {
         let oldest = self.stored(now)?;
         let shares = |holder: &&LockHolder| holder.value.mode.is_compatible(value.mode);

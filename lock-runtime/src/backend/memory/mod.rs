@@ -23,7 +23,6 @@ use crate::mutex::Mutex;
 /// All operations complete immediately.
 pub(crate) struct MemoryBackend {
     store: Arc<LockTable>,
-    /// The name in the URL, by which other managers find the same table.
     name: Option<String>,
 }
 
@@ -33,8 +32,8 @@ static NAMED: LazyLock<Mutex<NamedStores>> = LazyLock::new(Mutex::default);
 #[derive(Default)]
 struct NamedStores {
     stores: HashMap<String, NamedStore>,
-    /// The largest fencing token of any dropped table. A new table continues from here, because an
-    /// earlier table with the same name may have been ahead of the clock.
+    /// The largest fencing token of any dropped table. A new table continues from here, so that
+    /// tokens keep increasing when a name is reused.
     fence: u64,
 }
 
@@ -82,7 +81,6 @@ impl Drop for MemoryBackend {
         names.fence = names.fence.max(self.store.last_fence());
         #[cfg(feature = "queue")]
         if let Some(named) = self.name.as_ref().and_then(|name| names.stores.get_mut(name)) {
-            // Any previous value is this same table, so overwriting it does not drop the table.
             named.kept_for_jobs = self.store.has_jobs().then(|| Arc::clone(&self.store));
         }
     }

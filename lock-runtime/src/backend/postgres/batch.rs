@@ -29,11 +29,11 @@ pub(super) struct Encoded {
     pub(super) json: String,
     /// The advisory locks that it takes.
     pub(super) names: Vec<String>,
-    /// A release wakes the local waiters for its lock, so that their acquires join the same
+    /// If true, the batcher wakes the lock's local waiters, so that their acquires join the same
     /// statement.
     pub(super) is_release: bool,
-    /// `Some` if `run_one_lock` can run it: the token, the namespace of a release or the value of
-    /// an acquire, and the ttl of an acquire.
+    /// The arguments for `run_one_lock`, if it can run this request: `(token, namespace, None)` for
+    /// a release, `(token, value, Some(ttl))` for an acquire.
     parameters: Option<(String, String, Option<i64>)>,
 }
 
@@ -62,7 +62,8 @@ impl From<Request<'_>> for Encoded {
         let mut encoded = Self::new(&request, names);
         encoded.is_release = matches!(request, Request::Release(_));
         encoded.parameters = match request {
-            // Parameters are not escaped.
+            // `run_one_lock` takes unescaped parameters, so it cannot run a request that needs
+            // escaping.
             _ if encoded.json.contains(json::ESCAPE) => None,
             Request::Release(release) if release.keep_ms == Some(0) => {
                 Some((release.token.to_string(), release.namespace.to_owned(), None))

@@ -29,25 +29,24 @@ use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, runtime_en
 use crate::background::latency::{Latency, STALL_GRACE, STALL_TIMEOUT};
 use crate::background::runtime::{Deadline, RuntimeRef};
 
-/// Each name in a request takes an advisory lock, and a server has room for 64 for each of its
-/// connections (`max_locks_per_transaction`).
+/// Limits the advisory locks of a batch, one per lock name. By default the server has room for 64
+/// per connection (`max_locks_per_transaction`).
 const MAX_BATCH_NAMES: usize = 64;
-/// Applies even to a single name, so that a burst waits in the backlog, where other requests can
-/// overtake it.
+/// Limits a batch even if all its requests are for one lock. The rest of a burst stays in the
+/// backlog, where other requests can overtake it.
 const MAX_BATCH_REQUESTS: usize = 128;
 /// A batch is closed once it exceeds this size, so that it runs in milliseconds.
 const MAX_BATCH_BYTES: usize = 64 * 1024;
-/// Renewals of short leases have shorter timeouts, but missing those does not mean that the
-/// connection is dead.
+/// A connection gets at least this long to reply before it counts as dead, even if a request has a
+/// shorter timeout.
 const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Statements are pipelined once one takes longer than this.
 const FAR_AWAY: Duration = Duration::from_millis(8);
 /// A pipelined batch is sent when it is full, or this many times per network round trip.
 const STATEMENTS_PER_ROUND_TRIP: u32 = 12;
-/// Limits partial batches to this many per server execution time. More would only queue up on the
-/// server, for example behind a slow disk.
+/// Send at most this many non-full batches in the time that the server needs to execute one. More
+/// would only queue up there.
 const STATEMENTS_PER_SERVER_TIME: u32 = 4;
-/// The maximum number of statements in flight.
 const MAX_PIPELINED: usize = 16;
 
 pub(super) struct Connector {
@@ -70,7 +69,8 @@ impl Connector {
             .map(|background| background.latency.get())
             .unwrap_or_default();
         let is_patient = self.has_timed_out.swap(false, Ordering::Relaxed);
-        // TCP, TLS, a password and the check take up to eight round trips.
+        // Scale the timeout with the latency: connecting and logging in take up to eight round
+        // trips.
         let (longest, started) = (
             (OPEN_TIMEOUT * (1 + u32::from(is_patient))).max(latency * 9),
             Instant::now(),
@@ -94,7 +94,6 @@ impl Connector {
         let register = || Request::Register {
             namespace: self.namespace.as_deref(),
         };
-        // In one round trip.
         let begin = || {
             join3(
                 schema::is_current(connection),
@@ -118,7 +117,7 @@ impl Connector {
         registered.and(prepared)
     }
 
-    /// Returns a new connection once it proves that `stalled` is dead: the server replies, and is
+    /// Opens a connection to replace `stalled`. Returns it only once the server reports that it is
     /// not working on the stalled request.
     async fn replacement(&self, stalled: &Connection) -> Connection {
         loop {
@@ -146,8 +145,8 @@ pub(super) struct Batcher {
 struct Queued {
     request: Encoded,
     timeout: Duration,
-    /// If `Some`, the request waits in the backlog under overload. Requests with `None` overtake
-    /// it, because they finish work that has already started.
+    /// `Some`: under overload, the request waits in the backlog. `None`: it bypasses the backlog,
+    /// because it finishes work that has already started.
     sheddable: Option<Sheddable>,
     /// Set by the batcher when it sends the request, or by the caller when it times out or is
     /// cancelled. Whoever sets it first wins.
@@ -170,8 +169,8 @@ impl Batcher {
         }
     }
 
-    /// Queues a request, which is sent even if nobody awaits the reply. `backlog` is the key under
-    /// which it may wait in the backlog, and for how long.
+    /// Queues a request, which is sent even if nobody awaits the reply. `backlog` is the request's
+    /// key and longest wait in the overload backlog. `None` bypasses the backlog.
     pub(super) fn send(
         &self,
         request: Encoded,
@@ -229,7 +228,7 @@ impl PendingReply {
         }
     }
 
-    /// Returns true if the request has not been sent, in which case it never will be.
+    /// Cancels the request if it is still unsent. Returns false if it is too late.
     pub(super) fn withdraw(&self) -> bool {
         !self.is_taken.swap(true, Ordering::AcqRel)
     }
@@ -460,11 +459,10 @@ impl<'a> Statements<'a> {
             (network / STATEMENTS_PER_ROUND_TRIP).max(latency.saturating_sub(network) / STATEMENTS_PER_SERVER_TIME)
         });
         for (request, reply) in batch.into_iter().zip(replies) {
-            // An error means that the caller timed out or was cancelled.
             drop(request.reply.send(Ok(reply)));
         }
-        // Signal only after a success. Otherwise each failed renewal would immediately trigger
-        // another.
+        // Report the reconnect, which triggers renewals, only after a statement succeeds. Otherwise
+        // each failed renewal would immediately trigger another.
         if std::mem::take(&mut self.is_replaced) {
             self.connector.data_loss_epoch.send_modify(|count| *count += 1);
         }

@@ -26,7 +26,8 @@ use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult, REP
 /// The timeout for connecting, logging in and the first reply. `connect` must return within 5 s.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_millis(3_500);
 const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time that the server needs to start the next statement after a cancellation.
+/// The pause between two cancel requests, so that the server can start the next pipelined
+/// statement.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Checks whether the server has been running one of this library's statements for a while, in the
@@ -54,7 +55,6 @@ pub(super) struct Connection {
     pub(super) is_pooled: bool,
     /// The latency of a query that does not wait for the disk, measured at login.
     pub(super) round_trip: Duration,
-    /// The id of the server process at the login.
     process: i32,
     /// The prepared [`STATEMENTS`]. Unset behind a pooler.
     prepared: OnceLock<Vec<Statement>>,
@@ -110,8 +110,8 @@ impl Connection {
                     AsyncMessage::Notification(message) => {
                         subscribers.deliver(serde_json::from_str(message.payload()).unwrap_or_default());
                     }
-                    // Match on the routine, because the message is localized and the SQLSTATE is
-                    // the generic one for warnings.
+                    // Detect the warning that a commit did not wait for the standby. Match on the
+                    // routine, because the text is localized and the SQLSTATE is generic.
                     AsyncMessage::Notice(notice)
                         if notice.routine() == Some("SyncRepWaitForLSN")
                             && *notice.code() != SqlState::SUCCESSFUL_COMPLETION =>
@@ -129,7 +129,7 @@ impl Connection {
         if let Some(reason) = row.try_get::<_, Option<String>>(0).map_err(classify)? {
             return Err(BackendError::transient(reason));
         }
-        // A pooler reports a fake process id at login.
+        // Detect a pooler: the process id that it reports at login differs from the real one.
         let process: i32 = row.try_get(2).map_err(classify)?;
         Ok(Self {
             had_schema: row.try_get(1).map_err(classify)?,
@@ -157,9 +157,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns true if the server is busy with a request of `stalled`, so that a missing reply does
-    /// not prove a dead connection. Behind a pooler, the request may be that of any client of this
-    /// database.
+    /// Returns true if the server is still running a request of `stalled`, which is then slow
+    /// rather than dead. Behind a pooler, the request of any client of this database counts.
     pub(super) async fn is_server_slow(&self, stalled: &Self) -> BackendResult<bool> {
         let process = (!stalled.is_pooled).then_some(stalled.process);
         let row = self
@@ -186,7 +185,8 @@ impl Connection {
                 self.client.query_typed_one(text, &typed).await
             }
         };
-        // The flag is never cleared, because the warning may belong to a later statement.
+        // After a standby warning, fail every statement on this connection, because we cannot tell
+        // which one the warning was for.
         if self.is_unconfirmed.load(Ordering::Acquire) {
             let reason =
                 "the synchronous standby of PostgreSQL has not confirmed the commit; check `pg_stat_replication`";
@@ -212,7 +212,6 @@ impl Connection {
     pub(super) fn abandon(self, statements: usize) {
         tokio::spawn(timeout(REPLY_TIMEOUT, async move {
             for _ in 0..statements {
-                // An error means that the server is unreachable, so nothing more can be done.
                 let mut stream = self.endpoint.open_stream().await.ok()?;
                 stream.write_all(&cancel_request(&self.client).await.ok()?).await.ok()?;
                 stream.flush().await.ok()?;

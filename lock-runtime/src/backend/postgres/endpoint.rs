@@ -63,7 +63,7 @@ impl Endpoint {
         if config.get_hosts().is_empty() {
             return Err(invalid("host", format!("it is missing; {EXAMPLE}")));
         }
-        // `open_stream` does TLS, with the same client as for Redis.
+        // Turn off tokio-postgres's TLS, because `open_stream` does the handshake itself.
         config.ssl_mode(SslMode::Disable);
         if config.get_application_name().is_none() {
             config.application_name("distributed-lock");
@@ -143,7 +143,7 @@ fn parse_query(query: &str, settings: &BackendSettings) -> Result<(Encryption, S
             ("host" | "port" | "user" | "password" | "dbname" | "options" | "application_name", _) => {
                 others.push(parameter)
             }
-            // This is already the library's behavior.
+            // Accept and ignore these values, which match what the library does anyway.
             ("target_session_attrs", "read-write" | "primary") | ("channel_binding", "disable" | "prefer") => {}
             _ => {
                 // Do not print the name if it may be part of a password.

@@ -30,7 +30,8 @@ pub(super) fn classify(error: Error) -> BackendError {
                 ),
                 _ => (Transient, ""),
             };
-            // These errors come before the commit. Others may come after it, or from a pooler.
+            // The errors with advice above occur before the commit, so nothing was applied. Others
+            // may occur after it, or come from a pooler.
             let is_rolled_back = !advice.is_empty() && refusal.parsed_severity() == Some(Severity::Error);
             let applied = if is_rolled_back { Applied::No } else { Applied::Unknown };
             BackendError::new(

@@ -70,7 +70,6 @@ impl PostgresJobStore {
     }
 }
 
-/// Converts a reply. `convert` returns `None` if the reply is invalid.
 fn read<R: 'static, T: 'static>(reply: Reply<R>, convert: fn(R) -> Option<T>) -> Reply<T> {
     Box::pin(reply.map(move |reply| convert(reply?).ok_or_else(unreadable_reply)))
 }
@@ -99,8 +98,8 @@ impl JobStore for PostgresJobStore {
 
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> Reply<bool> {
         let request = json!({"do": "has_unfinished", "namespace": self.namespace, "key": group});
-        // Every direct call sends this request, so it must not wait behind worker requests or
-        // listings.
+        // Use the `locks` connection: callers wait for this check, so it must not queue behind
+        // worker requests or listings.
         let (request, backlog) = (Encoded::new(&request, &[]), Some((group, timeout)));
         Box::pin(reply(self.database.locks.send(request, timeout, backlog)))
     }

@@ -14,7 +14,6 @@ use crate::backend::{Applied, BackendResult};
 use crate::background::backoff::JitteredBackoff;
 
 const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
-/// How often an idle connection is checked.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Listens until it is dropped. `direct` contains the endpoints of `notifications_url`.
@@ -41,7 +40,7 @@ pub(super) async fn run(connector: Arc<Connector>, direct: Option<Vec<Endpoint>>
 /// Retries until it is listening. Returns `None` behind a pooler.
 async fn connect(connector: &Connector, direct: Option<&[Endpoint]>) -> Option<Connection> {
     let mut delays = JitteredBackoff::new(RECONNECT_BACKOFF.0, RECONNECT_BACKOFF.1);
-    // Without `notifications_url`, the other connections fail too and report the error.
+    // Warn only about `notifications_url`. If the main URL fails, the other connections report it.
     let mut must_warn = direct.is_some();
     loop {
         let attempt = timeout(OPEN_TIMEOUT * 3, listen(connector, direct)).await;
@@ -66,7 +65,8 @@ async fn listen(connector: &Connector, direct: Option<&[Endpoint]>) -> BackendRe
         OPEN_TIMEOUT * 2,
     )
     .await?;
-    // A pooler accepts LISTEN, and then lends the listening connection to other clients.
+    // Do not listen behind a pooler: it accepts LISTEN, but then lends the server connection to
+    // other clients.
     if direct.is_none() && connection.is_pooled {
         return Ok(None);
     }

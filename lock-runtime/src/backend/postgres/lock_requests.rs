@@ -130,7 +130,7 @@ pub(super) enum AcquireReply {
         fence: u64,
         #[serde(default)]
         free_permits: u32,
-        /// The server process whose snapshot slows the lock down.
+        /// The pid of a session whose old snapshot blocks VACUUM and so slows this lock down.
         old_snapshot: Option<u64>,
     },
     Refused(Lock),
@@ -139,8 +139,8 @@ pub(super) enum AcquireReply {
 impl AcquireReply {
     pub(super) fn into_acquired(self, claim: &Claim, request: &AcquireRequest) -> Option<Acquired> {
         match self {
-            // Grant a single fencing token, so that the lease is never handed off. A tie could not
-            // tell the successive holders apart.
+            // Grant a single fencing token, which disables hand-offs. After a hand-off, a tie could
+            // not tell the old holder from the new one.
             Self::Granted {
                 fence, free_permits, ..
             } => Some(Acquired::Granted {
@@ -163,7 +163,7 @@ impl AcquireReply {
     }
 }
 
-/// A held lock. A refusal has neither `holders` nor `waiting`.
+/// A held lock. The reply to a refused acquire omits `holders` and `waiting`.
 #[derive(Deserialize)]
 pub(super) struct Lock {
     name: String,

@@ -44,22 +44,21 @@ use crate::cached_result::NewResult;
 use crate::error::LockError;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
-/// Each statement that renews leases flushes the disk, so there should be few.
+/// Long, so that more leases share one renewal statement and its disk flush.
 const RENEWAL_WINDOW: Duration = Duration::from_millis(500);
 /// The delay before retrying a renewal whose row was locked, usually by the release of the same
 /// lease.
 const LOCKED_ROW_DELAY: Duration = Duration::from_millis(10);
 /// The longest that a locked row may delay the other leases in its batch.
 const LOCKED_ROW_TIMEOUT: Duration = Duration::from_millis(250);
-/// The longest that a read waits in the backlog. By then, a call with `once` has requested the
-/// lock, and will read the cached result while holding it.
+/// The longest that a read of a cached result waits in the backlog. Dropping it is safe: a `once`
+/// call reads the result again when it holds the lock.
 const MAX_LOAD_DELAY: Duration = Duration::from_millis(250);
-/// The delay before `connect` calls the credentials provider again.
 const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// An acquire takes one advisory lock per key, and the whole server only has room for a few
 /// thousand.
 const MAX_KEYS: usize = 1_000;
-/// An index entry is limited to 2,704 bytes, and an escaped key can take up to 2,048.
+/// Namespace and key must fit in one index entry (2,704 bytes), and an escaped key can take 2,048.
 const MAX_NAMESPACE_BYTES: usize = 256;
 
 #[derive(Clone)]
@@ -76,7 +75,6 @@ struct Database {
     locks: Batcher,
     /// Renewals and sweeps. These wait for no other transaction.
     renewals: Batcher,
-    /// Requests that modify jobs.
     #[cfg(feature = "queue")]
     jobs: Batcher,
     /// Lists and counts, which can be slow.
@@ -87,9 +85,9 @@ struct Database {
     direct: Option<Vec<Endpoint>>,
     releases: ReleaseRetries,
     created: Instant,
-    /// The minute since `created` in which the next sweep is due.
+    /// When the next sweep is due, in minutes since `created`.
     next_sweep_minute: AtomicU64,
-    /// The minute since `created` in which the next old-snapshot warning may be logged.
+    /// When `warn_of_old_snapshot` may log again, in minutes since `created`.
     next_warning_minute: AtomicU64,
 }
 
@@ -116,7 +114,6 @@ impl Database {
             let database = Arc::clone(self);
             background.spawn(async move {
                 let sweep = || database.renewals.request(Request::Sweep.into(), REPLY_TIMEOUT);
-                // After a failure, the next sweep does the work.
                 while sweep().await.is_ok_and(|has_more| has_more) {}
             });
         }
@@ -124,7 +121,6 @@ impl Database {
 }
 
 impl PostgresBackend {
-    /// Creates the backend without connecting.
     pub(crate) fn new(url: &str, settings: &BackendSettings) -> Result<Self, LockError> {
         let invalid_option = |option, reason| LockError::invalid_option(None, option, reason);
         if settings.min_replicas > 0 {
@@ -180,7 +176,7 @@ impl PostgresBackend {
     /// connection when the first renewal is due.
     async fn connect(&self, timeout: Duration) -> BackendResult<()> {
         let deadline = self.deadline(timeout)?;
-        // The `credentials` function may return a new password next time.
+        // Retry a rejected login, because the `credentials` function may return a new password.
         let policy = |error: &BackendError| {
             let may_recover = !error.kind.is_final() && error::wrong_part(error).is_some();
             (may_recover && deadline.left() >= timeout / 4).then_some(LOGIN_RETRY_DELAY)
@@ -212,7 +208,7 @@ impl PostgresBackend {
             return Err(runtime_ended());
         };
         let reply = pending.wait().await;
-        // After a failure the connection is replaced, so a release may overtake the request.
+        // If the request failed, its release will use a new connection and may overtake it.
         *in_flight = InFlight::Lost;
         let reply = reply?;
         if let AcquireReply::Granted {
@@ -310,13 +306,14 @@ impl Server for PostgresBackend {
         }
         let reply = async move { pending.wait::<IgnoredAny>().await.map(drop).map_err(Arc::new) }.shared();
         Some(move |claim: &Claim| -> BoxFuture<'static, _> {
-            // Queued now, so that it comes before the caller's next acquire.
+            // Queue the release now, so that it precedes the caller's next acquire.
             let (release, reply) = (
                 self.queue_release(claim, AfterRelease::Nothing, REPLY_TIMEOUT),
                 reply.clone(),
             );
             Box::pin(async move {
-                // Without a reply, the acquire may arrive after the release.
+                // Report a failure if the acquire got no reply, because it may then arrive after
+                // the release.
                 reply.await.map_err(|failure| failure.without_source())?;
                 release.await
             })

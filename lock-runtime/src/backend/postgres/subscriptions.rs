@@ -17,8 +17,8 @@ use crate::mutex::Mutex;
 /// How often waiters poll to keep their positions (`position_ttl` in `locks.sql`), and how often
 /// workers poll for jobs enqueued in an application's transaction.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A worker may watch 1,000 locks. Without a listener, it polls at most one lock per this interval
-/// on average.
+/// Without a listener, a worker polls each lock that it watches, up to 1,000. The poll interval is
+/// at least this much per watched lock.
 const POLL_INTERVAL_PER_WATCH: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
@@ -46,7 +46,6 @@ impl Subscriptions {
 
     fn topic(&self, name: String) -> Arc<Notifier> {
         let mut by_name = self.by_name.lock();
-        // Prune only when the map would grow, which keeps the amortized cost constant.
         if by_name.len() == by_name.capacity() {
             by_name.retain(|_, topic| topic.strong_count() > 0);
         }
@@ -119,14 +118,14 @@ impl PollingSubscription {
         let Some(topics) = &self.watch else {
             return Some(POLL_INTERVAL);
         };
-        // Each watch has one reference.
+        // Each watch holds a clone of this `Arc`, so the reference count approximates their number.
         let watches = u32::try_from(Arc::strong_count(topics)).unwrap_or(u32::MAX);
         (!topics.is_listening()).then(|| POLL_INTERVAL.max(POLL_INTERVAL_PER_WATCH * watches))
     }
 }
 
 impl Subscription for PollingSubscription {
-    /// A listener that starts later notifies all subscribers.
+    /// Does not wait for the listener, which notifies all subscribers when it connects.
     fn ready(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }

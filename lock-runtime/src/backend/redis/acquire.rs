@@ -26,8 +26,7 @@ use crate::holder::is_shared;
 use crate::key::Key;
 use crate::options::LockMode;
 
-/// The minimum and maximum time that a release reserves the lock for a waiter that must acquire it
-/// itself. The time grows with the latency.
+/// Bounds on how long a release reserves the lock for a waiter that must send its own acquire.
 const RESERVATION: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(3));
 /// A claim with more keys is not merged with other claims, because a long script blocks every other
 /// client of the server.
@@ -56,11 +55,11 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Acquired> {
-        // Each step of a multi-lock claim must keep the same position in every wait queue.
+        // Steps of a multi-lock claim use the multi-lock script, which orders claims alike in all
+        // wait queues.
         let is_step = request.queue.is_some_and(|queue| queue.grant_ttl.is_zero());
-        // The scripts are boxed, because their futures are large and rare.
+        // Box the script futures: they are large and rarely used.
         if is_step || !claim.is_plain() {
-            // This script has no fallback, so it fails while its slot is migrating.
             return Box::pin(self.acquire_shared_or_multi(claim, *request, deadline, in_flight)).await;
         }
         let mut may_hold_lock = false;
@@ -91,8 +90,8 @@ impl RedisBackend {
         if let Some(acquired) = decided {
             return Ok(acquired);
         }
-        // The fallback needs the fewest permissions, and works on every server and during slot
-        // migration.
+        // Fall back to `acquire.lua`, which needs the fewest permissions, and works on every server
+        // and during slot migration.
         *in_flight = InFlight::Lost;
         match Box::pin(self.acquire_by_script(claim, *request, deadline)).await {
             Err(failure) if may_hold_lock => Err(failure.in_later_step()),
@@ -110,7 +109,6 @@ impl RedisBackend {
         in_flight: &mut InFlight,
     ) -> BackendResult<Option<Value>> {
         let (topology, confirmation) = (&self.0.topology, self.confirmation(claim));
-        // In a cluster, the script may go to several servers.
         if topology.is_cluster() || confirmation.is_some() {
             *in_flight = InFlight::Lost;
             return topology
@@ -136,8 +134,8 @@ impl RedisBackend {
         }
     }
 
-    /// Returns `None` if a script must decide. In that case, sets `may_hold_lock` if the SET may
-    /// have succeeded.
+    /// Tries to acquire with SET. Returns `None` if the caller must fall back to a script, and then
+    /// sets `may_hold_lock` if the SET may have succeeded.
     async fn acquire_by_commands(
         &self,
         connection: &Connection,
@@ -169,8 +167,8 @@ impl RedisBackend {
         refusal.await
     }
 
-    /// Builds the `Busy` reply after a SET found the lock held by `holder`. Returns `None` if a
-    /// script must decide.
+    /// Builds the `Busy` reply after a SET found the lock held by `holder`. Returns `None` if the
+    /// caller must fall back to a script.
     async fn read_refusal(
         &self,
         connection: &Connection,
@@ -183,7 +181,7 @@ impl RedisBackend {
             self.0.waiter_hints.insert(name);
         }
         if is_shared(&holder) {
-            // The value names the first holder, which may be gone.
+            // Look up the oldest live holder: the value names the first one, which may have left.
             let oldest = Box::pin(self.read_lock(name, None, deadline)).await?;
             return Ok(Some(Acquired::Busy(oldest.map(|held| held.lock))));
         }
@@ -215,8 +213,8 @@ impl RedisBackend {
         let reply = match topology.run_unsplit(name, &script, confirmation, deadline).await? {
             Some(reply) => reply,
             // The slot is migrating, and the lock and the fencing token stream are on different
-            // nodes. Acquiring the lock before drawing the token ensures that a later holder gets a
-            // larger token.
+            // nodes. Acquire first and draw the token afterwards, so that a later holder gets a
+            // larger one.
             None => {
                 let script = ACQUIRE.keys(1).arg(name).arg(options);
                 topology.run(name, &script, confirmation, deadline).await?
@@ -240,7 +238,7 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Option<Acquired>> {
-        // A release cannot grant a lease that replicas must confirm first.
+        // With `min_replicas`, a release only reserves the lock: it cannot wait for replicas.
         let (keep, granted_fences) = match self.0.min_replicas {
             0 => (queue.grant_ttl, queue.fences),
             _ => (reservation(queue), 0),
@@ -310,8 +308,7 @@ impl RedisBackend {
         ))
     }
 
-    /// Returns `None` if leases need no replica confirmation. Otherwise the claim has exactly one
-    /// lock.
+    /// How replicas confirm a single-lock claim, or `None` if `min_replicas` is 0.
     fn confirmation(&self, claim: &Claim) -> Option<ReplicaConfirmation> {
         (self.0.min_replicas > 0).then(|| {
             let (name, value, after) = (claim.name(), claim.value.text(), AfterRelease::Nothing);
@@ -331,8 +328,7 @@ impl RedisBackend {
     pub(super) async fn move_fences_above(&self, name: &str, fence: Fence, deadline: &Deadline) -> BackendResult<()> {
         let id = format!("{}-{}", fence.get() / 1_000, fence.get() % 1_000);
         let script = RAISE_STREAM.keys(1).arg((self.names().fences(name), id));
-        // Sending the short source avoids a NOSCRIPT retry in a call that already takes three round
-        // trips.
+        // Send the source: it is short, and saves the round trip of a NOSCRIPT retry.
         let script = script.always_with_source();
         self.0.topology.run(name, &script, None, deadline).await.map(drop)
     }

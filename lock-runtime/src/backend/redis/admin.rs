@@ -24,14 +24,14 @@ use crate::holder::{HeldLock, is_shared, token_of};
 use crate::key::RESERVED_PREFIX;
 use crate::options::LockMode;
 
-/// The COUNT of each SCAN, which takes 0.1 to 0.3 ms with a million locks (measured).
+/// The COUNT of each SCAN. One SCAN takes 0.1 to 0.3 ms with a million locks (measured).
 const KEYS_PER_SCAN: u32 = 100;
-/// Longer values are truncated. They are not locks, but may be in the same namespace.
+/// Listing truncates longer values, which belong to other data in the namespace.
 const MAX_VALUE_BYTES: u32 = 1_024;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long the record of a forced release outlives the lock's ttl.
 const FORCED_RELEASE_GRACE: Duration = Duration::from_secs(60);
-/// Replaces the owner token in the record when a lock with several holders is force-released.
+/// Stands for the owner token in the record of a forced release, if the lock has several holders.
 const ALL_HOLDERS: &str = "*";
 
 struct Scan {
@@ -39,7 +39,6 @@ struct Scan {
     pattern: String,
     /// The servers still to scan, or `None` before they are discovered.
     servers: Option<VecDeque<ReplicatedServer>>,
-    /// The cursor of the first server.
     cursor: String,
 }
 
@@ -78,8 +77,8 @@ impl Admin for RedisBackend {
                 return Ok(false);
             };
             if let Some(only) = only {
-                // Operators see the oldest of several holders, but the lock's value may name a
-                // different one.
+                // Compare `only` with the oldest holder, which operators see. `value` may name
+                // another.
                 let shown = self.read_lock(name, None, &deadline).await?;
                 if shown.is_none_or(|held| token_of(&held.lock.value) != only) {
                     return Ok(false);

@@ -4,8 +4,8 @@
 //! only.
 //!
 //! A lock's helper keys have a hash tag that puts them in the lock's slot, because a cluster, or a
-//! sharded server behind one address, orders commands only within a slot. There is one fencing
-//! token stream in total or one per slot, so the number of streams is bounded.
+//! sharded server behind one address, orders commands only within a slot. Locks share one fencing
+//! token stream, or one per slot if keys are sharded.
 
 use uuid::Uuid;
 
@@ -61,7 +61,7 @@ impl<'a> KeyNames<'a> {
         self.beside_lock("result:{", lock)
     }
 
-    /// The time at which `lock` is next left free for clients that poll.
+    /// Stores when `lock` is next left free briefly, so that polling clients can acquire it.
     pub(super) fn next_gap(self, lock: &str) -> String {
         self.beside_lock("gap:{", lock)
     }

@@ -2,8 +2,8 @@
 //! node.
 //!
 //! The lock and its holder set may then be on different nodes, and a node rejects a multi-key
-//! script with TRYAGAIN if one key is missing. Each step here therefore uses a single key. The
-//! migration may finish between two steps, so the regular scripts can run between them.
+//! script with TRYAGAIN if one key is missing. Each step here therefore uses a single key. If the
+//! migration finishes midway, the regular scripts may run between two steps.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,8 +35,8 @@ impl RedisBackend {
         if !self.set_holder_expiry(claim, millis(ttl), deadline).await?.was_holder {
             return Ok(Renewed::Missing);
         }
-        // Extend again, because another holder may have shortened the lock based on the old expiry
-        // times in the set.
+        // Extend the lock again: another holder may have shortened it before our new expiry was
+        // stored.
         self.extend_shared(claim.name(), millis(ttl), deadline).await
     }
 
@@ -77,8 +77,8 @@ impl RedisBackend {
         deadline: &Deadline,
     ) -> BackendResult<Released> {
         let (name, topology, stay_ms) = (claim.name(), &self.0.topology, remaining_ms(after));
-        // Read the value before the set becomes empty. A holder that joins after that writes a new
-        // value, so the delete below does not affect it.
+        // Read the value before leaving the holder set. If the set empties and a new holder joins,
+        // the value changes, so the conditional delete below spares that holder.
         let lock = self.read_value(name, deadline).await?;
         let value = match reply::raw_value(&lock)? {
             None => return Ok(Released::Missing),
@@ -108,8 +108,8 @@ impl RedisBackend {
         })
     }
 
-    /// Makes the lock expire with its last holder, once a single script can reach both keys. Doing
-    /// this in separate steps could undo a renewal.
+    /// Retries in the background until the slot has moved, then makes the lock expire with its last
+    /// holder. This must be atomic, or it could undo a renewal.
     fn shorten_after_move(&self, claim: &Claim, remaining: Duration) {
         let (backend, name, mut nobody) = (self.clone(), claim.name().to_owned(), claim.value.clone());
         nobody.token = Uuid::nil();

@@ -9,11 +9,11 @@
 //! delete fails.
 //!
 //! **Waiters** from all processes form a wait queue on the server, in request order. A release
-//! grants the lock to the first waiter and sends it a message. If a lock becomes free without a
-//! release (it expired, or another client deleted it), the next request from any waiter does the
-//! same. A waiter that misses its message learns of the grant from its next request. A waiter that
-//! stops sending requests loses its position, so a crash leaves nothing behind.
-//! `lua/lib/wait_queues.lua` describes the stored data.
+//! grants the lock to the first waiter and sends it a message. If a lock expires or another client
+//! deletes it, the next request from any waiter triggers that grant. A waiter that misses its
+//! message learns of the grant from its next request. A waiter that stops sending requests loses
+//! its position, so a crash leaves nothing behind. `lua/lib/wait_queues.lua` describes the stored
+//! data.
 
 mod acquire;
 mod admin;
@@ -87,7 +87,7 @@ struct RedisShared {
     /// Whether to leave a contended lock free occasionally, so that polling clients can acquire it.
     turns_for_pollers: bool,
     waiter_hints: WaiterHints,
-    /// The fencing token stream, unless each slot has its own.
+    /// The name of the fencing token stream. Unused if each slot has its own.
     fence_stream: Arc<str>,
     background: RuntimeRef,
     releases: ReleaseRetries,
@@ -151,7 +151,7 @@ impl RedisBackend {
         let is_sharded = Arc::default();
         let locator: Arc<dyn ServerLocator> =
             HealthChecked::new(locator, &CheckSettings::new(settings), Some(&is_sharded));
-        // An acquire that waits for replicas uses a connection of its own.
+        // No per-runtime connections with `min_replicas`: each acquire then uses its own.
         let per_runtime = settings.runtime_connections && settings.min_replicas == 0;
         let server = ReplicatedServer::new(Arc::clone(&locator), &data_loss_epoch, &background, per_runtime);
         Self::new(
@@ -234,8 +234,7 @@ impl RedisBackend {
         Ok(self.0.topology.run(name, &script, None, &deadline).await? != Value::Int(0))
     }
 
-    /// Runs a command on a helper key of the lock `name`, with retries, so it may run twice. Locks
-    /// work without these keys.
+    /// Runs a command on a helper key of the lock `name`. Retries may run it twice.
     pub(super) async fn run_beside_lock(&self, name: &str, command: &Cmd, timeout: Duration) -> BackendResult<Value> {
         let deadline = self.deadline(timeout)?;
         retry(&deadline, if_transient(), || {
@@ -332,8 +331,8 @@ impl Backend for RedisBackend {
                 if self.0.min_replicas == 0 {
                     return granted;
                 }
-                // With `min_replicas`, every release is published, so the waiter learns of it even
-                // without permission for the wait queue.
+                // With `min_replicas`, also subscribe to releases. All are published then, so even
+                // a waiter without permission for the wait queue is notified.
                 let released = AnyOf::each_lock(claim, |part| Box::new(self.subscribe_release(part.name())));
                 Box::new(AnyOf(vec![granted, released]))
             }
@@ -362,7 +361,7 @@ struct WatchedRelease {
     backend: RedisBackend,
     channel: ChannelSubscription,
     name: String,
-    /// The lock could not be marked, so its next holder does not publish its release.
+    /// The lock was free when `ready` tried to mark it, so `notified` must return at once.
     was_free: bool,
 }
 

@@ -19,7 +19,7 @@ use crate::options::LockMode;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wake {
     Waiters,
-    /// The claim never held the lock. A notification would only cause useless attempts.
+    /// For a claim that never held the lock: waking waiters would only cause useless attempts.
     Nobody,
 }
 
@@ -35,7 +35,7 @@ impl Server for RedisBackend {
         if after != AfterRelease::Nothing {
             self.0.waiter_hints.insert(name);
         }
-        // The scripts are boxed, because their futures are large and rare.
+        // Box the script futures: they are large and rarely used.
         if claim.value.mode != LockMode::Exclusive {
             return Box::pin(self.release_shared(claim, after, &deadline)).await;
         }
@@ -151,7 +151,7 @@ pub(super) fn release_script(
 pub(super) fn remaining_ms(after: AfterRelease) -> u64 {
     match after {
         AfterRelease::Nothing => 0,
-        // Rounded up, because the option promises a minimum.
+        // Rounded up, because `hold_at_least` promises a minimum.
         AfterRelease::TakenFor(remaining) => millis(remaining) + 1,
     }
 }

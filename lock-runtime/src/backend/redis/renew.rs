@@ -14,8 +14,7 @@ use crate::background::runtime::Deadline;
 use crate::options::LockMode;
 
 impl RedisBackend {
-    /// Renews all claims of one server with one script, or all of one slot if the topology is
-    /// sharded.
+    /// Renews the claims in batches: one script call per slot (if sharded) and kind of lock.
     pub(super) async fn renew_all(
         &self,
         claims: &[(&Claim, Duration)],
@@ -26,7 +25,6 @@ impl RedisBackend {
         if !is_sharded && !claims.iter().any(|(claim, _)| is_shared(claim)) {
             return self.renew_batch(claims, deadline).await;
         }
-        // One request for each slot, and for each of the two scripts.
         let mut slots: BTreeMap<(u16, bool), Vec<usize>> = BTreeMap::new();
         for (index, (claim, _)) in claims.iter().enumerate() {
             let slot = if is_sharded { slot(claim.name()) } else { 0 };
@@ -54,8 +52,8 @@ impl RedisBackend {
         if let Some(reply) = reply.transpose() {
             return reply::renewed(reply, claims.len());
         }
-        // The keys are in several slots, or a migrating slot has already moved some of them. One
-        // script per key reaches them all.
+        // The keys are in several slots, or a migrating slot has already moved some of them. Renew
+        // each lease separately.
         let one_by_one = claims.iter().map(|lease @ (claim, ttl)| async move {
             if claim.value.mode != LockMode::Exclusive {
                 return vec![self.renew_in_steps(claim, *ttl, deadline).await];
@@ -83,7 +81,7 @@ fn renewal_script(claims: &[(&Claim, Duration)]) -> ScriptCall {
     let values = || claims.iter().map(|(claim, _)| TokenArg(&claim.value));
     let mut ttls = claims.iter().map(|(_, ttl)| *ttl);
     let first = ttls.next();
-    // One ttl is enough if all are equal, which is common.
+    // Send only one ttl if all are equal.
     let lengths = if ttls.all(|ttl| Some(ttl) == first) {
         1
     } else {

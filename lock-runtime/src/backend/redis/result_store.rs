@@ -62,8 +62,8 @@ impl RedisBackend {
                 .arg((&result.record, millis(result.ttl), u8::from(claim.is_contended)));
             match topology.run_unsplit(name, &script, None, deadline).await {
                 Ok(Some(reply)) => return Ok(reply == Value::Int(1)),
-                // The slot is migrating, or the user lacks permission for the wait queue. The
-                // fallback uses one key per step.
+                // The slot is migrating, or the user lacks permission for the wait queue. Fall back
+                // to single-key requests.
                 Ok(None) => {}
                 Err(failure) if is_forbidden(&failure) => {}
                 Err(failure) => return Err(failure),
@@ -81,7 +81,7 @@ impl RedisBackend {
         deadline: &Deadline,
     ) -> BackendResult<bool> {
         let (name, names, topology) = (claim.name(), self.names(), &self.0.topology);
-        // The renewal shows that the claim holds the lock, and keeps it until the result is stored.
+        // Renew first, to check that the claim holds the lock and to keep it held during the SET.
         if self.renew_all(&[(claim, ttl)], deadline).await.pop().transpose()? != Some(Renewed::Extended) {
             return Ok(self.load(name, deadline.left()).await?.as_ref() == Some(&result.record));
         }

@@ -40,7 +40,7 @@ pub(super) static EXTEND_SHARED: LuaScript = script!("lib/holders.lua", "extend_
 pub(super) static ACQUIRE_VOTE: LuaScript = script!("acquire_vote.lua");
 pub(super) static RAISE_FENCE: LuaScript = script!("raise_fence_counter.lua");
 
-/// The keys follow EVALSHA, the script hash and the key count.
+/// The index of a call's first key, after EVALSHA, the script hash and the key count.
 const FIRST_KEY: usize = 3;
 
 /// Merges single-claim calls of [`RELEASE_HOLDER`] into one call.

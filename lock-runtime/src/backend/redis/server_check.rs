@@ -29,13 +29,13 @@ use crate::error::LockError;
 
 /// The timeout for INFO and TIME. The check passes without their replies.
 const OPTIONAL_REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// A larger difference is logged. Leases do not depend on the server's clock, but fencing tokens
-/// after a failover do.
+/// Warn if the server's clock and ours differ by more. Leases do not depend on the server's clock,
+/// but fencing tokens after a failover do.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(1);
 /// The oldest version in which a script may write after it has read the time.
 const OLDEST_VERSION: u32 = 5;
-/// The chance that a proxy in front of two servers routes this many random keys to the same one is
-/// about 1 in 30,000.
+/// How many random keys are written to detect a sharding proxy. With two servers, the chance of
+/// missing it is about 1 in 30,000.
 const PROBES: usize = 16;
 /// Expires the probes if the connection breaks before they are deleted.
 const PROBE_TTL_MS: u32 = 5_000;
@@ -64,8 +64,8 @@ pub(super) async fn check(topology: &Topology, deadline: &Deadline) -> Result<()
 #[derive(Debug, Clone)]
 pub(super) struct CheckSettings {
     namespace: String,
-    /// True if permission errors are ignored because the manager acquires no locks. An operator may
-    /// have permissions only for another namespace.
+    /// Ignore permission errors: an operator's manager acquires no locks, and may have access only
+    /// to another namespace.
     is_operator: bool,
 }
 
@@ -85,8 +85,7 @@ pub(super) struct HealthChecked {
     /// Set to true if several servers are behind the address. `None` for a cluster node, which
     /// serves only some slots.
     is_sharded: Option<Arc<AtomicBool>>,
-    /// Set after the check, which runs once even if several connections are opened at the same
-    /// time.
+    /// Makes the check run once, even for concurrent connections.
     checked: OnceCell<()>,
 }
 
@@ -107,10 +106,10 @@ impl HealthChecked {
     /// Sends all requests concurrently, because the latency may be high.
     async fn check(&self, endpoint: &Endpoint, connection: &MultiplexedConnection) -> BackendResult<()> {
         let (names, server) = (KeyNames::new(&self.settings.namespace), endpoint.address());
-        // No cluster node serves both the first and the last slot, unless it is the only node.
-        // These keys therefore detect a cluster node behind a `redis://` URL.
+        // Use keys in the first and last slot to detect a cluster node behind a `redis://` URL: a
+        // node serves both only if it is the only node.
         let slots = [0, SLOTS - 1].map(|slot| names.in_slot(slot));
-        // PING is avoided, because a user with minimal permissions cannot send it.
+        // Test with a no-op renewal, because a user with minimal permissions cannot send PING.
         let touch = |keys: &[String]| {
             let request = RENEW.keys(keys.len()).arg(keys).args(keys.iter().map(|_| "")).arg(1);
             send(connection, request.with_source())
@@ -161,7 +160,7 @@ impl HealthChecked {
                 );
             }
             Ok(_) => {}
-            // This also catches a connection that was closed by INFO.
+            // TIME is sent after INFO, so it also fails if the server hung up on INFO.
             Err(failure) if is_closed(&failure) => return Err(closes_connections(&server, failure)),
             Err(failure) => {
                 tracing::info!(
@@ -227,8 +226,8 @@ async fn check_scripts_reach_all_keys(
         .send_packed_commands(&commands, 0, commands.len())
         .await;
     let replies = replies.map_err(|error| parse_error(error).0)?;
-    // A probe that survived the script proves sharding. A probe that the script did not find proves
-    // nothing: it may have been evicted, or its SET rejected.
+    // If a DEL still finds its probe, the script missed it, so keys are sharded. Ignore the
+    // script's own count: a probe may have been evicted, or its SET rejected.
     match replies.get(PROBES..) {
         Some([Value::Int(_), deleted @ ..]) if deleted.contains(&Value::Int(1)) => {
             Err(BackendError::permanent(format!(
@@ -239,13 +238,12 @@ async fn check_scripts_reach_all_keys(
     }
 }
 
-/// Returns true if the connection was closed. A server error has a code, and a timeout has no
-/// source.
+/// Returns true if the connection was closed, as opposed to an error reply or a timeout.
 fn is_closed(failure: &BackendError) -> bool {
     redis_error(failure).is_some_and(|error| error.code().is_none())
 }
 
-/// Transient, because a server that restarts at this moment looks the same.
+/// The error stays transient, because a restarting server also closes connections.
 fn closes_connections(server: &str, failure: BackendError) -> BackendError {
     BackendError {
         reason: format!(
@@ -298,7 +296,7 @@ fn check_server_info(server: &str, info: &ServerInfo) -> BackendResult<()> {
         Some(_) => {}
         None => tracing::warn!(server, version, "the server does not report its Redis version"),
     }
-    // In a cluster, a replica redirects to its master. Valkey has another name for the mode.
+    // Reject a replica, except in a cluster, where it redirects. Valkey reports `server_mode`.
     if info.get("role") == Some("slave") && info.get("redis_mode").or(info.get("server_mode")) != Some("cluster") {
         // Transient, because it may become the master.
         return Err(BackendError::transient(format!(
@@ -322,7 +320,7 @@ fn check_server_info(server: &str, info: &ServerInfo) -> BackendResult<()> {
     Ok(())
 }
 
-/// The smallest possible difference between the server's clock and ours.
+/// A lower bound on the difference between the server's clock and ours.
 async fn clock_difference(connection: &MultiplexedConnection) -> BackendResult<Duration> {
     let before = SystemTime::now();
     let reply = send_with_timeout(connection, cmd("TIME")).await?;
@@ -338,8 +336,7 @@ fn parse_time(reply: &Value) -> Option<SystemTime> {
     let Value::Array(parts) = reply else { return None };
     let mut numbers = parts.iter().map(|part| text(part)?.parse::<u64>().ok());
     let (seconds, micros) = (numbers.next()??, numbers.next()??);
-    // Checked arithmetic, because an unexpected reply must not cause a panic. Envoy reports
-    // microseconds since 1970 in the second field, hence the modulo.
+    // The modulo is for Envoy, which reports microseconds since 1970 in the second field.
     UNIX_EPOCH
         .checked_add(Duration::from_secs(seconds))?
         .checked_add(Duration::from_micros(micros % 1_000_000))

@@ -34,7 +34,7 @@ pub(super) struct Subscriptions {
     /// while after the last waiter leaves, because another often follows soon.
     granted_channel: String,
     channels: Mutex<Channels>,
-    /// Notifies the task that `channels` has changed.
+    /// Tells the connection task that `channels` has changed.
     changed: Notify,
 }
 
@@ -43,7 +43,7 @@ struct Channels {
     by_name: BTreeMap<String, Channel>,
     /// The claims that wait for a message on the granted channel, by their tokens.
     claims: HashMap<Uuid, Arc<Inbox>>,
-    /// True while the task runs. It ends when there are no waiters.
+    /// True while the connection task (`run`) is running.
     has_task: bool,
 }
 
@@ -117,8 +117,8 @@ impl Subscriptions {
         channel.subscribers += 1;
         let (topic, is_confirmed) = (channel.topic.subscribe(), channel.is_confirmed);
         let had_task = std::mem::replace(&mut channels.has_task, true);
-        // Unlock first: a runtime that has shut down drops a new task immediately, and dropping it
-        // locks the mutex.
+        // Unlock before spawning: a stopped runtime drops the task at once, and `TaskGuard::drop`
+        // locks this mutex.
         drop(channels);
         if !had_task {
             let task_guard = TaskGuard {
@@ -143,11 +143,11 @@ impl Subscriptions {
             let claimed = |token| self.channels.lock().claims.get(&token).cloned();
             match grant_message(message).and_then(|(token, new)| Some((claimed(token)?, new))) {
                 Some((inbox, new)) => inbox.put(new),
-                // The call has released this grant, or will do so soon.
+                // Ignore the grant: a call that stops waiting releases its claim.
                 None => tracing::debug!("a grant arrived for a call that no longer waits"),
             }
         } else {
-            // The scripts send empty messages.
+            // Only an operator's announcement has a non-empty message.
             if !message.is_empty() {
                 tracing::info!(change = %String::from_utf8_lossy(message), "an operator changed queued jobs");
             }
@@ -199,7 +199,7 @@ impl Channels {
 /// Lets the next waiter start a new task, no matter how this task ends.
 struct TaskGuard {
     subscriptions: Arc<Subscriptions>,
-    /// The task has cleared `has_task` itself.
+    /// True if the task has already cleared `has_task`.
     finished: bool,
 }
 
@@ -218,7 +218,7 @@ async fn run(mut task_guard: TaskGuard) {
     let mut delay = RECONNECT_DELAY;
     loop {
         let started = Instant::now();
-        // Read before the endpoint, so that a failover in between is noticed.
+        // Watch for failovers before connecting, so that one during the connect is noticed.
         let failover_epoch = subscriptions.locator.failover_epoch();
         match timeout(REPLY_TIMEOUT, connect(&*subscriptions.locator)).await {
             Ok(Ok(connection)) => receive(&subscriptions, connection, failover_epoch).await,
@@ -229,8 +229,7 @@ async fn run(mut task_guard: TaskGuard) {
         {
             let mut channels = subscriptions.channels.lock();
             if channels.is_empty() {
-                // Done under the mutex, so that any waiter that arrives from now on starts a new
-                // task.
+                // Clear `has_task` before unlocking, so that the next waiter starts a new task.
                 channels.by_name.clear();
                 channels.has_task = false;
                 task_guard.finished = true;
@@ -247,7 +246,7 @@ async fn run(mut task_guard: TaskGuard) {
     }
 }
 
-/// The user may have no permission for channels.
+/// Logs at debug level, because the Redis user may simply lack permission for channels.
 fn log_disconnected(reason: &str) {
     tracing::debug!(reason, "no subscription; waiters use their timers");
 }
@@ -284,7 +283,7 @@ async fn receive(subscriptions: &Subscriptions, connection: PubSub, mut failover
                 None => return,
             },
             () = subscriptions.changed.notified() => has_changes = true,
-            // Another server publishes the messages now.
+            // Reconnect to the new master.
             () = failed_over => return,
             _ = idle_checks.tick() => if subscriptions.channels.lock().is_empty() { return },
         }
@@ -302,8 +301,8 @@ async fn update_subscriptions(
     let removed: Vec<String> = subscribed.difference(&names).cloned().collect();
     if !removed.is_empty() {
         subscribed.retain(|name| names.contains(name));
-        // Only a timeout counts, because the user may have no permission to unsubscribe. Then
-        // messages without waiters are ignored.
+        // Ignore an error reply: the user may lack permission to unsubscribe, and extra messages
+        // are harmless.
         if timeout(REPLY_TIMEOUT, sink.unsubscribe(&removed)).await.is_err() {
             return false;
         }

@@ -1,4 +1,4 @@
-//! Tracks which locks probably have waiters.
+//! Tracks which locks probably have waiters, so that their next acquire respects the wait queue.
 //!
 //! A plain SET ignores the wait queue. That is usually harmless, because a release hands off the
 //! lock atomically. But a lock with waiters is briefly free after `hold_at_least` and during a gap
@@ -22,7 +22,6 @@ impl WaiterHints {
         slot.store(hash, Ordering::Relaxed);
     }
 
-    /// Returns true if there was a hint.
     pub(super) fn remove(&self, name: &str) -> bool {
         let (slot, hash) = self.slot(name);
         let is_there = slot.load(Ordering::Relaxed) == hash;

@@ -62,11 +62,11 @@ pub(crate) struct LeaseInner {
     /// Set before the body of a call with `once` begins.
     #[cfg(feature = "once")]
     pub(crate) result: OnceLock<Box<crate::cached_result::PendingResult>>,
-    /// Set when the lease is watched.
+    /// Set when the lease is added to the renewal timer.
     pub(crate) timer_key: OnceLock<TimerKey>,
-    /// Notified when the lease is lost. The body of the first handle uses `body_waker` instead.
+    /// Notified when the lease is lost.
     lost: Notify,
-    /// Wakes the task that polls the body of the first handle.
+    /// On a loss, wakes the body of the call that acquired the lease. Re-entrant calls use `lost`.
     pub(crate) body_waker: AtomicWaker,
 }
 
@@ -79,7 +79,6 @@ struct Progress {
     /// The end of `max_hold`. `NEVER`: there is none.
     max_end: BootInstant,
     next_renewal: BootInstant,
-    /// A renewal is in flight.
     is_renewing: bool,
     /// `Some` if the last renewal failed.
     failing: Option<FailureGuard>,
@@ -114,7 +113,6 @@ impl Progress {
         }
     }
 
-    /// Sets the next renewal, unless an earlier one is planned.
     fn schedule_renewal(&mut self, at: BootInstant) {
         self.next_renewal = self.next_renewal.min(at);
     }
@@ -185,8 +183,8 @@ impl LeaseInner {
         self.state().loss()
     }
 
-    /// Like [`loss`](Self::loss), for a body that has just finished. If there is no other handle,
-    /// the release uses the state at this moment, however long the body's parameters take to drop.
+    /// Like [`loss`](Self::loss), for a body that has just finished. For the last handle it also
+    /// records the finish time, so that an expiry while the body's parameters drop is not a loss.
     pub(crate) fn finish(&self) -> Option<LostReason> {
         let now = self.clock.now();
         let mut progress = self.progress();
@@ -217,8 +215,6 @@ impl LeaseInner {
         self.granted_at
     }
 
-    /// Returns how long the lock was held until its release started. Avoids reading the clock,
-    /// which would cost about 1% of a call.
     pub(crate) fn held_until_release(&self) -> Duration {
         let finished_at = self.progress().finished_at;
         finished_at.unwrap_or_else(|| self.clock.now()).since(self.granted_at)
@@ -251,8 +247,8 @@ impl LeaseInner {
         self.is_used.store(true, Ordering::Release);
     }
 
-    /// Returns how much longer `hold_at_least` keeps the lock held, if at all. It does not apply if
-    /// no body ran, because other replicas would skip work that nobody has done.
+    /// Returns how much longer `hold_at_least` keeps the lock held, if at all. Returns `None` if no
+    /// body ran: keeping the lock would make other replicas skip work that nobody has done.
     pub(crate) fn remaining_min_hold(&self) -> Option<Duration> {
         let min_hold = self
             .options
@@ -261,8 +257,8 @@ impl LeaseInner {
         Some(min_hold.saturating_sub(self.held_for())).filter(|rest| !rest.is_zero())
     }
 
-    /// Resolves when the lease is lost. Check [`loss`](Self::loss) after you create it, so that a
-    /// loss in between is noticed.
+    /// Resolves when the lease is lost. Create this future, then check [`loss`](Self::loss), then
+    /// await it: it misses a loss from before its creation.
     pub(crate) fn wait_lost(&self) -> tokio::sync::futures::Notified<'_> {
         self.lost.notified()
     }
@@ -288,7 +284,7 @@ impl LeaseInner {
         drop((held, shield));
         self.lost.notify_waiters();
         self.body_waker.wake();
-        // Last, because it runs a subscriber's code, which may be slow.
+        // Log last, because the tracing subscriber may be slow.
         self.telemetry.lost(self.key(), self.fence(), reason, self.held_for());
     }
 
@@ -311,8 +307,8 @@ impl LeaseInner {
         true
     }
 
-    /// Stops a shutdown from waiting for this lease. Call this after the release has taken its own
-    /// token, or a shutdown in between would stop the background thread.
+    /// Stops a shutdown from waiting for this lease. Call this only once the release is tracked in
+    /// `releases`, or a shutdown could find nothing to wait for and stop the background thread.
     pub(crate) fn release_started(&self) {
         let mut progress = self.progress();
         let tokens = (progress.held.take(), progress.unreleased.take(), progress.shield.take());
@@ -332,7 +328,6 @@ impl LeaseInner {
         }
     }
 
-    /// Returns true if the release has started.
     pub(crate) fn is_released(&self) -> bool {
         self.progress().is_released
     }
@@ -347,7 +342,6 @@ impl LeaseInner {
     }
 }
 
-/// The result of a granted acquire.
 pub(crate) struct NewLease {
     pub(crate) claim: Claim,
     pub(crate) fence: Fence,
@@ -366,8 +360,8 @@ pub(crate) struct HandOffBudget {
     pub(crate) left: u64,
     /// Hand-offs stop at this time, because other processes are waiting too.
     pub(crate) until: BootInstant,
-    /// `Some` if the last waiter got this lease. Cancelled once the task's unneeded position in the
-    /// backend's wait queue is released.
+    /// `Some` if this lease was handed off to the last waiter. Cancelled once the acquire task has
+    /// left the backend's wait queue.
     pub(crate) position_released: Option<CancellationToken>,
 }
 
@@ -380,9 +374,9 @@ impl HandOffBudget {
     };
 }
 
-/// Returns the deadline of a lease that was requested at `sent`: its ttl less the clock drift,
-/// which is 1 % of the ttl for different clock rates and 2 ms for the clock resolution (Redis
-/// documentation, "Distributed locks"; Redlock libraries do the same).
+/// Returns the deadline of a lease requested at `sent`: `sent + ttl`, minus a drift allowance of 1%
+/// of the ttl (clock rates) and 2 ms (clock resolution). See the Redis documentation, "Distributed
+/// locks".
 pub(crate) fn deadline(sent: BootInstant, ttl: Duration) -> BootInstant {
     const GRAIN: u64 = 2_000_000;
     let ttl = nanos(ttl);
@@ -417,7 +411,8 @@ impl LeaseInner {
             return false;
         }
         progress.is_renewing = true;
-        // Reset before the request, so that a `renew_now` during the renewal leads to another one.
+        // Clear `next_renewal` before the request, so that a `renew_now` during this renewal
+        // schedules another one.
         let planned = std::mem::replace(&mut progress.next_renewal, BootInstant::NEVER);
         drop(progress);
         let late = now.since(planned);
@@ -427,7 +422,6 @@ impl LeaseInner {
         true
     }
 
-    /// Logs a late renewal, with rate limiting.
     fn warn_late(&self, now: BootInstant, late: Duration) {
         let is_due = {
             let mut throttle = self.context.late_renewals.lock();
@@ -439,7 +433,6 @@ impl LeaseInner {
         }
     }
 
-    /// Makes the next renewal due now, unless the lease is never renewed.
     pub(crate) fn renew_now(&self, now: BootInstant) {
         if self.options.renew_every.is_some() {
             self.progress().schedule_renewal(now);
@@ -454,12 +447,10 @@ impl LeaseInner {
         (self.options.ttl / 3).min(LONGEST).min(left / 2)
     }
 
-    /// Applies the reply to a renewal that was sent at `sent`.
     pub(crate) fn apply_reply(&self, sent: BootInstant, now: BootInstant, reply: BackendResult<Renewed>) {
         let mut progress = self.progress();
         if progress.is_released {
-            // The release may have reached the server before the renewal: the reply says nothing
-            // about this lease.
+            // Ignore the reply: the release may have reached the server before the renewal.
             return;
         }
         // A reply after the deadline is too late: the lease is lost already.

@@ -23,8 +23,8 @@ use crate::error::{LockError, LostReason};
 use crate::manager::LockManager;
 use crate::mutex::Mutex;
 
-/// The bounds of the random delay before a lock is watched again, after another caller won the race
-/// for it.
+/// The range of the random delay before a job watches its lock again, after losing the race for the
+/// lock to another caller.
 const RETRY_DELAY_MS: (u64, u64) = (20, 100);
 
 pub(super) struct WorkerContext {
@@ -32,7 +32,7 @@ pub(super) struct WorkerContext {
     pub(super) functions: Functions,
     pub(super) state: WorkerState,
     pub(super) watches: LockWatches,
-    /// The functions that already logged the warning about unsupported jobs.
+    /// The functions for which this worker has already warned that it cannot run their jobs.
     pub(super) reported_functions: Mutex<HashSet<String>>,
 }
 
@@ -47,7 +47,6 @@ impl WorkerContext {
         catch_unwind(AssertUnwindSafe(supports)).ok().flatten().is_some()
     }
 
-    /// Warns only once per function, so that a large backlog does not flood the log.
     fn report_unsupported(&self, function: &str, reason: &str) {
         let is_new = self.reported_functions.lock().insert(function.to_owned());
         if is_new {
@@ -99,13 +98,13 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
     work.instrument(run.clone()).await;
 }
 
-/// The maximum delay of a job after the backend was unavailable. No lock release wakes such a job,
-/// and its own `delay` may be hours.
+/// The maximum retry delay for a job that could not start because the backend was unavailable.
+/// Without this cap it could wait for hours, because no lock release wakes it.
 const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(2);
 
 struct AfterRun {
     result: JobResult,
-    /// `Some` if somebody else held the lock: watch it after this delay.
+    /// The delay before the worker starts watching the job's lock. `None`: do not watch it.
     watch_after: Option<Duration>,
 }
 
@@ -117,7 +116,6 @@ impl AfterRun {
         })
     }
 
-    /// For a job that other workers may be able to run.
     fn unsupported(cause: FailureReason, error: &str) -> Self {
         Self::settled(JobResult::Unsupported {
             cause: cause.name().to_owned(),
@@ -132,15 +130,15 @@ impl AfterRun {
         }
     }
 
-    /// For a job whose body did not start. This does not count as an attempt.
+    /// Reschedules a job whose body did not start, without using up an attempt.
     fn postponed(job: &LeasedJob, error: &LockError) -> Self {
         let mut delay = retry_delay(job.delay, job.attempts_made);
-        // Another version of the application may have enqueued the job under a different key. In
-        // that case, the lock is not watched.
+        // Watch the lock only if the conflict is on the job's stored key. The keys can differ if
+        // another version of the application enqueued the job.
         let for_lock = error.is_conflict() && error.key().is_some_and(|key| key.as_str() == job.group);
         if for_lock {
-            // Back off even though no attempt was used: each try occupies a worker slot, and a
-            // release of the lock ends the delay early anyway.
+            // Back off as the job ages, because each try occupies a worker slot. A release of the
+            // lock still wakes the job early.
             delay = delay.max((job.age / 2).min(MAX_RETRY_DELAY));
         } else if !error.is_conflict() {
             delay = delay.min(MAX_OUTAGE_DELAY);
@@ -155,7 +153,7 @@ impl AfterRun {
         }
     }
 
-    /// `cause` is recorded if this was the last attempt.
+    /// Retries the job. After its last attempt, the job becomes a dead letter with `cause`.
     fn again(cause: FailureReason, job: &LeasedJob, error: &str) -> Self {
         Self::settled(JobResult::Retry {
             delay: with_jitter(retry_delay(job.delay, job.attempts_made)),
@@ -169,8 +167,8 @@ impl AfterRun {
         match report {
             Some(RunReport::Ended(Ok(()))) => Self::settled(JobResult::Done),
             Some(RunReport::Ended(Err(error))) => Self::again(FailureReason::Failed, job, &error),
-            // Reading the arguments failed, but succeeds on a second check. This worker would lease
-            // the job again, so the failure must count as an attempt.
+            // The arguments failed to deserialize in the run, but pass when checked again. Use up
+            // an attempt: if the job were marked unsupported, this worker would keep leasing it.
             Some(RunReport::Unreadable(unreadable)) if context.supports(&job.payload) => {
                 Self::again(FailureReason::Exhausted, job, &unreadable.reason)
             }
@@ -194,7 +192,6 @@ impl AfterRun {
         }
     }
 
-    /// For a job whose body did not run.
     fn refused(error: &LockError, job: &LeasedJob) -> Self {
         match error {
             LockError::ShutDown { .. }
@@ -202,15 +199,15 @@ impl AfterRun {
                 reason: LostReason::Shutdown,
                 ..
             } => Self::settled(JobResult::HandedBack),
-            // The lock was free for a moment, and another caller acquired it first. The job keeps
-            // its scheduled time.
+            // The job was woken early because its lock was free, but another caller won the race.
+            // Keep the job's scheduled time.
             LockError::Conflict { key, .. } if key.as_str() == job.group && !job.early.is_zero() => Self {
                 result: JobResult::HandedBack,
                 watch_after: Some(Duration::from_millis(fastrand::u64(RETRY_DELAY_MS.0..RETRY_DELAY_MS.1))),
             },
             error if error.is_conflict() || error.is_unavailable() || error.is_lost() => Self::postponed(job, error),
-            // This worker has an invalid option, but another worker may not. The job waits as long
-            // as an unsupported job would.
+            // Postpone the job, because the option may be valid on another worker. Give up once the
+            // job is `MAX_UNSUPPORTED_TIME` old.
             LockError::InvalidOption { .. } if job.age < MAX_UNSUPPORTED_TIME => Self::postponed(job, error),
             error => Self::dead(FailureReason::Refused, &error.to_string()),
         }
@@ -243,7 +240,6 @@ async fn finish(context: &WorkerContext, lease: &JobLease, job: &LeasedJob, run:
                 context.watches.watch(job.id, &job.group, delay);
             }
         }
-        // The job lease expires, and the job runs again.
         Err(failure) => telemetry::not_settled(job, &failure.reason),
     }
 }

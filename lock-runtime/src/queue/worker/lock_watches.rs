@@ -29,7 +29,6 @@ pub(super) struct LockWatches(Arc<LockWatchesShared>);
 struct LockWatchesShared {
     client: JobStoreClient,
     max_watches: usize,
-    /// True once the worker stops, after which no watch may start.
     closed: AtomicBool,
     tasks: Mutex<HashMap<Uuid, Option<AbortHandle>>>,
 }
@@ -84,7 +83,6 @@ impl LockWatches {
         }
     }
 
-    /// Returns a guard that ends all watches when it is dropped.
     pub(super) fn end_with(&self) -> EndAllWatches {
         EndAllWatches(self.clone())
     }
@@ -101,7 +99,6 @@ impl Drop for EndAllWatches {
     }
 }
 
-/// Removes the watch when its task ends.
 struct WatchedLock {
     watches: Arc<LockWatchesShared>,
     id: Uuid,
@@ -119,7 +116,8 @@ async fn make_due_when_free(watched: &WatchedLock, name: &str) -> BackendResult<
     let (client, id) = (&watched.watches.client, watched.id);
     let mut subscription = client.backend().subscribe(SubscribeTo::Release(name));
     loop {
-        // Subscribe before reading the holder, or a release in between is missed.
+        // Subscribe before reading the holder, so that a release right after the read is not
+        // missed.
         let _subscribed = timeout(
             client.background().latency.at_least(SUBSCRIBE_TIMEOUT),
             subscription.ready(),
@@ -131,8 +129,8 @@ async fn make_due_when_free(watched: &WatchedLock, name: &str) -> BackendResult<
         let Some(holder) = admin.inspect(name, REPLY_TIMEOUT).await? else {
             break;
         };
-        // Add a millisecond, because servers count whole milliseconds. If the lease was renewed,
-        // the loop reads the new time.
+        // Check again when the holder's lease expires, plus 1 ms because servers count whole
+        // milliseconds.
         let expiry = holder
             .lock
             .remaining
@@ -153,7 +151,8 @@ async fn make_due_when_free(watched: &WatchedLock, name: &str) -> BackendResult<
         .await
 }
 
-/// Returns true if the job still waits. It may have been cancelled, or run by another worker.
+/// Returns false if the job no longer waits, for example because it was cancelled or another worker
+/// ran it.
 async fn is_waiting(client: &JobStoreClient, id: Uuid) -> BackendResult<bool> {
     let found = client
         .request(

@@ -19,7 +19,7 @@ use crate::options::MAX_DURATION;
 
 const DEFAULT_CONCURRENCY: usize = 16;
 const DEFAULT_JOB_LEASE: Duration = Duration::from_secs(30);
-/// The job lease is extended every third of its TTL, and a failed request needs time for a retry.
+/// Leaves time to retry a failed extension, which is sent every third of the TTL.
 const MIN_JOB_LEASE: Duration = Duration::from_millis(500);
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
 #[cfg(feature = "metrics")]
@@ -79,9 +79,9 @@ impl Worker {
 
     /// Sets the maximum number of bodies that run at the same time. The default is 16.
     ///
-    /// While more jobs are due, the worker starts the next one as soon as a body has succeeded. So
-    /// up to twice as many jobs can count as running, until their locks are released and their
-    /// results are stored.
+    /// If more jobs are due, the worker starts the next one as soon as a body has succeeded. The
+    /// finished job still counts as running until its lock is released and its result is stored, so
+    /// the queue can report up to twice this many running jobs.
     pub fn concurrency(mut self, calls: usize) -> Self {
         self.concurrency = calls;
         self
@@ -178,7 +178,7 @@ async fn report_counts(manager: LockManager) {
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
-        // The worker itself reports an outage.
+        // Ignore errors: the worker's poll loop logs outages.
         if let Ok(counts) = manager.queue().counts().await {
             // In the order of `metrics::QUEUE_STATES`.
             let calls = [

@@ -28,25 +28,25 @@ use crate::background::runtime::boxed;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
 use crate::mutex::Mutex;
 
-/// A lease request blocks the server's other queue operations, and Redis never leases more than
-/// this per request.
+/// Kept small, because a poll blocks the server's other queue operations. Also the most that the
+/// Redis backend leases per request.
 const JOBS_PER_POLL: usize = 100;
-/// While jobs are due, polls overlap. Each overlapping poll requests at least
-/// `concurrency / MAX_POLLS_IN_FLIGHT` jobs, so that few are needed.
+/// Limits the concurrent polls while there is a backlog. An additional poll starts only once
+/// `concurrency / MAX_POLLS_IN_FLIGHT` slots are free.
 const MAX_POLLS_IN_FLIGHT: usize = 16;
 /// The maximum number of locks that a worker watches. Jobs for other locks start at the time of
 /// their next attempt.
 const MAX_WATCHED_LOCKS: usize = 1_000;
-/// After a notification, the worker requests this many of the newest jobs to watch. The next survey
-/// finds the others.
+/// After a notification, the worker fetches this many of the newest jobs and watches their locks.
+/// It finds the other jobs at `Poller::next_survey`.
 const NEWEST_WATCHED: usize = 32;
 const UNSUPPORTED_PER_POLL: usize = 100;
 /// The worker polls at least this often, because a notification may be lost.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// The minimum delay after a poll that returned no jobs: there can be many notifications about jobs
-/// that are not due yet.
+/// The minimum delay after an empty poll, so that a burst of notifications about jobs that are not
+/// due yet does not cause a burst of polls.
 const POLL_DEBOUNCE: Duration = Duration::from_millis(10);
-/// The timeout for dropping the last bodies, and again for storing the last results.
+/// How long a stopping worker waits for aborted bodies to end, and then for results to be stored.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, client: JobStoreClient, stop: F) {
@@ -73,8 +73,8 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
     loop {
         let room = poller.room(running.len());
         let next_poll = poller.next_poll(room);
-        // All branches are cancel safe. A poll comes last, so that it replaces all runs that have
-        // ended.
+        // All branches are cancel safe. Polling comes last, so that finished jobs are collected
+        // first and one poll refills all their slots.
         tokio::select! {
             biased;
             _ = stop.as_mut() => break,
@@ -98,7 +98,7 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
         }
     }
     leases.stop();
-    // Dropping a reply hands its jobs back.
+    // Wait for the polls in flight, and drop their replies: this returns their jobs to the queue.
     while poller.next_reply().await.is_some() {}
     drop(end_watches);
     let grace = async {
@@ -144,27 +144,28 @@ struct Poller<'a> {
     /// The number of slots reserved by the requests in `in_flight` and `unanswered`.
     requested: usize,
     next: Instant,
-    /// The next poll if the worker has no room. It leases nothing, but it shows the backend that
-    /// the worker is alive.
+    /// When to poll if all slots are busy. Such a poll only tells the backend that the worker is
+    /// alive.
     next_without_room: Instant,
     /// No notification triggers a poll before this time.
     not_before: Instant,
     /// Which upcoming (not yet due) jobs the next poll requests.
     look_ahead: LookAhead,
-    /// The time of the next survey: a poll that requests all jobs whose locks could be watched.
-    /// Notifications can be lost, and there may be room for more watches.
+    /// When to next fetch the full list of jobs whose locks to watch. Repeated periodically,
+    /// because notifications can be lost and ended watches make room for new ones.
     next_survey: Instant,
-    /// The position of the last unsupported job that this worker has checked.
+    /// This worker's cursor in the list of unsupported jobs: the position of the last one it
+    /// checked.
     last_checked: u64,
-    /// The unsupported jobs that this worker can run, with their positions. They wait until it has
-    /// room.
+    /// Jobs that were marked unsupported but that this worker can run, as (position, id). They are
+    /// leased when slots are free.
     supported: VecDeque<(u64, Uuid)>,
     /// Failed requests. Each is retried unchanged, so that the reply includes any jobs that the
     /// failed try already leased.
     unanswered: VecDeque<LeaseJobsRequest>,
     retry_delays: Box<dyn Iterator<Item = Duration> + Send>,
-    /// `Some` after a failed poll. Until a poll succeeds, no other reply counts as the end of the
-    /// outage.
+    /// `Some` from a failed poll until a successful one. Keeps replies to other requests from being
+    /// logged as the end of the outage.
     outage: Option<FailureGuard>,
 }
 
@@ -199,7 +200,8 @@ impl<'a> Poller<'a> {
 
     /// Returns how many more jobs the worker can lease while `runs` jobs are running.
     fn room(&self, runs: usize) -> usize {
-        // Bounded, in case results are stored more slowly than jobs are leased.
+        // Jobs that are only storing their result occupy no slot. Exempt at most `concurrency` of
+        // them, or they would pile up when storing is slow.
         let finishing = self.leases.finishing().min(self.concurrency);
         self.concurrency
             .saturating_sub(runs.saturating_sub(finishing) + self.requested)
@@ -243,8 +245,8 @@ impl<'a> Poller<'a> {
         self.next_without_room = self.next;
         self.in_flight.push(Box::pin(async move {
             if is_repeated {
-                // The first try may have leased jobs. Extend their leases, or the backend gives the
-                // jobs to others.
+                // Extend the job leases before retrying: the failed try may have leased jobs, which
+                // would otherwise go to other workers.
                 leases.extend_all().await;
             }
             let reply = lease_jobs(leases, request.clone()).await;
@@ -262,7 +264,7 @@ impl<'a> Poller<'a> {
                     .get_or_insert_with(|| FailureGuard::new(context, FailingOperation::Poll));
                 self.leases.client().record_failure(&failure);
                 self.leases.set_backlog(false);
-                // Polls that fail together count once.
+                // Advance the backoff only once for polls that fail together.
                 if self.not_before <= Instant::now() {
                     self.not_before = Instant::now() + self.retry_delays.next().unwrap_or(MAX_POLL_INTERVAL);
                 }
@@ -284,7 +286,7 @@ impl<'a> Poller<'a> {
         self.retry_delays = Box::new(doubling_delays());
         self.outage = None;
         self.leases.client().record_reply();
-        // The reply has upcoming jobs only if fewer jobs were due than requested.
+        // A full reply omits the upcoming jobs, so they must be requested again.
         let is_full = leased.len() == request.tokens.len();
         match request.upcoming {
             LookAhead::Soonest(_) if !is_full => self.next_survey = now + MAX_POLL_INTERVAL,
@@ -302,7 +304,7 @@ impl<'a> Poller<'a> {
         } else {
             reply.next.unwrap_or(MAX_POLL_INTERVAL)
         };
-        // `poll_soon` may have been called since the request.
+        // Keep an earlier time that `poll_soon` set while this request was in flight.
         self.next = self.next.max(self.not_before).min(now + delay.min(MAX_POLL_INTERVAL));
         telemetry::dead_lettered(&reply.dead);
         if let Some(dead_letters) = reply.lost_to_eviction {
@@ -317,7 +319,8 @@ impl<'a> Poller<'a> {
     fn request(&self, wanted: usize, worker: &str) -> LeaseJobsRequest {
         let supported: Vec<Uuid> = self.supported.iter().take(wanted).map(|(_, id)| *id).collect();
         let (last_checked, check_limit) = match self.supported.get(wanted) {
-            // This job is supported, but there is no room for it. So the worker must not skip it.
+            // There is no free slot for this runnable job. Report a cursor just before it, so that
+            // the backend does not treat it as rejected by this worker.
             Some((position, _)) => (position - 1, 0),
             None if wanted == 0 => (self.last_checked, 0),
             None => (self.last_checked, UNSUPPORTED_PER_POLL),
@@ -339,7 +342,8 @@ impl<'a> Poller<'a> {
         }
     }
 
-    /// Checks each job only once, because neither the job nor this binary changes.
+    /// Adds those of `jobs` that this worker can run to `supported`. Checks each job only once,
+    /// because the answer cannot change.
     fn check_unsupported(&mut self, jobs: Vec<UnsupportedJob>) {
         // Polls that overlap can return the same jobs.
         let checked = self.last_checked;
@@ -352,8 +356,8 @@ impl<'a> Poller<'a> {
     }
 }
 
-/// Leases jobs. Each `JobLease` is created when the reply arrives, so if this future was already
-/// dropped, the leases are dropped too and hand their jobs back.
+/// Leases jobs. Cancel safe: a background task wraps each job in a `JobLease`, which returns the
+/// job to the queue if nobody receives it.
 async fn lease_jobs(leases: &Arc<JobLeases>, request: LeaseJobsRequest) -> PollReply {
     let owner = Arc::clone(leases);
     leases

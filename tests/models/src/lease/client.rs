@@ -13,8 +13,7 @@ pub struct Client {
     pub call: Option<Call>,
     /// Its requests that may still arrive, though nobody waits for their answers.
     pub late: Late,
-    /// An acquire was not answered, and may arrive after the next release (`Grant::doubtful`,
-    /// `Attempts::unknown`).
+    /// An acquire was not answered, and may arrive after the next release (`InFlight::Lost`).
     pub doubtful: bool,
     /// For the properties: the server has granted its claim.
     pub granted: bool,
@@ -26,19 +25,19 @@ pub enum Phase {
     /// Before its first request.
     #[default]
     Idle,
-    /// `acquire::Attempts`
+    /// `acquire::attempt::Attempt`
     Asking {
         /// How often it has asked.
         tries: u8,
     },
-    /// `hold::State::Held`, or lost by its deadline without having noticed.
+    /// `LeaseState::Held`, or lost by its deadline without having noticed.
     Held {
         /// Valid before this, by its own clock.
         deadline: u8,
         /// How often it has asked for a renewal.
         renewals: u8,
     },
-    /// `release::start`, `release::clear_up`: deleting what may be its own.
+    /// `release::start`, `ReleaseRetries::give_up`: deleting what may be its own.
     Clearing,
     /// It sends nothing more.
     Over,
@@ -76,7 +75,8 @@ pub struct Late {
 }
 
 impl Client {
-    /// Whether its body may continue: the lease is held, and its deadline is ahead (`Hold::state`).
+    /// Whether its body may continue: the lease is held, and its deadline is ahead
+    /// (`LeaseInner::state`).
     #[must_use]
     pub fn believes(&self) -> bool {
         matches!(self.phase, Phase::Held { deadline, .. } if NOW < deadline)
@@ -86,7 +86,7 @@ impl Client {
     pub(super) fn send(&mut self, request: Request) {
         if request == Request::Release {
             // The runtime continues for ten seconds after the first answer instead
-            // (`release::clear`: `LATE`), because TCP times out a request by then; the model knows
+            // (`LATE_REQUEST_PERIOD`), because TCP times out a request by then; the model knows
             // when the last one has arrived or is gone.
             self.doubtful &= self.late.acquires > 0;
         }
@@ -131,7 +131,7 @@ impl Client {
         }
     }
 
-    /// The deadline of a lease that was asked for at `sent` (`hold::deadline`).
+    /// The deadline of a lease that was asked for at `sent` (`lease::state::deadline`).
     pub(super) fn deadline(rules: &Lease, sent: u8) -> u8 {
         let from = if rules.has(Safeguard::DeadlineFromSend) {
             sent

@@ -16,10 +16,10 @@ use stateright::{Model, Property};
 /// A rule that keeps leases apart, and can be taken out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Safeguard {
-    /// A deadline counts from before the request was sent, not from its answer
-    /// (`acquire::Attempts::attempt`, `renewal::renew`: `sent`).
+    /// A deadline counts from before the request was sent, not from its answer (`Attempt::request`,
+    /// `renewal::renew_batch`: `sent`).
     DeadlineFromSend,
-    /// The deadline keeps away from the server's by what clocks differ (`hold::deadline`).
+    /// The deadline keeps away from the server's by what clocks differ (`lease::state::deadline`).
     Drift,
     /// A release deletes the claim's own value only (`release.lua`).
     ReleaseCompares,
@@ -27,14 +27,14 @@ pub enum Safeguard {
     RenewalCompares,
     /// A claim that is sent twice is granted again (`acquire.lua`).
     Idempotent,
-    /// A timeout is not a grant (`acquire::Attempts::attempt`: `Err`).
+    /// A timeout is not a grant (`Attempt::request`: `Err`).
     UnknownIsNoGrant,
     /// The key comes with its ttl, in one step (`acquire.lua`: `SET … PX`).
     ExpiryWithTheKey,
     /// A caller that is cancelled after an unknown outcome deletes what may have come of it
-    /// (`release::clear_up`).
+    /// (`ReleaseRetries::give_up`).
     ClearUp,
-    /// The deletion is repeated as long as a lost request may arrive (`release::clear`: `LATE`).
+    /// The deletion is repeated as long as a lost request may arrive (`LATE_REQUEST_PERIOD`).
     ClearUpAgain,
     /// The fencing counter is a key of its own, that no release and no expiry takes away
     /// (`acquire.lua`: `KEYS[2]`).

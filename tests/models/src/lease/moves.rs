@@ -12,27 +12,26 @@ pub enum Move {
     Tick,
     /// The server's clock is fast: the key is gone a little early.
     ExpireEarly,
-    /// `acquire::Attempts::attempt`: asks, for the first time or again after an unknown outcome,
-    /// with the same token.
+    /// `Attempt::request`: asks, for the first time or again after an unknown outcome, with the
+    /// same token.
     Ask(usize),
     /// The request arrives at the server, which runs the script.
     Arrive(usize),
-    /// The answer arrives: `Attempts::granted`, `Hold::renewed`, `release::conclude`.
+    /// The answer arrives: `Acquirer::check_grant`, `LeaseInner::apply_reply`.
     Hear(usize),
-    /// The operation's own time is over (`within`), or its connection broke: the outcome is
-    /// unknown.
+    /// The operation's own time is over, or its connection broke: the outcome is unknown.
     TimeOut(usize),
     /// A request that nobody waits for arrives after all.
     ArriveLate(usize, Request),
     /// It never arrives.
     Vanish(usize, Request),
-    /// The wait is over, or the caller dropped the call: `impl Drop for Attempts`.
+    /// The wait is over, or the caller dropped the call: `impl Drop for AcquireGuard`.
     GiveUp(usize),
-    /// `renewal::renew`
+    /// `renewal::renew_batch`
     Renew(usize),
-    /// The last owner ends: `Hold::release`, `release::first_try`. Also after the deadline: a lease
-    /// that expired by the clock is released too. And again, until there is an answer:
-    /// `release::keep_trying`, `release::clear`.
+    /// The last owner ends: `LeaseHandle::release`, `ReleaseRetries::release_now`. Also after the
+    /// deadline: a lease that expired by the clock is released too. And again, until there is an
+    /// answer: `ReleaseRetries::repeat`.
     Release(usize),
 }
 
@@ -133,7 +132,7 @@ impl Lease {
             Move::Release(claim) => {
                 let client = &mut world.clients[claim];
                 // The answer to a renewal that the release overtakes is not looked at
-                // (`Hold::renewed`).
+                // (`LeaseInner::apply_reply`).
                 client.stop_waiting();
                 client.phase = Phase::Clearing;
                 client.send(Request::Release);
@@ -147,7 +146,7 @@ impl Lease {
         answer
     }
 
-    /// The request timed out. An acquire: `Attempts::attempt` records that the outcome is unknown.
+    /// The request timed out. An acquire: `AcquireGuard::finish` sees that the outcome is unknown.
     /// A renewal: the old deadline stays. A release: it is sent again.
     fn time_out(&self, world: &mut World, claim: usize) {
         let client = &mut world.clients[claim];
@@ -166,18 +165,18 @@ impl Lease {
             (Phase::Asking { .. }, Answer::Granted(fence)) => {
                 let deadline = Client::deadline(self, call.sent);
                 if NOW >= deadline {
-                    // `Attempts::granted`: too late, so it counts as unknown and is cleared up.
+                    // `Acquirer::check_grant`: too late, so it counts as unknown and is cleared up.
                     client.doubtful = true;
                     return;
                 }
                 client.phase = Phase::Held { deadline, renewals: 0 };
                 world.seen.entered(fence);
             }
-            // `LockError::Conflict`; if an earlier answer was lost, `impl Drop for Attempts` clears
-            // up.
+            // `LockError::Conflict`; if an earlier answer was lost, `impl Drop for AcquireGuard`
+            // clears up.
             (Phase::Asking { .. }, _) => client.phase = self.after_asking(client),
             (Phase::Held { deadline, .. }, Answer::Extended) => {
-                // After the deadline the lease is lost, and stays so (`Hold::renewed`).
+                // After the deadline the lease is lost, and stays so (`LeaseInner::apply_reply`).
                 if NOW < deadline
                     && let Phase::Held { deadline, .. } = &mut client.phase
                 {
@@ -186,13 +185,13 @@ impl Lease {
                 }
             }
             // The answer to a release. And `LostReason::Missing`, `LostReason::Taken` of a hold:
-            // nothing is released then, but for late acquires (`release::start`).
+            // nothing is released then, but for late acquires (`ReleaseRetries::give_up`).
             (Phase::Held { .. } | Phase::Clearing, _) => client.phase = self.after_release(client),
             (Phase::Idle | Phase::Over, _) => {}
         }
     }
 
-    /// `impl Drop for Attempts`: without a hold, what may have been granted is deleted.
+    /// `impl Drop for AcquireGuard`: without a hold, what may have been granted is deleted.
     fn after_asking(&self, client: &Client) -> Phase {
         if client.doubtful && self.has(Safeguard::ClearUp) {
             Phase::Clearing
@@ -202,7 +201,7 @@ impl Lease {
     }
 
     /// There was a definite answer. A lost acquire may still arrive, so it continues
-    /// (`release::clear_up_late_acquires`).
+    /// (`LateRequest::Possible`).
     fn after_release(&self, client: &Client) -> Phase {
         if client.doubtful && self.has(Safeguard::ClearUpAgain) {
             Phase::Clearing

@@ -32,7 +32,7 @@ pub enum Phase {
         /// Above the votes.
         fence: u8,
     },
-    /// `hold::State::Held`, or lost by its deadline without having noticed.
+    /// `LeaseState::Held`, or lost by its deadline without having noticed.
     Held {
         /// Valid before this, by its own clock.
         deadline: u8,
@@ -46,13 +46,14 @@ pub enum Phase {
 }
 
 impl Claim {
-    /// Whether its body may continue: the lease is held, and its deadline is ahead (`Hold::state`).
+    /// Whether its body may continue: the lease is held, and its deadline is ahead
+    /// (`LeaseInner::state`).
     #[must_use]
     pub fn believes(&self) -> bool {
         matches!(self.phase, Phase::Held { deadline, .. } if NOW < deadline)
     }
 
-    /// The deadline of a lease that was asked for at `sent` (`hold::deadline`).
+    /// The deadline of a lease that was asked for at `sent` (`lease::state::deadline`).
     pub(super) fn deadline(rules: &Redlock, sent: u8) -> u8 {
         let from = if rules.has(Safeguard::DeadlineFromSend) {
             sent

@@ -87,7 +87,7 @@ impl Member {
         Some(Vote::Counted)
     }
 
-    /// `raise.lua`: whether it counts.
+    /// `raise_fence_counter.lua`: whether it counts.
     pub(super) fn raise(&mut self, claim: usize, fence: u8, rules: &Redlock) -> bool {
         let counts = self.is_held_by(claim) || !rules.has(Safeguard::RaiseCompares);
         if counts {

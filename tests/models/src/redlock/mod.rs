@@ -32,16 +32,15 @@ pub enum Safeguard {
     /// A member whose counter has come as far as the proposal does not count for it.
     VoteCompares,
     /// Where too few count, a fencing token above the votes is on a majority before the grant is
-    /// given out (the script `raise`).
+    /// given out (`raise_fence_counter.lua`).
     FenceWriteBack,
     /// Only members where the claim holds the lock at that moment make this majority. Another one
     /// may have granted the next holder's claim before, and never tells that one of the fencing
     /// token.
     RaiseCompares,
-    /// A deadline counts from before the first request of the attempt
-    /// (`acquire::Attempts::attempt`: `sent`).
+    /// A deadline counts from before the first request of the attempt (`Attempt::request`: `sent`).
     DeadlineFromSend,
-    /// The deadline keeps away from the servers' by what clocks differ (`hold::deadline`).
+    /// The deadline keeps away from the servers' by what clocks differ (`lease::state::deadline`).
     Drift,
     /// A member that has lost its data does not vote before every lease that it knew is over.
     DelayedRestart,

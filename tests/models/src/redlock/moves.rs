@@ -29,25 +29,25 @@ pub enum Move {
     /// The same, but this took so long that the second question looks whether a majority still has
     /// the lock.
     LateMajority(usize),
-    /// The script `raise` on one member.
+    /// `raise_fence_counter.lua` on one member.
     Raise(usize, usize),
     /// A majority has answered. If the deadline is ahead, the fencing token is the hold's:
-    /// `Attempts::granted`.
+    /// `Acquirer::check_grant`.
     Raised(usize),
     /// Too few votes or confirmations in time: the backend's `acquire` releases everywhere.
     GiveUp(usize),
-    /// `renewal::renew`, the backend's `renew`: a round begins.
+    /// `renewal::renew_batch`, the backend's `renew`: a round begins.
     Renew(usize),
     /// The round's request arrives at a member. One that arrives after the round is left out: it
     /// extends its own claim's key, or does nothing.
     Extend(usize, usize),
-    /// A majority has extended: `Hold::renewed`.
+    /// A majority has extended: `LeaseInner::apply_reply`.
     Renewed(usize),
-    /// No majority in time: the old deadline stays (`Hold::renewed`, failure).
+    /// No majority in time: the old deadline stays (`LeaseInner::apply_reply`, failure).
     RoundOver(usize),
     /// The hold gives the key again to a member that does not have it, by `acquire_vote.lua`.
     Repopulate(usize, usize),
-    /// The last owner ends: `Hold::release`, the backend's `release` to all members.
+    /// The last owner ends: `LeaseHandle::release`, the backend's `release` to all members.
     Release(usize),
     /// A release arrives.
     ArriveRelease(usize, usize),
@@ -174,7 +174,7 @@ impl Redlock {
                 world.members[index].restart();
             }
             Move::Admit(index, heard) => {
-                // `standing::Member::admit`. One of the others is of the majority that has the
+                // `GuardedServer::verify`. One of the others is of the majority that has the
                 // highest fencing token.
                 let is_heard = |other: &usize| *other == index || heard.is_none_or(|heard| heard == *other);
                 let heard = (0..world.members.len()).filter(is_heard);
@@ -310,7 +310,7 @@ impl Redlock {
                 link.vote = granted;
                 world.seen.voted_again = granted.is_some() && member.is_new;
             }
-            // `Claimed::ask`: clears up what comes after the release.
+            // `ServerRelease::send`: clears up what comes after the release.
             Phase::Over => link.release = true,
             _ => {}
         }

@@ -28,7 +28,6 @@ use crate::mutex::Mutex;
 use crate::telemetry::millis;
 
 pub(super) struct MemoryJobStore {
-    /// Delivers the notifications.
     locks: Arc<LockTable>,
     jobs: Arc<NamespaceJobs>,
     channel: String,
@@ -81,7 +80,6 @@ impl MemoryJobStore {
         ready(Ok(reply))
     }
 
-    /// Returns the current time in Unix milliseconds.
     fn now(&self) -> u64 {
         let (wall, moment) = self.jobs.origin;
         let now = Clock::for_caller().now();

@@ -34,8 +34,8 @@ pub(super) struct JobTable {
     pub(super) running: Order,
     /// The unsupported jobs by position.
     pub(super) unsupported: BTreeMap<u64, Uuid>,
-    /// Positions must increase even if the clock is set back, because workers request the jobs
-    /// after the last position they know.
+    /// The last position given to an unsupported job. Workers use positions as a cursor, so they
+    /// must increase even if the clock is set back.
     pub(super) last_position: u64,
     /// For each worker: the position of the last unsupported job that it has checked, and the time
     /// of its last request.
@@ -66,8 +66,7 @@ pub(super) struct StoredJob {
     pub(super) stalls: u32,
     /// The token of the last lease whose body was started.
     pub(super) started: Option<Uuid>,
-    /// The token of the last started lease that expired, and was therefore counted in
-    /// `attempts_made`.
+    /// The token of the last lease that expired after the body started, which used up an attempt.
     pub(super) expired: Option<Uuid>,
     /// True if the job waits for its lock, so that a release makes it due.
     pub(super) for_lock: bool,
@@ -131,7 +130,6 @@ impl JobTable {
         EnqueueReply::Stored
     }
 
-    /// Adds a waiting job to the end of its group.
     fn append(&mut self, id: Uuid, mut job: StoredJob) {
         self.sequence += 1;
         job.sequence = self.sequence;
@@ -156,7 +154,6 @@ impl JobTable {
         }
     }
 
-    /// Removes a job from `due`, `delayed` and `heads`.
     pub(super) fn stop_waiting(&mut self, id: Uuid) {
         let Some(job) = self.jobs.get(&id) else {
             return;
@@ -204,7 +201,8 @@ impl JobTable {
             return;
         }
         if job.for_lock {
-            // Schedule it for later, so that this first try counts as early and uses no attempt.
+            // Move the due time into the future. The immediate try then counts as early and uses no
+            // attempt.
             let before = (job.due, next);
             job.due = job.due.max(now.saturating_add(millis(job.delay)));
             let planned = (job.due, next);
@@ -263,7 +261,7 @@ impl JobTable {
     pub(super) fn cancel(&mut self, id: Uuid, now: u64) -> Cancellation {
         match self.phase(id) {
             None => match self.ended.get(&id) {
-                // This is a retried request.
+                // Already cancelled: give a resent request the same reply.
                 Some(FindReply::Cancelled) => Cancellation::Cancelled,
                 _ => Cancellation::NotFound,
             },

@@ -115,7 +115,6 @@ pub(crate) fn advice(error: &(dyn StdError + 'static)) -> Option<&'static str> {
     })
 }
 
-/// The advice is brief, because the message continues with the details from rustls.
 fn certificate_advice(error: &CertificateError) -> &'static str {
     match error {
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
@@ -219,8 +218,7 @@ mod linked {
     }
 }
 
-/// Trusts certificates that one of the authorities has signed, and the certificates of `ca`
-/// themselves.
+/// Trusts a server certificate that an authority has signed, or that is itself listed in `ca`.
 #[derive(Debug)]
 struct TrustedAuthorities {
     authorities: Arc<WebPkiServerVerifier>,
@@ -242,7 +240,7 @@ impl TrustedAuthorities {
         }
         if ca.is_none() {
             let system = rustls_native_certs::load_native_certs();
-            // Every system has some certificates that rustls cannot parse.
+            // Skip certificates that rustls cannot parse; every system has some.
             let (added, _) = roots.add_parsable_certificates(system.certs);
             if added == 0 {
                 let errors: Vec<String> = system.errors.iter().map(ToString::to_string).collect();
@@ -280,8 +278,9 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         };
         match authorities.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
-            // webpki treats a self-signed certificate as an authority, and rejects it as a server
-            // certificate. By then it has already checked the validity period.
+            // Accept a self-signed certificate that is listed in `ca`. webpki rejects it for being
+            // an authority, but only after checking its validity period, so only the name is left
+            // to check.
             Err(Error::InvalidCertificate(CertificateError::Other(_))) if named.contains(end_entity) => {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
                 Ok(ServerCertVerified::assertion())
@@ -324,7 +323,7 @@ fn invalid_pem(what: &str) -> LockError {
     invalid(format!("the {what} is not PEM text; it must begin with `-----BEGIN`"))
 }
 
-/// The reason must not contain a part of a certificate or key.
+/// Builds an error for the `tls` option. `reason` must not quote a certificate or key.
 fn invalid(reason: impl Into<String>) -> LockError {
     LockError::invalid_option(None, "tls", reason)
 }

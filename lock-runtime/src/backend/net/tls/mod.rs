@@ -72,7 +72,7 @@ fn missing_feature(what: &str) -> LockError {
     )
 }
 
-/// Cannot be created without the feature `tls`.
+/// A stub for builds without the feature `tls`. `new` always fails.
 #[cfg(not(feature = "tls"))]
 #[derive(Clone)]
 #[allow(dead_code, reason = "never made")]

@@ -4,8 +4,8 @@ CREATE OR REPLACE FUNCTION distributed_lock.group_name(namespace text, lock_name
 RETURNS text LANGUAGE sql IMMUTABLE
 AS $$ SELECT length(namespace)::text || ' ' || lock_name $$;
 
--- Returns the position for a new job. Logical replication does not copy the sequence, and the clock
--- can be set back, but the larger of the two still increases.
+-- Returns the position for a new job: the maximum of the sequence and the clock. Neither is enough
+-- alone: logical replication does not copy the sequence, and the clock can be set back.
 CREATE OR REPLACE FUNCTION distributed_lock.next_position() RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
   counted bigint := nextval('distributed_lock.job_position');
@@ -42,8 +42,8 @@ BEGIN
 END $$;
 
 -- Marks the oldest job of a group as first, unless the group already has a first job. Returns true
--- if it did. With `try_at`, the job can be leased from that time, which is before it is due, so
--- that try does not wait for the lock.
+-- if it did. `try_at` allows an early try: the job can be leased from then on, before it is due. An
+-- early try does not wait for the lock.
 CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, try_at timestamptz)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
@@ -76,7 +76,6 @@ BEGIN
   IF j.token IS NOT NULL THEN
     PERFORM set_memo('job lease', j.token::text, result, '1 minute');
   END IF;
-  -- Skip the update for a finished job, because its row is about to be deleted.
   IF j.token IS NOT NULL AND result <> 'done' THEN
     UPDATE job SET token = NULL, worker = NULL, leased_at = NULL, is_started = false,
       stalls = j.stalls
@@ -112,7 +111,6 @@ BEGIN
     waits_for_lock = j.waits_for_lock, error = j.error WHERE id = j.id;
 END $$;
 
--- Moves a dead job to the end of its group.
 CREATE OR REPLACE FUNCTION distributed_lock.retry(job_id uuid, clock timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -175,7 +173,7 @@ BEGIN
     END IF;
   END LOOP;
   IF EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'unsupported') THEN
-    -- Every worker must have checked the job, because a worker that can run it may have had no free
+    -- A job dies only after every worker has checked it: one that can run it may have had no free
     -- slot.
     PERFORM set_memo('worker ' || queue, request->>'worker_id', request->>'last_checked',
       '1 minute');
@@ -218,7 +216,7 @@ BEGIN
     PERFORM admit(chosen, clock);
   END LOOP;
   FOR new_token IN SELECT jsonb_array_elements_text(request->'tokens') LOOP
-    -- An earlier request with the same tokens may have leased a job.
+    -- If this request was resent, return the job that the token has already leased.
     chosen := (SELECT id FROM job WHERE token = new_token);
     IF chosen IS NULL AND bytes_left > 0 AND get_memo('job lease', new_token::text) IS NULL THEN
       chosen := coalesce(
@@ -301,7 +299,7 @@ BEGIN
     j.waits_for_lock := request->'waits_for_lock';
     PERFORM reschedule(j, clock + from_ms((request->'delay_ms')::bigint));
   WHEN 'unsupported' THEN
-    -- Workers use this time as a position, so it must grow even if the clock was set back.
+    -- Workers use `state_at` as a cursor, so it must grow even if the clock was set back.
     UPDATE job SET state = 'unsupported', cause = j.cause, error = j.error,
       state_at = greatest(clock,
         (SELECT max(state_at) + '1 us' FROM job
@@ -327,8 +325,8 @@ BEGIN
       AND state_at <= until ORDER BY state_at LIMIT max_count) found);
 END $$;
 
--- A large backlog is not scanned. Its size is the namespace's total minus the other states. The
--- function is STABLE so that all queries share one snapshot.
+-- Counts the jobs in each state. A large count of due or delayed jobs is derived from the
+-- namespace's total, to avoid a scan. STABLE makes all queries share one snapshot.
 CREATE OR REPLACE FUNCTION distributed_lock.count_jobs(queue text, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql STABLE AS $$
 DECLARE
@@ -402,8 +400,8 @@ BEGIN
   CASE request->>'do'
   WHEN 'enqueue' THEN
     IF j.id IS NOT NULL OR outcome IS NOT NULL THEN
-      -- Force a write, because a read-only commit does not wait for the standby, which may not have
-      -- the first request yet.
+      -- The job was already enqueued, but the standby may not have it yet. Write anyway, because
+      -- only a writing commit waits for the standby.
       PERFORM add_to_count(queue, 0);
       RETURN NULL;
     END IF;

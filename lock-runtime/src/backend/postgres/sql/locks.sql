@@ -1,4 +1,4 @@
--- See the table `horizon`. The newest row comes first, so the search ends there.
+-- Returns the row number at which searches for this lock start (see the table `horizon`).
 CREATE OR REPLACE FUNCTION distributed_lock.horizon_of(lock_name text)
 RETURNS bigint LANGUAGE plpgsql STABLE AS $$
 BEGIN
@@ -25,8 +25,8 @@ AS $$ SELECT * FROM distributed_lock.waiter WHERE distributed_lock.is_of(name, n
   coalesce((SELECT h.number FROM distributed_lock.horizon h
     WHERE h.name = lock_name ORDER BY h.number DESC LIMIT 1), 0)) $$;
 
--- Advances a lock's horizon to its oldest row. Returns the process with the oldest snapshot, if the
--- lock already had a horizon and that snapshot is old.
+-- Advances a lock's horizon to its oldest live row. Returns the pid of a session whose old snapshot
+-- blocks VACUUM, or NULL. A lock's first move always returns NULL.
 CREATE OR REPLACE FUNCTION distributed_lock.move_horizon(lock_name text, clock timestamptz)
 RETURNS integer LANGUAGE plpgsql AS $$
 DECLARE
@@ -39,7 +39,7 @@ BEGIN
   END IF;
   DELETE FROM horizon WHERE name = lock_name AND number = low;
   INSERT INTO horizon VALUES (lock_name, oldest);
-  -- The start of a transaction is hidden from other roles.
+  -- `xact_start` is NULL for sessions of other roles, so NULL counts as old.
   RETURN (SELECT (array_agg(pid ORDER BY greatest(age(backend_xmin), age(backend_xid)) DESC))[1]
     FROM pg_stat_activity
     WHERE low > 0 AND greatest(age(backend_xmin), age(backend_xid)) > 2000
@@ -76,19 +76,20 @@ BEGIN
         lease_fence USING ERRCODE = 'unique_violation';
     END IF;
   END IF;
-  -- Otherwise a paused process would hold the lock forever.
+  -- Limit the transaction's idle time to the ttl, or a paused client would hold the lock forever.
   IF idle_limit = '0' OR idle_limit > distributed_lock.from_ms(lease_ms) THEN
     PERFORM set_config('idle_in_transaction_session_timeout', least(lease_ms, 2147483647)::text,
       true);
   END IF;
-  -- The idle timeout does not cover a client that is paused while receiving a large result.
+  -- Also time out a client that pauses while receiving a large result, which does not count as
+  -- idle.
   PERFORM set_config('tcp_user_timeout', least(lease_ms, 2147483647)::text, true);
   RETURN true;
 END $$;
 
--- A live waiter polls 500 ms after each reply. A waiter loses its position if it is silent for this
--- long while the lock is available. The ttl grows with the waiter's latency, in whole seconds so
--- that polling causes no writes.
+-- How long a waiter may stay silent while the lock is available before it loses its position. Live
+-- waiters poll every 500 ms. Slow ones get extra time, in whole seconds so that the stored value
+-- rarely changes.
 CREATE OR REPLACE FUNCTION distributed_lock.position_ttl(request jsonb)
 RETURNS interval LANGUAGE sql IMMUTABLE
 AS $$ SELECT interval '1500 ms' + interval '1 s' * coalesce((request->'latency_ms')::bigint / 500,
@@ -178,8 +179,8 @@ BEGIN
       AND (held.is_exclusive OR (NOT held.excludes AND held.count >= room)));
 END $$;
 
--- The end of a tied transaction sends no notification, so an expired lock that is held by a tie
--- always reports 50 ms left.
+-- The time until a lock expires. An expired lock that a tie still holds reports 50 ms, so that
+-- waiters poll: the end of the tie sends no notification.
 CREATE OR REPLACE FUNCTION distributed_lock.remaining_ms(until timestamptz, clock timestamptz)
 RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT CASE WHEN until > clock THEN distributed_lock.to_ms(until - clock) ELSE 50 END $$;
@@ -202,13 +203,14 @@ BEGIN
     ttl = excluded.ttl;
 END $$;
 
--- Without dead rows, searching for a lock's holders and waiters takes a tenth of this time.
+-- Detects a search for holders and waiters that dead rows have slowed down. It normally takes 30
+-- us.
 CREATE OR REPLACE FUNCTION distributed_lock.is_slow_search(started timestamptz)
 RETURNS boolean LANGUAGE sql
 AS $$ SELECT clock_timestamp() > started + interval '300 us' $$;
 
--- The sequence can go back after a failover to a lagging replica, and the clock can be set back.
--- The larger of the two still increases.
+-- Returns the next fencing token: the maximum of the sequence, the clock and `lowest`. Neither
+-- source is enough alone: a failover can rewind the sequence, and the clock can be set back.
 CREATE OR REPLACE FUNCTION distributed_lock.next_fence(lowest bigint)
 RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
@@ -219,8 +221,7 @@ BEGIN
 END $$;
 
 -- Grants all of the claim's locks, or none. Returns {fence}, plus `free_permits` for a semaphore,
--- or the result of `conflict`. A grant includes `old_snapshot`, a server process id, if that
--- process's snapshot slows the lock down.
+-- or the result of `conflict`. A grant may include `old_snapshot`, the pid from `move_horizon`.
 CREATE OR REPLACE FUNCTION distributed_lock.acquire(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
@@ -242,7 +243,6 @@ BEGIN
   FOR i IN 0 .. jsonb_array_length(names) - 1 LOOP
     lock_name := names->>i;
     started := clock_timestamp();
-    -- Inlined into one statement, because every acquire runs it.
     SELECT h.number, EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, h.number))
       OR EXISTS (SELECT FROM waiter w WHERE is_of(name, w.number, lock_name, h.number))
     INTO low, is_used FROM (SELECT coalesce((SELECT number FROM horizon
@@ -256,7 +256,8 @@ BEGIN
     END IF;
   END LOOP;
   IF used IS NOT NULL THEN
-    -- All wait queues use the same order, so two multi-lock claims never wait for each other.
+    -- Use one arrival time in all wait queues, so that two multi-lock claims never wait for each
+    -- other.
     arrival := coalesce((SELECT min(since) FROM waiter WHERE name = ANY (used) AND token = own),
       clock - from_ms((request->'waited_ms')::bigint), 'infinity');
     FOREACH lock_name IN ARRAY used LOOP
@@ -322,7 +323,8 @@ BEGIN
     SELECT l->>0 AS name, (l->>1)::uuid AS token, (l->2)::bigint AS ttl_ms
     FROM jsonb_array_elements(request->'leases') l
   LOOP
-    -- xmax = 0 means that nobody has locked the row. SKIP LOCKED would write a second WAL record.
+    -- First try a row that nobody has locked (xmax = 0). That avoids the extra WAL record of SKIP
+    -- LOCKED.
     UPDATE holder SET until = clock + from_ms(lease.ttl_ms)
     WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released
       AND xmax = 0;
@@ -368,19 +370,19 @@ DECLARE
   own uuid := request->>'token';
   keep_ms bigint := request->'keep_ms';
 BEGIN
-  -- A plain DELETE would wait for the holder's own tied transaction, which may wait for this
-  -- release.
+  -- Use SKIP LOCKED to avoid a deadlock: the holder's own tied transaction may have locked the row
+  -- and be waiting for this release.
   DELETE FROM holder WHERE keep_ms = 0 AND ctid = (
     SELECT ctid FROM holder
     WHERE name = lock_name AND token = own AND until > clock FOR UPDATE SKIP LOCKED);
   IF NOT FOUND THEN
     UPDATE holder SET until = clock + from_ms(keep_ms), is_released = true
     WHERE name = lock_name AND token = own AND until > clock;
-    -- If a renewal had locked the row, it can be deleted now. The WHERE clause preserves FOUND.
+    -- Try the delete again, in case only a renewal had locked the row. WHERE FOUND keeps FOUND
+    -- unchanged.
     PERFORM delete_expired(lock_name, clock) WHERE FOUND;
   END IF;
   IF FOUND THEN
-    -- Usually there is nobody to notify.
     IF EXISTS (SELECT FROM waiters(lock_name) UNION ALL SELECT FROM job
       WHERE job_group = group_name(request->>'namespace', lock_name))
     THEN
@@ -420,8 +422,8 @@ END $$;
 CREATE OR REPLACE FUNCTION distributed_lock.is_tied(lock_name text, own uuid)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
-  -- Without the advisory lock, an acquire would mistake this check's row lock for a tie. If the
-  -- advisory lock is held, the lock is in use.
+  -- Take the advisory lock first, or a concurrent acquire would mistake the row lock below for a
+  -- tie. If another request has the advisory lock, assume a tie.
   IF NOT pg_try_advisory_xact_lock(1819239275, hashtext(lock_name)) THEN
     RETURN true;
   END IF;
@@ -489,8 +491,8 @@ BEGIN
   THEN
     RETURN to_jsonb(get_memo('result', lock_name) IS NOT DISTINCT FROM request->>'result');
   END IF;
-  -- If a tied transaction with a result is still open, let its commit or rollback decide. Waiting
-  -- for it would delay all of the manager's requests.
+  -- Skip the write if an open tied transaction is caching a result. Waiting for that transaction
+  -- would delay all of the manager's requests.
   IF pg_try_advisory_xact_lock(result_lock(lock_name)) THEN
     PERFORM store_result(lock_name, request);
   END IF;

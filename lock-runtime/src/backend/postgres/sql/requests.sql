@@ -3,8 +3,8 @@ CREATE OR REPLACE PROCEDURE distributed_lock.run(INOUT batch text) LANGUAGE plpg
 DECLARE
   messages text;
 BEGIN
-  -- A request must see what was committed while it waited. This is set per transaction, because
-  -- session settings do not persist behind a pooler.
+  -- Force READ COMMITTED, so that a request sees what was committed while it waited. Do so per
+  -- transaction, because session settings do not persist behind a pooler.
   IF current_setting('transaction_isolation') <> 'read committed' THEN
     COMMIT;
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
@@ -12,7 +12,7 @@ BEGIN
   batch := distributed_lock.apply(batch::jsonb);
   messages := coalesce(current_setting('distributed_lock.messages', true), '');
   batch := '[' || batch || messages || ']';
-  -- Committing here needs no further message from the client, so a paused client blocks nobody.
+  -- Commit inside the procedure, so that a paused client cannot keep the transaction open.
   COMMIT;
   -- Notify after the commit, because NOTIFY in a writing transaction would serialize commits across
   -- the server.
@@ -22,8 +22,8 @@ BEGIN
   END IF;
 END $$;
 
--- Applies the settings of `apply` to the session or the transaction. A client with a dedicated
--- server process calls it once.
+-- Sets the search path and planner options for the session, or for the transaction if `is_local`. A
+-- client without a pooler calls it once per connection.
 CREATE OR REPLACE FUNCTION distributed_lock.configure(is_local boolean)
 RETURNS text LANGUAGE sql AS $$
   SELECT concat(set_config('search_path', 'distributed_lock, pg_temp', is_local),
@@ -71,7 +71,7 @@ BEGIN
       WHERE CASE WHEN released IS NOT NULL THEN true
         WHEN EXISTS (SELECT FROM holder WHERE is_of(name, fence, lock_name, low)) THEN false
         WHEN EXISTS (SELECT FROM waiter WHERE is_of(name, number, lock_name, low)) THEN false
-        -- After a slow search, `acquire` moves the horizon.
+        -- After a slow search, fall back to `run`, which moves the horizon.
         ELSE NOT is_slow_search(started) END
       RETURNING CASE WHEN released IS NULL THEN '[[' ELSE '[["done",' END || '{"fence":' || fence
         || '}]]', flush_commit() INTO replies, ignored;
@@ -85,10 +85,9 @@ BEGIN
 END $$;
 
 -- A fast path for the uncontended requests of a large batch: one statement for all releases and two
--- for all acquires.
--- Returns the replies at their requests' positions. No other request in the batch uses the same
--- locks, so order does not matter. OFFSET 0 forces an index lookup per request instead of hashing a
--- whole table.
+-- for all acquires. Returns the replies at their requests' positions. It skips locks that occur
+-- twice in the batch, so order does not matter. OFFSET 0 forces an index lookup per request instead
+-- of hashing a whole table.
 CREATE OR REPLACE FUNCTION distributed_lock.apply_simple(requests jsonb, clock timestamptz)
 RETURNS jsonb[] LANGUAGE plpgsql
 SET enable_hashjoin = off SET enable_mergejoin = off AS $$
@@ -152,8 +151,8 @@ CREATE OR REPLACE FUNCTION distributed_lock.flush_commit() RETURNS text LANGUAGE
     set_config('client_min_messages', 'warning', true))
 $$;
 
--- The tables are often empty when a plan is made, and large a moment later. So all plans must use
--- an index.
+-- Runs the requests of a batch. The settings force index scans, because a plan is often cached
+-- while the tables are empty and reused when they are large.
 CREATE OR REPLACE FUNCTION distributed_lock.apply(requests jsonb) RETURNS jsonb LANGUAGE plpgsql
 SET search_path = distributed_lock, pg_temp SET lock_timeout = '1s'
 SET plan_cache_mode = force_generic_plan
@@ -167,8 +166,8 @@ DECLARE
   ignored text;
 BEGIN
   -- Advisory locks serialize the requests for each name and, unlike row locks, write nothing. They
-  -- are taken in sorted order to avoid deadlocks. The first branch saves a query for one request
-  -- for one lock, or a release followed by an acquire.
+  -- are taken in sorted order to avoid deadlocks. The first branch is a shortcut for one or two
+  -- requests for a single name.
   IF requests->2 IS NULL AND requests->0->'names'->1 IS NULL
     AND (requests->1 IS NULL OR requests->1->'names' = requests->0->'names')
   THEN
@@ -250,7 +249,7 @@ BEGIN
   ON CONFLICT (kind, key) DO UPDATE SET value = excluded.value, until = excluded.until;
 END $$;
 
--- Records the namespace of a new connection, if it has one. Returns all namespaces if it has none.
+-- Records the request's namespace. For a request without one, returns all recorded namespaces.
 CREATE OR REPLACE FUNCTION distributed_lock.register(request jsonb)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
@@ -279,7 +278,7 @@ BEGIN
       RETURN 'true';
     END IF;
   END LOOP;
-  -- A lock that still needs its horizon gets a new one after one slow request.
+  -- Delete horizons older than an hour. `acquire` creates a new one if a search is slow again.
   DELETE FROM horizon WHERE ctid = ANY (ARRAY(
     SELECT ctid FROM horizon WHERE name >= '' AND number < epoch_us(clock - interval '1 hour')
     LIMIT 200 FOR UPDATE SKIP LOCKED));

@@ -15,7 +15,7 @@ BEGIN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
 
-  -- Do not rely on the row in `version`, because a schema-only restore has the tables but no rows.
+  -- Detect a first install by the sequence. `version` is also empty after a schema-only restore.
   IF to_regclass('distributed_lock.fence') IS NULL THEN
     CREATE SEQUENCE distributed_lock.fence;
     CREATE SEQUENCE distributed_lock.job_position;
@@ -24,9 +24,9 @@ BEGIN
     CREATE TABLE distributed_lock.namespace (name text COLLATE "C" PRIMARY KEY,
       jobs bigint NOT NULL DEFAULT 0);
 
-    -- One row per lock holder. The lock is held until the row is deleted, which a tied transaction
-    -- prevents. `until` has no index, so that a renewal changes only one page. Truncation is off
-    -- because VACUUM would lock the whole table for it.
+    -- One row per lock holder. The lock is held until the row is deleted, and a tied transaction
+    -- blocks that delete. `until` has no index, so that a renewal changes only one page.
+    -- `vacuum_truncate` is off because it would lock the whole table.
     CREATE TABLE distributed_lock.holder (
       name text COLLATE "C",
       token uuid,
@@ -39,8 +39,8 @@ BEGIN
       PRIMARY KEY (name, token)
     ) WITH (fillfactor = 50, vacuum_truncate = false);
 
-    -- One row per process that waits for a lock. `until` is NULL while the lock is unavailable, so
-    -- that polling causes no writes.
+    -- One row per process that waits for a lock. While the lock is unavailable, the row does not
+    -- expire (`until` is NULL), so polls need not write to extend it.
     CREATE TABLE distributed_lock.waiter (
       name text COLLATE "C",
       token uuid,
@@ -63,7 +63,6 @@ BEGIN
     ) WITH (vacuum_truncate = false);
     CREATE INDEX ON distributed_lock.memo (until);
 
-    -- One row per job.
     CREATE TABLE distributed_lock.job (
       id uuid PRIMARY KEY,
       namespace text COLLATE "C" NOT NULL,
@@ -102,8 +101,8 @@ BEGIN
     CREATE INDEX ON distributed_lock.job (token) WHERE token IS NOT NULL;
   END IF;
 
-  -- ADD COLUMN IF NOT EXISTS would wait for every transaction that has enqueued a job, even if the
-  -- column exists.
+  -- Check the catalog first: ADD COLUMN IF NOT EXISTS would wait for every transaction that has
+  -- enqueued a job, even if the column exists.
   IF NOT EXISTS (SELECT FROM pg_attribute
     WHERE attrelid = 'distributed_lock.job'::regclass AND attname = 'stalls')
   THEN
@@ -112,9 +111,9 @@ BEGIN
       ADD stalls bigint NOT NULL DEFAULT 0;
   END IF;
 
-  -- While a session holds an old snapshot, deleted rows are not vacuumed, and every search for a
-  -- lock's holders or waiters would visit them all. The rows therefore have increasing numbers, and
-  -- searches start at the lock's `horizon`, below which there are no live rows.
+  -- A lock's `horizon` is the number at which searches for its holders and waiters start. Their
+  -- rows have increasing numbers, and all rows below the horizon are deleted. This skips the dead
+  -- rows that VACUUM cannot remove while a session holds an old snapshot.
   IF to_regclass('distributed_lock.horizon') IS NULL THEN
     CREATE TABLE distributed_lock.horizon (name text COLLATE "C", number bigint,
       PRIMARY KEY (name, number)) WITH (vacuum_truncate = false);

@@ -25,8 +25,8 @@ use crate::backend::backlog::{Backlog, Sheddable};
 /// The maximum number of operations in one pipeline. The server processes one pipeline while the
 /// client builds the next.
 const MAX_OPERATIONS: usize = 32;
-/// Sheddable requests beyond this limit wait in the [`Backlog`]. The limit allows 50,000 requests
-/// per second at a round-trip time of 80 ms.
+/// The limit on sheddable requests (acquires that may be dropped under overload) in flight. The
+/// rest wait in the [`Backlog`]. Allows 50,000 requests/s at an 80 ms round trip.
 const MAX_SHEDDABLE_IN_FLIGHT: usize = 4_096;
 /// After this many consecutive successful `SET NX` commands, batches omit the PTTL that follows
 /// each SET. That saves a fifth of the server's time, but the next conflict needs a second round
@@ -34,8 +34,8 @@ const MAX_SHEDDABLE_IN_FLIGHT: usize = 4_096;
 const SETS_BEFORE_OPTIMISM: usize = 1_000;
 
 pub(crate) enum Operation {
-    /// `set` is `SET key value NX GET PX ttl`. The replies are the SET reply, an
-    /// [increasing number](reply::id_to_number) from `stream`, and optionally the PTTL reply.
+    /// `set` is `SET key value NX GET PX ttl`. The replies are the SET reply, a
+    /// [fencing token](reply::id_to_number) from `stream`, and optionally the PTTL reply.
     SetNx {
         set: Cmd,
         stream: Arc<str>,
@@ -94,7 +94,7 @@ struct BatcherShared {
     /// The number of batches that received replies, even if their callers have stopped waiting.
     answered: AtomicU64,
     sets_in_a_row: AtomicUsize,
-    /// The server has run [`DELETE_IF_EQUAL`], so its hash is enough.
+    /// True once the server has cached [`DELETE_IF_EQUAL`], so that EVALSHA works.
     knows_delete_script: AtomicBool,
 }
 
@@ -117,8 +117,8 @@ impl Batcher {
         self.shared.answered.load(Ordering::Relaxed)
     }
 
-    /// Sends the operation with the next batch. If it is `sheddable`, later operations may overtake
-    /// it, and `None` means that it was shed.
+    /// Sends the operation with the next batch. Under overload, a `sheddable` operation may be
+    /// overtaken by later ones, or dropped unsent, which returns `None`.
     pub(crate) fn send(
         &self,
         operation: Operation,
@@ -126,7 +126,7 @@ impl Batcher {
     ) -> impl Future<Output = Result<Option<Replies>, RedisError>> + use<> {
         let (sender, replies) = oneshot::channel();
         self.shared.unsent.fetch_add(1, Ordering::AcqRel);
-        // If this fails, the reply sender is dropped, which reports the error to the caller.
+        // Ignore a send error: it drops `sender`, so awaiting `replies` fails.
         drop(self.requests.send(Request {
             operation,
             sheddable,
@@ -182,8 +182,8 @@ impl RequestQueue<'_> {
                 })?,
                 None => return None,
             };
-            // Skip a sheddable request whose caller was cancelled: the command that undoes it may
-            // already have overtaken it.
+            // Skip a sheddable acquire whose caller was cancelled: its cleanup release may already
+            // have been sent, so nothing would free the lock.
             if request.sheddable.is_none() || !request.replies.is_closed() {
                 return Some(request);
             }
@@ -225,8 +225,8 @@ async fn run(
         yield_once().await;
         let (mut operations, mut senders, mut sheddable) = (Vec::<Operation>::new(), Vec::new(), 0);
         while let Some(request) = left_over.take().or_else(|| queue.pop()) {
-            // Two SETs of the same key go into separate batches, so that they get different numbers
-            // from the stream.
+            // Put two SETs of the same key into separate batches, because the SETs of one batch
+            // share a fencing token.
             let key = request.operation.set_key();
             let is_repeated = key.is_some() && operations.iter().any(|other| other.set_key() == key);
             if is_repeated || operations.len() == MAX_OPERATIONS {
@@ -243,8 +243,8 @@ async fn run(
         }
         let asks_ttl = count == 1 || shared.sets_in_a_row.load(Ordering::Relaxed) < SETS_BEFORE_OPTIMISM;
         let batch = Batch::new(operations, asks_ttl, &shared);
-        // Poll once now: the first poll fixes the pipeline's position among the connection's
-        // requests.
+        // Poll once now to keep the send order: the first poll queues the pipeline on the
+        // connection.
         let delivery = deliver(batch, senders, connection.clone(), &shared).map(move |()| sheddable);
         let mut delivery: BoxFuture<'_, usize> = Box::pin(unconstrained(delivery));
         if delivery.as_mut().now_or_never().is_none() {
@@ -275,7 +275,6 @@ async fn deliver(
     mut connection: MultiplexedConnection,
     shared: &BatcherShared,
 ) {
-    // Sending a reply fails only if the caller was cancelled, so those errors are ignored.
     match batch.send(&mut connection, shared).await {
         Ok(replies) => {
             shared.answered.fetch_add(1, Ordering::Relaxed);
@@ -359,9 +358,8 @@ impl Batch {
         let (mut streams, mut bit, mut index) = (Vec::<Arc<str>>::new(), 0, 0);
         let mut in_order = Vec::new();
         for operation in operations {
-            // Merged calls must keep their order relative to other commands: an acquire must not
-            // overtake an earlier release, and a cancelled caller's release must not overtake its
-            // acquire.
+            // Add the collected `InOrder` calls before any unmerged command. Reordering could let
+            // an acquire overtake an earlier release, or a release overtake its own acquire.
             if matches!(
                 operation,
                 Operation::SetNx { .. } | Operation::Command(_) | Operation::Commands(_)
@@ -416,10 +414,9 @@ impl Batch {
         }
         add_merged(&mut commands, in_order.iter().map(|(call, merge)| (call, *merge)));
         let first_id = commands.len();
-        // The XADDs follow the last SET, so that each number is larger than the one given to the
-        // key's previous holder. Only a script may create a stream, because its first id must
-        // exceed the ids of a stream that was just deleted. `redis/lua/lib/fences.lua` explains
-        // which streams keep entries.
+        // Generate the fencing tokens (XADD) after all SETs, so that each token exceeds that of the
+        // key's previous holder. NOMKSTREAM leaves creating a stream to a script, which picks a
+        // first id above those of a deleted stream. For `kept`, see `redis/lua/lib/fences.lua`.
         for stream in streams {
             let kept = if stream.ends_with('}') { "0" } else { "1" };
             commands.add_command(command((
@@ -498,7 +495,6 @@ impl Batch {
     }
 }
 
-/// Merges the calls into one script call and adds it to the pipeline.
 fn add_merged<'a>(commands: &mut Pipeline, calls: impl Iterator<Item = (&'a Cmd, MergeFn)>) {
     let (calls, merges): (Vec<_>, Vec<_>) = calls.unzip();
     if let Some(merge) = merges.first() {
@@ -506,7 +502,6 @@ fn add_merged<'a>(commands: &mut Pipeline, calls: impl Iterator<Item = (&'a Cmd,
     }
 }
 
-/// Builds a command, preallocated for typical argument sizes.
 pub(crate) fn command(words: impl redis::ToRedisArgs) -> Cmd {
     let mut command = Cmd::with_capacity(7, 256);
     command.arg(words);

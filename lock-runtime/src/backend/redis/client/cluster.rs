@@ -31,7 +31,7 @@ const RETRY_DELAY_MS: (u64, u64) = (5, 40);
 
 pub(crate) struct Cluster(Arc<ClusterShared>);
 
-/// Wraps each node's locator so that the node is checked on its first connection.
+/// Adds a server check to a node's locator. The check runs on the node's first connection.
 type AddCheck = Box<dyn Fn(Arc<dyn ServerLocator>) -> Arc<dyn ServerLocator> + Send + Sync>;
 
 struct ClusterShared {
@@ -112,11 +112,12 @@ impl Cluster {
             match reply {
                 Err(CommandError::Moved(address)) => {
                     self.0.record_moved(slot, &address);
-                    // Other slots have probably moved as well.
+                    // Refresh the whole map, because other slots have probably moved too.
                     self.refresh_in_background(version, deadline);
                     redirects += 1;
                     if redirects > 1 {
-                        // Two nodes may redirect to each other for a moment, while a slot moves.
+                        // Back off: two nodes may briefly redirect to each other while a slot
+                        // moves.
                         retry_delay(deadline).await;
                     }
                 }
@@ -152,7 +153,7 @@ impl Cluster {
         loop {
             match deadline.limit(self.0.read_slots(deadline)).await {
                 Ok(Ok(())) => break,
-                // The connection is still being opened, and the next attempt will use it.
+                // Retry: the connection is still being opened, and the next attempt can use it.
                 Ok(Err(failure)) if failure.applied != Applied::No && can_wait(deadline) => {
                     last = failure;
                     retry_delay(deadline).await;
@@ -203,7 +204,8 @@ impl ServerLocator for NodeLocator {
         Box::pin(async {
             let address = self.endpoint.address();
             let is_master = |cluster: &ClusterShared| cluster.map.lock().is_master(&address);
-            // A seed need not be a master.
+            // Only a master can be superseded. For any other node, such as a seed replica, never
+            // resolve.
             let Some(cluster) = self.cluster.upgrade().filter(|cluster| is_master(cluster)) else {
                 return std::future::pending().await;
             };
@@ -240,7 +242,6 @@ impl ClusterShared {
         self.get_or_add_node(&mut map, address).map(|(_, node)| node)
     }
 
-    /// A newly added node connects on its first request.
     fn get_or_add_node(&self, map: &mut SlotMap, address: &str) -> BackendResult<(Endpoint, ReplicatedServer)> {
         if let Some(known) = map.nodes.get(address) {
             return Ok(known.clone());
@@ -267,11 +268,10 @@ impl ClusterShared {
         Ok((endpoint, node))
     }
 
-    /// Records that a node redirected us to `address` for this slot.
     fn record_moved(&self, slot: u16, address: &str) {
         let mut map = self.map.lock();
         if self.get_or_add_node(&mut map, address).is_err() {
-            // The address cannot be parsed. The next operation reads the whole map again.
+            // The address is invalid. Clear the map, so that the next operation fetches it again.
             map.masters.clear();
             return;
         }
@@ -344,8 +344,8 @@ impl ClusterShared {
                 tracing::debug!(%address, "a node of the Redis Cluster has an address that cannot be used");
             }
         }
-        // Keep the seeds. If they were removed, the next refresh would have to reconnect and check
-        // them again.
+        // Drop the nodes that are not masters, except the seeds (the nodes in the URL): the next
+        // refresh would have to reconnect to those.
         let seeds: Vec<String> = self.seeds.iter().map(Endpoint::address).collect();
         map.nodes.retain(|address, _| {
             seeds.iter().any(|seed| **seed == **address) || masters.iter().flatten().any(|master| master == address)
@@ -422,8 +422,7 @@ fn parse_masters(reply: &Value, ask_address: &str) -> BackendResult<Vec<Option<A
     Ok(masters)
 }
 
-/// Returns true if a node announces no host name, although `cluster-preferred-endpoint-type`
-/// requires one.
+/// Returns true for the placeholders that a node announces when it has no host name.
 fn is_unnamed(host: &[u8]) -> bool {
     matches!(host, b"" | b"?")
 }

@@ -32,21 +32,20 @@ pub(crate) struct Connection {
     pub(crate) state: Arc<ConnectionState>,
 }
 
-// Every request updates the `Arc`'s reference count, so the count must not share a cache line with
-// fields that other threads read.
+// Aligned to keep the `Arc`'s reference count, which every request updates, off the cache lines of
+// these fields (false sharing).
 #[repr(align(64))]
 pub(crate) struct ConnectionState {
     multiplexed: MultiplexedConnection,
     batcher: Batcher,
-    /// Expires when the task that drives the socket has ended.
+    /// Can no longer be upgraded once the socket's I/O task has ended.
     driver: Weak<()>,
-    /// The failover epoch in which the connection was opened. In a later epoch, the connection
-    /// points to an old master.
+    /// The failover count when the connection was opened. If the count has grown since, the
+    /// connection points to an old master.
     pub(crate) failover_epoch: u64,
     pub(crate) opened_at: BootInstant,
-    /// Replaces this connection when it is dead.
+    /// The pool, which replaces this connection when it is dead.
     connections: Weak<ConnectionsShared>,
-    /// The native commands that the server offers in place of scripts.
     native_commands: Option<NativeCommands>,
     in_flight: AtomicUsize,
     /// The number of replies delivered to callers.
@@ -55,7 +54,7 @@ pub(crate) struct ConnectionState {
     /// True if no reply has arrived for a while. The connection gets no new requests until a reply
     /// arrives.
     is_stalled: AtomicBool,
-    /// Cancelled to abort the requests on this connection, because another connection works.
+    /// Cancelled when this connection is declared dead, which aborts its requests.
     pub(crate) dead: CancellationToken,
 }
 
@@ -226,7 +225,7 @@ impl Connection {
         let _in_flight = InFlight::new(&state.in_flight);
         let (sent, progress) = (runtime.clock.now(), self.progress());
         let stalled_at = sent.plus(state.latency.stall_timeout(deadline.at().since(sent)));
-        // A `match` would keep space for the first result in this future.
+        // Not a `match`, which would keep the timeout's result alive and enlarge this future.
         let reply = if let Ok(reply) = runtime.timeout_at(stalled_at.min(deadline.at()), reply.as_mut()).await {
             reply
         } else {
@@ -249,7 +248,7 @@ impl Connection {
     /// request was sent.
     async fn until_hopeless(&self, sent: BootInstant, mut progress: u64, deadline: &Deadline) {
         let state = &*self.state;
-        // A wait this short is no evidence that the connection has stalled.
+        // If the deadline expired this soon, give up without marking the connection as stalled.
         if deadline.runtime().clock.now().since(sent) < STALL_TIMEOUT.0 {
             return;
         }
@@ -271,15 +270,14 @@ impl Connection {
     fn command_error(&self, error: RedisError) -> CommandError {
         let (error, is_broken) = parse_error(error);
         if is_broken {
-            // Another server may take over the address of an unavailable server, but not
-            // immediately.
+            // For `Unavailable`, an immediate reconnect would probably reach the same server.
             self.discard(matches!(error, CommandError::Unavailable(_)));
         }
         error
     }
 
-    /// Replaces the connection. Set `same_server` if reconnecting now would most likely reach the
-    /// same server, and so would not help.
+    /// Removes the connection from its pool. Set `same_server` if an immediate reconnect would
+    /// probably reach the same server; the pool may then delay it.
     fn discard(&self, same_server: bool) {
         if let Some(connections) = self.state.connections.upgrade() {
             connections.discard(self, same_server);
@@ -313,8 +311,8 @@ pub(crate) fn parse_error(error: RedisError) -> (CommandError, bool) {
         Some("ASK") if !address.is_empty() => (CommandError::Ask(address.to_owned()), false),
         Some("TRYAGAIN" | "CROSSSLOT") => (CommandError::SeveralSlots(classify(error)), false),
         Some("CLUSTERDOWN") => (CommandError::Unavailable(classify(error)), false),
-        // This connection points to an old master, but the address may now lead to the new master.
-        // A master with too few replicas may also have been replaced.
+        // Reconnect: the server may have been replaced as master, and its address may now lead to
+        // the new one.
         Some("READONLY" | "MASTERDOWN" | "NOREPLICAS") => (CommandError::Unavailable(classify(error)), true),
         // The server, or a proxy in front of it, revoked the login. Only a new connection logs in
         // again.

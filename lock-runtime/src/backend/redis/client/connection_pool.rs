@@ -6,9 +6,9 @@
 //! never wait for such a connection: until it is open, and whenever it breaks, requests use the
 //! background connection.
 //!
-//! When replies stop, either the connection is dead or the server is slow. A second connection
-//! tells the two cases apart. If the second connection gets a reply first, the requests on the
-//! stalled connection fail and their callers retry. Otherwise the stalled connection is kept.
+//! When replies stop, either the connection is dead or the server is slow. To find out which, a
+//! second connection probes the server. If only the probe gets a reply, the requests on the stalled
+//! connection fail and their callers retry. Otherwise the stalled connection is kept.
 //!
 //! The `redis` crate's `ConnectionManager` is not used: it does not reconnect after timeouts, and
 //! while a server is down, its commands wait up to 9.4 s for a new connection regardless of the
@@ -44,8 +44,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// A connection younger than this is not replaced when its server is unavailable, because a new
 /// connection would reach the same server.
 const MIN_CONNECTION_AGE: Duration = Duration::from_millis(250);
-/// The delay before a caller's runtime gets a new connection after one failed to open or stopped
-/// replying. The runtime's thread may be blocked.
+/// The delay before reopening a failed or stalled connection on a caller's runtime, whose thread
+/// may be blocked.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Once this many runtimes are tracked, those without an open connection are removed, because they
 /// may have shut down.
@@ -80,8 +80,8 @@ pub(crate) struct ConnectionsShared {
 struct CallerRuntime {
     connection: Option<Connection>,
     was_connected: bool,
-    /// The number of further requests before a connection is opened. A runtime may exist for a
-    /// single library call, which sends up to four requests.
+    /// How many more requests use the background connection before this runtime gets its own.
+    /// Avoids connecting for a runtime that lives for one library call (up to four requests).
     first_requests: u8,
     /// The first request after this time opens a connection. It is `NEVER` while a connection is
     /// being opened, or if the runtime has no I/O driver.
@@ -119,8 +119,7 @@ impl Connections {
     }
 
     /// Returns the current runtime's connection, or else the background connection, which is opened
-    /// if necessary. The wait for it is short, because the caller may be able to use another
-    /// server.
+    /// if necessary. Waits only briefly for it to open, so that the caller can try another server.
     ///
     /// Cancel safe: a connection that is being opened is kept for the next caller.
     pub(crate) async fn get(&self, deadline: &Deadline) -> BackendResult<Connection> {
@@ -152,8 +151,8 @@ impl Connections {
         let now = || background.clock.now();
         let Some(runtime) = callers.get_mut(&caller.id()) else {
             if callers.len() >= SWEEP_THRESHOLD {
-                // Tokio does not signal when a runtime shuts down. A removed runtime that is still
-                // running is added again on its next request.
+                // Forget runtimes without an open connection, because tokio does not signal
+                // shutdowns. One that is still running is added again on its next request.
                 callers.retain(|_, runtime| runtime.connection.as_ref().is_some_and(Connection::is_open));
             }
             let runtime = CallerRuntime {
@@ -212,7 +211,8 @@ impl ConnectionsShared {
     }
 
     async fn connect_and_keep(self: Arc<Self>, _connecting: OwnedMutexGuard<()>) -> BackendResult<Connection> {
-        // Read the epoch before the endpoint, so that a failover in between is detected.
+        // Read the epoch first, so that a failover during the lookup marks this connection as
+        // outdated.
         let failover_epoch = self.epoch();
         let open = async {
             let endpoint = self.locator.endpoint().await.map_err(url::explain_missing_server)?;
@@ -269,8 +269,8 @@ impl ConnectionsShared {
                 () = self.after_recovery(|| (!stalled.is_stalled()).then_some(())) => return,
                 () = failed_over => {}
                 () = self.until_another_replies(&stalled) => {
-                    // The server is still processing requests that have timed out. Replacing the
-                    // connection would lose the cleanup commands among them.
+                    // Keep the connection if it made progress: the server is only slow, and closing
+                    // it would lose the cleanup commands still queued on it.
                     if stalled.progress() != progress {
                         return stalled.recover();
                     }
@@ -281,7 +281,8 @@ impl ConnectionsShared {
         })
     }
 
-    /// Also returns once the stalled connection has no requests in flight.
+    /// Waits until the server replies on another connection, or `stalled` has no requests in
+    /// flight.
     async fn until_another_replies(self: &Arc<Self>, stalled: &Connection) {
         let stalled_at = self.now();
         while stalled.has_requests() {
@@ -289,7 +290,7 @@ impl ConnectionsShared {
                 let connection = Self::connect(self).await.ok()?;
                 if connection.state.opened_at < stalled_at {
                     let deadline = Deadline::after(&self.background.get()?, REPLY_TIMEOUT);
-                    // HELLO requires no permissions, and an old server's error also counts as a
+                    // Probe with HELLO: it needs no permissions, and even an error counts as a
                     // reply.
                     drop(connection.run(Operation::Command(cmd("HELLO")), &deadline).await.ok()?);
                 }
@@ -332,8 +333,8 @@ impl ConnectionsShared {
 
     async fn open_on(self: &Arc<Self>, caller: &Handle, failover_epoch: u64) -> Result<Connection, OpenError> {
         let endpoint = self.locator.endpoint().await.map_err(|_| OpenError::Failed)?;
-        // Fetch the login here, because the `credentials` callback may not work on the caller's
-        // runtime.
+        // Fetch the login on the background runtime: the `credentials` callback may not work on the
+        // caller's.
         let login = endpoint.login().await.map_err(|_| OpenError::Failed)?;
         let opening = endpoint.clone();
         // The task has no timeout of its own. The handle aborts it when this future is dropped.
@@ -392,8 +393,8 @@ impl ConnectionsShared {
             .map_or(BootInstant::NEVER, |background| background.clock.now())
     }
 
-    /// Replaces a connection that is broken or stalled. Set `same_server` if reconnecting now would
-    /// most likely reach the same server, and so would not help.
+    /// Removes a broken or stalled connection, so that a new one is opened. Set `same_server` if an
+    /// immediate reconnect would probably reach the same server; it may then be delayed.
     pub(crate) fn discard(&self, connection: &Connection, same_server: bool) {
         let now = self.now();
         let mut current = self.current.lock();

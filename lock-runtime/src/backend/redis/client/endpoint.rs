@@ -34,7 +34,7 @@ const CREDENTIALS_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(crate) struct Opened {
     pub(crate) connection: MultiplexedConnection,
     pub(crate) batcher: Batcher,
-    /// Expires when the task that drives the socket has ended.
+    /// Can no longer be upgraded once the socket's I/O task has ended.
     pub(crate) driver: Weak<()>,
 }
 
@@ -73,16 +73,13 @@ pub(crate) enum NamedBy {
 fn connection_config() -> AsyncConnectionConfig {
     AsyncConnectionConfig::new()
         .set_connection_timeout(None)
-        // Every caller has its own timeout, and the `redis` crate's timeout adds a measured 3 %
-        // overhead.
+        // No response timeout: every caller has its own, and this one costs 3 % (measured).
         .set_response_timeout(None)
-        // Requests are sent in the order in which they were first polled, but only while this
-        // buffer has room.
+        // Use a large buffer: requests keep their send order only while it has room.
         .set_pipeline_buffer_size(1 << 16)
 }
 
 impl Endpoint {
-    /// Creates an endpoint for an address from the URL.
     pub(crate) fn new(
         address: Address,
         tls: Option<TlsClient>,
@@ -189,7 +186,6 @@ impl Endpoint {
             .map_err(|error| self.login_failure(error))
     }
 
-    /// Returns the login to pass to [`Self::open_multiplexed`].
     pub(crate) async fn login(&self) -> BackendResult<RedisConnectionInfo> {
         self.login_with_timeout(CONNECT_TIMEOUT).await
     }
@@ -247,7 +243,8 @@ impl Endpoint {
         let (Some(tls), Address::Tcp { host, .. }) = (&self.tls, &self.address) else {
             return Ok(stream);
         };
-        // If the address came from the URL, `advice` already says what to correct.
+        // Mention the address's origin only if it is not the URL, which `tls::advice` already
+        // covers.
         let origin = match self.named_by {
             NamedBy::Url => "",
             NamedBy::Sentinels | NamedBy::Cluster => self.origin(),
@@ -297,10 +294,10 @@ impl Endpoint {
             (NamedBy::Url, Address::Unix(_)) => " (path of the URL)",
             (NamedBy::Url, Address::Tcp { .. }) => " (host and port of the URL)",
             (NamedBy::Sentinels, _) => {
-                " (the sentinels name the master by this address; if this machine cannot reach it, set another one in `sentinel monitor`, and in `replica-announce-ip` of the servers)"
+                " (the sentinels report this address for the master; if this machine cannot reach it, set another one in `sentinel monitor`, and in `replica-announce-ip` of the servers)"
             }
             (NamedBy::Cluster, _) => {
-                " (the nodes of the cluster name this node by this address; if this machine cannot reach it, set `cluster-announce-ip` on them)"
+                " (the cluster advertises this address; if this machine cannot reach it, set `cluster-announce-ip` on the nodes)"
             }
         }
     }
@@ -318,7 +315,7 @@ impl Endpoint {
     fn login_failure(&self, error: RedisError) -> BackendError {
         let failure = classify(error);
         let (kind, hint) = if self.credentials.is_some() && is_login_refused(&failure) {
-            // `credentials` may return a valid login next time.
+            // Retryable, because the `credentials` callback may return a valid login next time.
             (BackendErrorKind::Transient, "; they came from `credentials`")
         } else {
             (failure.kind, "")
@@ -373,7 +370,7 @@ impl fmt::Display for Address {
     }
 }
 
-/// Finds the server of a connection: a fixed address, or the current master.
+/// Finds the server to connect to: a fixed address, or the current master.
 pub(crate) trait ServerLocator: Send + Sync + 'static {
     fn endpoint(&self) -> BackendFuture<'_, Endpoint>;
 
@@ -392,14 +389,13 @@ pub(crate) trait ServerLocator: Send + Sync + 'static {
         Box::pin(std::future::pending())
     }
 
-    /// Counts failovers. A connection from an earlier epoch points to an old master. Returns `None`
-    /// if the server cannot change.
+    /// Returns the failover counter, or `None` if the server cannot change. A connection opened at
+    /// a lower count points to an old master.
     fn failover_epoch(&self) -> Option<watch::Receiver<u64>> {
         None
     }
 }
 
-/// A fixed address.
 impl ServerLocator for Endpoint {
     fn endpoint(&self) -> BackendFuture<'_, Endpoint> {
         Box::pin(std::future::ready(Ok(self.clone())))

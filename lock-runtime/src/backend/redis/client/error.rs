@@ -15,7 +15,6 @@ const REFUSED: &str = "the Redis server, or a proxy in front of it, refused the 
 pub(crate) fn classify(error: RedisError) -> BackendError {
     let (kind, applied, advice) = classify_parts(&error);
     let reason = match tls_advice(&error) {
-        // The advice alone does not say what went wrong.
         Some(advice) => format!("{advice}: {error}"),
         None if [PERMISSIONS, REFUSED].contains(&advice) => format!("{advice}: {error}"),
         None => format!("{advice} ({error})"),
@@ -36,7 +35,6 @@ fn tls_advice(error: &RedisError) -> Option<&'static str> {
     crate::backend::net::tls::advice(&**inner)
 }
 
-/// Returns the error of the `redis` crate that caused the failure.
 pub(crate) fn redis_error(failure: &BackendError) -> Option<&RedisError> {
     failure.source.as_ref()?.downcast_ref()
 }
@@ -90,8 +88,8 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
         return match error.kind() {
             ErrorKind::AuthenticationFailed => (Permanent, No, "the Redis server refused the user or the password"),
             ErrorKind::InvalidClientConfig => (Permanent, No, "the connection settings are invalid"),
-            // The `redis` crate returns the same error (`closed_connection_error`) whether or not
-            // the command was sent.
+            // The outcome is unknown: the `redis` crate returns the same error whether or not the
+            // command was sent.
             _ => (Transient, Unknown, "the connection to the Redis server broke"),
         };
     };
@@ -170,9 +168,8 @@ fn unknown_command(error: &RedisError) -> &'static str {
     }
 }
 
-/// Decides whether a command that failed with an unknown code was applied. An error from inside a
-/// script means that it was not, but a proxy may report an error after the server has applied the
-/// command.
+/// Decides whether a command that failed with an unrecognized error code was applied. Script errors
+/// mean no. Any other error may come from a proxy, after the server applied the command.
 fn applied_of_unknown(error: &RedisError) -> Applied {
     if error.code() == Some(SCRIPT_ERROR) || detail_contains(error, "script") {
         Applied::No

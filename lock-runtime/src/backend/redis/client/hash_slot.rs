@@ -27,10 +27,10 @@ fn tag(key: &[u8]) -> Option<&[u8]> {
     (close > 0).then(|| &rest[..close])
 }
 
-/// Returns a hash tag for `slot`: six octal digits.
+/// Returns a hash tag of six octal digits that maps to `slot`.
 ///
-/// A CRC is linear: for inputs of the same length, the XOR of their CRCs is the CRC of their XOR.
-/// So for each bit of the slot number, there is a digit pattern that flips only that bit.
+/// Starts from `000000` and XORs in `DIGITS[i]` for each slot bit `i` that must change. Each
+/// pattern flips only that bit, because a CRC is linear under XOR.
 pub(crate) fn tag_of(slot: u16) -> String {
     /// The slot of `000000`.
     const OF_ZEROS: u16 = 14_824;

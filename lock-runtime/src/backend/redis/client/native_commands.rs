@@ -5,8 +5,8 @@ use redis::{Cmd, Value, cmd};
 
 use super::reply::{field, text};
 
-/// The commands of a server that supports `SET … NX GET` (Redis 7.0). Older servers, and proxies
-/// that do not support HELLO, have no such value.
+/// The optional commands of a server that supports at least `SET … NX GET` (Redis 7.0). Not created
+/// for older servers, or for proxies without HELLO.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct NativeCommands {
     /// `None` if a conditional delete needs a script.
@@ -22,7 +22,7 @@ enum ConditionalDelete {
 }
 
 impl NativeCommands {
-    /// Queries the server of a new connection. HELLO requires no permissions.
+    /// Detects the server's commands with HELLO, which requires no permissions.
     pub(crate) async fn of(connection: &mut MultiplexedConnection) -> Option<Self> {
         let reply = connection.send_packed_command(&cmd("HELLO")).await.ok()?;
         let fields: Vec<Value> = match reply {
@@ -39,7 +39,7 @@ impl NativeCommands {
         let conditional_delete = match server {
             "valkey" if version >= (9, 0) => Some(ConditionalDelete::DelIfEq),
             "redis" if version >= (8, 4) => Some(ConditionalDelete::DelEx),
-            // Other Redis-compatible servers may support different commands.
+            // Only Valkey and Redis are known to support `SET … NX GET`.
             "valkey" | "redis" => None,
             _ => return None,
         };

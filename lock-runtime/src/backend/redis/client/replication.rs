@@ -124,7 +124,8 @@ async fn run(
     if !with_asking {
         return connection.run_script(call, deadline).await;
     }
-    // Send the script's source, because a NOSCRIPT error would consume the ASKING.
+    // Use EVAL, not EVALSHA: ASKING covers only the next command, so a NOSCRIPT retry would lack
+    // it.
     let commands = Operation::Commands(vec![cmd("ASKING"), call.with_source()]);
     let reply = Box::pin(connection.run(commands, deadline)).await?.nth(1);
     reply.unwrap_or_else(|| Err(reply::unexpected(&Value::Nil).into()))

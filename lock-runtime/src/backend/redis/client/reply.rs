@@ -4,9 +4,9 @@ use redis::Value;
 
 use crate::backend::{Applied, BackendError, BackendErrorKind};
 
-/// Converts a stream id from XADD into a number, in the same way as `redis/lua/lib/fences.lua`. If
-/// the id's sequence part has more than three digits, the reply becomes nil, and a script must
-/// generate the number. Other replies are left unchanged.
+/// Converts a stream id from XADD into a fencing token, like `redis/lua/lib/fences.lua`. If the
+/// id's sequence part exceeds 999, the reply becomes nil, and a script must generate the token.
+/// Other replies are left unchanged.
 pub(crate) fn id_to_number(reply: &mut Value) {
     if let Value::BulkString(id) = reply
         && let Some((ms, number)) = str::from_utf8(id).ok().and_then(|id| id.split_once('-'))

@@ -45,7 +45,6 @@ impl LuaScript {
 
     /// Starts a call with `count` keys. Pass the keys as the first arguments.
     pub(crate) fn keys(&'static self, count: usize) -> ScriptCall {
-        // Preallocate for typical argument sizes.
         let mut by_hash = Cmd::with_capacity(2 * count + 8, 128 * count + 256);
         by_hash.arg((
             "EVALSHA",
@@ -74,7 +73,7 @@ impl ScriptCall {
         self
     }
 
-    /// Marks a call that may wait in the backlog of its connection.
+    /// Allows the call to be delayed or dropped when its connection is overloaded.
     pub(crate) fn with_sheddable(self, sheddable: Sheddable) -> Self {
         Self {
             sheddable: Some(sheddable),
@@ -87,7 +86,7 @@ impl ScriptCall {
     }
 
     /// Allows the call to be merged with other calls in its batch. All their keys must be on one
-    /// server. Each kind of merge may be used by only one script.
+    /// server. Calls are grouped by [`Merge`] variant, so no two scripts may use the same variant.
     pub(crate) fn with_merge(self, merge: Option<Merge>) -> Self {
         Self { merge, ..self }
     }

@@ -155,7 +155,8 @@ impl Sentinels {
     }
 
     fn record_failover(&self) {
-        // The order matters: requests triggered by the data loss must go to the new master.
+        // Announce the failover first, so that requests triggered by the data loss go to the new
+        // master.
         self.failover_epoch.send_modify(|count| *count += 1);
         self.data_loss_epoch.send_modify(|count| *count += 1);
     }
@@ -177,7 +178,7 @@ impl ServerLocator for SentinelLocator {
             let endpoint = self.0.master.with_address(&host, port, NamedBy::Sentinels);
             let before = self.0.current.lock().replace((host.clone(), port));
             if before.is_some_and(|before| before != (host, port)) {
-                // Other connections still point to the old master.
+                // The master has changed, so invalidate the connections to the old one.
                 self.0.record_failover();
             }
             Ok(endpoint)
@@ -216,7 +217,7 @@ async fn query_master(sentinel: &Sentinel, service: &str) -> BackendResult<Optio
     let mut last = BackendError::transient("");
     for endpoint in sentinel.endpoints() {
         match query_endpoint(endpoint, service).await {
-            // The sentinel requires a login. The next endpoint uses the master's login.
+            // The sentinel may require a login, so try the next endpoint, which uses the master's.
             Err(failure) if failure.kind == BackendErrorKind::Permanent => last = failure,
             reply => return reply,
         }

@@ -16,8 +16,8 @@ use crate::background::runtime::Deadline;
 pub(crate) enum Topology {
     Single {
         node: ReplicatedServer,
-        /// True if the server rejects scripts whose keys span several slots, which means that
-        /// several servers share one address.
+        /// True if the address leads to a sharded service, detected by its rejection of scripts
+        /// whose keys span several slots.
         is_sharded: Arc<AtomicBool>,
     },
     Cluster(Cluster),
@@ -49,7 +49,6 @@ impl Topology {
         })
     }
 
-    /// Returns the single server, or all masters of the cluster.
     pub(crate) async fn masters(&self, deadline: &Deadline) -> BackendResult<Vec<ReplicatedServer>> {
         match self {
             Self::Single { node, .. } => Ok(vec![node.clone()]),

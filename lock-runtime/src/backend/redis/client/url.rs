@@ -43,7 +43,7 @@ pub(crate) fn endpoint(url: &Url, settings: &BackendSettings) -> Result<Endpoint
     let tls = if url.scheme() == "rediss" {
         Some(settings.tls_client()?)
     } else if settings.tls.is_some() {
-        // A user who passes certificates expects an encrypted connection.
+        // Reject the URL instead of ignoring the certificates: the user expects encryption.
         return Err(invalid(
             "scheme",
             "certificates were given (`tls`), but this URL does not use TLS; begin it with `rediss`",
@@ -58,7 +58,6 @@ pub(crate) fn endpoint(url: &Url, settings: &BackendSettings) -> Result<Endpoint
 fn tcp_address(url: &Url) -> Result<Address, LockError> {
     let host = match url.host() {
         Some(Host::Domain(host)) if !host.is_empty() => host.to_owned(),
-        // Omits the brackets that surround an IPv6 address in a URL.
         Some(Host::Ipv6(address)) => address.to_string(),
         Some(Host::Ipv4(address)) => address.to_string(),
         _ => {
@@ -255,7 +254,7 @@ fn to_failure(kind: BackendErrorKind, error: LockError) -> BackendError {
     }
 }
 
-/// Builds the error for an operation whose server could not be located.
+/// Converts a failure to find the server's address into the operation's error.
 pub(crate) fn explain_missing_server(failure: BackendError) -> BackendError {
     let kind = failure.kind;
     if kind == BackendErrorKind::Permanent && failure.reason.contains("know no master") {

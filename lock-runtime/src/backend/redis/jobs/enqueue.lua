@@ -9,8 +9,8 @@ local count =
 if count >= tonumber(ARGV[8]) then
   return {0, count}
 end
--- Only the final HSET changes anything. ZADD fails if the server is out of memory, and the other
--- commands fail if the user lacks a permission that later scripts need.
+-- Fail before storing the job if the server is out of memory (ZADD), or if the user lacks a
+-- permission that later scripts need. All commands but the final HSET are no-ops.
 local denied = refused('ZADD', RUNNING, 'XX', 0, '') or begin() or refused('ZREM', RUNNING, '')
   or refused('ZRANGEBYSCORE', RUNNING, 1, 0) or refused('ZRANGE', RUNNING, 1, 0)
   or refused('ZCOUNT', RUNNING, 1, 0)

@@ -3,13 +3,13 @@
 --   4      maximum retry delay
 --   5      owner label
 --   6, 7   number and kind ('soonest', 'latest') of upcoming jobs to return
---   8      minimum number of attempts for a job whose worker died
+--   8      attempts allowed if a job's worker dies, even if the job's own limit is lower
 --   9      worker id
 --   10     position of the last unsupported job that the worker has checked
 --   11     number of unsupported jobs to return
 --   12, 13 how long a job may stay unsupported, and the prefix of its error after that
---   14     maximum number of stalls
---   15...  number of unsupported jobs that the worker can run, their ids, then the lease tokens
+--   14     how often a job's lease may expire before its body starts
+--   15...  count and ids of jobs marked unsupported that this worker can run, then the lease tokens
 --
 -- Returns {leased, upcoming, dead, unsupported, ms until the next job may be ready or -1}. After a
 -- repair (repair.lua), the number of lost jobs follows. The list elements are:
@@ -147,7 +147,7 @@ end
 
 local waiting = {}
 if upcoming > 0 and #leased <= #ARGV - TOKENS then
-  -- Select by rank. Jobs that are not due yet sort last.
+  -- Select the jobs that are not due yet, which sort last in HEADS.
   local count = redis.call('ZCARD', HEADS)
   local from = redis.call('ZCOUNT', HEADS, '-inf', now)
   local to = math.min(count, from + upcoming) - 1

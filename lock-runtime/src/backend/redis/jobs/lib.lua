@@ -46,8 +46,8 @@ local function refused(...)
   return type(reply) == 'table' and reply.err and reply
 end
 
--- A no-op write that needs no memory. Once a script has written, a server that is out of memory
--- accepts its remaining writes. Only `enqueue.lua` may fail for lack of memory.
+-- Call before writing: after this no-op write, a server that is out of memory accepts the script's
+-- other writes. Only `enqueue.lua` may fail for lack of memory.
 local function begin()
   return refused('HDEL', LEASES, '')
 end
@@ -132,8 +132,8 @@ local function wait(id, record, is_first)
   end
 end
 
--- Ends a job lease and records its result, so that a retried request gets the same reply and a late
--- lease request does not get a different job.
+-- Ends a job lease and stores its result under the token. A retried request then gets the same
+-- reply, and a delayed one cannot lease another job with that token.
 local function end_lease(id, record, how)
   redis.call('ZREM', RUNNING, id)
   redis.call('HSET', LEASES, record.token, '=' .. how)
@@ -144,9 +144,9 @@ end
 -- Removes a job from its state and its group. Returns true if the group's next job may now be
 -- leasable.
 --
--- If the next job waits for its lock, that lock was probably just released, so the job is leasable
--- immediately. Its due time moves to at least its delay from now, so that the first attempt does
--- not wait for the lock.
+-- If the next job waits for its lock, make it leasable now: the lock was probably just released.
+-- Also restart its delay, because a job that is leased before it is due tries the lock without
+-- waiting.
 local function leave(id, record, how)
   if record.cause then
     redis.call('ZREM', DEAD, id)

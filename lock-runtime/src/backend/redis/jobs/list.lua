@@ -19,7 +19,7 @@ else
   from, to = math.max(0, count - 1 - to), count - 1 - from
 end
 local page = {}
--- ZRANGE would count negative numbers from the end.
+-- Return early for an empty range: ZRANGE would treat a negative `to` as counted from the end.
 if to < from then
   return page
 end

@@ -48,8 +48,7 @@ const KEYS: [&str; 12] = [
 ];
 /// The largest integer up to which Lua numbers are exact.
 const MAX_COUNT: u64 = 1 << 53;
-/// A hundred years. Added to the current time it has 13 digits, and cjson writes at most 14
-/// exactly.
+/// Caps durations at 100 years, so that timestamps fit in the 14 digits that cjson writes exactly.
 const MAX_DURATION_MS: u64 = 100 * 365 * 24 * 60 * 60 * 1_000;
 /// A script blocks the server, so each one handles a limited number of jobs.
 const MAX_LISTED: u32 = 1_000;
@@ -143,8 +142,8 @@ impl JobStore for RedisJobStore {
             let last_job = match self.servers.run_unsplit(calls, &script, None, &deadline).await? {
                 Some(reply) if reply::repair_status(&reply).is_some() => self.run(&script, deadline.left()).await?,
                 Some(reply) => reply,
-                // The slot is migrating. A single-key command still works, so direct calls can
-                // continue.
+                // The slot is migrating. Use a single-key command, so that calls that are not
+                // enqueued keep working.
                 None => {
                     self.servers
                         .run_command(groups, redis::cmd("HGET").arg((groups, group)), &deadline)

@@ -14,8 +14,7 @@ local LOST = 'lost'
 -- The LEASES field that holds the progress of a repair.
 local PROGRESS = 'repair'
 
--- Returns false if the permission is missing or the key has another type. The operation then
--- continues, or reports the error itself.
+-- Returns the key's size, or false if the permission is missing or the key has another type.
 local function size(command, key)
   local reply = redis.pcall(command, key)
   return type(reply) == 'number' and reply
@@ -49,7 +48,7 @@ end
 
 -- Returns the phases of a repair. Each phase scans a key and calls `visit` with every field and
 -- value, or member and score. `visit` must be idempotent, and may return the arguments for a
--- follow-up call. The closures are built in a function because few requests need them.
+-- follow-up call.
 local function phases(progress)
   -- Returns a job's record. If it is missing, creates a minimal dead letter: a larger one would
   -- cause more evictions.
@@ -84,8 +83,8 @@ local function phases(progress)
     end
   end
 
-  -- Walks the group from its last job to its first. The assigned times of death preserve the order
-  -- for when the jobs are retried.
+  -- Records the group and time of death of lost jobs, from the group's last job backwards. Earlier
+  -- jobs get earlier times, so that a retry keeps their order.
   local function bury_group(group, id, behind)
     local record = record_of(id)
     if record.cause then

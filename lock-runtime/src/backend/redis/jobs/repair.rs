@@ -16,7 +16,7 @@ use crate::background::runtime::{BackgroundRuntime, Deadline};
 /// Steps are pipelined so that a distant server idles less. A lock request waits behind at most
 /// this many steps.
 const STEPS_PER_ROUND_TRIP: usize = 4;
-/// Short enough that a caller still has time to reconnect.
+/// Kept short, so that a caller has time to reconnect after a step times out.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to poll while another client is repairing.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -32,8 +32,8 @@ pub(super) enum RepairStatus {
 
 /// One task runs the repair for all callers of a store, and continues after they time out.
 pub(super) struct Repair {
-    /// Identifies this store to the server, which lets one client repair at a time. A new task
-    /// reuses the id, so it need not wait for the previous task's turn to expire.
+    /// Identifies this store to the server, which lets one client repair at a time. All repair
+    /// tasks of the store use it, so a new task can resume at once.
     client: Uuid,
     /// The task holds the mutex while it runs, and stores any non-retryable error in it.
     failure: Arc<Mutex<Option<BackendError>>>,

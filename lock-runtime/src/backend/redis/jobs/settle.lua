@@ -17,8 +17,7 @@ elseif not record or record.token ~= token then
     return 2
   end
   if ended == '=expired' and result == 'postponed' and record and not record.cause then
-    -- The lease expiry was counted as an attempt, but the worker now reports that the body never
-    -- started.
+    -- Undo the attempt that was counted when the lease expired: the body never started.
     local refusal = begin()
     if refusal then
       return refusal
@@ -37,7 +36,7 @@ end
 local reply = 1
 local has_due
 if result == 'done' then
-  -- This result counts even if another worker has the lease.
+  -- Finish the job even if another worker has leased it since.
   has_due = finish(id, record, 'd:', record.token == token and 'done' or 'ended')
 elseif result == 'dead' then
   record.tried = record.tried + 1
@@ -46,7 +45,7 @@ elseif result == 'unsupported' then
   end_lease(id, record, 'unsupported')
   record.unsupported, record.error = ARGV[7], ARGV[8]
   write(id, record)
-  -- Positions always increase, even if the clock was set back.
+  -- Sort the job after all positions in use, even if the clock was set back.
   local position = clock[1] * 1000000 + clock[2]
   for _, key in ipairs({UNSUPPORTED, WORKERS}) do
     local last = redis.call('ZRANGE', key, -1, -1, 'WITHSCORES')[2]

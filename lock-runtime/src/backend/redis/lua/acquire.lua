@@ -31,8 +31,8 @@ if refused then
   return refused
 end
 if not set then
-  -- The claim already holds the lock, so restart its ttl. This must write, because WAIT tracks the
-  -- connection's last write.
+  -- The claim already holds the lock, so restart its ttl. Always write here: a later WAIT for
+  -- replicas covers only this connection's writes.
   redis.call('SET', lock, held or value, 'PX', ttl_ms)
 end
 return fence

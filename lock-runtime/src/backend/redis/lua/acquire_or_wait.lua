@@ -14,16 +14,15 @@ if type(held) == 'table' then
   return held
 end
 local is_free, may_be_queued = not held, true
--- LINDEX rather than LPOP, because after any write a server that is out of memory accepts the
--- script's remaining writes.
+-- Peek without writing: after a script's first write, Redis stops enforcing its memory limit.
 if is_free and type(redis.pcall('LINDEX', lock.queue, '0')) == 'string' then
   held, gap_ms = queues.grant_next(lock)
   may_be_queued = not queues.is_own(held)
 end
 if not (held or gap_ms) or queues.is_own(held) then
   if not is_free then
-    -- The claim holds the lock, possibly with the value from an earlier request. PEXPIRE succeeds
-    -- even when the server is out of memory, and the server then accepts SET.
+    -- The claim already holds the lock. Run PEXPIRE first, so that a server that is out of memory
+    -- accepts the SET below.
     redis.call('PEXPIRE', lock.name, ttl_ms)
   end
   local done = redis.pcall('SET', lock.name, value, 'PX', ttl_ms)
@@ -43,8 +42,8 @@ if not (held or gap_ms) or queues.is_own(held) then
   return fence
 end
 waiter.since = now - waited_ms
--- Processes that want an exclusive lock take turns, but a later shared or semaphore claim must not
--- overtake this one.
+-- Join behind all exclusive waiters, but ahead of shared or semaphore claims that started waiting
+-- later.
 queues.join(lock, waiter, function(text)
   local position = queues.parse(text)
   return position.since > waiter.since and mode_of(position.value)

@@ -11,8 +11,8 @@
 -- Several non-waiting claims can be merged into one call. ARGV is then `merged`, followed by each
 -- claim's key count and arguments, and the reply is an array with a reply or error per claim.
 
--- Merged claims share these values. That is safe because the script is atomic, and only the first
--- claim for a lock can find it unused.
+-- Merged claims reuse the time and the fast path's fencing token. Sharing a token is safe, because
+-- those claims are for different locks.
 local time, unused_fence
 
 -- Fast path: the locks have no holders and no waiters.
@@ -81,10 +81,10 @@ local function take_or_wait(keys, args, mode, now)
     }
   end
   local is_repeated = waiter and waiter.request_number ~= '1'
-  -- A new call never overtakes a waiter, even if the server's clock was set back.
+  -- False for a new call, which queues last even if the server's clock was set back.
   local has_waited = waited_ms ~= '0' or is_repeated
-  -- When the claim started waiting, possibly for another of its locks. This determines its position
-  -- in every wait queue; otherwise multi-lock claims could block each other forever.
+  -- When the claim started waiting for any of its locks. All wait queues order it by this time, so
+  -- that multi-lock claims cannot deadlock.
   local since = now - waited_ms
   for i = 1, is_repeated and #locks or 0 do
     local text = queues.own_position(locks[i])
@@ -92,8 +92,8 @@ local function take_or_wait(keys, args, mode, now)
   end
 
   -- Returns the lock's value, false if it is free, or an error table. If the lock became free
-  -- without a release, first grants it to the first waiter, provided that waiter accepts direct
-  -- grants.
+  -- without a release, first grants it to the first waiter, unless that waiter must send its own
+  -- acquire.
   local function read_lock(lock)
     local held = redis.pcall('GET', lock.name)
     if held and not (type(held) == 'string' and queues.is_reserved(held)) then
@@ -193,8 +193,8 @@ local function take_or_wait(keys, args, mode, now)
   -- Drawing the fencing token was a write, so the server accepts all further writes even if it is
   -- out of memory.
   for _, lock in ipairs(locks) do
-    -- If there are no holders, a stepwise release is about to delete the lock by its old value
-    -- (migrating_holders.rs), so write a new value.
+    -- Write a new value if the lock has no holders: a release in migrating_holders.rs may be about
+    -- to delete it by its old value.
     local is_new = not mode or lock.has_holders == false
     if is_new then
       redis.call('DEL', lock.holders)
@@ -214,7 +214,7 @@ local function take_or_wait(keys, args, mode, now)
     if not lock.is_queue_empty then
       queues.leave(lock)
       if not mode then
-        -- The claim may have overtaken waiters that arrived later.
+        -- Mark the lock if waiters remain, so that the release hands it off.
         queues.mark(lock, redis.pcall('LINDEX', lock.queue, '0') and value or '')
       elseif is_new then
         queues.notify_sharing(lock, 1, mode)
@@ -226,7 +226,7 @@ end
 
 local function acquire(keys, args)
   local value, ttl_ms, fences = args[1], args[2], args[3]
-  -- Check the suffix first, because the pattern match costs as much as a command.
+  -- Check the suffix first, because `mode_of` is as slow as a Redis command.
   local mode = string.sub(value, -7) == '\tshared' and 'shared' or mode_of(value)
   local is_unused = true
   for i = 1, #keys, 4 do

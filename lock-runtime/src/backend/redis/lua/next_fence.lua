@@ -1,4 +1,4 @@
--- Returns the first of `count` new fencing tokens. The first key only routes the script.
+-- Returns the first of `count` new fencing tokens. The first key only selects the cluster node.
 local stream, count = KEYS[2], ARGV[1]
 
 local fence, refused = draw_fences(stream, count)

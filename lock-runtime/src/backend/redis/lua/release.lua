@@ -1,14 +1,13 @@
 -- Releases an exclusive lock and hands it off to the first waiter, or removes the claim's wait
--- queue entry. `next_gap` is passed only if polling clients get turns. `stay_ms` is how long the
--- lock remains held. `channel` notifies watchers outside the wait queue.
+-- queue entry. `next_gap` is optional (see `open_gap_if_due`). `stay_ms` is how long the lock
+-- remains held. `channel` notifies watchers outside the wait queue.
 --
 -- Returns 1 (released), 0 (missing) or 2 (held by another claim).
 local name, stream, queue, next_gap = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local value, stay_ms, channel = ARGV[1], ARGV[2], ARGV[3]
 
 local held = redis.pcall('GET', name)
--- If the user lacks permission for the wait queue or the channel, waiters fall back to their
--- timers.
+-- Fast path: no waiters, or no permission for the wait queue (waiters then use their timers).
 if is_held_by(held, value) and stay_ms == '0'
   and type(redis.pcall('LINDEX', queue, '0')) ~= 'string'
 then

@@ -19,12 +19,11 @@ for i = 1, #live, 2 do
   end
 end
 if last == now then
-  -- This must be the last command, because a node rejects all commands for a missing key in a
-  -- migrating slot.
+  -- Return right after DEL: during a slot migration, the node rejects commands on a missing key.
   redis.call('DEL', holders)
   return {math.min(#own, 1), 0}
 end
--- This write needs no memory, and makes a server that is out of memory accept ZADD.
+-- Run PEXPIRE first, so that a server that is out of memory accepts ZADD.
 redis.call('PEXPIRE', holders, last - now)
 for _, holder in ipairs(own) do
   if ms > 0 then

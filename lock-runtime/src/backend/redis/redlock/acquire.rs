@@ -27,8 +27,8 @@ fn vote_timeout(ttl: Duration) -> Duration {
     (ttl / 10).clamp(VOTE_TIMEOUT.0, VOTE_TIMEOUT.1)
 }
 
-/// Requests one server's vote. If this future is dropped, releasing the claim cleans up a vote that
-/// arrives late.
+/// Requests one server's vote. If this future is dropped, the server may still grant the lock; the
+/// claim's release then frees it.
 pub(super) async fn request_vote(
     pending_claim: Arc<PendingClaim>,
     server: usize,
@@ -95,8 +95,8 @@ impl QuorumServers {
             self.releases.tasks(),
         );
         let mut count = VoteCount::new(self.members.len(), self.quorum(), proposal);
-        // Each vote has its own timeout, so a limit is needed only for the votes that remain after
-        // a majority has replied.
+        // Start `limit` only once a majority has replied. Until then, each vote's own timeout
+        // applies.
         let (mut replies, mut limit) = (0, None);
         let result = loop {
             let vote = match limit {
@@ -136,9 +136,9 @@ impl QuorumServers {
         Ok(Acquired::granted(Fences::one(fence)))
     }
 
-    /// Returns the claim's fencing token, and whether a majority already stores it. `is_in_time` is
-    /// false once [`vote_timeout`] has elapsed. In that case a second request must confirm that the
-    /// claim still holds the lock on a majority.
+    /// Returns the claim's fencing token, and true if no second request (`raise_fence`) is needed.
+    /// `is_in_time` means that voting finished within [`vote_timeout`]. Slower votes always need
+    /// the second request, to confirm that a majority still holds the lock.
     fn fence(&self, grants: &GrantedVotes, proposal: u64, is_in_time: bool) -> (Fence, bool) {
         self.observe_votes(grants);
         if grants.is_counted && is_in_time {
@@ -158,8 +158,8 @@ impl QuorumServers {
         }
     }
 
-    /// Sends the second request: each server on which the claim holds the lock raises its counter
-    /// to `fence`. This must succeed on a majority.
+    /// Stores `fence` as the fencing token counter on each server where the claim holds the lock.
+    /// Needed when the proposed token was not confirmed. Must succeed on a majority.
     async fn raise_fence(&self, claim: &Claim, fence: Fence, timeout: Duration) -> BackendResult<()> {
         self.proposals.observe_fence(fence.get());
         let request = QuorumRequest::raise_fence(claim, fence);

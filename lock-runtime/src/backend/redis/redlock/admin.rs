@@ -75,8 +75,8 @@ impl Admin for RedlockBackend {
     }
 }
 
-/// Merges the names from all servers' scans. The stream ends once enough scans have finished that
-/// every majority includes one of their servers, so no held lock is missed.
+/// Merges the names from all servers' scans. Ends once the finished scans overlap every possible
+/// majority, so that no held lock is missed.
 fn merged(
     servers: &QuorumServers,
     scans: Vec<BoxStream<'static, BackendResult<Vec<String>>>>,
@@ -93,7 +93,7 @@ fn merged(
         ready(match page {
             Ok(_) if ended > count - quorum + failures.len() => Some(None),
             Ok(names) => Some(Some(Ok(names))),
-            // The failed scan's end marker still follows.
+            // A failed scan also yields an end marker, so the check above adds `failures.len()`.
             Err(failure) => {
                 failures.push(failure);
                 let too_many = failures.len() >= quorum;

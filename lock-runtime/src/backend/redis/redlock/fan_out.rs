@@ -48,9 +48,9 @@ impl<T: Send + 'static> Drop for FanOut<T> {
         let rest = self
             .tasks
             .track_future(async move { while rest.next().await.is_some() {} });
-        // Prefer the caller's runtime, because a thread switch costs more than finishing a request.
-        // It is safe for that runtime to shut down: releases continue on the background runtime,
-        // and releasing a claim cleans up its votes.
+        // Finish the requests on the caller's runtime if possible, to avoid a thread switch. If
+        // that runtime shuts down, no lock leaks: releases move to the background runtime, and they
+        // also undo unfinished votes.
         match Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn(boxed(rest))),
             Err(_) => drop(self.background.spawn(rest)),

@@ -1,10 +1,10 @@
 //! Proposes fencing tokens for new claims, based on this manager's estimate of the servers' time.
 //! Each proposal is larger than the previous one.
 //!
-//! Any proposal is safe: if it is too low, it does not count, and the claim sends a second request.
-//! The time is a good choice because all managers propose it, so it is usually above the servers'
-//! counters. It is taken from the servers because a client's clock may be wrong: a fast clock would
-//! push the counters ahead, and a slow clock would always propose too low.
+//! Any proposal is safe: servers reject one that is too low, which only costs a second request. All
+//! managers propose the current time, so it is usually above the servers' counters. They use the
+//! servers' time because a client's clock may be wrong: a fast clock would push the counters ahead,
+//! and a slow clock would always propose too low.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -50,7 +50,7 @@ impl FenceProposals {
         self.highest.fetch_max(counter, Ordering::Relaxed);
     }
 
-    /// Corrects the time after a proposal that was ahead of the servers' time.
+    /// Resets both estimates to the servers' values, after a proposal was rejected as too high.
     pub(super) fn reset(&self, time: u64, counter: u64) {
         self.time
             .store(time.saturating_sub(self.elapsed_micros()), Ordering::Relaxed);

@@ -3,8 +3,8 @@
 //!
 //! A request goes to all servers concurrently, each with a short timeout. The caller gets the
 //! result as soon as a majority decides it, and the other replies are handled in the background. If
-//! a vote request could reach a server after the release, the lock is released on that server
-//! again.
+//! a delayed vote request could retake the lock on a server after its release, the release is
+//! repeated there.
 //!
 //! # Fencing tokens
 //!
@@ -143,8 +143,8 @@ impl RedlockBackend {
 }
 
 impl Backend for RedlockBackend {
-    /// Redlock servers cannot keep a common count of holders, or agree on a cached result or on the
-    /// order of jobs.
+    /// No shared locks, cached results or jobs: independent servers cannot agree on a holder count,
+    /// a result or a job order.
     fn capabilities(self: Arc<Self>, _namespace: &str) -> Capabilities {
         Capabilities {
             releases: self.0.releases.clone(),
@@ -237,8 +237,8 @@ fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
         Some((first, rest)) if rest.iter().all(|failure| failure.kind == first.kind) => first.kind,
         _ => BackendErrorKind::Transient,
     };
-    // Unless every failure is known to be unapplied, a server may have granted the lock. The
-    // backend then releases it there.
+    // Report `Unknown` unless every server definitely applied nothing: one may have granted the
+    // lock, which must then be released.
     let applied = if failures.iter().all(|failure| failure.applied == Applied::No) && !failures.is_empty() {
         Applied::No
     } else {

@@ -13,8 +13,8 @@ use crate::holder::{HeldLock, StoredLock};
 pub(super) enum VoteResult {
     /// A majority granted the lock.
     Granted(GrantedVotes),
-    /// Another claim has, or may have, a majority. The remaining time is the time until enough of
-    /// its votes have expired.
+    /// Another claim has, or may have, a majority. `remaining` is the time until its lock has
+    /// expired on enough servers to free a majority.
     Held(Option<StoredLock>),
     /// No claim can have a majority.
     Split,
@@ -27,7 +27,7 @@ pub(super) enum VoteResult {
 pub(super) struct GrantedVotes {
     /// True if a majority accepted the proposed fencing token.
     pub(super) is_counted: bool,
-    /// True if a server refused the proposal because it is ahead of the server's time.
+    /// True if a server rejected the proposed fencing token as too far ahead of its clock.
     pub(super) is_too_high: bool,
     /// The largest fencing token that these servers store.
     pub(super) highest_fence: u64,
@@ -35,7 +35,6 @@ pub(super) struct GrantedVotes {
     pub(super) time: u64,
 }
 
-/// Counts the votes on one claim.
 pub(super) struct VoteCount {
     servers: usize,
     quorum: usize,
@@ -85,8 +84,7 @@ impl VoteCount {
         }
     }
 
-    /// Counts a server that still stores a claim that this manager has released. The release is in
-    /// flight, so this vote belongs to no holder.
+    /// Counts a server that is busy only because this manager's release has not reached it yet.
     pub(super) fn add_released(&mut self) {
         self.released += 1;
     }
@@ -248,7 +246,7 @@ impl ReleaseCount {
         if self.done + self.missing + self.taken < self.quorum {
             None
         } else if self.missing + self.taken <= self.servers - self.quorum {
-            // The claim may have had a majority until now.
+            // Report success: the claim may have held a majority until this release.
             Some(Released::Done)
         } else if self.taken > self.missing {
             Some(Released::Taken)
@@ -270,8 +268,8 @@ pub(super) fn held_by_majority(
     }
     let votes = holders.into_values().find(|votes| votes.len() >= quorum);
     Ok(votes.and_then(|mut votes| {
-        // The lock is held until its unexpired votes no longer form a majority. A vote without a
-        // ttl (`None`) sorts last.
+        // Return the copy whose expiry ends the majority, so that its ttl is the lock's remaining
+        // time. A copy without a ttl (`None`) sorts last.
         votes.sort_by_key(|held| held.lock.remaining.unwrap_or(Duration::MAX));
         let over = votes.len() - quorum;
         votes.into_iter().nth(over)
@@ -295,7 +293,6 @@ pub(super) fn any_deleted(replies: Vec<BackendResult<bool>>, quorum: usize) -> B
     Ok(require_majority(replies, quorum)?.contains(&true))
 }
 
-/// Returns the successful replies, or an error if they are no majority.
 fn require_majority<T>(replies: Vec<BackendResult<T>>, quorum: usize) -> BackendResult<Vec<T>> {
     let (mut good, mut bad) = (Vec::new(), Vec::new());
     for reply in replies {

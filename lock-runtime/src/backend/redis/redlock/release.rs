@@ -26,7 +26,6 @@ impl QuorumServers {
     ) -> BackendResult<Released> {
         let mut replies = self.release_all(claim, after, ttl, Wake::Waiters)?;
         let mut release = ReleaseCount::new(self.members.len(), self.quorum());
-        // Needs no timeout, because each release has one.
         while let Some(reply) = replies.next().await {
             release.add(reply);
             if let Some(released) = release.result() {
@@ -94,8 +93,8 @@ struct ServerRelease {
 }
 
 impl ServerRelease {
-    /// Returns true if no request for the claim was ever sent to the server, usually because the
-    /// server is unreachable.
+    /// Blocks further vote requests for the claim. Returns true if none was ever sent to this
+    /// server, so that there is nothing to release.
     fn is_needless(&self) -> bool {
         self.pending_claim
             .as_ref()
@@ -114,7 +113,7 @@ impl ServerRelease {
         if let AfterRelease::TakenFor(remaining) = after
             && let Err(failure) = self.member.record_ttl(remaining, timeout).await
         {
-            // The release itself reports the failure.
+            // Only log this: the release below reports a failing server.
             tracing::debug!(reason = failure.reason, "could not record how long a lock stays held");
         }
         let Some(pending_claim) = &self.pending_claim else {

@@ -32,7 +32,6 @@ impl QuorumServers {
         let mut renewals = FanOut::new(requests, &self.background()?, self.releases.tasks());
         let new = || RenewalCount::new(self.members.len(), self.quorum());
         let mut counts: Vec<RenewalCount> = claims.iter().map(|_| new()).collect();
-        // Needs no timeout, because each renewal has one.
         while counts.iter().any(|count| count.result().is_none())
             && let Some((server, replies)) = renewals.next().await
         {
@@ -50,18 +49,19 @@ impl QuorumServers {
         Ok(results.collect())
     }
 
-    /// Restores the lock on servers that lost it, while a majority still has it. Otherwise the next
-    /// data loss could end the lease (redsync#149). A server that may not vote yet does not reply.
+    /// Retakes the lock on servers that lost it, while a majority still has it. Otherwise the next
+    /// data loss could end the lease (redsync#149). Servers that may not vote yet are never in
+    /// `members`.
     fn restore_lost(&self, claim: &Claim, ttl: Duration, members: &[usize]) {
         // Propose no fencing token, because the claim already has one.
         let request = Arc::new(QuorumRequest::vote(claim, ttl, 0));
         for &server in members {
             let pending_claim = self.claims.lock().get(&claim.value.token).cloned();
-            // If there is no pending claim, it was released in the meantime.
+            // Skip a claim that was released during the renewal.
             if let (Some(pending_claim), Ok(background)) = (pending_claim, self.background()) {
                 let (member, request) = (self.members[server].clone(), Arc::clone(&request));
                 let timeout = ttl.min(REPLY_TIMEOUT);
-                // The result is ignored, because the next renewal reveals it.
+                // Ignore the result: the next renewal shows whether the lock was restored.
                 background.spawn(request_vote(pending_claim, server, member, request, timeout));
             }
         }

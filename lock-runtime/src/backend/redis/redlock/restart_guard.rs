@@ -45,7 +45,7 @@ pub(super) struct RestartGuard {
     run_ids: Mutex<Vec<Option<String>>>,
     /// For each server that may not vote: the time of its next check, and the reason.
     suspended: Mutex<Vec<Option<(Instant, String)>>>,
-    /// The fallback for when the longest ttl cannot be determined.
+    /// The ttl to assume when too few servers reply to determine the longest ttl.
     default_ttl: Duration,
     /// True if the manager acquires no locks, so that it never needs votes.
     is_operator: bool,
@@ -92,14 +92,13 @@ impl RestartGuard {
         self.suspended.lock().iter().flatten().count()
     }
 
-    /// Returns the uptime that a server without a valid marker needs before it may vote, or `None`
-    /// if it may vote immediately. `others` holds the servers that replied, and `longest` is the
-    /// longest ttl known to any server or to this manager.
+    /// Returns the uptime that a restarted server needs before it may vote, or `None` if it may
+    /// vote immediately. `others` holds the servers that replied, and `longest` is the longest ttl
+    /// known to any server or to this manager.
     ///
-    /// Each lock was granted by a majority. Some servers of that majority may be unreachable now,
-    /// and a minority may have lost their data. If `others` is still guaranteed to include one of
-    /// them with its data intact, `longest` covers all locks. Otherwise a lock with a longer,
-    /// unknown ttl may exist.
+    /// `longest` is reliable only if every possible majority includes a server that replied and
+    /// kept its data, assuming that at most a minority lost theirs. Otherwise a lock with a longer
+    /// ttl may exist, so the wait is at least `default_ttl`.
     fn required_uptime(&self, longest: Option<Duration>, others: &[ServerMemory]) -> Option<Duration> {
         let servers = self.endpoints.len();
         let quorum = servers / 2 + 1;
@@ -145,9 +144,8 @@ impl RestartGuard {
 struct ServerMemory {
     /// The server's time, in microseconds since 1970.
     time: u64,
-    /// True if the marker names this server process, which means that the server has lost no lock
-    /// since it was allowed to vote. A server that restarted from an old snapshot has the marker of
-    /// an earlier process.
+    /// True if the stored run id (the marker) is that of the running process, so the server has
+    /// lost no lock since it was allowed to vote. False after any restart, even from a snapshot.
     has_valid_marker: bool,
     longest_ttl: Option<Duration>,
     fence: Option<u64>,
@@ -197,8 +195,8 @@ async fn server_run(connection: &mut MultiplexedConnection) -> BackendResult<Ser
     match (info.get("run_id"), up) {
         (Some(run_id), Some(seconds)) => Ok(ServerRun {
             run_id: run_id.to_owned(),
-            // The server subtracts two times that are truncated to whole seconds, so the uptime may
-            // be almost a second too long.
+            // Subtract a second, because the server's rounding can overstate the uptime by that
+            // much.
             up: Duration::from_secs(seconds).saturating_sub(Duration::from_secs(1)),
         }),
         _ => Err(BackendError::permanent(
@@ -244,9 +242,9 @@ impl GuardedServer {
                 .suspend(self.index, remaining.min(RETRY_DELAY), reason.clone());
             return Err(BackendError::transient(reason));
         }
-        // Restore the counter before writing the marker, because a server with a marker must have a
-        // valid counter. Even if too few other servers replied, this server's time plus
-        // `FENCE_LEAD` is above every proposal that it has counted (see `acquire_vote.lua`).
+        // Restore the fencing token counter first, because writing the run id below lets the server
+        // vote. Use at least its time plus `FENCE_LEAD`, which exceeds every token that it
+        // accepted, even if too few other servers replied (see `acquire_vote.lua`).
         let fences = others.iter().filter_map(|memory| memory.fence);
         let fence = fences
             .max()
@@ -254,8 +252,8 @@ impl GuardedServer {
             .max(own.time.saturating_add(FENCE_LEAD));
         let raise = RAISE_FENCE.keys(1).arg(names.fence_counter()).arg(fence).with_source();
         store(connection, &raise).await?;
-        // This must also precede the marker, because other servers trust the longest ttl of a
-        // server that has a marker.
+        // Store the longest ttl before the run id too: a valid run id tells others to trust this
+        // ttl.
         if let Some(longest) = longest {
             store(connection, cmd("SET").arg(names.longest_ttl()).arg(millis(longest))).await?;
         }

@@ -56,7 +56,6 @@ fn parse_vote(reply: &Value) -> BackendResult<Vote> {
     }
 }
 
-/// Returns false if the claim does not hold the lock on this server.
 fn parse_raised(reply: &Value) -> BackendResult<bool> {
     match reply {
         Value::Int(-1) => Ok(false),
@@ -97,7 +96,7 @@ impl QuorumRequest {
 
 impl RedisBackend {
     /// Requests this server's vote. The server also records the longest ttl. `may_send` is called
-    /// with the connection just before each send, and returns false to prevent it.
+    /// with the connection just before each send; if it returns false, nothing is sent.
     pub(super) async fn vote(
         &self,
         request: &QuorumRequest,
@@ -111,7 +110,7 @@ impl RedisBackend {
         may_send()?;
         let reply = match connection.run_command(call.by_hash(), &deadline).await {
             Err(CommandError::NoScript) => {
-                // The claim may have been released meanwhile.
+                // Check again: the claim may have been released during the first attempt.
                 may_send()?;
                 connection.run_command(&call.with_source(), &deadline).await
             }
@@ -127,7 +126,7 @@ impl RedisBackend {
         parse_raised(&self.0.topology.run("", &request.0, None, &deadline).await?)
     }
 
-    /// Records that a lock may stay held for this long.
+    /// Raises the server's longest ttl to `ttl`. A restarted server waits that long before voting.
     pub(super) async fn record_ttl(&self, ttl: Duration, timeout: Duration) -> BackendResult<()> {
         let call = RAISE_FENCE.keys(1).arg(self.names().longest_ttl()).arg(millis(ttl));
         let deadline = self.deadline(timeout)?;

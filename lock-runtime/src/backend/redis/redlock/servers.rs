@@ -40,14 +40,14 @@ impl QuorumServers {
         self.background.get().ok_or_else(runtime_ended)
     }
 
-    /// Records a claim that is being acquired. It may have been acquired before, with another ttl.
+    /// Registers a claim that is being acquired, or returns its entry from an earlier attempt.
     pub(super) fn add_claim(&self, claim: &Claim) -> Arc<PendingClaim> {
         let new = || Arc::new(PendingClaim::new(self.members.len()));
         Arc::clone(self.claims.lock().entry(claim.value.token).or_insert_with(new))
     }
 
-    /// Adds a vote to the count. A claim that this manager has released is not a rival, even if a
-    /// slow server still stores it.
+    /// Adds a vote to the count. A `Busy` vote is not counted as a conflict if its holder is a
+    /// claim that this manager has already released.
     pub(super) fn count_vote(&self, count: &mut VoteCount, vote: BackendResult<Vote>) {
         match &vote {
             Ok(Vote::Busy { holder, .. }) if self.releases.is_released(holder) => count.add_released(),

@@ -9,8 +9,8 @@ use tokio::time::timeout;
 use crate::backend::redis::subscriptions::ChannelSubscription;
 use crate::backend::{BoxFuture, Notification, Subscription};
 
-/// How long to wait for the other servers after the first notification. An earlier acquire would
-/// still find the old lease on some of them.
+/// How long to wait for the other servers after the first release notification. Acquiring at once
+/// would still find the old lease on some of them.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
 
 pub(super) struct QuorumSubscription {
@@ -45,7 +45,7 @@ impl Subscription for QuorumSubscription {
                     notified.next().await;
                 }
             };
-            // After a timeout, the acquire finds out whether the lock is free.
+            // Wake the waiter even on a timeout: its acquire finds out whether the lock is free.
             drop(timeout(BATCH_DELAY, others).await);
             Notification::Changed
         })

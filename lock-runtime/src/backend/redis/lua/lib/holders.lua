@@ -2,8 +2,8 @@
 --
 -- The value of a non-exclusive claim ends with its mode: `shared`, or the number of semaphore
 -- permits. The lock key stores the first holder's value. A separate sorted set stores every
--- holder's value, scored by its expiry time (ms since 1970). The set is valid only if the lock's
--- value has a mode, because another client may have deleted the lock.
+-- holder's value, scored by its expiry time (ms since 1970). Ignore the set unless the lock's value
+-- has a mode: it may be left over from a deleted lock.
 
 local function server_ms()
   local time = redis.call('TIME')
@@ -26,7 +26,7 @@ local function end_with_last(lock, holders, now)
   return last
 end
 
--- `held` is the lock's value.
+-- Returns the value of the oldest live holder. `held` is the lock's value.
 local function oldest_holder(held, holders, now)
   if not holders or not mode_of(held)
     or (tonumber(redis.pcall('ZSCORE', holders, held)) or 0) > now

@@ -11,26 +11,25 @@
 -- - how many calls are waiting in its process
 -- - its channel, the number of its last request, and its value
 --
--- A message contains the first fencing token of a grant (0 means "send another acquire"), the
--- request number and the value.
+-- A message to a waiter contains the first fencing token of a grant (0 means "send another
+-- acquire"), the request number and the value.
 --
 -- A list is used because a sorted set plus a hash makes a release a fifth slower (measured).
 -- Finding an entry takes 0.2 us per waiting process. A wait queue counts as empty if the user lacks
 -- permission for it, or if another client uses its key.
 
 -- Returns the wait queue functions for the claim `value` at time `now`. Their `lock` argument is a
--- table of keys: {name, stream, queue, holders}. The closures are created on demand, because that
--- costs as much as a command and they are not needed if nobody is waiting.
+-- table of keys: {name, stream, queue, holders}. Fast paths skip this call, which is as slow as a
+-- Redis command.
 local function wait_queues(value, now)
   local queues = {}
   -- Limits the number of expired entries skipped per call, because the script blocks the server.
   local MAX_SKIPPED = 1000
   -- The suffix of a lock's value while it has no holder and is reserved for a notified waiter.
   local RESERVED = '\t-next'
-  -- How long others wait for a notified waiter after its reservation expires.
+  -- How long a notified waiter keeps its position after its reservation expires.
   local NOTIFIED_MS = 1300
-  -- Each request from a waiter has a new value that includes the request time. Only the first word,
-  -- the owner token, stays the same.
+  -- Identify the claim by its owner token, the value's first word. The rest changes per request.
   local token = string.match(value, '^%S*')
 
   local function is_own(other)
@@ -48,7 +47,7 @@ local function wait_queues(value, now)
   end
   queues.is_compatible = is_compatible
 
-  -- The namespace, and therefore the channel, may contain spaces.
+  -- Parses an entry. Its channel may contain spaces (from the namespace).
   local function parse(text)
     local valid_until, keep_ms, fences, since, channel, ending, claim =
       string.match(text, '^(%d+) (%d+) (%d+) (%d+) %d+ (.-:granted:%S+) (%d+ (.*))$')
@@ -73,7 +72,7 @@ local function wait_queues(value, now)
 
   local function find_own(texts)
     for i = 1, #texts do
-      -- The plain search avoids parsing most entries, which is slower.
+      -- Search for the token first, because parsing every entry is slow.
       if string.find(texts[i], token, 1, true) and is_own(parse(texts[i]).value) then
         return i
       end
@@ -94,8 +93,7 @@ local function wait_queues(value, now)
     return text ~= nil
   end
 
-  -- Ensures that the wait queue lives for at least `ms`. Doubles the ttl so that not every request
-  -- has to set it.
+  -- Ensures that the wait queue lives for at least `ms`. Sets twice that, to save later writes.
   local function keep_queue(lock, ms)
     if redis.call('PTTL', lock.queue) < ms then
       redis.call('PEXPIRE', lock.queue, 2 * ms)
@@ -138,7 +136,7 @@ local function wait_queues(value, now)
     elseif behind then
       joined = redis.pcall('LINSERT', lock.queue, 'BEFORE', behind, text)
     end
-    -- The user may lack the permission for LINSERT.
+    -- Append if there is no entry to insert before, or LINSERT is forbidden.
     if not own and type(joined) ~= 'number' then
       joined = redis.pcall('RPUSH', lock.queue, text)
     end
@@ -196,7 +194,7 @@ local function wait_queues(value, now)
   -- During a gap, returns nil and the gap's remaining ms.
   --
   -- LPOP or PEXPIRE must be the first write, so that a server that is out of memory accepts the
-  -- others.
+  -- later writes.
   function queues.grant_next(lock)
     for _ = 1, MAX_SKIPPED do
       local text = redis.pcall('LINDEX', lock.queue, '0')
@@ -212,7 +210,7 @@ local function wait_queues(value, now)
         return position.value
       end
       if stays then
-        -- Shorten the entry's validity in case the waiter is dead. A live waiter refreshes it.
+        -- Make the entry expire soon, in case the waiter is dead. A live waiter refreshes it.
         local valid_until = math.min(position.valid_until, now + position.keep_ms + NOTIFIED_MS)
         redis.call('PEXPIRE', lock.queue,
           math.max(redis.call('PTTL', lock.queue), valid_until - now + 1))
@@ -291,7 +289,7 @@ local function wait_queues(value, now)
       queues.pass_on(lock, channel)
       return 0
     end
-    -- Those behind this waiter may be able to share the lock with its holders.
+    -- Wake the waiters that this claim was blocking: they may be able to share the lock now.
     if was_waiting and mode_of(held) then
       queues.notify_sharing(lock, 0, mode_of(held))
     end
@@ -317,7 +315,8 @@ local function wait_queues(value, now)
       local last_end = end_with_last(lock.name, lock.holders, now)
       if last_end then
         if (own_end or was_waiting) and redis.pcall('LINDEX', lock.queue, '0') then
-          -- Compare scores rather than PTTL, because up to Redis 7.0 time advances during a script.
+          -- Tell the first waiter if the lock now expires sooner. PTTL cannot show this: up to
+          -- Redis 7.0, it changes during a script.
           if own_end and tonumber(last_end) < own_end then
             queues.notify_first(lock)
           end
@@ -334,7 +333,7 @@ local function wait_queues(value, now)
       end
       own_end = now
     end
-    -- A shared lock comes here only if it has no holder left.
+    -- The lock has no holder left.
     if own_end or was_waiting or mode then
       queues.pass_on(lock, channel)
     end
