@@ -61,6 +61,15 @@ impl BackgroundRuntime {
         }
     }
 
+    /// Returns the same runtime with timers of its own, for a task that must not keep the thread
+    /// alive.
+    #[cfg(feature = "queue")]
+    pub(crate) fn without_thread(&self) -> Arc<Self> {
+        let mut runtime = Self::on_caller_runtime(self.handle.clone());
+        runtime.clock = self.clock;
+        Arc::new(runtime)
+    }
+
     pub(crate) fn handle(&self) -> &Handle {
         &self.handle
     }

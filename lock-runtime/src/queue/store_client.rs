@@ -136,7 +136,10 @@ impl JobStoreClient {
         Q: StoreRequest<T>,
         F: FnOnce(T) -> R + Send,
     {
-        let (store, deadline) = (Arc::clone(&self.store), Deadline::after(&self.background, timeout));
+        let (store, deadline) = (
+            Arc::clone(&self.store),
+            Deadline::after(&self.background.without_thread(), timeout),
+        );
         async move {
             let mut delays = doubling_delays();
             let policy = |error: &BackendError| delays.next().filter(|_| error.kind == BackendErrorKind::Transient);
@@ -168,4 +171,30 @@ pub(super) trait StoreRequest<T>:
 impl<T, Q> StoreRequest<T> for Q where
     Q: for<'a> Fn(&'a dyn JobStore, Duration) -> BackendFuture<'a, T> + Send + Sync + 'static
 {
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_request_that_is_retried_in_the_background_does_not_keep_the_thread_alive() {
+        let client = JobStoreClient::new(&LockManager::in_memory(), None).unwrap();
+        let (attempt, mut attempts) = tokio::sync::mpsc::unbounded_channel();
+        client.request_in_background(
+            &TaskTracker::new(),
+            Duration::MAX,
+            move |_, _| {
+                let _ = attempt.send(());
+                Box::pin(std::future::ready(Err::<(), _>(BackendError::transient("down"))))
+            },
+            drop,
+        );
+        attempts.recv().await.unwrap();
+        attempts.recv().await.unwrap();
+        drop(client);
+        // The sender is dropped with the task.
+        let ended = async { while attempts.recv().await.is_some() {} };
+        tokio::time::timeout(Duration::from_secs(20), ended).await.unwrap();
+    }
 }
