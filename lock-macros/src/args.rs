@@ -1,4 +1,4 @@
-//! Parses the options of the attribute. `check` compares them with each other.
+//! Parses the options of the attribute.
 
 use crate::error::Errors;
 use crate::option_value::{self, Key, OnLost, Permits, Policy, Renew, Time, Value, Wait};

@@ -1,5 +1,5 @@
-//! Compares the options with each other and with the function. The checks are independent of each
-//! other, so that one error does not hide another.
+//! Checks that the options are valid together and for this function. The checks are independent, so
+//! that one error does not hide another.
 
 use crate::args::{Args, Given};
 use crate::compensation;
@@ -329,7 +329,8 @@ fn check_keys(keys: Vec<KeyOption>, item: Option<&Item>, used: &[Ident], errors:
     keys.filter(|keys| !keys.is_empty())
 }
 
-/// Parses a template. `used` are the variables in the values of all options.
+/// Parses a key template and resolves its placeholders. `used` lists the variables that the options
+/// use.
 fn check_template(literal: &LitStr, item: Option<&Item>, used: &[Ident], errors: &mut Errors) -> Option<Key> {
     if !literal.suffix().is_empty() {
         errors.over(literal, "a key cannot have a literal suffix: remove the suffix");

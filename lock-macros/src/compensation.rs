@@ -13,7 +13,8 @@ use syn::spanned::Spanned;
 /// The name of the variable for the `LostReason`.
 const REASON: &str = "reason";
 
-/// Finds the parameters in `call`. Reports those that cannot be cloned.
+/// Finds the parameters that `call`, the `compensate` expression, uses. Reports `&mut` ones, which
+/// cannot be cloned.
 pub(crate) fn check(call: &Expr, item: &Item, errors: &mut Errors) -> Compensation {
     let span = call.span();
     let mut tokens = call.to_token_stream();

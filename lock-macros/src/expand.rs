@@ -194,8 +194,8 @@ fn run_once(private: &Private<'_>, once: &OncePlan, item: &Item, [call, body]: [
     let ty = erased_return_type::erased(item);
     let span = item.body.output.as_ref().map_or_else(mixed_site, located);
     let result_codec = quote_spanned!(span=> #private::result_codec::<#ty, _>());
-    // `__once` and `__fingerprint` are declared by `set_durations` and `hash_fingerprint`, before
-    // the parameters move into the body.
+    // `set_durations` declares `__once`, and `hash_fingerprint` declares `__fingerprint`, before
+    // the body takes the parameters.
     let ttl = once.ttl.constant().map_or_else(|| mixed("__once"), constant);
     let fingerprint = match once.fingerprint {
         Some(_) => quote_spanned!(mixed_site()=> Some(__fingerprint)),
@@ -338,8 +338,8 @@ fn set_manager(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> Option
 
 /// Output: `call::<Ret>(&const { CallOptions::retry().site(..) })`
 ///
-/// If the return type does not fit the `on_conflict` policy, the compiler reports a single error at
-/// the return type, because the output names it only once.
+/// `Ret` appears only once, so that a return type that does not suit `on_conflict` causes a single
+/// compile error.
 fn new_call(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let options = call_options(private, plan, item);
     if plan.error.is_some() {

@@ -71,8 +71,7 @@ fn attribute(args: proc_macro2::TokenStream, item: proc_macro2::TokenStream) -> 
     let plan = check::check(args, function.as_ref(), &mut errors);
     match (errors.finish(), plan, function) {
         (Ok(()), Some(plan), Some(function)) => expand::expand(&plan, &function),
-        // No plan and no error means a bug in `check`. Fail the build instead of silently emitting
-        // a function without a lock.
+        // `check` has a bug. Fail the build instead of silently emitting a function without a lock.
         (Ok(()), _, _) => macro_panic::bug("no plan, and no error says why", &item),
         (Err(mut tokens), _, _) => {
             tokens.extend(param_attributes::without(item));

@@ -8,7 +8,7 @@ use quote::ToTokens;
 use std::time::Duration;
 use syn::{Expr, Ident, Lit, LitStr, Path};
 
-/// One lock of the option `key`: a template, or an expression.
+/// One key in the `key` option: a template, or an expression.
 pub(crate) enum Key {
     Template(LitStr),
     Expression(Expr),

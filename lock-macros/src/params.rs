@@ -46,7 +46,7 @@ pub(crate) enum Passing {
     Shared,
     /// `&mut T`: it cannot be copied
     Exclusive,
-    /// by `Clone`
+    /// `T`: the value is cloned
     Owned,
 }
 
@@ -136,10 +136,11 @@ fn param(position: usize, arg: &FnArg, queue_attrs: QueueAttributes, used: &[Ide
 fn pattern(pat: &Pat, passing: Passing, hidden: Ident, used: &[Ident], has_other_macros: bool) -> ParamKind {
     let bindings = patterns::bindings(pat);
     let complete = match passing {
-        // Keep the pattern: the function does not drop a borrowed value, so order is irrelevant.
+        // Keep the pattern: drop order is irrelevant for a borrowed value.
         Passing::Shared | Passing::Exclusive => Some((pat.clone(), Vec::new())),
-        // Destructure in the body, since no other macro needs the names. In the signature, a
-        // pattern on a `Drop` type only copies fields, and the value would outlive the lock.
+        // Destructure in the body, since no other macro needs the names. A pattern in the signature
+        // cannot move fields out of a `Drop` type, so that value would be dropped after the
+        // release.
         Passing::Owned if !has_other_macros => None,
         Passing::Owned => patterns::complete(pat, &hidden),
     };

@@ -35,7 +35,7 @@ pub(crate) struct LockOptions {
     pub(crate) permits: Option<Permits>,
 }
 
-/// One lock of the option `key`.
+/// One key in the `key` option.
 pub(crate) enum Key {
     /// The template as written, and its parts.
     Template(LitStr, Vec<KeyPart>),

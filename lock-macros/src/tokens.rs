@@ -54,7 +54,7 @@ pub(crate) fn mixed(name: &str) -> TokenStream {
     proc_macro2::Ident::new(name, Span::mixed_site()).into_token_stream()
 }
 
-/// Returns the position of the user's tokens, for errors, with the hygiene of generated names.
+/// Returns a span that points errors at `tokens`, but has `mixed_site` hygiene.
 pub(crate) fn located(tokens: &impl ToTokens) -> Span {
     syn::spanned::Spanned::span(tokens).resolved_at(Span::mixed_site())
 }

@@ -251,8 +251,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Marks a manager that never acquires locks. It needs fewer permissions, and can list and
-    /// release locks even on Redlock servers that may not grant locks yet.
+    /// Configures a manager for the CLI, which never acquires locks. It needs fewer permissions,
+    /// and also works on Redlock servers that do not grant locks yet.
     #[cfg(feature = "cli-core")]
     pub(crate) fn operator(mut self) -> Self {
         self.settings.is_operator = true;
@@ -350,8 +350,8 @@ impl LockManagerBuilder {
             ));
         };
         let (backend, clock_source) = url::open(&address, &self.settings)?;
-        // Make this thread wait for pending releases when it exits. It is usually the main thread,
-        // which the first call may not run on.
+        // Make this thread, usually the main thread, wait for pending releases when it exits. Do it
+        // now, because the first call may run on another thread.
         crate::background::thread_exit::wait_at_thread_exit();
         let mut context = ManagerContext::new(backend, self.settings.namespace, &owner);
         (context.default_ttl, context.default_wait) = (self.settings.default_ttl, self.default_wait);

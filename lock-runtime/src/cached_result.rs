@@ -16,11 +16,11 @@ use crate::error::LockError;
 use crate::key::Key;
 use crate::mutex::Mutex;
 
-/// The SHA-256 of the option `fingerprint`, in hexadecimal.
+/// The SHA-256 hash of the user's `fingerprint = …` value, in hexadecimal.
 #[derive(Debug, Clone)]
 pub struct Fingerprint(Box<str>);
 
-/// Hashes the option `fingerprint`.
+/// Hashes the user's `fingerprint = …` value.
 pub fn fingerprint<T: AsRef<[u8]> + ?Sized>(request: &T) -> Fingerprint {
     let hash = hmac_sha256::Hash::hash(request.as_ref());
     Fingerprint(hash.iter().map(|byte| format!("{byte:02x}")).collect())
@@ -30,8 +30,8 @@ pub fn fingerprint<T: AsRef<[u8]> + ?Sized>(request: &T) -> Fingerprint {
 pub(crate) struct Function {
     /// The module path and name that operators see.
     pub(crate) path: &'static str,
-    /// The type name of an item declared inside the function. It distinguishes methods of two types
-    /// in one module, which have the same `path`.
+    /// The `type_name` of an item declared inside the function. Unlike `path`, it includes the type
+    /// that a method belongs to.
     pub(crate) inner_item: &'static str,
     pub(crate) formerly: &'static [&'static str],
 }
@@ -51,9 +51,9 @@ impl Function {
     }
 }
 
-/// How one call with `once` reads and writes records.
+/// The settings with which a `once` call reads and writes its cached result.
 pub(crate) struct ResultSpec {
-    /// `None` for a [`LockRequest`](crate::LockRequest).
+    /// The annotated function, or `None` for a [`LockRequest`](crate::LockRequest).
     pub(crate) function: Option<Function>,
     pub(crate) fingerprint: Option<Fingerprint>,
     pub(crate) ttl: Duration,
@@ -66,8 +66,8 @@ pub(crate) struct ResultSpec {
 }
 
 impl ResultSpec {
-    /// Builds the record of a success. If the value cannot be serialized, the record holds the
-    /// error instead: later calls then fail rather than run the body again.
+    /// Builds the JSON to cache after a successful call. If serialization failed, it contains the
+    /// error instead, so later calls fail rather than run the body again.
     pub(crate) fn record(&self, value: Result<&RawValue, &str>) -> String {
         let path = self.function.map(|function| function.path);
         let qualified = self.function.map(|function| function.qualified_path());
@@ -86,7 +86,7 @@ impl ResultSpec {
         object(labels.chain(value.ok().map(|value| ("value", value.to_string()))))
     }
 
-    /// Returns the value in `record`, if its function and fingerprint match this call.
+    /// Decodes a cached result. Fails if it belongs to another function or fingerprint.
     pub(crate) fn read<T>(
         &self,
         key: &Key,

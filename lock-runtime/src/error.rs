@@ -302,7 +302,7 @@ impl LockError {
         }
     }
 
-    /// Creates a conflict for the key in `keys` that `holder` holds.
+    /// Creates a `Conflict` that names the held key, or the first key if that is unknown.
     pub(crate) fn held_by(keys: &Keys, waited: Duration, holder: Option<StoredLock>) -> Self {
         let key = holder
             .as_ref()

@@ -84,7 +84,7 @@ impl LockGuard {
 impl Drop for LockGuard {
     fn drop(&mut self) {
         if !std::thread::panicking() {
-            // Release explicitly, or dropping the handle would count as a cancelled body.
+            // Release explicitly, because a dropped handle is counted as a cancellation.
             drop(self.handle.release());
         }
     }

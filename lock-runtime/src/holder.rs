@@ -10,8 +10,8 @@ use crate::key::Key;
 /// A lock as the backend stores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StoredLock {
-    /// The text of an [`OwnerToken`](crate::backend::OwnerToken). Other clients may store only a
-    /// token.
+    /// The lock's value: an [`OwnerToken`](crate::backend::OwnerToken) as text, or whatever another
+    /// client library stored.
     pub(crate) value: String,
     /// The remaining time without a renewal; `None`: the lock has no ttl.
     pub(crate) remaining: Option<Duration>,
@@ -60,8 +60,8 @@ struct ValueParts<'a> {
 
 impl<'a> ValueParts<'a> {
     fn of(value: &'a str) -> Self {
-        // Show no labels unless the value starts with one of our owner tokens: another client's
-        // value could contain a secret.
+        // Show the owner and function only if this library wrote the value: another client's value
+        // could contain a secret.
         let Some((token, label)) = value
             .split_once(' ')
             .filter(|(token, _)| Uuid::try_parse(token).is_ok())
@@ -119,7 +119,8 @@ impl Holder {
         }
     }
 
-    /// `own_fence` looks up the fencing token for an owner token among this manager's own leases.
+    /// Builds a `Holder` from the backend's reply. `own_fence` returns the fencing token if this
+    /// manager holds the lock.
     pub(crate) fn new(key: Key, held: HeldLock, own_fence: impl FnOnce(Uuid) -> Option<Fence>) -> Self {
         let token = Uuid::try_parse(token_of(&held.lock.value));
         Self {

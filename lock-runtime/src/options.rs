@@ -46,7 +46,7 @@ pub(crate) enum OnLost {
     Continue,
 }
 
-/// Who is expected to drop a body early. Decides whether that logs a warning.
+/// Who may cancel a body. This decides whether a cancellation logs a warning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StoppedBy {
     /// The caller, usually by accident, so a warning is logged. A shield prevents the drop.
@@ -166,8 +166,8 @@ impl CallOptions {
         Self::new(OnConflict::Queue)
     }
 
-    /// `name` is the key template. It is empty if the key is an expression, in which case the
-    /// function's path is used.
+    /// Sets the call site. `name` is the key template; if it is empty (the key is an expression),
+    /// `function` is used.
     #[must_use]
     pub const fn site(mut self, name: &'static str, function: &'static str) -> Self {
         let name = if name.is_empty() { function } else { name };
@@ -284,7 +284,6 @@ pub(crate) struct ResolvedOptions {
     pub(crate) wait: WaitLimits,
     pub(crate) backoff: (Duration, Duration),
     pub(crate) mode: LockMode,
-    /// Whether the call is nested in a locked body.
     pub(crate) caller: Caller,
     /// True if the call has `once`: it stops waiting when another call caches a result.
     pub(crate) awaits_result: bool,
@@ -296,8 +295,8 @@ pub(crate) struct ResolvedOptions {
 pub(crate) struct WaitLimits {
     /// How long to wait for a held lock. `None` means no waiting.
     pub(crate) holder: Option<Duration>,
-    /// How long to wait for an unavailable backend. `None`: wait only to learn whether the request
-    /// succeeded.
+    /// How long to wait for an unavailable backend. `None`: retry only to learn whether an
+    /// unanswered request acquired the lock.
     pub(crate) backend: Option<Duration>,
 }
 
@@ -305,8 +304,8 @@ pub(crate) struct WaitLimits {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LeaseOptions {
     pub(crate) metrics: LockMetrics,
-    /// The current holder's [`CallSite::function`]. After a hand-off, the claim still names the
-    /// first holder's.
+    /// The function that holds the lease now. After a hand-off, the claim still names the function
+    /// that first acquired it.
     pub(crate) function: &'static str,
     pub(crate) stopped_by: StoppedBy,
     pub(crate) ttl: Duration,

@@ -8,7 +8,7 @@ use tracing::Span;
 #[derive(Clone)]
 pub(crate) struct QueueSettings {
     pub(crate) max_payload_bytes: usize,
-    /// Dead letters are not counted.
+    /// The maximum number of jobs, not counting dead letters.
     pub(crate) max_calls: u64,
     pub(crate) propagation: Option<Arc<dyn TracePropagation>>,
 }

@@ -1,4 +1,4 @@
-//! Locks without the attribute: a request with options, for a guard or a future.
+//! `LockRequest`: acquires locks without the attribute macro.
 
 use std::future::Future;
 use std::panic::Location;
@@ -49,7 +49,7 @@ pub struct LockRequest {
 }
 
 impl LockManager {
-    /// Creates a request for the lock `key`. The key is not encoded, and is validated when the lock
+    /// Creates a request for the lock `key`. The key is used as is, and is validated when the lock
     /// is acquired.
     #[track_caller]
     pub fn lock(&self, key: impl Into<Key>) -> LockRequest {
@@ -77,7 +77,7 @@ impl LockManager {
     }
 
     fn request_for(&self, keys: Keys, caller: &'static Location<'static>) -> LockRequest {
-        // The default name is the file without the line number, which unrelated edits would change.
+        // Default to the file name. A line number would change with unrelated edits.
         let file = caller.file();
         LockRequest {
             manager: self.clone(),

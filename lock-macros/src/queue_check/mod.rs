@@ -216,7 +216,7 @@ fn check_state_attribute(param: &Param, errors: &mut Errors) -> bool {
     !queue_attrs.state.is_empty()
 }
 
-/// Returns `T` of a `#[state]` parameter `&T`. Reports other types.
+/// Returns the `T` in a `#[state]` parameter of type `&T`. Any other type is an error.
 fn state(pat: &TokenStream, ty: &Type, errors: &mut Errors) -> Option<Type> {
     let why = "many calls use the worker's state at the same time";
     let reference = match ungrouped(ty) {

@@ -92,8 +92,8 @@ pub(crate) struct Attempt<'a> {
     caller: Caller,
     /// The index of the key that was held when the last request was refused.
     pub(crate) busy_key: Option<usize>,
-    /// The key indices in the order of the current [reservation](super::reservation). Empty if
-    /// there is none.
+    /// The indices of the keys, in the order in which the current [reservation](super::reservation)
+    /// locks them. Empty without a reservation.
     pub(crate) reserves: Vec<usize>,
     pub(crate) latency: Duration,
     /// The maximum request timeout. It doubles each time it expires.
@@ -199,10 +199,10 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Records a failure for the outage log. The acquire counts as failing until it gets a reply or
-    /// is dropped.
+    /// Records a failed request, and reports an outage if requests have been failing for long
+    /// enough.
     fn record_failure(&mut self, key: &Key, sent: BootInstant, failure: &BackendError) {
-        // Skip conflicts, which are no outage, and permanent failures, which the caller receives.
+        // Only temporary failures count as an outage.
         if matches!(
             failure.kind,
             BackendErrorKind::Transient | BackendErrorKind::Releasing | BackendErrorKind::Unconfirmed

@@ -1,8 +1,8 @@
-//! Limits the concurrent first requests of readers of one lock and of `once` calls. These calls do
-//! not queue behind each other before their first request.
+//! Limits how many calls send their first request at the same time. It applies to `once` calls and
+//! to the readers of one lock, because they do not queue behind each other before that request.
 //!
-//! Without a limit, a burst would build many requests only for the backend to shed them, which
-//! slows down other requests. A call waits here before it builds its request.
+//! Without a limit, a burst would build many requests that the backend then rejects as overload,
+//! which slows down other requests. A call waits here before it builds its request.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,20 +25,21 @@ pub(super) const MAX_READER_REQUESTS: usize = if cfg!(test) { 256 } else { 8_192
 #[cfg(feature = "once")]
 pub(super) const MAX_RESULT_READS: usize = MAX_READER_REQUESTS / 4;
 
-/// A limit is stuck, and lets all waiting calls through, if none gets a permit for this long. The
-/// cause is then an unreachable server or permit holders that are not polled, not overload.
+/// If no waiting call gets a permit for this long, all are let through. The cause is then not
+/// overload, but an unreachable server or unpolled permit holders.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
 
 pub(crate) struct Limit {
     capacity: usize,
-    /// Closed and replaced when the limit is stuck.
+    /// Closed and replaced to let all waiting calls through.
     permits: Mutex<Arc<Semaphore>>,
     /// Counts the calls that have waited for a permit and got it.
     passed: AtomicU64,
     is_watched: AtomicBool,
 }
 
-/// Also keeps its limit alive, because the map of reader limits has only weak references.
+/// Allows one call to send its first request. Keeps its `Limit` alive, because the map of limits
+/// has only weak references.
 pub(crate) struct Permit {
     _permit: OwnedSemaphorePermit,
     _limit: Arc<Limit>,
@@ -86,8 +87,8 @@ impl Limit {
         }))
     }
 
-    /// Waits for an `interval` in which no waiting call gets a permit. Then lets any waiting calls
-    /// through, and ends.
+    /// Lets all waiting calls through once a whole `interval` passes in which none of them gets a
+    /// permit.
     async fn watch(self: Arc<Self>, interval: Duration) {
         loop {
             let before = self.passed.load(Ordering::Relaxed);

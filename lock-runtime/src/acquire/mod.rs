@@ -36,8 +36,8 @@ use crate::telemetry::Telemetry;
 
 /// The total time for all requests of a call without `wait`. Such a call must return within 5 s.
 const NO_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
-/// A call still waiting in `wait_for_entry` gets no acquire task once it has less time left than
-/// this. With a thousand calls ahead of it, its task would only waste background thread time.
+/// A call stops waiting for a permit in `wait_for_entry` this long before its deadline. With a
+/// thousand calls ahead of it, starting an acquire task that late would be wasted work.
 const MIN_TASK_WAIT: Duration = Duration::from_millis(100);
 pub(crate) const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
@@ -87,9 +87,9 @@ impl Acquirer {
         }
         let telemetry = || Telemetry::capture(context.redact_keys);
         let started = self.clock().now().minus(options.delay);
-        // An exclusive multi-key call that waits skips its first request if a key is known to be
-        // held: many such requests would delay the call that is next in line. Other modes always
-        // try, because a held lock may still have room.
+        // A waiting, exclusive multi-key call skips its first request if a key is known to be held:
+        // such requests delay the call that is next in line. Other modes may find room in a held
+        // lock.
         let may_skip =
             keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
         let (_permit, entered) = if may_skip {
@@ -160,8 +160,8 @@ impl Acquirer {
         passed.map_err(|failure| failure.into_lock_error(key))
     }
 
-    /// Waits while too many calls of this process wait for one of `keys`. Keep the permit for the
-    /// rest of the wait.
+    /// Waits for a permit if too many calls of this process are waiting for one of `keys`. The
+    /// caller must keep the permit while it waits for the locks.
     async fn wait_for_entry(
         &self,
         keys: &Keys,
@@ -192,8 +192,8 @@ impl Acquirer {
         }
     }
 
-    /// Retries until the lock is granted, a reply is final, or `wait.backend` has passed since
-    /// `entered`.
+    /// Requests the lock, and retries after temporary backend failures for up to `wait.backend`,
+    /// counted from `entered`.
     async fn try_acquire(
         &self,
         keys: &Keys,

@@ -76,16 +76,17 @@ pub(super) async fn acquire(
     in_steps(acquirer, claim, whole, (steps, Refusal::KeepsNone), busy_key, timeout).await
 }
 
-/// What happens to the locks of the other steps if the claim must wait for one step.
+/// Which of its locks a claim keeps when it must wait for another one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Refusal {
     KeepsNone,
     KeepsEarlier,
 }
 
-/// Sends the steps in a fixed order, in two rounds of parallel requests. Round one goes up to the
-/// step with `busy_key` (by default, the first step). Round two follows only if all of those are
-/// granted. So competing claims wait at their first common key, instead of each taking some keys.
+/// Acquires `steps` (groups of locks, one request each) in two rounds of parallel requests. Round
+/// one ends with the step that contains `busy_key`, or else with the first step. Round two follows
+/// only if all of round one is granted. So competing claims wait at their first common key, instead
+/// of each taking some keys.
 async fn in_steps(
     acquirer: &Acquirer,
     claim: &Claim,
@@ -95,8 +96,8 @@ async fn in_steps(
     timeout: &(dyn Fn() -> Duration + Sync),
 ) -> BackendResult<Acquired> {
     let backend = &acquirer.context().backend;
-    // Disable grants by another holder's release: they would give this claim only some of its
-    // locks.
+    // Do not let a holder's release pass its lock to this claim, which would then hold only some of
+    // its locks.
     let queue = request.queue.map(|queue| QueueRequest {
         grant_ttl: Duration::ZERO,
         ..queue
@@ -213,8 +214,8 @@ fn for_claim(mut reply: Acquired, step: &Claim, claim: &Claim) -> Acquired {
     reply
 }
 
-/// Releases these steps and waits for the replies, so that nobody finds their locks held
-/// afterwards. Returns false if a release request may still reach the server, or after `timeout`.
+/// Releases the locks in `steps` and waits for the replies. Returns false on timeout, or if a
+/// release request may still reach the server later.
 async fn release(acquirer: &Acquirer, steps: &[Claim], ttl: Duration, timeout: Duration) -> bool {
     let (clock, sent) = (acquirer.clock(), acquirer.clock().now());
     let longest = acquirer.background().latency.at_least(SLOW_RELEASE);

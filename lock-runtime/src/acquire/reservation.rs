@@ -17,10 +17,12 @@ use crate::key::Keys;
 /// The length of the first reservation, without the time for its requests.
 const FIRST_LENGTH: Duration = Duration::from_millis(400);
 
-/// Identifies each key by its index in the call's key list.
+/// The reservation state of one multi-key call. Keys are stored as indices into the call's key
+/// list.
 #[derive(Default)]
 pub(super) struct Reservation {
-    /// The keys found held since the last reservation. The call is waiting for the last one.
+    /// The keys that have blocked the call since the last reservation. The last entry blocks it
+    /// now.
     waited_for: Vec<usize>,
     /// All keys, in the order of reserving. Empty before the first reservation.
     order: Vec<usize>,

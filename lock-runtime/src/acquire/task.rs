@@ -32,14 +32,14 @@ use crate::key::Key;
 use crate::lease::release;
 use crate::options::{Caller, LockMode};
 
-/// The ttl of a lock that a release grants to the head of the wait queue, excluding request
-/// latency. It limits how long the lock stays held if the receiving process has died.
+/// The initial ttl, before latency is added, when a release passes the lock to the first entry in
+/// the server's wait queue. It is short in case the receiving process has died.
 const GRANT_TTL: Duration = Duration::from_millis(1_500);
 /// How long a slow caller may hold up the other waiters, while it sends its own requests or picks
 /// up a cached result.
 const CALLER_TIMEOUT: Duration = Duration::from_millis(100);
-/// After a grant to this process, the task waits this long before its next request, so that a short
-/// body's release is sent first.
+/// The delay between a grant to this process and the next request, so that a short body can release
+/// first.
 const SHORT_BODY: Duration = Duration::from_millis(2);
 /// The backend keeps a wait queue position for this long after the task's next poll is due.
 const QUEUE_POSITION_GRACE: Duration = Duration::from_secs(1);
@@ -104,8 +104,8 @@ impl AcquireTask {
         }
     }
 
-    /// Waits for the first caller's first reply, which is usually immediate. The wait is limited,
-    /// because a caller that is not being polled must not block the others.
+    /// Waits for the reply to the request that the first caller sends by itself. The wait is
+    /// limited, because a caller whose future is not polled must not block the others.
     async fn wait_for_first_try(&self) {
         if !self
             .wait_for_change(self.acquirer.background().latency.at_least(CALLER_TIMEOUT))
@@ -115,8 +115,8 @@ impl AcquireTask {
         }
     }
 
-    /// Fails the overdue waiters, or all waiters if the error is final. Returns `Break` if no
-    /// waiter is left.
+    /// Fails the waiters that are past their deadline, or all waiters if the error is permanent.
+    /// Returns `Break` if none is left.
     fn refuse(&self, not_granted: &NotGranted) -> ControlFlow<()> {
         let is_final = match not_granted {
             NotGranted::Busy(_) | NotGranted::Queued(_) => false,
@@ -272,16 +272,16 @@ impl<'a> Acquisition<'a> {
                 None
             }
         };
-        // Sleep until this task's turn, unless an overdue waiter needs one last reply to
-        // distinguish a conflict from an outage.
+        // Sleep until it is this task's turn, unless a waiter has timed out. Its error depends on
+        // whether the lock is held or the backend is down.
         if permission == Permission::Wait && !task.any(Waiter::is_overdue) {
             task.wait_for_change(self.waiter.options.backoff.1.max(CALLER_TIMEOUT))
                 .await;
             return Continue(());
         }
         let now = task.now();
-        // Fail overdue waiters with the holder that another task saw, so that many simultaneous
-        // timeouts do not each send a request.
+        // If another task recently saw the lock held, fail the timed-out waiters with that
+        // conflict. This saves a request for each timeout.
         if permission == Permission::Wait
             && let Some(holder) =
                 task.acquirer
@@ -318,8 +318,7 @@ impl<'a> Acquisition<'a> {
         if !self.claim.is_stored {
             self.replace_claim();
         } else if self.reservation.until().is_none() {
-            // Refresh `since`, so that it shows when the lock was acquired, not when the wait
-            // began.
+            // Update `since`, which must show when the lock was acquired.
             self.claim.claim.value.since = wall_time();
         }
         Continue(())
@@ -335,7 +334,7 @@ impl<'a> Acquisition<'a> {
 
     fn queue_request(&self, calls: u64, check_delay: Duration) -> QueueRequest {
         let latency = self.task.acquirer.background().latency.get();
-        // A hand-off between readers would overtake waiting writers.
+        // Readers get no hand-offs, because they would overtake waiting writers.
         let hands_off = self.task.acquirer.context().hand_off && self.waiter.options.mode != LockMode::Shared;
         QueueRequest {
             request_number: self.claim.requests + 1,
@@ -416,7 +415,8 @@ impl<'a> Acquisition<'a> {
         };
         let name = turn_name(key, self.waiter.options.mode);
         if self.reservation.keeps_busy_key() {
-            // The call reserves a key that others are waiting for, so it must not wait for a turn.
+            // Poll without waiting for a turn, because this call already holds a lock that others
+            // are waiting for.
             self.turn = None;
         } else if self.turn.as_ref().is_none_or(|turn| turn.name() != name) {
             self.turn = Some(
@@ -495,7 +495,8 @@ impl<'a> Acquisition<'a> {
             return;
         };
         if task.any(|waiter| !waiter.options.awaits_result) {
-            // A call without `once` still needs the wait queue position.
+            // Publish the result but keep the claim, because a waiter without `once` still needs
+            // the lock.
             return context.result_waiters.publish(&task.name, read, &record);
         }
         // Release the claim before the calls return, because the previous holder's release may have

@@ -20,8 +20,8 @@ use crate::options::LockMode;
 /// interval of 500 ms.
 const REPLY_LIFETIME: Duration = Duration::from_millis(700);
 
-/// At this latency or above, a task sends its request right after a release by this process,
-/// without waiting for the release notification. Below it, that would save no time.
+/// From this latency on, a task requests a lock as soon as this process releases it, without
+/// waiting for the notification. At lower latencies, that saves no time.
 const FAR_AWAY: Duration = Duration::from_millis(8);
 
 /// The maximum number of calls per contended key that get an acquire task; the rest wait for a
@@ -43,7 +43,7 @@ struct TurnQueue {
     /// Wakes the task whose turn it is.
     current: Arc<Notify>,
     waiting: BTreeMap<Priority, WaitingTask>,
-    /// The total number of calls of the waiting tasks.
+    /// How many calls the tasks in `waiting` serve.
     calls: u64,
     last_number: u64,
     /// The holder that the server last reported to one of the tasks, and when.
@@ -55,8 +55,8 @@ struct TurnQueue {
     entry: Entry,
 }
 
-/// Limits how many new calls may start a task. Dropping it closes the semaphore to let waiting
-/// calls through, because the permit holders may keep their permits while they wait for other keys.
+/// Limits how many calls for this key may start an acquire task. Dropping it lets all waiting calls
+/// through, because calls that now wait for other keys may not return their permits.
 struct Entry(Arc<Semaphore>);
 
 impl Entry {
@@ -105,8 +105,8 @@ pub(super) struct Turn<'a> {
     priority: Priority,
 }
 
-/// Names the turn queue of a key. Each mode has its own, so that a writer joins the server's wait
-/// queue at once. If it waited for this process's readers, later readers could overtake it.
+/// Returns the name under which tasks take turns to poll `key`. It includes the mode, so that a
+/// writer does not wait behind this process's readers, where later readers could overtake it.
 pub(super) fn turn_name(key: &Key, mode: LockMode) -> String {
     format!("{}\n{mode:?}", key.name())
 }

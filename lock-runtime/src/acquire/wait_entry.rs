@@ -13,8 +13,8 @@ use crate::error::LockError;
 use crate::holder::StoredLock;
 use crate::options::LockMode;
 
-/// How long a caller waits for one last backend reply after its wait times out. The call must
-/// return within 1 s of that timeout.
+/// How long a timed-out caller waits for the reply to its final attempt. The call must return
+/// within 1 s of its timeout.
 pub(crate) const REPLY_GRACE: Duration = Duration::from_millis(700);
 
 /// Dropping the entry removes the caller from the wait queue. If the caller was granted a lease in
@@ -53,13 +53,12 @@ impl<'a> WaitEntry<'a> {
         Ok(position)
     }
 
-    /// Returns true if the queue was empty, so that the caller must send its own requests.
+    /// Returns true if the caller must first try to acquire the lock by itself.
     pub(crate) fn tries_itself(&self) -> bool {
         self.tries_itself
     }
 
-    /// Lets the task acquire the lock for the caller from now on. `holder` is the holder that
-    /// blocked the caller's own request.
+    /// Leaves further attempts to the acquire task. `holder` blocked the caller's own attempt.
     ///
     /// # Errors
     ///
@@ -84,7 +83,7 @@ impl<'a> WaitEntry<'a> {
         }
     }
 
-    /// Waits for the lock until the caller's wait is over.
+    /// Waits until the caller gets the lock, fails or times out.
     ///
     /// Cancel safe: dropping the future removes the caller from the wait queue.
     pub(crate) async fn wait(mut self) -> Outcome {
@@ -113,15 +112,14 @@ impl<'a> WaitEntry<'a> {
             }
             next = deadline.min(backend_deadline);
         }
-        // The wait has timed out. Wait for one last backend reply, unless the lock is already known
-        // to be held.
+        // Timed out. Wait for the result of a final attempt, unless the lock is known to be held.
         if let Some(wake) = self.with_queue(|queue| queue.request_last_reply(&waiter, clock.now())) {
             self.wake(wake);
             if let Some(outcome) = self.outcome_until(deadline.plus(REPLY_GRACE)).await {
                 return outcome;
             }
-            // No last reply came. Report a backend error, unless the server is slow and recently
-            // replied "busy".
+            // The final attempt got no reply in time. Report a backend error, unless the server is
+            // only slow and recently said that the lock is held.
             let (patience, now) = (acquirer.background().latency.at_least(Duration::ZERO), clock.now());
             if self.with_queue(|queue| queue.awaits_reply(&waiter) && !queue.was_busy_within(patience, now)) {
                 return Err(task::no_reply_error(waiter.key()));

@@ -15,9 +15,9 @@ use crate::background::clock::BootInstant;
 use crate::holder::StoredLock;
 use crate::options::LockMode;
 
-/// The time for which a "busy" reply of the backend counts as current.
+/// How long a reply that the lock is held counts as current.
 const BUSY_REPLY_LIFETIME: Duration = Duration::from_millis(100);
-/// Refusals shrink the next batch, but never below this size.
+/// The lower bound of `batch_limit`.
 const MIN_BATCH_LIMIT: usize = 128;
 
 #[derive(Default)]
@@ -28,14 +28,13 @@ pub(super) struct WaitQueue {
     /// The number of semaphore callers whose first requests are in flight. They are not in
     /// `waiters`.
     first_requests: u32,
-    /// The current batch covers all waiters and the lock has room for more holders, so a new caller
-    /// may send its own request instead of queueing.
+    /// A new caller may send its own request, because requests are in flight for all waiters and
+    /// the lock has room for more holders.
     has_room: bool,
-    /// During a batch, the start time of its last waiter. Requests are in flight for all waiters up
-    /// to that one.
+    /// While a batch of acquires is in flight: when its newest waiter started to wait.
     batch_end: Option<BootInstant>,
-    /// The size limit of the next batch. The server refuses all readers that arrived after a
-    /// waiting writer, so with many writers, unlimited batches would take quadratic time.
+    /// The most waiters to request the lock for at once. The server refuses readers that arrived
+    /// after a waiting writer, so with many writers, unlimited batches would take quadratic time.
     batch_limit: Option<usize>,
     position_delay: Duration,
     busy_at: Option<BootInstant>,
@@ -46,8 +45,8 @@ pub(super) struct WaitQueue {
     missing_reply: Option<(BootInstant, String)>,
     /// Notifies the acquire task. `None` if no task is running.
     task: Option<Arc<Notify>>,
-    /// Set when a hand-off empties the queue. The new holder's release does not return until the
-    /// task drops this guard; see `take_awaited_release`.
+    /// Set when a hand-off empties the queue. Delays the new holder's release from returning; see
+    /// `take_awaited_release`.
     awaited_release: Option<DropGuard>,
 }
 
@@ -87,8 +86,8 @@ impl WaitQueue {
         self.waiters.is_empty() && self.task.is_none()
     }
 
-    /// Returns true if a new caller may send its own request. A semaphore allows only as many such
-    /// requests as it has permits: more would be refused, and delay the useful ones.
+    /// Returns true if a new caller may send its own request. A semaphore allows one such request
+    /// per permit, because more would only be refused and delay the others.
     pub(super) fn may_try(&self, mode: LockMode) -> bool {
         let is_at_limit = matches!(mode, LockMode::Permits(permits) if self.first_requests >= permits);
         (self.has_room || self.is_idle()) && !is_at_limit
@@ -151,12 +150,12 @@ impl WaitQueue {
         self.wake_if(was_trying || !self.needs_task())
     }
 
-    /// Marks a timed-out caller as overdue, so that it gets one last reply. Returns `None` if it
-    /// needs no reply.
+    /// Requests a final attempt for a timed-out caller, and marks it as overdue. Returns `None` if
+    /// the caller should give up now.
     pub(super) fn request_last_reply(&mut self, waiter: &Arc<Waiter>, now: BootInstant) -> Option<Wake> {
         let goes_on = self.waiters.len() > 1;
-        // A waiter in the current batch stays for its reply. Under high contention, a batch
-        // consists of waiters about to time out, so if they left, all its grants would be wasted.
+        // If a request is in flight for this waiter, wait for the reply. Under high contention,
+        // most requests are for waiters about to time out, whose grants would otherwise be wasted.
         let is_in_batch = self.batch_end.is_some_and(|end| waiter.started() <= end);
         if !self.awaits_reply(waiter) || (goes_on && !is_in_batch && self.is_busy_at(now)) {
             return None;
@@ -183,8 +182,8 @@ impl WaitQueue {
         }
     }
 
-    /// Takes the guard that a releasing holder waits for. The task drops it after leaving the
-    /// backend's wait queue, or when a new waiter needs the task to stay there.
+    /// Takes the guard that keeps a holder's release from returning. The task drops it after
+    /// leaving the backend's wait queue, or when a new waiter arrives.
     pub(super) fn take_awaited_release(&mut self) -> Option<DropGuard> {
         self.awaited_release.take()
     }
@@ -194,14 +193,14 @@ impl WaitQueue {
         self.task.take_if(|current| Arc::ptr_eq(current, task)).is_some()
     }
 
-    /// Removes the first waiter if it is still sending its own requests, because it is slow or not
-    /// being polled. It rejoins the queue later.
+    /// Removes the first waiter if it is still sending its own requests, so that a slow caller does
+    /// not block the others. It rejoins later.
     pub(super) fn skip_first(&mut self) -> Option<Arc<Waiter>> {
         std::mem::take(&mut self.first_tries).then(|| self.waiters.pop_front())?
     }
 
-    /// Returns at most `room` waiters other than `except`. They stay in the queue. Call
-    /// [`end_batch`](Self::end_batch) when their requests have ended.
+    /// Selects up to `room` waiters, other than `except`, to request the lock for at once. They
+    /// stay queued. Call [`end_batch`](Self::end_batch) when the requests have ended.
     pub(super) fn begin_batch(&mut self, except: &Arc<Waiter>, room: usize) -> Vec<Arc<Waiter>> {
         let room = self.batch_limit.map_or(room, |limit| limit.min(room));
         let others = self.waiters.iter().filter(|waiter| !Arc::ptr_eq(waiter, except));
@@ -212,19 +211,18 @@ impl WaitQueue {
         batch
     }
 
-    /// How much to subtract from the first waiter's age when the task next joins the backend's wait
-    /// queue.
+    /// Returns how much to subtract from `waited` when the task next joins the backend's wait
+    /// queue: zero, or the latency of the last batch's first refusal.
     ///
-    /// Normally zero. After a batch with refusals, it is the time that the first refusal took. The
-    /// server dates a request by its arrival minus `waited`, so a delayed batch can rank behind a
-    /// slightly younger writer. The task must rank behind that writer too, or each of its grants
-    /// would admit only one call.
+    /// The server orders requests by arrival time minus `waited`, so a delayed batch of readers can
+    /// rank behind a slightly younger writer. The task must rank behind that writer too, or each of
+    /// its grants would admit only one call.
     pub(super) fn position_delay(&self) -> Duration {
         self.position_delay
     }
 
-    /// `admitted`: how many requests of the batch were granted. `refused_after`: how long the first
-    /// refusal took.
+    /// Ends a batch and sizes the next one. `admitted` counts the grants, and `refused_after` is
+    /// the latency of the first refusal.
     pub(super) fn end_batch(&mut self, admitted: usize, refused_after: Option<Duration>) {
         let is_limited = refused_after.is_some() || self.batch_limit == Some(admitted);
         self.batch_limit = is_limited.then(|| MIN_BATCH_LIMIT.max(2 * admitted));
@@ -232,9 +230,8 @@ impl WaitQueue {
         (self.has_room, self.batch_end) = (false, None);
     }
 
-    /// Removes `waiter` because it gets a lease, which the backend stores as `holder`. Returns the
-    /// number of other waiters that are not overdue, up to `max`, or `None` if `waiter` has already
-    /// left.
+    /// Removes `waiter`, which got the lock, and records `holder`. Returns how many others have not
+    /// timed out (at most `max`), or `None` if `waiter` already left.
     pub(super) fn take(
         &mut self,
         waiter: &Arc<Waiter>,
@@ -253,9 +250,8 @@ impl WaitQueue {
         )
     }
 
-    /// Removes and returns the first waiter if it can use the rest of a lease. If it was the only
-    /// waiter, the task must release its position in the backend's wait queue, and cancels the
-    /// returned token when that is done.
+    /// Removes and returns the first waiter if `can_use` accepts it. If it was the only one, also
+    /// returns a token that is cancelled once the task has left the backend's wait queue.
     pub(super) fn take_for_hand_off(
         &mut self,
         can_use: impl Fn(&Waiter) -> bool,
@@ -298,7 +294,7 @@ impl WaitQueue {
         reason.clone_into(&mut self.missing_reply.get_or_insert_with(|| (sent, String::new())).1);
     }
 
-    /// Records a reply that names no holder.
+    /// Records that the backend is reachable.
     pub(super) fn record_reply(&mut self) {
         self.missing_reply = None;
     }
@@ -327,8 +323,8 @@ impl WaitQueue {
     }
 
     fn index_of(&self, waiter: &Arc<Waiter>) -> Option<usize> {
-        // Waiters are almost sorted by start time. With many waiters, searching from the front
-        // would take quadratic time overall.
+        // Search outwards from a binary-search guess, because waiters are almost sorted by start
+        // time. A linear search would be quadratic overall.
         let guess = self.waiters.partition_point(|other| other.started() < waiter.started());
         let is_at = |index: &usize| self.waiters.get(*index).is_some_and(|other| Arc::ptr_eq(other, waiter));
         (0..self.waiters.len())

@@ -28,8 +28,7 @@ use crate::lease::state::{HandOffBudget, LeaseInner, NewLease, next_renewal};
 use crate::mutex::Mutex;
 use crate::options::{Caller, LockMode};
 
-/// The number of fencing tokens in each grant to a waiting claim, and so the maximum number of
-/// consecutive leases from one grant.
+/// How many fencing tokens a waiting claim requests. Each hand-off uses one.
 pub(crate) const FENCES_PER_GRANT: u64 = 64;
 /// A lease is handed off only within this time after its grant.
 const HAND_OFF_PERIOD: Duration = Duration::from_millis(100);
@@ -73,7 +72,7 @@ impl WaitQueues {
     ///
     /// # Errors
     ///
-    /// If a shutdown refuses it.
+    /// [`LockError::ShutDown`].
     pub(super) fn join(&self, waiter: &Arc<Waiter>, context: &ManagerContext) -> Result<Option<Wake>, LockError> {
         let mut by_name = self.by_name.lock();
         check_open(waiter, context)?;
@@ -103,7 +102,7 @@ impl WaitQueues {
     ///
     /// # Errors
     ///
-    /// If a shutdown refuses the caller.
+    /// [`LockError::ShutDown`].
     pub(super) fn end_first_try(&self, waiter: &Arc<Waiter>, context: &ManagerContext) -> Result<Wake, LockError> {
         let mut by_name = self.by_name.lock();
         check_open(waiter, context)?;
@@ -113,8 +112,7 @@ impl WaitQueues {
             .end_first_try(waiter))
     }
 
-    /// Fails the queued waiters that a shutdown refuses. Callers that join later fail in
-    /// `check_open`.
+    /// Fails the waiters that may no longer acquire locks during a shutdown.
     pub(crate) fn shut_down(&self, context: &ManagerContext) {
         let names: Vec<String> = self.by_name.lock().keys().cloned().collect();
         for name in names {
@@ -130,8 +128,8 @@ impl WaitQueues {
     }
 }
 
-/// Fails if a shutdown refuses the caller. Call this under the queues' mutex, so that a concurrent
-/// shutdown either is seen here or finds the waiter in its queue.
+/// Fails if the manager is shutting down and no longer accepts this caller. Hold the queues' mutex,
+/// so that a concurrent shutdown is either seen here or finds the waiter.
 fn check_open(waiter: &Waiter, context: &ManagerContext) -> Result<(), LockError> {
     if context.is_closed_to(waiter.options.caller) {
         return Err(waiter.shut_down_error());

@@ -27,7 +27,7 @@ pub(crate) struct Waiter {
     pub(crate) busy_key: OnceLock<usize>,
     telemetry: Telemetry,
     started: BootInstant,
-    /// The wait has timed out, and the caller only waits for one last reply.
+    /// The caller has timed out, and only awaits its final attempt.
     overdue: AtomicBool,
     result: Mutex<Option<oneshot::Sender<Outcome>>>,
 }
@@ -35,7 +35,8 @@ pub(crate) struct Waiter {
 pub(crate) type Outcome = Result<LeaseHandle, LockError>;
 
 impl Waiter {
-    /// If the receiver is dropped before it takes the lease, the lease is released.
+    /// Creates a waiter and the receiver of its result. Dropping the receiver releases an unread
+    /// lease.
     pub(crate) fn new(
         keys: Keys,
         options: ResolvedOptions,

@@ -17,7 +17,7 @@ const MIN_SHED_LEN: usize = 256;
 
 #[derive(Clone, Copy)]
 pub(super) struct Sheddable {
-    /// A hash collision only makes two keys share a turn, which is harmless.
+    /// A collision is harmless: the two keys share one queue.
     key_hash: u64,
     clock: Clock,
     /// After this time, too little of the timeout is left for a reply.
@@ -78,8 +78,7 @@ impl<T> Backlog<T> {
             if requests.is_empty() {
                 self.by_key.remove(&key_hash);
             } else if is_shed {
-                // Try the same key again. If it waited for another round, its next request would be
-                // shed too.
+                // Stay on this key: after another round, its next request would be stale too.
                 self.turns.push_front(key_hash);
             } else {
                 self.turns.push_back(key_hash);

@@ -24,21 +24,20 @@ pub(crate) struct Capabilities {
     pub(crate) jobs: Option<Arc<dyn JobStore>>,
     /// A lock can have several holders.
     pub(crate) has_shared_holders: bool,
-    /// The application's own transactions can access the locks and jobs.
+    /// Locks and jobs can be used in the application's database transactions.
     pub(crate) has_transactions: bool,
     /// The backend wakes a local waiter just before it sends a release, so that the waiter's
     /// acquire goes in the same batch.
     pub(crate) acquires_with_release: bool,
     /// Replaces the default of [`renewal_window`](Self::renewal_window).
     pub(crate) long_renewal_window: Option<Duration>,
-    /// The background retries of failed releases. The manager waits for them on shutdown. It also
-    /// sets their runtime, which the whole backend shares.
+    /// Retries failed releases in the background. The manager waits for it on shutdown, and gives
+    /// it the runtime that the whole backend uses.
     pub(crate) releases: ReleaseRetries,
 }
 
 impl Capabilities {
-    /// Leases that are due within this time are renewed together, which saves requests and timer
-    /// wake-ups.
+    /// Returns how early a lease may be renewed, so that renewals can be batched.
     pub(crate) fn renewal_window(&self) -> Duration {
         self.long_renewal_window.unwrap_or(RENEWAL_WINDOW)
     }

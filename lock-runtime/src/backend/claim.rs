@@ -30,7 +30,7 @@ impl Claim {
         self.key().name()
     }
 
-    /// A claim for each key, with the same token.
+    /// Splits this into one claim per key, with the same token.
     pub(crate) fn parts(&self) -> Cow<'_, [Self]> {
         if !self.keys.are_several() {
             return Cow::Borrowed(std::slice::from_ref(self));
@@ -85,7 +85,6 @@ impl OwnerToken {
         self.with_parts(|parts| parts.concat())
     }
 
-    /// Passes the parts of [`text`](Self::text) to `take`.
     pub(crate) fn with_parts<T>(&self, take: impl FnOnce([&str; 8]) -> T) -> T {
         let mut token = Uuid::encode_buffer();
         let token: &str = self.token.hyphenated().encode_lower(&mut token);

@@ -10,7 +10,7 @@ use crate::key::Key;
 
 pub(crate) type BackendResult<T> = Result<T, BackendError>;
 
-/// An operation without a usable reply.
+/// A failed backend operation.
 #[derive(Debug)]
 pub(crate) struct BackendError {
     pub(crate) kind: BackendErrorKind,
@@ -26,8 +26,8 @@ impl BackendError {
         Self::new(BackendErrorKind::Transient, Applied::No, reason)
     }
 
-    /// The lock is held only by a claim that this process has abandoned. This is an error instead
-    /// of a conflict, so that a `"skip"` call is not skipped while no body runs.
+    /// The error for a lock that only an abandoned claim of this process holds. A conflict would
+    /// make a `"skip"` call skip although no body runs.
     pub(super) fn releasing() -> Self {
         let reason = "an earlier request of this process has locked the key, and its release has no reply yet";
         Self::new(BackendErrorKind::Releasing, Applied::No, reason)
@@ -57,7 +57,7 @@ impl BackendError {
         Self::new(self.kind, self.applied, self.reason.clone())
     }
 
-    /// Marks the outcome as unknown, because an earlier step has already changed something.
+    /// Marks the outcome as unknown, because an earlier request may have taken the lock.
     pub(crate) fn in_later_step(mut self) -> Self {
         self.applied = Applied::Unknown;
         self
@@ -114,7 +114,8 @@ pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
     }
 }
 
-/// The usual policy for [`retry`](crate::background::retry::retry).
+/// Returns a [`retry`](crate::background::retry::retry) policy that retries transient errors with
+/// backoff.
 pub(crate) fn if_transient() -> impl FnMut(&BackendError) -> Option<Duration> {
     let mut backoff = JitteredBackoff::new(Duration::from_millis(10), Duration::from_millis(500));
     move |error| (error.kind == BackendErrorKind::Transient).then(|| backoff.next())

@@ -137,9 +137,8 @@ pub(crate) struct QueueRequest {
     pub(crate) fences: u64,
     /// How many calls of this process wait for the lock, for operators.
     pub(crate) calls: u64,
-    /// The initial ttl if the server grants the lock to this claim during another holder's release.
-    /// It is short in case this process has died. If zero, a release grants nothing and only
-    /// notifies the claim.
+    /// The initial ttl if another holder's release grants the lock to this claim. It is short in
+    /// case this process has died. If zero, a release only notifies the claim.
     pub(crate) grant_ttl: Duration,
     /// How long the claim stays in the wait queue without another request.
     pub(crate) position_ttl: Duration,
@@ -209,15 +208,14 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, Acquired>;
 
-    /// Splits a multi-lock claim into claims that this backend can acquire in one step each. The
-    /// order of the steps is the same for all claims.
+    /// Splits a multi-lock claim into parts that can each be acquired atomically. All callers get
+    /// them in the same order.
     fn steps(&self, claim: &Claim) -> Vec<Claim> {
         in_order(claim.parts().into_owned())
     }
 
-    /// Ensures that future fencing tokens of the lock `name` are larger than `fence`. Used when a
-    /// claim got different fencing tokens in several steps. Not needed if all locks share one
-    /// counter.
+    /// Makes future fencing tokens of the lock `name` larger than `fence`. Used when a claim's
+    /// locks were granted with different tokens. Not needed if all locks share one counter.
     fn raise_fence<'a>(&'a self, _name: &'a str, _fence: Fence, _timeout: Duration) -> BackendFuture<'a, ()> {
         Box::pin(std::future::ready(Ok(())))
     }
@@ -243,6 +241,6 @@ pub(crate) trait Backend: Send + Sync + 'static {
         None
     }
 
-    /// Closes the connections on the callers' runtimes. No requests are sent afterwards.
+    /// Closes the connections that run on the callers' runtimes. Called last in a shutdown.
     fn close(&self) {}
 }

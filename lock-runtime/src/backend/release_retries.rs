@@ -24,13 +24,12 @@ use crate::mutex::Mutex;
 /// How long a caller waits for the result of its release, unless the server is known to be slower.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
-/// How long to keep resending a release after its first reply, in case an unanswered acquire
-/// arrives late. TCP stops retransmitting that acquire after 5 s (`TCP_USER_TIMEOUT`).
+/// How long to keep resending a confirmed release, in case a delayed acquire retakes the lock. TCP
+/// stops retransmitting after 5 s (`TCP_USER_TIMEOUT`).
 pub(super) const LATE_REQUEST_PERIOD: Duration = Duration::from_secs(10);
 /// Limits concurrent retries, because a burst would keep a slow server overloaded.
 const MAX_RETRIES_IN_FLIGHT: usize = 256;
-/// How many released owner tokens are kept. This exceeds the number of releases in flight at any
-/// time.
+/// How many owner tokens of released claims are remembered: more than there are releases in flight.
 const MAX_RELEASED_TOKENS: usize = 1_024;
 
 #[derive(Clone, Default)]
@@ -65,8 +64,7 @@ enum Try {
 pub(super) enum LateRequest {
     None,
     Possible,
-    /// Holds a release that was sent after the acquire on the same connection. The acquire can only
-    /// arrive late if that release fails.
+    /// Only if this release fails. It was sent after the acquire, on the same connection.
     Before(BackendFuture<'static, Released>),
 }
 
@@ -118,8 +116,8 @@ impl ReleaseRetries {
         failure
     }
 
-    /// Releases with brief retries while the caller waits. On failure, also returns `after` minus
-    /// the elapsed time, for [`release_later`](Self::release_later).
+    /// Releases with brief retries while the caller waits. An error includes the remaining hold
+    /// time, for [`release_later`](Self::release_later).
     pub(super) async fn release_now<F: Future<Output = BackendResult<Released>>>(
         &self,
         after: AfterRelease,
@@ -198,7 +196,7 @@ impl ReleaseRetries {
         send: impl SendRelease,
     ) {
         let (retries, background) = (self.clone(), Arc::clone(runtime));
-        // Makes the calling thread wait for the first reply before it exits.
+        // Delays the exit of the calling thread until the first attempt ends.
         let mut in_progress = Some(thread_exit::begin_release());
         let task = async move {
             let (clock, started) = (background.clock, background.clock.now());
@@ -211,13 +209,13 @@ impl ReleaseRetries {
                     permit = retries.0.retry_permits.0.acquire() => permit.ok(),
                 };
                 next = Try::Retry;
-                // Read the flag before sending: if shutdown sets it during the send, one more try
-                // follows.
+                // Check before sending, so that a shutdown during the send still causes one more
+                // try.
                 let is_last = retries.0.last_call.is_cancelled();
                 let reply = send(after.later(clock.now().since(started)), REPLY_TIMEOUT).await;
                 drop((permit, in_progress.take()));
                 let now = clock.now();
-                // Nothing is left to release if the key has another type.
+                // Treat `WrongType` as success: such a key is not a lock.
                 let is_over = reply.map_or_else(|failure| failure.kind == BackendErrorKind::WrongType, |_| true);
                 if is_over && !std::mem::replace(&mut has_reply, true) {
                     deadline = deadline.min(now.plus(longer));

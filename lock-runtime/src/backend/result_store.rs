@@ -6,9 +6,9 @@ use super::{AfterRelease, BackendFuture, Claim};
 use crate::cached_result::NewResult;
 
 pub(crate) trait ResultStore: Send + Sync {
-    /// Caches the result of a call. With `release`, also releases the lock, either atomically or
-    /// afterwards. If the claim no longer holds the lock, changes nothing and returns whether an
-    /// earlier request cached the result. `ttl` is the lease's ttl.
+    /// Caches the result of a call, and releases the lock if `release` is set. Returns true if the
+    /// result is cached. Changes nothing if the claim no longer holds the lock. `ttl` is the
+    /// lease's ttl.
     fn store<'a>(
         &'a self,
         claim: &'a Claim,
@@ -21,8 +21,8 @@ pub(crate) trait ResultStore: Send + Sync {
     /// Returns the cached result for the lock `name`.
     fn load<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>>;
 
-    /// Like [`load`](Self::load), for a call whose acquire has completed. Under overload, it has
-    /// priority over new calls.
+    /// Like [`load`](Self::load), but has priority under overload, because the call has already
+    /// completed its acquire.
     fn load_after_acquire<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
         self.load(name, timeout)
     }

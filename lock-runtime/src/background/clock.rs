@@ -52,10 +52,9 @@ pub(crate) enum Clock {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClockSource {
     Real,
-    /// Tokio's clock, if the caller's test has paused it. For the in-process backend.
+    /// Tokio's clock if a test has paused it, else the real one. For the in-process backend.
     PausedOrReal,
-    /// Everything runs on the runtime and the clock of the callers, because the network is
-    /// simulated.
+    /// For a simulated network: everything uses the caller's runtime and clock.
     Simulated,
 }
 

@@ -4,8 +4,8 @@ use std::pin::Pin;
 
 use futures_util::future::maybe_done;
 
-/// Like `futures_util::future::join_all`, but type-erased. Instantiating the original for each of
-/// our future types made up a tenth of the functions in a debug build.
+/// Like `futures_util::future::join_all`, but type-erased. Copies of the generic version were a
+/// tenth of the functions in a debug build.
 pub(crate) fn join_all<F>(futures: impl IntoIterator<Item = F>) -> impl Future<Output = Vec<F::Output>>
 where
     F: Future<Output: Send> + Send,

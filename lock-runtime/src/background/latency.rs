@@ -5,8 +5,8 @@ use std::time::Duration;
 
 /// The minimum and maximum [`Latency::stall_timeout`] for a fast server.
 pub(crate) const STALL_TIMEOUT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
-/// How long to keep waiting on a stalled connection once another connection gets a reply. If the
-/// server was only paused, it replies on both at about the same time.
+/// How long to keep waiting on a silent connection after another one gets a reply. A server that
+/// was only paused replies on both at about the same time.
 pub(crate) const STALL_GRACE: Duration = Duration::from_millis(50);
 /// A latency below this affects no timeout. It is stored as zero, so that threads do not contend on
 /// the value.
@@ -41,8 +41,7 @@ impl Latency {
     /// request's remaining time, part of which is kept for a reconnect and a retry.
     pub(crate) fn stall_timeout(&self, left: Duration) -> Duration {
         let least = (left / 3).clamp(STALL_TIMEOUT.0, STALL_TIMEOUT.1);
-        // Extend the timeout for a slow server only up to half of `left`, to keep time for the
-        // retry.
+        // Give a slow server longer, but keep half of `left` for the retry.
         self.at_least(least).min(least.max(left / 2))
     }
 }

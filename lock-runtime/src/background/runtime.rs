@@ -20,8 +20,8 @@ use crate::background::thread::BackgroundThread;
 use crate::background::thread_exit;
 use crate::background::timer::{DriverGuard, Timer, TimerKey};
 
-// Aligned to keep the `Arc`'s reference count, which each call writes, off the cache line of the
-// fields that other threads read.
+// Aligned so that the `Arc`'s reference count, which every call changes, shares no cache line with
+// the fields.
 #[repr(align(64))]
 pub(crate) struct BackgroundRuntime {
     pub(crate) clock: Clock,
@@ -61,8 +61,7 @@ impl BackgroundRuntime {
         }
     }
 
-    /// Returns the same runtime with timers of its own, for a task that must not keep the thread
-    /// alive.
+    /// Returns a copy that has its own timers and does not keep the background thread alive.
     #[cfg(feature = "queue")]
     pub(crate) fn without_thread(&self) -> Arc<Self> {
         let mut runtime = Self::on_caller_runtime(self.handle.clone());
@@ -112,7 +111,6 @@ impl BackgroundRuntime {
 
     /// Sleeps for `time`, or until the runtime is stopped. Works on every executor.
     pub(crate) async fn sleep(&self, time: Duration) {
-        // The timeout error is the expected outcome.
         let _ = self.timeout_at(self.clock.now().plus(time), pending::<()>()).await;
     }
 
@@ -194,7 +192,7 @@ impl Drop for Alarm<'_> {
     }
 }
 
-/// The time at which an operation must end, with the timers for it. They work on every executor.
+/// The time by which an operation must end. Its timeouts work on every executor.
 #[derive(Clone)]
 pub(crate) struct Deadline {
     runtime: Arc<BackgroundRuntime>,
@@ -237,7 +235,6 @@ impl Deadline {
 
     /// Sleeps for `time`, but not beyond the deadline. Cancel safe.
     pub(crate) async fn sleep(&self, time: Duration) {
-        // The timeout error is the expected outcome.
         let _ = self.within(time).limit(pending::<()>()).await;
     }
 
@@ -257,7 +254,7 @@ impl RuntimeRef {
         self.0.get_or_init(|| Arc::downgrade(runtime));
     }
 
-    /// `None`: the runtime has ended, or no call has started it.
+    /// Returns the runtime, unless it has ended or not started yet.
     pub(crate) fn get(&self) -> Option<Arc<BackgroundRuntime>> {
         self.0.get()?.upgrade()
     }
@@ -272,7 +269,6 @@ pub(crate) struct RunToEnd<T: Send + 'static> {
 }
 
 impl<T: Send + 'static> RunToEnd<T> {
-    /// `tasks` tracks the future after a drop.
     pub(crate) fn new(
         background: &Arc<BackgroundRuntime>,
         tasks: &TaskTracker,
@@ -303,7 +299,7 @@ impl<T: Send + 'static> Future for RunToEnd<T> {
 impl<T: Send + 'static> Drop for RunToEnd<T> {
     fn drop(&mut self) {
         if let Some(future) = self.future.take() {
-            // If the current thread is about to exit, it waits for this future first.
+            // Delay the exit of this thread until the future completes.
             let (in_progress, background) = (thread_exit::begin_release(), Arc::clone(&self.background));
             let task = async move {
                 drop(future.await);

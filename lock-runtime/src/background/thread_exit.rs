@@ -10,7 +10,7 @@ use std::sync::{Arc, LazyLock, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// A release completes or fails within a second, unless the background thread hangs.
+/// The longest wait at thread exit. A release normally ends within this time.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 

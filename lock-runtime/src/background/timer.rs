@@ -15,11 +15,10 @@ const KEPT_CAPACITY: usize = 1_024;
 /// New entries are sorted once there are this many, or when the driver wakes.
 const MAX_UNSORTED: usize = 1_024;
 
-/// `T` is what the driver needs for an entry that is due: a lease, or the waker of a task.
+/// Values with due times. A `T` is a lease, or the waker of a task.
 pub(crate) struct Timer<T> {
     state: Mutex<TimerState<T>>,
-    /// Notified when an entry is due before the driver wakes by itself, and when the timer is
-    /// stopped.
+    /// Wakes the driver task early: for an earlier entry, or when the timer stops.
     changed: Notify,
     stopped: AtomicBool,
 }
@@ -32,10 +31,10 @@ struct TimerState<T> {
     /// sorted.
     unsorted: Vec<TimerKey>,
     last_id: u64,
-    /// The time at which the driver wakes by itself. Removing the first entry does not change it,
-    /// so that short-lived entries never wake the driver.
+    /// When the driver task wakes next. Removing an entry never changes this, so short-lived
+    /// entries cause no extra wake-ups.
     next_wake: BootInstant,
-    /// A driver task runs. It ends with its runtime.
+    /// True while a task drives this timer. It ends with its runtime.
     has_driver: bool,
 }
 
@@ -101,8 +100,8 @@ impl<T: Clone> Timer<T> {
         (key, !std::mem::replace(&mut state.has_driver, true))
     }
 
-    /// Reschedules entries, and ignores removed ones. The iterator runs under the mutex, so a time
-    /// that it computes cannot overwrite a newer one from a concurrent update.
+    /// Reschedules entries, ignoring removed ones. The iterator runs under the mutex, so it cannot
+    /// overwrite a concurrent update with a stale time.
     pub(crate) fn update(&self, entries: impl IntoIterator<Item = (TimerKey, BootInstant)>) {
         let mut state = self.state();
         for (key, at) in entries {

@@ -24,8 +24,7 @@ use crate::options::{CallOptions, OnConflict};
 pub struct Call<R> {
     options: &'static CallOptions,
     returns: Returns<R>,
-    /// Set once the lock is granted. Dropping it releases the lock, and tells a surrounding shield
-    /// that the call has ended.
+    /// Set once the lock is granted. Dropping it releases the lock.
     pub(super) handle: Option<LeaseHandle>,
     phase: CallPhase<R>,
 }
@@ -50,7 +49,6 @@ enum CallPhase<R> {
     Done,
 }
 
-/// The parts of a call that most calls do not have.
 struct RareParts {
     /// The options, including the values computed at run time.
     options: CallOptions,
@@ -100,8 +98,8 @@ impl<R> Call<R> {
         }
     }
 
-    /// Appends literal text and the encoded value of the placeholder that follows it. One method
-    /// does both, because most keys need only this one call.
+    /// Appends literal text and then an encoded placeholder value to the key. One method does both,
+    /// so that most keys need only one call.
     pub fn part<V: KeyValue + ?Sized>(&mut self, text: &str, value: &V) {
         if let Some(key) = self.template() {
             key.part(text, value);
@@ -145,7 +143,7 @@ impl<R> Call<R> {
         }
     }
 
-    /// Sets an option whose value is computed at run time. `option` is a method of [`CallOptions`].
+    /// Sets a duration that is computed at run time. `option` is its setter on [`CallOptions`].
     pub fn set(&mut self, option: fn(CallOptions, Duration) -> CallOptions, value: Duration) {
         if let Some(rare) = self.rare() {
             rare.options = option(rare.options, value);
@@ -205,7 +203,7 @@ impl<R> Call<R> {
         }
         match std::mem::replace(&mut self.phase, CallPhase::Done) {
             CallPhase::Releasing(_, output) => Poll::Ready(*output),
-            // Cannot happen with `.await`: the future was polled after it was ready.
+            // Reached only if the future is polled after completion.
             _ => Poll::Pending,
         }
     }
@@ -241,7 +239,8 @@ impl<R> Call<R> {
         }
     }
 
-    /// Takes the key and the manager out of a call that has not started, which ends the call.
+    /// Takes the key and the manager out of a call that has not started. The call cannot run
+    /// afterwards.
     #[cfg(feature = "once")]
     pub(crate) fn take_key(&mut self) -> Result<(Key, LockManager), LockError> {
         match std::mem::replace(&mut self.phase, CallPhase::Done) {
@@ -335,8 +334,7 @@ impl<R> Call<R> {
         }
     }
 
-    /// Releases the lock and returns the output of the function. If the lease was lost, this is an
-    /// error.
+    /// Releases the lock. Returns the function's output, or an error if the lease was lost.
     pub fn end(&mut self, outcome: BodyOutcome<R>) -> impl Future<Output = R> {
         let refused = self.returns.refused;
         self.release(outcome, move |outcome| match outcome {
@@ -345,8 +343,8 @@ impl<R> Call<R> {
         })
     }
 
-    /// Releases the lock. Returns the function's output, or the reason the lease was lost, in which
-    /// case the compensation must run.
+    /// Releases the lock. Returns the function's output, or why the lease was lost. In that case,
+    /// the caller must run the user's `compensate = …` call.
     pub fn end_or_lost(&mut self, outcome: BodyOutcome<R>) -> impl Future<Output = Result<R, LostReason>> {
         self.release(outcome, |outcome| match outcome {
             BodyOutcome::Finished(output) | BodyOutcome::Refused(output) => Ok(output),
@@ -354,7 +352,7 @@ impl<R> Call<R> {
         })
     }
 
-    /// Releases the lock, then maps `outcome`. Not an `async fn`, which would store `outcome`
+    /// Releases the lock, then returns `output(outcome)`. An `async fn` would store `outcome`
     /// twice.
     fn release<T>(
         &mut self,
@@ -371,7 +369,7 @@ impl<R> Call<R> {
             }
             match rest.take() {
                 Some((outcome, output)) => Poll::Ready(output(outcome)),
-                // Cannot happen with `.await`: the future was polled after it was ready.
+                // Reached only if the future is polled after completion.
                 None => Poll::Pending,
             }
         })
@@ -394,7 +392,7 @@ fn find_manager(key: Template, manager: Option<Arc<dyn AnyManager>>) -> Result<(
     }
 }
 
-/// The error for a case that cannot happen, because the generated code always sets the key first.
+/// The error for a missing key. Unreachable: the generated code always sets the key first.
 fn no_key() -> LockError {
     LockError::InvalidKey {
         key: Key::from(""),
@@ -402,12 +400,12 @@ fn no_key() -> LockError {
     }
 }
 
-/// Acquires the lock, polls the body, drops it together with the parameters, and releases the lock.
-/// If the lease was lost, the output is an error.
+/// A future that acquires the lock, runs the body, drops the body and its parameters, and releases
+/// the lock. If the lease was lost, the output is an error.
 ///
-/// It has public fields instead of a constructor, which would be compiled again for each body.
+/// The fields are public because a constructor would be compiled again for each body.
 pub struct Complete<'a, R, F> {
-    /// The generated code declares the call before the body, so that the body is dropped first.
+    /// Must be declared before the body, so that the body is dropped first.
     pub call: &'a mut Call<R>,
     /// Set to `None` before the lock is released.
     pub body: Pin<&'a mut Option<F>>,

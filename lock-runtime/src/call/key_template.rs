@@ -88,7 +88,7 @@ impl<K: Into<Key>> IntoKey for K {
     }
 }
 
-/// Converts the expression of the option `key`.
+/// Converts the user's `key = …` value to a [`Key`].
 pub fn key<K: IntoKey>(key: K) -> Key {
     key.into_key()
 }

@@ -62,8 +62,7 @@ pub const fn result_codec<R: Fallible<Value = T>, T: Cacheable>() -> ResultCodec
 pub struct Once {
     /// How long a result is cached.
     pub ttl: Duration,
-    /// The type name of an item declared in the function. It reveals which type a method belongs
-    /// to.
+    /// The `type_name` of an item declared in the function. It includes a method's `Self` type.
     pub inner_item: &'static str,
     /// Earlier paths of the function.
     pub formerly: &'static [&'static str],

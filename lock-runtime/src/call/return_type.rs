@@ -108,8 +108,8 @@ pub trait Fallible: Sized {
     type Value;
     /// `E`
     type Error;
-    /// Returns `by` unchanged. The two function types are identical, but the compiler only knows
-    /// that inside the impl.
+    /// Casts `by` to a function that returns `Self`. The types are identical, but generic code
+    /// cannot prove that.
     fn refused(by: fn(LockError) -> Result<Self::Value, Self::Error>) -> fn(LockError) -> Self;
     /// `Ok(value)`
     fn success(value: Self::Value) -> Self;
@@ -134,7 +134,7 @@ impl<T, E> Fallible for Result<T, E> {
     }
 }
 
-/// `Result<T, E>` with any `E` and `T: Skipped`, for the option `error`.
+/// `Result<T, E>` with `T: Skipped` and any `E`, for functions that set `error = …`.
 #[diagnostic::on_unimplemented(
     message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
     label = "this type cannot carry an error",
@@ -151,13 +151,13 @@ impl<T: Skipped, E> FallibleOrSkipped for Result<T, E> {
     }
 }
 
-/// Converts the error with the function of the option `error`.
+/// Converts a `LockError` with the function that the user passed as `error = …`.
 pub fn convert<E>(error: LockError, by: impl FnOnce(LockError) -> E) -> E {
     by(error)
 }
 
-/// Creates the output of a refused call. It replaces a plain `Err(…)` in generated code, whose type
-/// errors would quote the source of `core` if `rust-src` is installed.
+/// Returns `Err(error)`. With a plain `Err(…)` in generated code, type errors would quote the
+/// source of `core` if `rust-src` is installed.
 pub fn failed<T, E>(error: E) -> Result<T, E> {
     Err(error)
 }
@@ -168,7 +168,7 @@ pub fn failed<T, E>(error: E) -> Result<T, E> {
 /// one compile error, at that type.
 pub struct Returns<R> {
     pub(crate) refused: fn(LockError) -> R,
-    /// Makes the output for "skipped"; `None` under the other policies.
+    /// Creates the output of a skipped call. `None` unless `on_conflict = "skip"`.
     pub(crate) skipped: Option<fn() -> R>,
 }
 
@@ -190,8 +190,8 @@ pub const fn returns_or_skips<R: Skippable>() -> Returns<R> {
     }
 }
 
-/// Like [`returns`], with the option `error`. `T` and `E` are separate parameters, so that a return
-/// type other than `Result` causes a single compile error.
+/// Like [`returns`], for functions that set `error = …`. `T` and `E` are separate parameters, so
+/// that a return type other than `Result` causes a single compile error.
 pub fn returns_by<R: Fallible<Value = T, Error = E>, T, E>(refused: fn(LockError) -> Result<T, E>) -> Returns<R> {
     Returns {
         refused: R::refused(refused),
@@ -199,7 +199,7 @@ pub fn returns_by<R: Fallible<Value = T, Error = E>, T, E>(refused: fn(LockError
     }
 }
 
-/// Like [`returns_or_skips`], with the option `error`.
+/// Like [`returns_or_skips`], for functions that set `error = …`.
 pub fn returns_or_skips_by<R: FallibleOrSkipped<Value = T, Error = E>, T, E>(
     refused: fn(LockError) -> Result<T, E>,
 ) -> Returns<R> {

@@ -43,10 +43,10 @@ impl Held {
         Self::new(namespace, Holder::new(key, held, |_| None))
     }
 
-    /// Returns false for a Redis string that is probably not a lock. An entry needs an acquisition
-    /// time to count as a lock in two cases. First, the namespace is empty and the operator did not
-    /// specify it (`is_named`), so any application key matches. Second, the key contains
-    /// `RESERVED_PREFIX`, so it may be an internal key of a nested namespace.
+    /// Returns false if this entry is probably not a lock: it has no acquisition time, and its key
+    /// could be other data. That applies to keys in an empty namespace that the operator did not
+    /// specify (`!is_named`), and to keys with `RESERVED_PREFIX`, which may be internal to a nested
+    /// namespace.
     pub(super) fn is_lock(&self, is_named: bool) -> bool {
         let is_any_text = self.namespace.is_empty() && !is_named;
         let may_be_text = is_any_text || self.holder.key().as_str().contains(RESERVED_PREFIX);
@@ -96,7 +96,7 @@ fn remaining(holder: &Holder) -> Option<Duration> {
     Some(holder.remaining()).filter(|remaining| *remaining < Duration::MAX)
 }
 
-/// The oldest holder, and how many others share the lock.
+/// Formats the oldest holder's label and the number of other holders.
 pub(super) fn owner_and_others(holder: &Holder) -> String {
     let owner = match holder.owner() {
         "" => "(another client)".to_owned(),

@@ -140,7 +140,7 @@ enum CliError {
 }
 
 impl CliError {
-    /// Returns true if the same arguments will never work.
+    /// Returns true if the error is caused by invalid arguments.
     fn is_usage(&self) -> bool {
         match self {
             Self::Usage(_) => true,

@@ -36,7 +36,7 @@ impl Output {
         }
     }
 
-    /// Prints rows below those of the last call. The first call prints `titles` above them.
+    /// Appends rows to the current table. Prints `titles` first if the table is new.
     pub(super) fn rows<const N: usize>(&mut self, titles: [&str; N], rows: &[[String; N]]) -> io::Result<()> {
         let mut text = String::new();
         if self.widths.is_empty() {

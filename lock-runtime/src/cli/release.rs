@@ -23,8 +23,8 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Outp
         }
     };
     if yes && held.holder.key().as_str() != key {
-        // Without a prompt, refuse a key that includes the namespace: `shop:1` matched the lock `1`
-        // in `shop:`, but the operator may mean a lock named `shop:1`.
+        // With `--yes`, refuse a key that includes the namespace, because it is ambiguous: `shop:1`
+        // may mean the key `1` in `shop:`, or the key `shop:1`.
         return Err(CliError::Usage(format!(
             "{key:?} includes the namespace; use `--namespace {:?} release {:?}`",
             held.namespace,

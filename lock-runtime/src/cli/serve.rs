@@ -45,7 +45,7 @@ const MOST_DEAD_LETTERS: u32 = 100;
 /// The minimum pause between reads of the page's data from the backend. After a slow read, the
 /// pause is ten times its duration, to limit the load on the backend.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
-/// A browser gets the previous state if a refresh takes longer than this.
+/// How long a request waits for fresh data before it returns the cached data.
 const STATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Site {

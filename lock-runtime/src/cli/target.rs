@@ -42,8 +42,8 @@ pub(super) struct Target {
 }
 
 impl TargetArgs {
-    /// An empty environment variable counts as unset, because many tools set missing values to the
-    /// empty string.
+    /// Connects to the server given by the arguments or the environment. Empty variables count as
+    /// unset.
     pub(super) async fn connect(self) -> Result<Target, CliError> {
         let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
         let Some(url) = self.url.or_else(|| variable("LOCK_URL")) else {
@@ -61,7 +61,7 @@ impl TargetArgs {
         let manager = LockManager::builder()
             .url(&url)
             .namespace(named.as_deref().unwrap_or(DEFAULT_NAMESPACE))
-            // A holder whose lock is force-released logs this label.
+            // After a force-release, the former holder logs this label.
             .owner(format!("{}@{}", user(), host()));
         let first = manager.operator().connect().await?;
         let target = Target { url, named, first };
@@ -71,9 +71,8 @@ impl TargetArgs {
 }
 
 impl Target {
-    /// Rejects an unknown namespace that is a prefix of an existing one, such as `shop` instead of
-    /// `shop:`. Only checks names that end with a letter or digit, because the check scans all
-    /// keys.
+    /// Rejects an unknown namespace that is a prefix of an existing one, such as `shop` for
+    /// `shop:`. It scans all keys, so it runs only for names that end in a letter or digit.
     async fn check_namespace(&self) -> Result<(), CliError> {
         let named = self.named.as_deref();
         let Some(named) = named.filter(|name| name.ends_with(char::is_alphanumeric)) else {
@@ -189,8 +188,7 @@ impl Target {
             match self.in_namespace(namespace)?.inspect(&name[namespace.len()..]).await {
                 Ok(holder) => found.extend(holder.map(|holder| Held::new(namespace, holder))),
                 Err(error) if used.contains(namespace) => failure = Some(error),
-                // Ignore errors in an unused default namespace: the user may lack permission for
-                // it.
+                // The scan did not find the default namespace, and the user may lack access to it.
                 Err(_) => {}
             }
         }

@@ -57,14 +57,11 @@ pub(crate) struct ManagerContext {
     /// Cancelled shortly before a shutdown ends. Background releases then make one last attempt and
     /// stop retrying.
     pub(crate) last_deletion: CancellationToken,
-    /// Has a token for each acquire that is not finished.
     pub(crate) pending_acquires: TaskTracker,
-    /// Has a token for each lease until it is lost or released. Closed when a shutdown begins.
+    /// Counts the leases that are not yet lost or released. Closed when a shutdown begins.
     pub(crate) held_leases: TaskTracker,
-    /// Has a token for each lease until its release starts. Closed when a shutdown's grace period
-    /// ends.
+    /// Counts the leases whose release has not started. Closed when a shutdown's grace period ends.
     pub(crate) unreleased_leases: TaskTracker,
-    /// Has a token for each release that is not finished.
     pub(crate) releases: TaskTracker,
 }
 
@@ -97,8 +94,8 @@ impl ManagerContext {
         }
     }
 
-    /// Returns true if a shutdown refuses this caller. Cheap, because each call checks it several
-    /// times.
+    /// Returns true if `caller` may no longer acquire locks because of a shutdown. Must be cheap:
+    /// each call checks it several times.
     pub(crate) fn is_closed_to(&self, caller: Caller) -> bool {
         match caller {
             Caller::Outside => self.held_leases.is_closed(),
@@ -106,7 +103,7 @@ impl ManagerContext {
         }
     }
 
-    /// Resolves when a shutdown refuses this caller. Cancel safe.
+    /// Resolves once a shutdown bars `caller` from acquiring locks. Cancel safe.
     pub(crate) async fn closed_to(&self, caller: Caller) {
         match caller {
             Caller::Outside => self.shutdown_started.cancelled().await,

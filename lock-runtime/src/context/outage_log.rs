@@ -62,8 +62,8 @@ impl Outage {
 }
 
 impl ManagerContext {
-    /// Records a failed operation, and logs the outage if an event is due. An operation that will
-    /// be retried must already have its [`FailureGuard`].
+    /// Records a failed operation, and logs the outage with rate limiting. If the operation will be
+    /// retried, create its [`FailureGuard`] first.
     pub(crate) fn backend_failed(&self, now: BootInstant, telemetry: &Telemetry, key: Option<&Key>, reason: &str) {
         let outage = &self.outage;
         outage.has_failures.store(true, Ordering::Relaxed);
@@ -126,7 +126,7 @@ impl ManagerContext {
     }
 }
 
-/// Counts a failing operation until it is dropped.
+/// While this guard exists, one operation counts as failing.
 pub(crate) struct FailureGuard {
     context: Arc<ManagerContext>,
     operation: FailingOperation,
@@ -157,7 +157,7 @@ impl Drop for FailureGuard {
 pub(crate) struct LogThrottle(Option<(BootInstant, Duration)>);
 
 impl LogThrottle {
-    /// Returns true if an event is due. The caller must log it.
+    /// Returns true if the rate limit allows an event now, and counts it as logged.
     pub(crate) fn is_due(&mut self, now: BootInstant) -> bool {
         let interval = match self.0 {
             Some((next, _)) if now < next => return false,
@@ -169,8 +169,8 @@ impl LogThrottle {
         true
     }
 
-    /// Call this when the problem ends, so that a new one is logged within
-    /// [`MAX_DELAY_AFTER_OUTAGE`].
+    /// Caps the delay until the next event at [`MAX_DELAY_AFTER_OUTAGE`]. Call it when a problem
+    /// ends.
     fn limit_delay(&mut self, now: BootInstant) {
         if let Some((next, _)) = &mut self.0 {
             *next = (*next).min(now.plus(MAX_DELAY_AFTER_OUTAGE));

@@ -32,12 +32,12 @@ struct Found {
     read: Read,
 }
 
-/// The number of calls that had subscribed when a read was sent. Later subscribers ignore that
-/// read, because a `forget` may have deleted its result before they started.
+/// The logical time at which a cached result was read: the number of subscriptions until then.
+/// Later subscribers ignore that result, because `forget` may have deleted it since.
 #[derive(Default, Clone, Copy, PartialEq, PartialOrd)]
 pub(crate) struct Read(u64);
 
-/// One call's wait for the result of a lock.
+/// A call with `once` that waits for the lock's holder to cache its result.
 pub(crate) struct ResultWaiter<'a> {
     waiters: &'a ResultWaiters,
     name: &'a str,
@@ -64,12 +64,12 @@ impl ResultWaiters {
         self.state.lock().by_name.contains_key(name)
     }
 
-    /// Call this before reading a cached result.
+    /// Returns the logical time to pass to `publish`. Call it before reading a cached result.
     pub(crate) fn begin_read(&self) -> Read {
         Read(self.state.lock().subscriptions)
     }
 
-    /// Passes the record that a read has found to the calls that wait for it.
+    /// Passes a cached result to the calls that wait for it.
     pub(crate) fn publish(&self, name: &str, read: Read, record: &str) {
         let Some(found) = self
             .state
@@ -91,8 +91,7 @@ impl ResultWaiters {
 }
 
 impl ResultWaiter<'_> {
-    /// Resolves to the record found by a read that was sent after this subscription began. Cancel
-    /// safe.
+    /// Resolves to a cached result whose read began after this call subscribed. Cancel safe.
     pub(crate) fn record(&self) -> impl Future<Output = String> + use<> {
         let (mut found, number) = (self.found.clone(), self.number);
         async move {

@@ -48,8 +48,9 @@ pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> R
         Ok((found, text)) if found == expected => return Ok(text),
         json => json,
     };
-    // Some types never round-trip exactly, as with `skip_deserializing`. Accept a changed value if
-    // it is not null and has kept its ambiguous nulls, such as `Some(None)` or NaN.
+    // Some types never round-trip exactly, as with `skip_deserializing`. Accept a changed value
+    // unless it is null, or has lost a part that JSON writes as `null`, such as `Some(None)` or
+    // NaN.
     let is_intact = |found: &Value| found.ambiguous_nulls() == expected.ambiguous_nulls() && !found.is_null();
     match (json, as_ron()) {
         (Ok((found, text)), Ok((same, _))) if found == same && is_intact(&found) => Ok(text),
@@ -78,7 +79,7 @@ pub(crate) fn read_back<T: Serialize + DeserializeOwned>(text: &str) -> Result<V
     Ok(to_value(&decode::<T>(text)?)?.sorted())
 }
 
-/// Returns `None` if the field is missing or has a different type.
+/// Decodes a field. `None` if it is missing or has another type.
 pub(crate) fn field<T: DeserializeOwned>(fields: &Fields, name: &str) -> Option<T> {
     serde_json::from_str(fields.get(name)?.get()).ok()
 }

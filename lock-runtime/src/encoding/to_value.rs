@@ -5,7 +5,7 @@ use serde_json::Error;
 
 use super::value::Value;
 
-/// Fails only if the value's own `Serialize` does.
+/// Converts `value`. Fails only if its `Serialize` implementation does.
 pub(super) fn to_value<T: Serialize + ?Sized>(value: &T) -> Result<Value, Error> {
     value.serialize(ValueSerializer)
 }

@@ -58,8 +58,8 @@ impl ActiveLeases {
             let driver = renewal::run(Arc::clone(&self.timer), &self.background, &self.context);
             self.background.spawn(driver);
         }
-        // Check for a data loss only after the insert, so that a concurrent `renew_all` either
-        // finds the lease or is seen here.
+        // Check for a backend data loss after the insert. Otherwise both this check and a
+        // concurrent `renew_all` could miss the lease.
         if self.timer.may_be_lost(lease) {
             lease.renew_now(self.background.clock.now());
             self.timer.update([lease]);

@@ -14,7 +14,7 @@ use crate::shield::scope::ShieldToken;
 use crate::telemetry::Telemetry;
 use crate::telemetry::metrics::HoldEnd;
 
-/// Each clone counts as another handle.
+/// A counted reference to a lease. The last one releases it.
 pub(crate) struct LeaseHandle {
     lease: Lease,
     active_leases: Arc<dyn AnyActiveLeases>,
@@ -62,8 +62,8 @@ impl LeaseHandle {
         }
     }
 
-    /// Creates the lease for a grant and starts renewing it. If a shutdown refuses the caller,
-    /// releases the lease and returns `None`.
+    /// Creates the lease for a grant and starts renewing it. If a shutdown already rejects such
+    /// callers, releases the lease and returns `None`.
     pub(crate) fn start(
         active_leases: &Arc<ActiveLeases>,
         grant: NewLease,

@@ -118,7 +118,7 @@ impl Lease {
     pub async fn lost(&self) -> LostReason {
         loop {
             let lost = self.inner().wait_lost();
-            // Create the future before this check: it misses a loss from before its creation.
+            // `lost` must be created before this check, because it only sees later losses.
             if let Some(reason) = self.inner().loss() {
                 return reason;
             }

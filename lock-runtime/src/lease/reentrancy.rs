@@ -1,5 +1,5 @@
-//! The leases held by the bodies around the current code. Only the nesting of futures counts, not
-//! tasks or threads.
+//! Tracks the leases of the locked bodies that enclose the running code. A spawned task or thread
+//! does not inherit them.
 
 use std::cell::RefCell;
 use std::sync::Arc;

@@ -39,7 +39,7 @@ impl PendingRelease {
     pub(crate) async fn wait(self) -> ReleaseOutcome {
         match self {
             Self::Done(outcome) => outcome,
-            // Opt out of tokio's cooperative budget; see `LockManager::acquire`.
+            // Opt out of tokio's cooperative budget; see `LockManager::acquire_unless`.
             Self::Running(release) => unconstrained(release).await,
         }
     }
@@ -72,7 +72,7 @@ pub(crate) fn start_with_result(
 ) -> Option<PendingRelease> {
     let pending = lease.result.get()?;
     let (result, released) = (pending.get()?, pending.released.clone().drop_guard());
-    // A shutdown gives this release the same grace period as a body.
+    // These tokens make a shutdown wait for this release as long as for a running body.
     let tokens = [&lease.context.held_leases, &lease.context.releases].map(|tracker| tracker.token());
     let (releases, lease, owned) = (&lease.context.releases, Arc::clone(lease), Arc::clone(background));
     let release = async move {
@@ -93,8 +93,8 @@ pub(crate) fn start_with_result(
     Some(PendingRelease::Running(RunToEnd::new(background, releases, release)))
 }
 
-/// Caches the body's result now, while a re-entered guard still keeps the lease. Returns `None` if
-/// there is no result.
+/// Caches the body's result without releasing the lease, which a re-entrant guard still holds.
+/// Returns `None` if there is no result.
 #[cfg(feature = "once")]
 pub(crate) fn start_storing(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) -> Option<PendingRelease> {
     let result = lease.result.get()?.get()?;
@@ -168,9 +168,8 @@ async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: 
     let claim = claim_to_release(lease);
     let reply = release_each(&lease.context, &claim, after_release(lease), lease.options.ttl).await;
     if let (Ok(_), Some(released)) = (&reply, &lease.hand_offs.position_released) {
-        // This process may still have an unneeded position in the backend's wait queue, which the
-        // release may have granted the lock. Wait until the acquire task gives it up, so that the
-        // caller's next call finds the lock free.
+        // Wait until this process has left the backend's wait queue. The release may have granted
+        // the lock to its leftover entry, and the caller's next call would find the lock held.
         let limit = lease.clock.now().plus(background.latency.at_least(STALL_TIMEOUT.1));
         let _released_or_slow = Box::pin(background.timeout_at(limit, released.cancelled())).await;
     }
@@ -241,7 +240,8 @@ pub(crate) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<Backgr
     if lease.options.hold_at_least.is_none() {
         return;
     }
-    // A plain release must not overtake the release that caches the result.
+    // If a result is being cached, wait for that first, or the lock could be free before the result
+    // is stored.
     #[cfg(feature = "once")]
     if let Some(pending) = lease.result.get().filter(|pending| pending.get().is_some()) {
         let (released, token) = (pending.released.clone(), lease.context.releases.token());

@@ -97,8 +97,8 @@ async fn run_loop(renewals: Renewals) {
                 continue;
             }
             let timeout = renewals.retry_after(&lease, now);
-            // Set the timer only if the lease may expire during this renewal. Otherwise it is
-            // enough that the batch reschedules the lease when it ends.
+            // Schedule the expiry check only if the lease may expire during this renewal. Otherwise
+            // the batch reschedules the lease afterwards.
             if lease.next_event() < now.plus(timeout * 2) {
                 timer.update([&lease]);
             }
@@ -191,7 +191,7 @@ fn no_reply_yet() -> BackendError {
     BackendError::unknown(reason)
 }
 
-/// `replies`: one for each lock of each lease.
+/// Updates the leases from a renewal's replies, one per lock.
 fn apply_replies(
     renewals: &Renewals,
     leases: &[Arc<LeaseInner>],
@@ -218,7 +218,7 @@ fn apply_replies(
             release::explain_loss(lease, &background);
         }
     }
-    // Log once per batch, and only now, so that the event counts all failing leases.
+    // Log after the loop, so that one event counts all failing leases.
     match (failed, leases.first()) {
         (Some((lease, reason)), _) => {
             let key = Some(lease.key());
@@ -229,8 +229,8 @@ fn apply_replies(
     }
 }
 
-/// Releases already released leases again, because a late renewal may have extended a key that
-/// `hold_at_least` keeps.
+/// Repeats the release of leases that ended during the renewal, which may have extended their locks
+/// past `hold_at_least`.
 fn undo_if_released(renewals: &Renewals, leases: &[Arc<LeaseInner>]) {
     if let Some(background) = renewals.background.upgrade() {
         for lease in leases.iter().filter(|lease| lease.is_released()) {

@@ -102,7 +102,7 @@ pub(crate) fn poll<T>(
 }
 
 impl LossWatch {
-    /// Makes a loss wake the task.
+    /// Registers the task to be woken when the lease is lost.
     fn register(&mut self, handle: &LeaseHandle, context: &mut Context<'_>) {
         if handle.is_first() {
             handle.inner().body_waker.register(context.waker());
@@ -156,7 +156,7 @@ pub(crate) enum BodyEnd {
     Refused,
 }
 
-/// Returns the release if the call must wait for its reply.
+/// Returns `pending` if the call must wait for the release to finish.
 pub(crate) fn release_to_await(pending: Option<PendingRelease>, end: BodyEnd) -> Option<PendingRelease> {
     match (pending, end) {
         // Do not wait after an expiry: its cause may be a hanging backend.

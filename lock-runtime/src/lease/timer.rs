@@ -1,4 +1,4 @@
-//! The leases that follow one clock, sorted by their next events: a renewal or a deadline.
+//! Orders leases by the time of their next renewal or expiry.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,7 +11,7 @@ use crate::lease::state::LeaseInner;
 pub(crate) struct LeaseTimer {
     /// All leases that are not released yet.
     pub(crate) inner: Arc<Timer<Arc<LeaseInner>>>,
-    /// The time of the last possible data loss, in nanoseconds of the lease clock.
+    /// When the backend last may have lost its data, as a `BootInstant` in nanoseconds.
     data_loss_at: AtomicU64,
 }
 

@@ -239,14 +239,14 @@ impl LockManager {
         unconstrained(shutdown(&self.0, grace)).await;
     }
 
-    /// Starts to acquire a lock. A re-entrant call joins the surrounding lease. Call it in the
-    /// caller's first poll.
+    /// Starts to acquire a lock, or joins the enclosing body's lease if the call is re-entrant.
+    /// Call this in the caller's first poll.
     pub(crate) fn acquire(&self, keys: impl Into<Keys>, options: &CallOptions) -> PendingAcquire {
         self.acquire_unless(keys.into(), options, Duration::ZERO, None::<Pending<LockError>>)
     }
 
-    /// Like [`acquire`](Self::acquire), but if `result` completes first, stops and returns its
-    /// output as the error. `delay` is how much of its wait the call has already used.
+    /// Like [`acquire`](Self::acquire), but if the future `result` completes first, returns its
+    /// output as `Err`. `delay` is the time that the call has already waited.
     fn acquire_unless<E: From<LockError> + Send + 'static>(
         &self,
         mut keys: Keys,
@@ -359,8 +359,8 @@ impl ManagerInner {
         Ok(self.acquirer(key)?.active_leases.background.clone())
     }
 
-    /// Returns the acquirer for the caller's clock, and starts the background thread if necessary.
-    /// `key` is only used in error messages.
+    /// Returns the [`Acquirer`], and starts the background thread if necessary. A test runtime with
+    /// a paused or simulated clock gets its own. `key` is for error messages.
     pub(crate) fn acquirer(&self, key: &Key) -> Result<Cow<'_, Acquirer>, LockError> {
         let is_on_caller_runtime = match self.clock_source {
             ClockSource::Real => false,
@@ -413,7 +413,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const LAST_DELETION_AFTER: Duration = Duration::from_millis(1_500);
 
 pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
-    // Refuse only outside callers for now: running bodies may need more locks to finish.
+    // Still accept calls from locked bodies, which may need more locks to finish.
     close_to(manager, Caller::Outside);
     let context = &manager.context;
     for tracker in [&context.pending_acquires, &context.releases] {
@@ -461,7 +461,7 @@ async fn wait_and_release(manager: Arc<ManagerInner>, grace: Duration) {
         context.pending_acquires.wait().await;
         context.held_leases.wait().await;
     });
-    // After a timeout the remaining leases are lost, and then released.
+    // Ignore a timeout: the remaining leases are marked lost and released below.
     let _ = waited.await;
     close_to(&manager, Caller::InBody);
     mark_all_lost(&manager);

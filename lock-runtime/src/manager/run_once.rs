@@ -26,17 +26,16 @@ use crate::telemetry::metrics::LockMetrics;
 /// How long a call waits for its first cache read before it also starts to acquire the lock.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Stores and reads the output `R` of a body. The macro creates it with the return type's source
-/// span, so that an unsuitable type causes one compile error, at that type.
+/// Encodes and decodes a body's output `R` for the cache. The macro creates it with the return
+/// type's source span, so that an unsuitable type causes one compile error, at that type.
 pub struct ResultCodec<R> {
     pub(crate) is_success: fn(&R) -> bool,
-    /// Encodes the value of a success.
+    /// Encodes the value inside `Ok`.
     pub(crate) write: fn(&R) -> Result<Box<RawValue>, EncodingError>,
     pub(crate) read: fn(&str) -> Result<R, EncodingError>,
     pub(crate) read_back: ReadBack,
 }
 
-/// What a call with `once` does next.
 enum Found {
     /// The call holds the lock and no result is cached, so the body runs.
     Lock(LeaseHandle),
@@ -112,7 +111,7 @@ impl LockManager {
         Ok(outcome)
     }
 
-    /// Waits at the concurrency limit for cache reads. Returns the permit and the time waited.
+    /// Waits for a permit to read the cache. Returns it and the time waited.
     async fn permit_to_read(&self, key: &Key, wait: WaitLimits) -> Result<(Option<Permit>, Duration), LockError> {
         // Skip the limit if another call already waits for this key's result, so that a burst for
         // one key does not delay other keys.
@@ -176,7 +175,6 @@ impl LockManager {
         loop {
             let (slow_read, announced) = (OptionFuture::from(slow_read.take()), waiter.record());
             let found = async move {
-                // Both branches are cancel safe.
                 tokio::select! {
                     biased;
                     Some(Some(record)) = slow_read => NotAcquired::Record(record),

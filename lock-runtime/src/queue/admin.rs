@@ -71,9 +71,9 @@ impl Queue {
 
     /// Returns one page of the jobs in `state`. The first `offset` jobs are skipped.
     ///
-    /// The page has at most `limit` jobs, and never more than 1,000. On a server it also ends after
-    /// about 8 MiB of arguments. So a short page is not always the last one; only an empty page
-    /// means that there are no more jobs.
+    /// The page has at most `limit` jobs, and never more than 1,000. Redis and PostgreSQL also
+    /// limit it to about 8 MiB of arguments. So a short page is not always the last one; only an
+    /// empty page means that there are no more jobs.
     ///
     /// Jobs are sorted by time, earliest first, except for dead letters, which are sorted latest
     /// first.
@@ -198,7 +198,7 @@ impl Queue {
         self.sweep_dead(DeadJobAction::Forget, older_than).await
     }
 
-    /// Tells the workers what an operator changed, so that they log it.
+    /// Publishes an operator's change to the workers, which log it.
     #[cfg(feature = "cli-core")]
     pub(crate) async fn announce(&self, change: &str) -> Result<(), LockError> {
         let change = format!("{}: {change}", self.manager.0.context.owner);

@@ -45,7 +45,7 @@ pub struct Parameter<T> {
     default: Option<fn() -> T>,
 }
 
-/// Returns the parameter `name`.
+/// Creates a [`Parameter`] called `name`.
 #[must_use]
 pub const fn parameter<T: Argument>(name: &'static str) -> Parameter<T> {
     Parameter {
@@ -110,7 +110,7 @@ impl<T> Input for Parameter<T> {
         None
     }
 
-    /// Accepts a missing argument that has a default, without computing the default (user code).
+    /// Checks that the argument can be read or has a default. Does not compute the default.
     fn check(&self, arguments: &Stored) -> Result<(), Unreadable> {
         match (self.find(arguments), self.default) {
             (None, Some(_)) => Ok(()),

@@ -33,8 +33,8 @@ pub(super) async fn key_with_unfinished_jobs(
     let resolved = context.resolve_options(options, &key)?;
     let client = JobStoreClient::new(manager, Some(&key))?;
     let (surrounding, caller) = find_held(context, &key.clone().into(), resolved.mode);
-    // Skip the check: the acquire will re-enter the enclosing lease or reject the call. The
-    // enclosing lease may belong to one of the unfinished jobs.
+    // Skip the check if the acquire will re-enter a lease or reject the call anyway. That lease may
+    // belong to one of the unfinished jobs.
     if surrounding.is_some() || context.is_closed_to(caller) {
         return Ok(None);
     }

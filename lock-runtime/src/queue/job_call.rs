@@ -32,7 +32,7 @@ pub struct JobCall<R> {
     inner: Call<R>,
     returns: QueueReturns<R>,
     function: &'static Function,
-    /// The option `delay`, if its value is not a constant.
+    /// The attribute's `delay`, if it is computed at run time.
     delay: Option<Duration>,
     /// `Some` if a worker makes this call.
     job: Option<JobRun>,
@@ -53,7 +53,7 @@ pub enum Entered<R> {
 }
 
 impl<R> JobCall<R> {
-    /// Returns a call without a lock.
+    /// Creates a call that has not acquired its lock yet.
     #[must_use]
     pub fn new(spec: &'static CallOptions, returns: QueueReturns<R>, function: &'static Function) -> Self {
         let refused = returns.refused;
@@ -99,8 +99,8 @@ impl<R> JobCall<R> {
         match &self.job {
             Some(job) => {
                 self.inner.manager(job.manager());
-                // At its scheduled time, a job joins the wait queue: otherwise it would never get a
-                // lock that always has waiters.
+                // Wait for the lock unless the job was started early. A job that never waited would
+                // starve on a busy lock.
                 let wait = if job.lease().is_early {
                     Duration::ZERO
                 } else {
@@ -168,7 +168,7 @@ impl<R> JobCall<R> {
         async move {
             match manager.zip(key) {
                 Some((manager, key)) => enqueue::key_with_unfinished_jobs(&manager, key, &options).await,
-                // The acquire reports the missing manager or key.
+                // No manager or no key: the acquire returns the error.
                 None => Ok(None),
             }
         }

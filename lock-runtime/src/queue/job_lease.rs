@@ -32,8 +32,8 @@ pub(super) struct JobLeases {
     stopping: AtomicBool,
     /// True if more jobs were due than the last poll could lease.
     has_backlog: AtomicBool,
-    /// The number of jobs that no longer count towards the worker's concurrency: their body has
-    /// succeeded, and they only have to release the lock and store the result.
+    /// The number of succeeded jobs that still have to release their lock and store their result.
+    /// They do not count towards the worker's concurrency.
     finishing: AtomicUsize,
     slot_freed: Notify,
 }
@@ -84,7 +84,7 @@ impl JobLeases {
         self.finishing.load(Ordering::Acquire)
     }
 
-    /// Resolves when [`finishing`](Self::finishing) has grown. Cancel safe.
+    /// Waits until a succeeded job frees its worker slot. Cancel safe.
     pub(super) async fn slot_freed(&self) {
         self.slot_freed.notified().await;
     }
@@ -158,8 +158,8 @@ impl JobLeases {
         result: JobResult,
         has_left_slot: bool,
     ) -> oneshot::Receiver<BackendResult<SettleReply>> {
-        // Notify the workers, unless the job has ended for good and frees a slot here: a free slot
-        // makes this worker poll for the next job anyway.
+        // Notify all workers, so that one polls for the next job. Skip that if this job is done or
+        // dead and this worker is about to poll anyway.
         let gets_room = !has_left_slot && !self.stopping.load(Ordering::Acquire);
         let notify = !gets_room || !matches!(result, JobResult::Done | JobResult::Dead { .. });
         let (sender, receiver) = oneshot::channel();

@@ -23,7 +23,7 @@ use crate::manager::LockManager;
 use crate::mutex::Mutex;
 
 tokio::task_local! {
-    /// The run whose function is currently being polled for the first time.
+    /// Passes a run from the worker to the function's `JobCall`.
     static STARTING: RefCell<Option<JobRun>>;
 }
 
@@ -100,8 +100,7 @@ impl JobRun {
             };
             STARTING.sync_scope(RefCell::new(Some(run)), || {
                 let polled = call.as_mut().poll(context);
-                // The run is still here if a wrapper has not called the function yet. Keep it for
-                // the next poll.
+                // If a wrapper has not called the function yet, keep the run for the next poll.
                 pending_run = STARTING.with(RefCell::take);
                 polled
             })

@@ -19,7 +19,7 @@ pub(super) enum Undecodable {
     /// A newer version of this library enqueued the job, so another worker may be able to decode
     /// it.
     Newer(String),
-    /// No version can read it.
+    /// The payload is invalid in every version.
     Broken(String),
 }
 

@@ -28,7 +28,7 @@ pub struct Function {
 }
 
 impl Function {
-    /// Returns the function at `path`, with the options `delay` and `attempts` of its attribute.
+    /// Creates a `Function`. `delay` and `attempts` are the attribute's options.
     #[must_use]
     pub const fn new(
         path: &'static str,
@@ -83,7 +83,7 @@ impl Function {
     }
 }
 
-/// String `==` is not available in a `const fn`.
+/// Compares strings; `==` is not `const`.
 const fn is_same(one: &str, other: &str) -> bool {
     let (one, other) = (one.as_bytes(), other.as_bytes());
     let mut index = 0;
@@ -115,8 +115,8 @@ pub fn run_by_worker<F: Future<Output = ()> + Send + 'static>(run: F) -> Running
 /// A `#[state]` parameter. The macro writes `T` only once, here, to avoid duplicate compile errors.
 pub struct State<T>(PhantomData<fn() -> T>);
 
-/// Returns the `#[state]` parameter of the type `&T`. There is no `T: Sync` bound here, because it
-/// would duplicate the compile error from `Worker::state`.
+/// Describes a `#[state]` parameter of type `&T`. A `T: Sync` bound here would duplicate the
+/// compile error from `Worker::state`.
 #[must_use]
 pub const fn state<T: Any>() -> State<T> {
     State(PhantomData)
@@ -169,7 +169,7 @@ pub static DISTRIBUTED_LOCK_FUNCTIONS: [Registered];
 
 /// Adds an entry to the list of functions.
 ///
-/// Do not name a platform that the compiler does not know in this macro. It would cause a warning
+/// In this macro, avoid `cfg` for platforms that the compiler does not know. That causes a warning
 /// in the user's crate, which only an `#[allow]` at that crate's root can silence (rustc 1.95).
 #[doc(hidden)]
 #[macro_export]

@@ -135,7 +135,7 @@ impl<T: Queued, E> FallibleOrQueued for Result<T, E> {
     }
 }
 
-/// Returns the conversions for the `error` option, where `refused` builds the error value.
+/// Returns the conversions for a function with `error = …`. `refused` converts a `LockError`.
 pub fn returns_or_queues_by<R: FallibleOrQueued<Value = T, Error = E>, T, E>(
     refused: fn(LockError) -> Result<T, E>,
 ) -> QueueReturns<R> {

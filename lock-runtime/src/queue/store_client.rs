@@ -76,7 +76,8 @@ impl JobStoreClient {
     /// Sends `request` until there is a reply, a permanent failure, or a timeout. The request must
     /// be idempotent.
     ///
-    /// Dropping this future does not cancel the request on a server: `read` still gets the reply.
+    /// With a server backend, the request continues if this future is dropped: `read` still gets
+    /// the reply.
     pub(super) async fn request<T, R, Q>(
         &self,
         timeout: Duration,
@@ -89,8 +90,8 @@ impl JobStoreClient {
         Q: StoreRequest<T>,
     {
         let retrying = self.retry_request(timeout, request, read);
-        // Bypass tokio's cooperative budget: it is never refilled while another executor blocks
-        // inside a tokio task.
+        // Bypass tokio's cooperative budget, which is never refilled if the caller uses another
+        // executor's `block_on` in a tokio task.
         unconstrained(self.background.spawn(retrying))
             .await
             .unwrap_or_else(|error| {

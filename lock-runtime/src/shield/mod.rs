@@ -88,8 +88,8 @@ pub struct Shield<F: Future + Send + 'static> {
     limit: Duration,
     /// Set by the first poll.
     scope: Option<Arc<Scope>>,
-    /// Captured at the first pending poll with work under a lock, because the shield may later be
-    /// dropped on another thread or outside the span.
+    /// Captured when the future first yields while it has work under a lock, because the shield may
+    /// be dropped on another thread or outside the span.
     caller: Option<Caller>,
 }
 

@@ -13,18 +13,17 @@ tokio::task_local! {
 }
 
 pub(super) struct Scope {
-    /// The scope of the enclosing shield. Each token is counted there too.
+    /// The enclosing shield's scope, which also counts this scope's `ShieldToken`s.
     outer: Option<Arc<Scope>>,
     tokens: AtomicUsize,
     /// The caller has dropped the shield.
     is_detached: AtomicBool,
-    /// Wakes the task that continues a dropped shield when the last token is dropped, which another
-    /// task may do.
+    /// Wakes the task that runs a dropped shield's future, once no `ShieldToken` is left.
     waker: AtomicWaker,
 }
 
 impl Scope {
-    /// Call this in a shield's first poll, when the enclosing shield is known.
+    /// Creates a scope inside the current one. Call it in a shield's first poll.
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
             outer: CURRENT.try_with(Arc::clone).ok(),
@@ -56,12 +55,11 @@ impl Scope {
     }
 }
 
-/// While this token exists, the shields around the code that created it keep running after they are
-/// dropped.
+/// Keeps the futures of all enclosing shields running, even if their callers drop them.
 pub(crate) struct ShieldToken(Arc<Scope>);
 
 impl ShieldToken {
-    /// `None` outside of a shield.
+    /// Creates a token, or `None` outside a shield.
     pub(crate) fn current() -> Option<Self> {
         let innermost = CURRENT.try_with(Arc::clone).ok()?;
         for scope in innermost.with_outer() {
@@ -81,8 +79,8 @@ impl Drop for ShieldToken {
     }
 }
 
-/// Returns true if an enclosing shield was dropped and has no work left, so the calling code is
-/// dropped after this poll. It must not start a new call, which would keep it running.
+/// Returns true if an enclosing shield was dropped and has no work left. The caller must then start
+/// no new call, which would keep the shield's future alive.
 pub(crate) fn is_finished() -> bool {
     let is_finished = |scope: &Scope| scope.is_detached.load(Ordering::Acquire) && scope.is_idle();
     CURRENT

@@ -145,11 +145,11 @@ mod recorded {
         }
     }
 
-    /// `counts` holds the number of jobs in each state of [`QUEUE_STATES`], and how long the oldest
-    /// due job has been due.
+    /// Sets the queue gauges: the number of jobs in each of [`QUEUE_STATES`], and how long the
+    /// oldest due job has been due.
     ///
-    /// It is `None` once no worker in this process reports counts. The gauges are then set to NaN,
-    /// so that alerts do not mistake them for real values.
+    /// `None` (no worker in this process reports counts) sets them to NaN, so that alerts ignore
+    /// them.
     #[cfg(feature = "queue")]
     pub(crate) fn queue(counts: Option<([u64; 5], Duration)>) {
         for (index, state) in QUEUE_STATES.into_iter().enumerate() {
@@ -175,7 +175,7 @@ mod recorded {
     }
 
     impl Series {
-        /// Leaks a little memory per lock name, which is bounded by the number of call sites.
+        /// Returns the metric keys for `lock`. They are leaked, once per lock name.
         fn of(lock: &'static str) -> &'static Self {
             static ALL: RwLock<Option<HashMap<&'static str, &'static Series>>> = RwLock::new(None);
             let known = ALL.read().unwrap_or_else(PoisonError::into_inner);
@@ -241,7 +241,7 @@ mod recorded {
     }
 
     impl HoldMetrics {
-        /// `margin` is the time that was left before the deadline when the renewal was confirmed.
+        /// Records a confirmed renewal, and the time that was left before the deadline.
         pub(crate) fn renewed(&self, margin: Duration) {
             histogram!(RENEWAL_MARGIN, "lock" => self.hold.series.lock).record(margin);
         }
@@ -311,7 +311,8 @@ mod recorded {
             }
         }
 
-        /// `granted` is the time of the grant, on the clock passed to `start`, or the error.
+        /// Records the acquire's result: the grant time (on the clock passed to `start`), or the
+        /// error.
         pub(crate) fn finish(mut self, granted: Result<Duration, &LockError>) {
             let Some(pending) = self.pending.take() else {
                 return;

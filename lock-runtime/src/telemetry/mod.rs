@@ -115,7 +115,7 @@ impl Telemetry {
         self.emit(|subscriber| trace!(key = %subscriber.shown(key), fence = fence.get(), "lease renewed"));
     }
 
-    /// `held_leases` is the manager's total, logged to show how many leases may be affected.
+    /// Logs a late renewal. `held_leases` is the manager's total.
     pub(crate) fn renewal_late(&self, key: &Key, late: Duration, held_leases: usize) {
         self.emit(|subscriber| {
             let late_ms = millis(late);
@@ -131,7 +131,7 @@ impl Telemetry {
         }
     }
 
-    /// The backend no longer had our owner token when the lease was released.
+    /// Warns that the release found the lease already lost.
     pub(crate) fn released_late(&self, key: &Key) {
         self.emit(|subscriber| {
             warn!(key = %subscriber.shown(key), "the lease was lost before its release; the last writes may have been unprotected");
@@ -158,7 +158,7 @@ impl Telemetry {
         });
     }
 
-    /// `by` is the owner label of the operator's manager.
+    /// Logs a forced release. `by` is the operator's owner label.
     pub(crate) fn released_by_force(&self, key: &Key, by: &str) {
         self.emit(|subscriber| warn!(key = %subscriber.shown(key), by, "an operator released the lock by force"));
     }

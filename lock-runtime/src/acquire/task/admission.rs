@@ -92,8 +92,8 @@ impl Acquisition<'_> {
         }
         task.with_queue(|queue| queue.end_batch(admitted, refused_after));
         if !self.is_shared() && batch.len() == room {
-            // The batch took the last permit, so fail the overdue waiters now. They wait for a
-            // "busy" reply, which may never come if each later request is granted too.
+            // The batch took the last permit, so fail the timed-out waiters now. Otherwise they
+            // would wait until the server refuses a request, which may never happen.
             let (now, holder) = (task.now(), task.with_queue(|queue| queue.holder(task.now())));
             task.with_queue(|queue| queue.record_busy(holder.as_ref(), now));
             let _whether_any_is_left = task.refuse(&NotGranted::Busy(holder));
@@ -124,8 +124,9 @@ impl Acquisition<'_> {
     pub(super) fn grant_to_first(&mut self, granted: Granted, how: Grant) -> ControlFlow<()> {
         while let Some(waiter) = self.receiver() {
             let options = &waiter.options.lease;
-            // Request the lock again unless the ttls are equal. Even a longer ttl is unsafe: a
-            // renewal would shorten it on the server, while the holder trusts the old deadline.
+            // Request the lock again if the waiter needs a different ttl. Even a grant with a
+            // longer ttl is unsafe: a renewal would shorten it on the server, while the holder
+            // trusts the old deadline.
             if self.claim.ttl != options.ttl || (how == Grant::ByMessage && options.renew_every.is_none()) {
                 self.claim.ttl = options.ttl;
                 return Continue(());
@@ -152,7 +153,7 @@ impl AcquireTask {
         (waiter, claim, reply)
     }
 
-    /// Returns false if the waiter has left or already has another lease.
+    /// Gives `waiter` the lease. Returns false if it has left or already has one.
     fn grant_to(&self, waiter: &Arc<Waiter>, claim: &Claim, granted: Granted, how: Grant) -> bool {
         let now = granted.granted_at;
         let mut lease = granted.lease(claim.clone(), &waiter.options.lease);

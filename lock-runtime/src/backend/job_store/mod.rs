@@ -36,8 +36,8 @@ use crate::backend::BackendFuture;
 
 /// The longest delay between two attempts, unless the first delay is longer.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// A job whose worker is killed gets at least this many attempts, even if `attempts` is lower,
-/// because the kill may have come between [`JobStore::start`] and the start of the body.
+/// The minimum number of attempts for a job whose workers get killed. It overrides a lower
+/// `attempts`, because a kill may come after [`JobStore::start`] but before the body runs.
 pub(crate) const MAX_WORKER_DEATHS: u32 = 3;
 /// A job dies after this many stalls, which are job leases that expire before [`JobStore::start`].
 /// Stalls do not count as attempts, so without this limit a job whose arguments abort the process
@@ -76,11 +76,10 @@ pub(crate) enum EnqueueReply {
 
 #[derive(Debug, Clone)]
 pub(crate) struct LeaseJobsRequest {
-    /// One new token per free slot of the worker. A retry with the same tokens gets the same jobs.
+    /// One new job lease token per job wanted. A retry with the same tokens gets the same jobs.
     pub(crate) tokens: Vec<Uuid>,
     /// A lease expires after this time, unless it is extended.
     pub(crate) lease: Duration,
-    /// The human-readable owner label.
     pub(crate) worker: String,
     /// Which jobs to return in [`LeasedJobs::upcoming`]. Only applies if there are fewer due jobs
     /// than tokens.
@@ -96,7 +95,7 @@ pub(crate) struct LeaseJobsRequest {
     pub(crate) max_unsupported_time: Duration,
 }
 
-/// Selects among the jobs that are first in their group but not yet due.
+/// Which upcoming jobs to report: those first in their group, but not yet due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LookAhead {
     Nothing,
@@ -135,10 +134,9 @@ pub(crate) struct LeasedJob {
     pub(crate) attempts_made: u32,
     pub(crate) max_attempts: u32,
     pub(crate) delay: Duration,
-    /// How long before its due time the job was leased, which happens when its lock may be free.
-    /// Zero if it was due.
+    /// How long before its due time the job was leased, or zero. A job is leased early if its lock
+    /// may be free.
     pub(crate) early: Duration,
-    /// The time since the job was enqueued.
     pub(crate) age: Duration,
 }
 
@@ -153,7 +151,7 @@ pub(crate) struct UpcomingJob {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct UnsupportedJob {
     pub(crate) id: Uuid,
-    /// The time of the first worker's report, in Unix microseconds. Unique for each job.
+    /// The sort key, unique per job: when it became unsupported, in Unix microseconds.
     pub(crate) position: u64,
     pub(crate) payload: String,
 }
@@ -194,8 +192,8 @@ pub(crate) enum SettleReply {
     Settled,
     /// The job is dead, because that was its last attempt.
     Exhausted,
-    /// The worker no longer holds the job lease, or the job has ended. Nothing changes, with one
-    /// exception: if the lease's expiry used up an attempt, [`JobResult::Postponed`] refunds it.
+    /// The worker no longer holds the job lease, or the job has ended. Nothing changes, except that
+    /// [`JobResult::Postponed`] refunds an attempt that the lease's expiry used up.
     NotLeased,
 }
 
@@ -339,12 +337,12 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// not valid.
     fn start(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BackendFuture<'_, bool>;
 
-    /// Stores the result of a job and ends its lease. If `notify` is set, notifies the workers when
-    /// there may be another job to lease.
+    /// Stores a job's result and ends its lease. With `notify`, wakes the workers if there may be
+    /// another job to lease.
     ///
-    /// When a job ends or dies, its lock is probably free, so a next job that waits for that lock
-    /// can be leased at once. That job's due time moves to at least its delay from now. The try is
-    /// thus an early one, which does not wait for the lock.
+    /// If the job ends or dies, and the next job of its group waits for the lock, that job can be
+    /// leased at once. Its due time moves to at least its delay from now, so the worker sees it as
+    /// early and tries the lock without waiting.
     fn settle<'a>(
         &'a self,
         id: Uuid,

@@ -67,8 +67,8 @@ struct WaitEntry {
     passes: u32,
 }
 
-/// How often a waiter can be overtaken. Not zero, or a cancelled waiter that is still in the wait
-/// queue would block a free lock.
+/// How often a waiter can be overtaken. With zero, a cancelled waiter's leftover entry would block
+/// a free lock.
 const MAX_PASSES: u32 = 3;
 
 const LOCKS_PER_PAGE: usize = 500;
@@ -153,7 +153,7 @@ impl LockTable {
         };
         let refused_index = claim.keys.all().iter().position(refused);
         let refused_by = refused_index.map(|index| &claim.keys.all()[index]);
-        // A claim waits for one lock at a time, so leave the wait queues of its other locks.
+        // Leave the wait queues of the claim's other locks: it waits for one at a time.
         let mut left = Vec::new();
         let others = claim.keys.all().iter().filter(|key| Some(*key) != refused_by);
         for key in others.take_while(|_| request.is_repeated()) {
@@ -482,7 +482,7 @@ impl Lock {
         })
     }
 
-    /// Returns the oldest holder, and the time until expiry may make room for the claim `value`.
+    /// Returns the oldest holder, and the time until an expiry could let `value` acquire the lock.
     fn in_the_way_of(&self, value: &OwnerToken, now: BootInstant) -> Option<StoredLock> {
         let oldest = self.stored(now)?;
         let shares = |holder: &&LockHolder| holder.value.mode.is_compatible(value.mode);

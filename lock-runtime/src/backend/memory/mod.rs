@@ -47,7 +47,7 @@ struct NamedStore {
 }
 
 impl MemoryBackend {
-    /// A table that no other manager can find.
+    /// Creates a backend whose locks no other manager shares.
     pub(crate) fn private() -> Self {
         Self {
             store: Arc::default(),

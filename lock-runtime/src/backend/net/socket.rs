@@ -11,7 +11,6 @@ use tokio::net::{TcpStream, lookup_host};
 use super::stream::Stream;
 
 pub(crate) enum TcpError {
-    /// The name has no address, or cannot be resolved.
     UnknownHost(io::Error),
     Unreachable(io::Error),
 }

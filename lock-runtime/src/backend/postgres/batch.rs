@@ -29,8 +29,8 @@ pub(super) struct Encoded {
     pub(super) json: String,
     /// The advisory locks that it takes.
     pub(super) names: Vec<String>,
-    /// If true, the batcher wakes the lock's local waiters, so that their acquires join the same
-    /// statement.
+    /// If true, the batcher wakes this process's waiters for the lock, so that their acquires join
+    /// the release's batch.
     pub(super) is_release: bool,
     /// The arguments for `run_one_lock`, if it can run this request: `(token, namespace, None)` for
     /// a release, `(token, value, Some(ttl))` for an acquire.
@@ -83,7 +83,8 @@ impl From<Request<'_>> for Encoded {
 pub(super) struct Batch {
     pub(super) len: usize,
     json: String,
-    /// The extra parameters of `run_one_lock`, or `None` if the batch needs `run`.
+    /// The extra arguments for the SQL procedure `run_one_lock`, or `None` if it cannot run this
+    /// batch.
     one_lock: Option<([Option<String>; 5], Option<i64>)>,
 }
 
@@ -109,8 +110,8 @@ impl Batch {
     }
 }
 
-/// Returns `None` unless the requests are a release, an acquire, or both in this order, for one
-/// lock.
+/// Builds the arguments for `run_one_lock`. Returns `None` unless the batch is a release, an
+/// acquire, or a release then an acquire, of one lock.
 fn one_lock(requests: Vec<Encoded>) -> Option<([Option<String>; 5], Option<i64>)> {
     let (mut texts, mut ttl_ms) = ([const { None }; 5], None);
     for mut request in requests {

@@ -32,8 +32,8 @@ use crate::background::runtime::{Deadline, RuntimeRef};
 /// Limits the advisory locks of a batch, one per lock name. By default the server has room for 64
 /// per connection (`max_locks_per_transaction`).
 const MAX_BATCH_NAMES: usize = 64;
-/// Limits a batch even if all its requests are for one lock. The rest of a burst stays in the
-/// backlog, where other requests can overtake it.
+/// Leaves the rest of a burst for one lock in the [`Backlog`], where other locks' requests can
+/// overtake it.
 const MAX_BATCH_REQUESTS: usize = 128;
 /// A batch is closed once it exceeds this size, so that it runs in milliseconds.
 const MAX_BATCH_BYTES: usize = 64 * 1024;
@@ -42,7 +42,7 @@ const MAX_BATCH_BYTES: usize = 64 * 1024;
 const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Statements are pipelined once one takes longer than this.
 const FAR_AWAY: Duration = Duration::from_millis(8);
-/// A pipelined batch is sent when it is full, or this many times per network round trip.
+/// When pipelining, send at most this many non-full batches per network round trip.
 const STATEMENTS_PER_ROUND_TRIP: u32 = 12;
 /// Send at most this many non-full batches in the time that the server needs to execute one. More
 /// would only queue up there.
@@ -145,8 +145,8 @@ pub(super) struct Batcher {
 struct Queued {
     request: Encoded,
     timeout: Duration,
-    /// `Some`: under overload, the request waits in the backlog. `None`: it bypasses the backlog,
-    /// because it finishes work that has already started.
+    /// `None` if the request bypasses the overload [`Backlog`], because it finishes work that has
+    /// already started.
     sheddable: Option<Sheddable>,
     /// Set by the batcher when it sends the request, or by the caller when it times out or is
     /// cancelled. Whoever sets it first wins.
@@ -169,8 +169,8 @@ impl Batcher {
         }
     }
 
-    /// Queues a request, which is sent even if nobody awaits the reply. `backlog` is the request's
-    /// key and longest wait in the overload backlog. `None` bypasses the backlog.
+    /// Queues a request, which is sent even if nobody awaits the reply. Under overload, `backlog`
+    /// gives its key and maximum wait in the [`Backlog`]; `None` bypasses it.
     pub(super) fn send(
         &self,
         request: Encoded,
@@ -219,7 +219,7 @@ pub(super) async fn reply<T: DeserializeOwned>(pending: BackendResult<PendingRep
 }
 
 impl PendingReply {
-    /// Cancel safe. Works on every executor.
+    /// Waits for the reply. Cancel safe, on any executor.
     pub(super) async fn wait<T: DeserializeOwned>(&mut self) -> BackendResult<T> {
         match self.deadline.limit(&mut self.reply).await {
             Ok(Ok(reply)) => json::decode(reply?).ok_or_else(unreadable_reply),
@@ -342,7 +342,7 @@ struct Statements<'a> {
     latency: Latency,
     /// The interval between pipelined statements, or `None` if pipelining is off.
     interval: Option<Duration>,
-    /// This is a reconnect, and no statement has succeeded on it yet.
+    /// The connection replaces a failed one, and no statement has succeeded on it yet.
     is_replaced: bool,
 }
 
@@ -358,8 +358,8 @@ impl<'a> Statements<'a> {
         }
     }
 
-    /// Uses the connection until it fails, and returns its replacement if one is already open.
-    /// Reconnecting finds the current primary and checks the schema.
+    /// Sends requests until the connection fails. Returns a replacement connection if one is
+    /// already open.
     async fn run(mut self, connection: Connection, queue: &mut RequestQueue) -> Option<Connection> {
         let replacement = self.until_failure(&connection, queue).await;
         if !self.running.is_empty() {
@@ -440,7 +440,7 @@ impl<'a> Statements<'a> {
         ))
     }
 
-    /// Returns `None` if the statement failed.
+    /// Delivers the oldest statement's replies. Returns `None` if it failed.
     fn finish_first(&mut self, reply: BackendResult<Vec<Value>>, round_trip: Duration) -> Option<()> {
         let (batch, sent) = self.running.pop_front()?;
         let replies = match reply {
@@ -470,7 +470,7 @@ impl<'a> Statements<'a> {
     }
 }
 
-/// Only the first request gets the error's source, which cannot be cloned.
+/// Fails all requests. Only the first gets the error's source, which cannot be cloned.
 fn fail(batch: Vec<Queued>, mut failure: BackendError) {
     for request in batch {
         let copy = failure.without_source();

@@ -23,16 +23,15 @@ use super::error::{classify, no_reply, unreadable_reply, wrong_part};
 use super::subscriptions::Subscriptions;
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult, REPLY_TIMEOUT};
 
-/// The timeout for connecting, logging in and the first reply. `connect` must return within 5 s.
+/// Covers connecting, logging in and the first reply.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_millis(3_500);
 const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two cancel requests, so that the server can start the next pipelined
 /// statement.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Checks whether the server has been running one of this library's statements for a while, in the
-/// server process `$1`, or anywhere in this database if `$1` is NULL. A role can always see its own
-/// statements.
+/// Checks whether one of this library's statements has been running for over 50 ms, in the server
+/// process `$1`, or in any process of this database if `$1` is NULL.
 const IS_SERVER_SLOW: &str = "SELECT EXISTS (SELECT FROM pg_stat_activity
     WHERE datname = current_database() AND pid = coalesce($1, pid) AND state = 'active' AND wait_event_type IS DISTINCT FROM 'Client'
     AND starts_with(query, 'CALL distributed_lock.') AND query_start < now() - interval '50 ms')";
@@ -104,7 +103,6 @@ impl Connection {
         let is_unconfirmed = Arc::<AtomicBool>::default();
         let (warned, subscribers) = (Arc::clone(&is_unconfirmed), Arc::clone(topics));
         let driver = tokio::spawn(async move {
-            // After an error, all requests of the client fail.
             while let Some(Ok(message)) = poll_fn(|context| messages.poll_message(context)).await {
                 match message {
                     AsyncMessage::Notification(message) => {
@@ -185,15 +183,15 @@ impl Connection {
                 self.client.query_typed_one(text, &typed).await
             }
         };
-        // After a standby warning, fail every statement on this connection, because we cannot tell
-        // which one the warning was for.
+        // Once the server warns that a commit did not wait for its standby, fail every statement:
+        // we cannot tell which commit it meant.
         if self.is_unconfirmed.load(Ordering::Acquire) {
             let reason =
                 "the synchronous standby of PostgreSQL has not confirmed the commit; check `pg_stat_replication`";
             return Err(BackendError::unknown(reason));
         }
         let row = row.map_err(classify)?;
-        // The replies come first, and then the messages that the server has sent to all listeners.
+        // The first element holds the replies. The rest are notifications.
         let parts = serde_json::from_str::<Vec<Value>>(row.try_get(0).map_err(classify)?);
         let mut parts = parts.map_err(|_| unreadable_reply())?.into_iter();
         let replies = parts.next();
@@ -215,8 +213,8 @@ impl Connection {
                 let mut stream = self.endpoint.open_stream().await.ok()?;
                 stream.write_all(&cancel_request(&self.client).await.ok()?).await.ok()?;
                 stream.flush().await.ok()?;
-                // The server closes the stream once it has received the request. Until then, a
-                // pooler needs both connections to stay open.
+                // Wait for the server to close the stream, which confirms the cancel request. A
+                // pooler needs both connections open until then.
                 drop(stream.read_u8().await);
                 sleep(CANCEL_INTERVAL).await;
             }

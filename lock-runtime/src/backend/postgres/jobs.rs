@@ -281,7 +281,6 @@ struct Job {
     worker: Option<String>,
     cause: Option<String>,
     error: Option<String>,
-    // Only a leased job has these.
     token: Option<Uuid>,
     delay_ms: Option<u64>,
     early_ms: Option<u64>,

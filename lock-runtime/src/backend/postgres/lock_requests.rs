@@ -95,7 +95,7 @@ impl<'a> Acquire<'a> {
 pub(super) struct Release<'a> {
     pub(super) names: [&'a str; 1],
     pub(super) token: Uuid,
-    /// How long the lock stays held. If `None`, the result is cached without releasing the lock.
+    /// How long to keep the lock after the release. `None` only caches the result.
     pub(super) keep_ms: Option<u64>,
     pub(super) namespace: &'a str,
     #[serde(flatten)]
@@ -139,8 +139,8 @@ pub(super) enum AcquireReply {
 impl AcquireReply {
     pub(super) fn into_acquired(self, claim: &Claim, request: &AcquireRequest) -> Option<Acquired> {
         match self {
-            // Grant a single fencing token, which disables hand-offs. After a hand-off, a tie could
-            // not tell the old holder from the new one.
+            // Disable hand-offs by granting only one fencing token: a tie could not tell the
+            // holders before and after a hand-off apart.
             Self::Granted {
                 fence, free_permits, ..
             } => Some(Acquired::Granted {

@@ -44,15 +44,15 @@ use crate::cached_result::NewResult;
 use crate::error::LockError;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
-/// Long, so that more leases share one renewal statement and its disk flush.
+/// Leases due within this time are renewed together, with one disk flush.
 const RENEWAL_WINDOW: Duration = Duration::from_millis(500);
 /// The delay before retrying a renewal whose row was locked, usually by the release of the same
 /// lease.
 const LOCKED_ROW_DELAY: Duration = Duration::from_millis(10);
-/// The longest that a locked row may delay the other leases in its batch.
+/// How long to retry renewals whose rows are locked, which delays their whole batch.
 const LOCKED_ROW_TIMEOUT: Duration = Duration::from_millis(250);
-/// The longest that a read of a cached result waits in the backlog. Dropping it is safe: a `once`
-/// call reads the result again when it holds the lock.
+/// Under overload, a read of a cached result is dropped after this long. That is safe: a `once`
+/// call reads again when it holds the lock.
 const MAX_LOAD_DELAY: Duration = Duration::from_millis(250);
 const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// An acquire takes one advisory lock per key, and the whole server only has room for a few
@@ -67,13 +67,13 @@ pub(crate) struct PostgresBackend {
     namespace: Arc<str>,
 }
 
-/// The five connections of a manager.
+/// A manager's connections.
 struct Database {
     connector: Arc<Connector>,
     /// Acquires and releases. They share a connection, so that a release never overtakes its
     /// acquire.
     locks: Batcher,
-    /// Renewals and sweeps. These wait for no other transaction.
+    /// Renewals and deletes of expired rows. Neither waits for other transactions.
     renewals: Batcher,
     #[cfg(feature = "queue")]
     jobs: Batcher,
@@ -92,8 +92,7 @@ struct Database {
 }
 
 impl Database {
-    /// Warns at most once a minute. `process` is the id of the server process that holds the
-    /// snapshot.
+    /// Warns, at most once a minute, that the server process `process` blocks VACUUM.
     fn warn_of_old_snapshot(&self, process: u64) {
         let minute = self.created.elapsed().as_secs() / 60;
         if self.next_warning_minute.fetch_max(minute + 1, Ordering::Relaxed) <= minute {
@@ -208,7 +207,7 @@ impl PostgresBackend {
             return Err(runtime_ended());
         };
         let reply = pending.wait().await;
-        // If the request failed, its release will use a new connection and may overtake it.
+        // Assume that a failed acquire may still reach the server, even after its release.
         *in_flight = InFlight::Lost;
         let reply = reply?;
         if let AcquireReply::Granted {
@@ -312,8 +311,8 @@ impl Server for PostgresBackend {
                 reply.clone(),
             );
             Box::pin(async move {
-                // Report a failure if the acquire got no reply, because it may then arrive after
-                // the release.
+                // Fail if the acquire got no reply: it may still reach the server after the
+                // release.
                 reply.await.map_err(|failure| failure.without_source())?;
                 release.await
             })

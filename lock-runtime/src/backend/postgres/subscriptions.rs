@@ -17,8 +17,8 @@ use crate::mutex::Mutex;
 /// How often waiters poll to keep their positions (`position_ttl` in `locks.sql`), and how often
 /// workers poll for jobs enqueued in an application's transaction.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Without a listener, a worker polls each lock that it watches, up to 1,000. The poll interval is
-/// at least this much per watched lock.
+/// Without a listener, a worker polls for the release of up to 1,000 locks. The interval is at
+/// least this much per lock.
 const POLL_INTERVAL_PER_WATCH: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
@@ -79,7 +79,7 @@ impl Subscriptions {
         topic.inspect(|topic| topic.notify()).is_some()
     }
 
-    /// A message is a pair: the topic, and an operator's note or `null`.
+    /// Wakes the subscribers of a `[topic, note]` message, and logs the operator's note, if any.
     pub(super) fn deliver(&self, message: Value) {
         let (name, change): (String, Option<String>) = json::decode(message).unwrap_or_default();
         let topic = self.by_name.lock().get(&name).and_then(Weak::upgrade);
@@ -95,7 +95,7 @@ impl Subscriptions {
         self.is_listening.load(Ordering::Acquire)
     }
 
-    /// Notifies all subscribers, because they may have missed a message.
+    /// Also wakes all subscribers, which may have missed a message.
     pub(super) fn set_listening(&self, is_listening: bool) {
         self.is_listening.store(is_listening, Ordering::Release);
         let topics: Vec<_> = self.by_name.lock().values().filter_map(Weak::upgrade).collect();
@@ -105,8 +105,7 @@ impl Subscriptions {
 
 struct PollingSubscription {
     messages: NotifierSubscription,
-    /// `Some` if this is a worker watching a lock, which only needs to poll while there is no
-    /// listener.
+    /// `Some` for a worker awaiting a lock's release. It polls only while there is no listener.
     watch: Option<Arc<Subscriptions>>,
     background: RuntimeRef,
     /// Stored here, so that cancelling a wait does not restart the timer.

@@ -35,7 +35,8 @@ const MAX_MERGED_KEYS: usize = 4;
 type InFlight = cleanup::InFlight<Connection>;
 
 impl RedisBackend {
-    /// If the result is unknown, or the future is dropped, releases the claim in the background.
+    /// Requests the lock. Releases it in the background if the outcome is unknown or the future is
+    /// dropped.
     pub(super) async fn acquire(
         &self,
         claim: &Claim,
@@ -55,8 +56,8 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Acquired> {
-        // Steps of a multi-lock claim use the multi-lock script, which orders claims alike in all
-        // wait queues.
+        // A step acquires part of a multi-lock claim. It needs the multi-lock script, which keeps
+        // claims in the same order in all wait queues.
         let is_step = request.queue.is_some_and(|queue| queue.grant_ttl.is_zero());
         // Box the script futures: they are large and rarely used.
         if is_step || !claim.is_plain() {
@@ -181,7 +182,7 @@ impl RedisBackend {
             self.0.waiter_hints.insert(name);
         }
         if is_shared(&holder) {
-            // Look up the oldest live holder: the value names the first one, which may have left.
+            // Look up the oldest current holder: the one named in the value may have released.
             let oldest = Box::pin(self.read_lock(name, None, deadline)).await?;
             return Ok(Some(Acquired::Busy(oldest.map(|held| held.lock))));
         }
@@ -238,7 +239,8 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Option<Acquired>> {
-        // With `min_replicas`, a release only reserves the lock: it cannot wait for replicas.
+        // With `min_replicas`, have the holder's release reserve the lock instead of granting it,
+        // because a release cannot wait for replicas.
         let (keep, granted_fences) = match self.0.min_replicas {
             0 => (queue.grant_ttl, queue.fences),
             _ => (reservation(queue), 0),
@@ -295,8 +297,8 @@ impl RedisBackend {
         }
     }
 
-    /// Appends the fields of a wait queue entry. `keep` is how long a release keeps the lock for
-    /// the claim.
+    /// Appends the fields of a wait queue entry. `keep` is the ttl if a release grants or reserves
+    /// the lock for it.
     fn with_waiter(&self, script: ScriptCall, queue: QueueRequest, keep: Duration) -> ScriptCall {
         let channel = self.0.subscriptions.granted_channel();
         script.arg((

@@ -26,12 +26,12 @@ use crate::options::LockMode;
 
 /// The COUNT of each SCAN. One SCAN takes 0.1 to 0.3 ms with a million locks (measured).
 const KEYS_PER_SCAN: u32 = 100;
-/// Listing truncates longer values, which belong to other data in the namespace.
+/// Listing truncates longer values: they are not locks.
 const MAX_VALUE_BYTES: u32 = 1_024;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long the record of a forced release outlives the lock's ttl.
 const FORCED_RELEASE_GRACE: Duration = Duration::from_secs(60);
-/// Stands for the owner token in the record of a forced release, if the lock has several holders.
+/// Replaces the owner token in the record of a forced release if the lock has several holders.
 const ALL_HOLDERS: &str = "*";
 
 struct Scan {
@@ -77,8 +77,8 @@ impl Admin for RedisBackend {
                 return Ok(false);
             };
             if let Some(only) = only {
-                // Compare `only` with the oldest holder, which operators see. `value` may name
-                // another.
+                // Check that `only` is the oldest holder's token, the one shown to operators.
+                // `value` may hold another.
                 let shown = self.read_lock(name, None, &deadline).await?;
                 if shown.is_none_or(|held| token_of(&held.lock.value) != only) {
                     return Ok(false);
@@ -136,7 +136,7 @@ impl RedisBackend {
             tracing::warn!(
                 reason = failure.reason,
                 by,
-                "the holder of a lock will not learn who released it by force"
+                "could not record who force-released a lock, so its holder's log will not name them"
             );
         }
     }
@@ -206,7 +206,7 @@ impl RedisBackend {
         let reply = retry(deadline, if_transient(), || async {
             match topology.run_unsplit(name, with_queue, None, deadline).await {
                 Ok(Some(reply)) => return Ok(reply),
-                // The slot is migrating, and the wait queue and the lock are on different nodes.
+                // The slot is migrating, so read the lock without its wait queue.
                 Ok(None) => {}
                 Err(failure) if is_forbidden(&failure) => {}
                 Err(failure) => return Err(failure),

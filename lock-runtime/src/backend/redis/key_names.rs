@@ -61,7 +61,7 @@ impl<'a> KeyNames<'a> {
         self.beside_lock("result:{", lock)
     }
 
-    /// Stores when `lock` is next left free briefly, so that polling clients can acquire it.
+    /// The key with the time of the next pause in which `lock` stays free for clients that poll.
     pub(super) fn next_gap(self, lock: &str) -> String {
         self.beside_lock("gap:{", lock)
     }

@@ -108,8 +108,8 @@ impl RedisBackend {
         })
     }
 
-    /// Retries in the background until the slot has moved, then makes the lock expire with its last
-    /// holder. This must be atomic, or it could undo a renewal.
+    /// Makes the lock expire with its last holder, retrying in the background until the slot has
+    /// moved. Separate commands could undo a concurrent renewal.
     fn shorten_after_move(&self, claim: &Claim, remaining: Duration) {
         let (backend, name, mut nobody) = (self.clone(), claim.name().to_owned(), claim.value.clone());
         nobody.token = Uuid::nil();

@@ -71,7 +71,6 @@ use crate::error::LockError;
 use crate::fence::Fence;
 use crate::key::Key;
 
-/// Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct RedisBackend(Arc<RedisShared>);
 
@@ -87,7 +86,7 @@ struct RedisShared {
     /// Whether to leave a contended lock free occasionally, so that polling clients can acquire it.
     turns_for_pollers: bool,
     waiter_hints: WaiterHints,
-    /// The name of the fencing token stream. Unused if each slot has its own.
+    /// The key of the fencing token stream. Unused if each hash slot has its own stream.
     fence_stream: Arc<str>,
     background: RuntimeRef,
     releases: ReleaseRetries,
@@ -151,7 +150,7 @@ impl RedisBackend {
         let is_sharded = Arc::default();
         let locator: Arc<dyn ServerLocator> =
             HealthChecked::new(locator, &CheckSettings::new(settings), Some(&is_sharded));
-        // No per-runtime connections with `min_replicas`: each acquire then uses its own.
+        // With `min_replicas`, acquires would not use per-runtime connections, so open none.
         let per_runtime = settings.runtime_connections && settings.min_replicas == 0;
         let server = ReplicatedServer::new(Arc::clone(&locator), &data_loss_epoch, &background, per_runtime);
         Self::new(
@@ -163,7 +162,6 @@ impl RedisBackend {
         )
     }
 
-    /// `publisher` locates the server used for pub/sub.
     fn new(
         topology: Topology,
         publisher: Arc<dyn ServerLocator>,
@@ -234,7 +232,7 @@ impl RedisBackend {
         Ok(self.0.topology.run(name, &script, None, &deadline).await? != Value::Int(0))
     }
 
-    /// Runs a command on a helper key of the lock `name`. Retries may run it twice.
+    /// Runs a command on a key that belongs to the lock `name`. Retries may run it twice.
     pub(super) async fn run_beside_lock(&self, name: &str, command: &Cmd, timeout: Duration) -> BackendResult<Value> {
         let deadline = self.deadline(timeout)?;
         retry(&deadline, if_transient(), || {
@@ -331,8 +329,8 @@ impl Backend for RedisBackend {
                 if self.0.min_replicas == 0 {
                     return granted;
                 }
-                // With `min_replicas`, also subscribe to releases. All are published then, so even
-                // a waiter without permission for the wait queue is notified.
+                // With `min_replicas`, every release is published. Subscribe to those too, for
+                // waiters whose Redis user may not access the wait queue.
                 let released = AnyOf::each_lock(claim, |part| Box::new(self.subscribe_release(part.name())));
                 Box::new(AnyOf(vec![granted, released]))
             }

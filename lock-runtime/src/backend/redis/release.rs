@@ -19,7 +19,7 @@ use crate::options::LockMode;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wake {
     Waiters,
-    /// For a claim that never held the lock: waking waiters would only cause useless attempts.
+    /// The claim never held the lock, so waking waiters would be useless.
     Nobody,
 }
 
@@ -39,7 +39,7 @@ impl Server for RedisBackend {
         if claim.value.mode != LockMode::Exclusive {
             return Box::pin(self.release_shared(claim, after, &deadline)).await;
         }
-        // If there are waiters, the lock's value is marked and the delete fails.
+        // Try a conditional delete first. It fails if a waiter has marked the lock.
         if after == AfterRelease::Nothing
             && !claim.is_contended
             && let Some(connection) = self.connection(name, &deadline).await?
@@ -125,14 +125,14 @@ impl RedisBackend {
         script.arg((value, remaining_ms(after), channel))
     }
 
-    /// Appends a lock's four keys, for the scripts that support several holders.
+    /// Appends the four keys that the scripts for shared locks and semaphores expect.
     pub(super) fn with_holders(&self, script: ScriptCall, name: &str) -> ScriptCall {
         let names = self.names();
         script.arg((name, names.fences(name), names.waiters(name), names.holders(name)))
     }
 }
 
-/// Builds a release script call that ignores the wait queue.
+/// Builds a script call that releases a lock without granting it to a waiter.
 pub(super) fn release_script(
     names: KeyNames<'_>,
     name: &str,

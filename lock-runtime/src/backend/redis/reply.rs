@@ -17,8 +17,8 @@ pub(super) fn without_mark(value: &[u8]) -> &[u8] {
     value.strip_suffix(MARK).unwrap_or(value)
 }
 
-/// Parses the reply to an acquire that requested `count` fencing tokens. Returns `None` if the
-/// claim holds the lock but must draw its tokens with another script.
+/// Parses the reply to an acquire that requested `count` fencing tokens. Returns `None` if the lock
+/// was granted, but the tokens need another request.
 pub(super) fn acquired(reply: &Value, count: u64) -> BackendResult<Option<Acquired>> {
     let parts = match reply {
         Value::Array(parts) => parts.as_slice(),
@@ -176,7 +176,7 @@ pub(super) fn stored(reply: &Value) -> BackendResult<Option<StoredLock>> {
     }
 }
 
-/// `value` may be invalid UTF-8 if another client set it.
+/// Converts a lock's value and PTTL. Other clients may store invalid UTF-8.
 fn stored_lock(value: &[u8], pttl: i64) -> StoredLock {
     StoredLock {
         value: String::from_utf8_lossy(without_mark(value)).into_owned(),
@@ -185,7 +185,7 @@ fn stored_lock(value: &[u8], pttl: i64) -> StoredLock {
     }
 }
 
-/// Returns the exact bytes that the holder stored, for comparison on the server.
+/// Returns a lock's value without the mark, as exact bytes for comparison on the server.
 pub(super) fn raw_value(reply: &Value) -> BackendResult<Option<&[u8]>> {
     match reply {
         Value::Nil => Ok(None),

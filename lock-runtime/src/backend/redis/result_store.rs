@@ -1,4 +1,4 @@
-//! Cached results of `once`. Each is stored in a helper key of its lock.
+//! Caches the results of `once`, each in a key that belongs to its lock.
 
 use std::time::Duration;
 

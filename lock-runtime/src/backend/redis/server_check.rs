@@ -27,17 +27,17 @@ use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
 use crate::error::LockError;
 
-/// The timeout for INFO and TIME. The check passes without their replies.
+/// The timeout for INFO and TIME. If it expires, their checks are skipped.
 const OPTIONAL_REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Warn if the server's clock and ours differ by more. Leases do not depend on the server's clock,
 /// but fencing tokens after a failover do.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(1);
-/// The oldest version in which a script may write after it has read the time.
+/// The oldest Redis version in which a script may write after calling TIME.
 const OLDEST_VERSION: u32 = 5;
 /// How many random keys are written to detect a sharding proxy. With two servers, the chance of
 /// missing it is about 1 in 30,000.
 const PROBES: usize = 16;
-/// Expires the probes if the connection breaks before they are deleted.
+/// Cleans up the test keys if the connection breaks before they are deleted.
 const PROBE_TTL_MS: u32 = 5_000;
 
 /// Connects to every server.
@@ -49,8 +49,8 @@ pub(super) async fn check(topology: &Topology, deadline: &Deadline) -> Result<()
     });
     let mut results = join_all(results).await;
     let usable = results.iter().filter(|result| result.is_ok()).count();
-    // A cluster is usable with some nodes down. A configuration error affects all nodes, so it is
-    // reported.
+    // Tolerate unreachable cluster nodes if one node is usable. Never tolerate a configuration
+    // error.
     results.retain(|result| match result {
         Err(error @ LockError::Unavailable { .. }) if usable > 0 => {
             tracing::warn!(%error, "a node of the Redis Cluster cannot be used");
@@ -82,8 +82,7 @@ impl CheckSettings {
 pub(super) struct HealthChecked {
     locator: Arc<dyn ServerLocator>,
     settings: CheckSettings,
-    /// Set to true if several servers are behind the address. `None` for a cluster node, which
-    /// serves only some slots.
+    /// The check sets this if the address is a sharding proxy. `None` for a cluster node.
     is_sharded: Option<Arc<AtomicBool>>,
     /// Makes the check run once, even for concurrent connections.
     checked: OnceCell<()>,
@@ -103,11 +102,11 @@ impl HealthChecked {
         })
     }
 
-    /// Sends all requests concurrently, because the latency may be high.
+    /// Checks that the server can store locks safely. Sends all requests concurrently.
     async fn check(&self, endpoint: &Endpoint, connection: &MultiplexedConnection) -> BackendResult<()> {
         let (names, server) = (KeyNames::new(&self.settings.namespace), endpoint.address());
-        // Use keys in the first and last slot to detect a cluster node behind a `redis://` URL: a
-        // node serves both only if it is the only node.
+        // Detect a cluster behind a `redis://` URL: no node serves both the first and the last
+        // slot, unless it is the only one.
         let slots = [0, SLOTS - 1].map(|slot| names.in_slot(slot));
         // Test with a no-op renewal, because a user with minimal permissions cannot send PING.
         let touch = |keys: &[String]| {
@@ -160,7 +159,7 @@ impl HealthChecked {
                 );
             }
             Ok(_) => {}
-            // TIME is sent after INFO, so it also fails if the server hung up on INFO.
+            // Detect a server that closed the connection on INFO or on TIME, which is sent later.
             Err(failure) if is_closed(&failure) => return Err(closes_connections(&server, failure)),
             Err(failure) => {
                 tracing::info!(
@@ -226,8 +225,8 @@ async fn check_scripts_reach_all_keys(
         .send_packed_commands(&commands, 0, commands.len())
         .await;
     let replies = replies.map_err(|error| parse_error(error).0)?;
-    // If a DEL still finds its probe, the script missed it, so keys are sharded. Ignore the
-    // script's own count: a probe may have been evicted, or its SET rejected.
+    // Keys are sharded if a DEL finds a test key that the script should have deleted. Ignore the
+    // script's own count: a key may have been evicted, or its SET rejected.
     match replies.get(PROBES..) {
         Some([Value::Int(_), deleted @ ..]) if deleted.contains(&Value::Int(1)) => {
             Err(BackendError::permanent(format!(
@@ -243,7 +242,8 @@ fn is_closed(failure: &BackendError) -> bool {
     redis_error(failure).is_some_and(|error| error.code().is_none())
 }
 
-/// The error stays transient, because a restarting server also closes connections.
+/// Adds a hint about twemproxy. The error stays transient, because the server may just be
+/// restarting.
 fn closes_connections(server: &str, failure: BackendError) -> BackendError {
     BackendError {
         reason: format!(
@@ -305,7 +305,7 @@ fn check_server_info(server: &str, info: &ServerInfo) -> BackendResult<()> {
     }
     match info.get("maxmemory_policy") {
         Some("noeviction") => {}
-        // Without a limit, nothing is evicted.
+        // Without `maxmemory`, nothing is evicted.
         Some(_) if info.get("maxmemory") == Some("0") => {}
         Some(policy) => tracing::warn!(
             server,

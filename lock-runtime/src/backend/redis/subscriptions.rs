@@ -74,7 +74,7 @@ impl Inbox {
         self.arrived.notify_one();
     }
 
-    /// Cancel safe.
+    /// Waits for a notification. Cancel safe.
     async fn take(&self) -> Notification {
         loop {
             let notification = self.notification.lock().take();
@@ -147,7 +147,7 @@ impl Subscriptions {
                 None => tracing::debug!("a grant arrived for a call that no longer waits"),
             }
         } else {
-            // Only an operator's announcement has a non-empty message.
+            // Only an operator's change to jobs publishes a non-empty message.
             if !message.is_empty() {
                 tracing::info!(change = %String::from_utf8_lossy(message), "an operator changed queued jobs");
             }
@@ -314,7 +314,7 @@ async fn update_subscriptions(
     if added.is_empty() {
         return true;
     }
-    // Subscribe to all channels in one request, because no messages are read in the meantime.
+    // Use one request, because incoming messages are not read while it is pending.
     match timeout(REPLY_TIMEOUT, sink.subscribe(&added)).await {
         Ok(Ok(())) => {
             for name in added {

@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 const SLOTS: usize = 256;
 
-/// A direct-mapped cache of lock name hashes. Losing a hint lets one call overtake the waiters.
+/// The hashed names of locks that probably have waiters. A collision evicts a name, which lets one
+/// call overtake the waiters.
 pub(super) struct WaiterHints([AtomicU64; SLOTS]);
 
 impl WaiterHints {

@@ -62,9 +62,7 @@ pub(crate) struct LeaseInner {
     /// Set before the body of a call with `once` begins.
     #[cfg(feature = "once")]
     pub(crate) result: OnceLock<Box<crate::cached_result::PendingResult>>,
-    /// Set when the lease is added to the renewal timer.
     pub(crate) timer_key: OnceLock<TimerKey>,
-    /// Notified when the lease is lost.
     lost: Notify,
     /// On a loss, wakes the body of the call that acquired the lease. Re-entrant calls use `lost`.
     pub(crate) body_waker: AtomicWaker,
@@ -183,8 +181,8 @@ impl LeaseInner {
         self.state().loss()
     }
 
-    /// Like [`loss`](Self::loss), for a body that has just finished. For the last handle it also
-    /// records the finish time, so that an expiry while the body's parameters drop is not a loss.
+    /// Returns the loss, if any, when a body finishes. The last handle also records the time, so
+    /// that an expiry between now and the release does not count as a loss.
     pub(crate) fn finish(&self) -> Option<LostReason> {
         let now = self.clock.now();
         let mut progress = self.progress();
@@ -224,8 +222,8 @@ impl LeaseInner {
         self.clock.now().since(self.granted_at)
     }
 
-    /// Returns a token for the shield around the caller, if this kind of lease keeps a shield
-    /// running.
+    /// Returns a token that keeps the enclosing shield running. Always `None` for a leader or a
+    /// worker.
     pub(crate) fn shield_token(&self) -> Option<ShieldToken> {
         match self.options.stopped_by {
             StoppedBy::Caller => ShieldToken::current(),
@@ -288,8 +286,8 @@ impl LeaseInner {
         self.telemetry.lost(self.key(), self.fence(), reason, self.held_for());
     }
 
-    /// Starts the release, and ends renewals. Returns true for the first caller only, which must
-    /// release.
+    /// Marks the lease as released, which ends renewals. Returns true only for the first caller,
+    /// who must then release the lock.
     pub(crate) fn start_release(&self) -> bool {
         let mut progress = self.progress();
         if std::mem::replace(&mut progress.is_released, true) {
@@ -356,7 +354,7 @@ pub(crate) struct NewLease {
 /// Limits how often a lease may be handed to waiters of this process.
 #[derive(Debug)]
 pub(crate) struct HandOffBudget {
-    /// How many more leases the same grant allows. Each takes the grant's next fencing token.
+    /// The number of hand-offs left. Each uses one of the fencing tokens that the grant reserved.
     pub(crate) left: u64,
     /// Hand-offs stop at this time, because other processes are waiting too.
     pub(crate) until: BootInstant,
@@ -500,8 +498,8 @@ impl LeaseInner {
         progress.is_renewing = false;
     }
 
-    /// Returns when the next holder must renew the lease. If a renewal is in flight, that is
-    /// immediately, because its reply does not reach the next holder.
+    /// Returns the first renewal time after a hand-off: `now` if a renewal is in flight, because
+    /// the next holder will not see its reply.
     pub(crate) fn next_renewal_after_hand_off(&self, now: BootInstant) -> BootInstant {
         let progress = self.progress();
         if progress.is_renewing {

@@ -23,8 +23,8 @@ use crate::error::{LockError, LostReason};
 use crate::manager::LockManager;
 use crate::mutex::Mutex;
 
-/// The range of the random delay before a job watches its lock again, after losing the race for the
-/// lock to another caller.
+/// After another caller got a job's lock first, the worker waits a random time in this range before
+/// it watches the lock again.
 const RETRY_DELAY_MS: (u64, u64) = (20, 100);
 
 pub(super) struct WorkerContext {
@@ -167,8 +167,8 @@ impl AfterRun {
         match report {
             Some(RunReport::Ended(Ok(()))) => Self::settled(JobResult::Done),
             Some(RunReport::Ended(Err(error))) => Self::again(FailureReason::Failed, job, &error),
-            // The arguments failed to deserialize in the run, but pass when checked again. Use up
-            // an attempt: if the job were marked unsupported, this worker would keep leasing it.
+            // Deserializing the arguments failed in the run, but succeeds now. Count a failed
+            // attempt: marked as unsupported, the job would be leased here forever.
             Some(RunReport::Unreadable(unreadable)) if context.supports(&job.payload) => {
                 Self::again(FailureReason::Exhausted, job, &unreadable.reason)
             }
@@ -214,7 +214,7 @@ impl AfterRun {
     }
 }
 
-/// Jitter keeps jobs that failed together from being retried together.
+/// Lengthens `delay` randomly, to spread out the retries of jobs.
 fn with_jitter(delay: Duration) -> Duration {
     delay.mul_f64(1.0 + fastrand::f64())
 }

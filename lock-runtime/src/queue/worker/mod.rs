@@ -19,7 +19,7 @@ use crate::options::MAX_DURATION;
 
 const DEFAULT_CONCURRENCY: usize = 16;
 const DEFAULT_JOB_LEASE: Duration = Duration::from_secs(30);
-/// Leaves time to retry a failed extension, which is sent every third of the TTL.
+/// The minimum `job_ttl`. It leaves time to retry a failed extension.
 const MIN_JOB_LEASE: Duration = Duration::from_millis(500);
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
 #[cfg(feature = "metrics")]

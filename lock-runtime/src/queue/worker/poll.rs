@@ -28,8 +28,8 @@ use crate::background::runtime::boxed;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
 use crate::mutex::Mutex;
 
-/// Kept small, because a poll blocks the server's other queue operations. Also the most that the
-/// Redis backend leases per request.
+/// The most jobs that one poll leases (also the Redis backend's limit). Small, because a poll
+/// blocks the server's other queue operations.
 const JOBS_PER_POLL: usize = 100;
 /// Limits the concurrent polls while there is a backlog. An additional poll starts only once
 /// `concurrency / MAX_POLLS_IN_FLIGHT` slots are free.
@@ -37,8 +37,8 @@ const MAX_POLLS_IN_FLIGHT: usize = 16;
 /// The maximum number of locks that a worker watches. Jobs for other locks start at the time of
 /// their next attempt.
 const MAX_WATCHED_LOCKS: usize = 1_000;
-/// After a notification, the worker fetches this many of the newest jobs and watches their locks.
-/// It finds the other jobs at `Poller::next_survey`.
+/// After a notification, the worker watches the locks of this many of the newest jobs. A periodic
+/// fetch finds the other jobs.
 const NEWEST_WATCHED: usize = 32;
 const UNSUPPORTED_PER_POLL: usize = 100;
 /// The worker polls at least this often, because a notification may be lost.
@@ -154,8 +154,7 @@ struct Poller<'a> {
     /// When to next fetch the full list of jobs whose locks to watch. Repeated periodically,
     /// because notifications can be lost and ended watches make room for new ones.
     next_survey: Instant,
-    /// This worker's cursor in the list of unsupported jobs: the position of the last one it
-    /// checked.
+    /// The list position of the last unsupported job that this worker has checked.
     last_checked: u64,
     /// Jobs that were marked unsupported but that this worker can run, as (position, id). They are
     /// leased when slots are free.
@@ -254,7 +253,7 @@ impl<'a> Poller<'a> {
         }));
     }
 
-    /// Returns `None` if no poll is in flight. Cancel safe.
+    /// Waits for the next poll reply. Returns `None` if no poll is in flight. Cancel safe.
     async fn next_reply(&mut self) -> Option<PollResult> {
         Some(match self.in_flight.next().await? {
             (request, Ok((reply, leased))) => self.record_reply(&request, reply, leased),
@@ -286,7 +285,8 @@ impl<'a> Poller<'a> {
         self.retry_delays = Box::new(doubling_delays());
         self.outage = None;
         self.leases.client().record_reply();
-        // A full reply omits the upcoming jobs, so they must be requested again.
+        // If the poll leased as many jobs as it asked for, the reply omits the jobs that are not
+        // due yet. Request those again.
         let is_full = leased.len() == request.tokens.len();
         match request.upcoming {
             LookAhead::Soonest(_) if !is_full => self.next_survey = now + MAX_POLL_INTERVAL,
@@ -319,8 +319,8 @@ impl<'a> Poller<'a> {
     fn request(&self, wanted: usize, worker: &str) -> LeaseJobsRequest {
         let supported: Vec<Uuid> = self.supported.iter().take(wanted).map(|(_, id)| *id).collect();
         let (last_checked, check_limit) = match self.supported.get(wanted) {
-            // There is no free slot for this runnable job. Report a cursor just before it, so that
-            // the backend does not treat it as rejected by this worker.
+            // This worker can run this job, but has no free slot. Report it as not yet checked, or
+            // the backend would count it as rejected.
             Some((position, _)) => (position - 1, 0),
             None if wanted == 0 => (self.last_checked, 0),
             None => (self.last_checked, UNSUPPORTED_PER_POLL),

@@ -14,7 +14,7 @@ use crate::telemetry::millis;
 /// A worker that is silent for this long counts as dead. An unsupported job can then die without
 /// that worker having checked it.
 const WORKER_MEMORY_MS: u64 = 60_000;
-/// The cause of death for a job whose worker stopped in its last attempt.
+/// The `cause` of a job whose worker stopped in its last attempt.
 const EXHAUSTED: &str = "exhausted";
 const WORKER_STOPPED: &str =
     "the worker stopped without a result: it was killed, or had no connection for longer than its `job_ttl`";

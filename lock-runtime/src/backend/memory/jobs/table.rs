@@ -13,7 +13,6 @@ use crate::telemetry::millis;
 pub(super) struct Notifications {
     /// There may be jobs to lease.
     pub(super) jobs_changed: bool,
-    /// The jobs that ended or died.
     pub(super) ended: Vec<Uuid>,
 }
 
@@ -201,8 +200,8 @@ impl JobTable {
             return;
         }
         if job.for_lock {
-            // Move the due time into the future. The immediate try then counts as early and uses no
-            // attempt.
+            // Postpone the due time, because a job that is leased before it is due uses no attempt
+            // if the lock is held.
             let before = (job.due, next);
             job.due = job.due.max(now.saturating_add(millis(job.delay)));
             let planned = (job.due, next);

@@ -148,8 +148,7 @@ fn crypto_provider() -> Option<Arc<CryptoProvider>> {
         .or_else(|| linked::provider().map(Arc::new))
 }
 
-/// The crypto providers that are compiled into rustls, by our features or by those of another
-/// crate.
+/// The crypto providers that are compiled into rustls.
 mod linked {
     use tokio_rustls::rustls::crypto::CryptoProvider;
 

@@ -41,9 +41,8 @@ BEGIN
   ON CONFLICT (name) DO UPDATE SET jobs = namespace.jobs + change;
 END $$;
 
--- Marks the oldest job of a group as first, unless the group already has a first job. Returns true
--- if it did. `try_at` allows an early try: the job can be leased from then on, before it is due. An
--- early try does not wait for the lock.
+-- Marks a group's oldest job as first, unless one already is. Returns true if it did. From `try_at`
+-- on, a worker may try the job before it is due, without waiting for the lock.
 CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, try_at timestamptz)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
@@ -68,8 +67,8 @@ BEGIN
   END IF;
 END $$;
 
--- Ends the job's lease, if any. A memo ensures that a retried request gets the same reply, and that
--- a late request cannot lease another job with this token.
+-- Ends the job's lease, if any. Records that in `memo`, so that a resent request gets the same
+-- reply and a late one cannot reuse the token.
 CREATE OR REPLACE FUNCTION distributed_lock.end_lease(j distributed_lock.job, result text)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -135,8 +134,8 @@ BEGIN
     'worker', j.worker, 'cause', j.cause, 'error', j.error);
 END $$;
 
--- Ends expired leases, and dead-letters jobs that have been unsupported for too long. Returns the
--- jobs that died.
+-- Ends expired job leases. Marks a job as dead if it has no attempts left, or no worker could run
+-- it for too long. Returns the dead jobs.
 CREATE OR REPLACE FUNCTION distributed_lock.expire_jobs(
   request jsonb, queue text, clock timestamptz)
 RETURNS uuid[] LANGUAGE plpgsql AS $$
@@ -173,8 +172,8 @@ BEGIN
     END IF;
   END LOOP;
   IF EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'unsupported') THEN
-    -- A job dies only after every worker has checked it: one that can run it may have had no free
-    -- slot.
+    -- Mark an unsupported job as dead only after every worker has checked it: one that can run it
+    -- may have been busy.
     PERFORM set_memo('worker ' || queue, request->>'worker_id', request->>'last_checked',
       '1 minute');
     checked := (SELECT min(value::bigint) FILTER (WHERE until > clock) FROM memo
@@ -272,12 +271,11 @@ BEGIN
   IF result = 'done' AND j.id IS NULL THEN
     RETURN CASE get_memo('job end ' || (request->>'namespace'), request->>'id')
       WHEN 'done' THEN 'settled' ELSE 'not leased' END;
-  -- 'done' counts even if another worker has the lease.
+  -- Accept 'done' even if another worker now has the lease.
   ELSIF result <> 'done' AND j.token IS DISTINCT FROM (request->>'token')::uuid THEN
     earlier := get_memo('job lease', request->>'token');
     IF earlier = 'expired' AND result = 'postponed' THEN
-      -- The expired lease was counted as an attempt, but the worker now reports that the body never
-      -- started.
+      -- Do not count the expired lease as an attempt: the body never started.
       PERFORM set_memo('job lease', request->>'token', 'ended', '1 minute');
       UPDATE job SET tried = greatest(tried - 1, 0) WHERE id = j.id AND state <> 'dead';
     END IF;
@@ -385,7 +383,7 @@ CREATE OR REPLACE FUNCTION distributed_lock.apply_to_jobs(request jsonb, clock t
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   queue text := request->>'namespace';
-  -- The job named by the request, or its outcome if it has ended.
+  -- `j` is the requested job. `outcome` is set instead if it has ended.
   j distributed_lock.job;
   outcome text;
   total bigint := 0;
@@ -447,7 +445,7 @@ BEGIN
     END IF;
     RETURN to_jsonb(outcome);
   WHEN 'retry' THEN
-    -- If this request is a duplicate, the job may have died again and must not be retried twice.
+    -- Ignore a resent request, even if the job has died again since.
     IF j.state = 'dead' AND get_memo('job retry', request->>'request') IS NULL THEN
       PERFORM retry(j.id, clock), set_memo('job retry', request->>'request', '', '1 minute');
     END IF;

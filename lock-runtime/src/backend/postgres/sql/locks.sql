@@ -6,8 +6,8 @@ BEGIN
     0);
 END $$;
 
--- Matches the holders or waiters of a lock whose number is at least `low`. The planner inlines
--- these functions.
+-- Tests whether a holder or waiter row belongs to `lock_name` and has a number of at least `low`.
+-- The planner inlines it.
 CREATE OR REPLACE FUNCTION distributed_lock.is_of(
   name text, number bigint, lock_name text, low bigint)
 RETURNS boolean LANGUAGE sql IMMUTABLE
@@ -25,8 +25,8 @@ AS $$ SELECT * FROM distributed_lock.waiter WHERE distributed_lock.is_of(name, n
   coalesce((SELECT h.number FROM distributed_lock.horizon h
     WHERE h.name = lock_name ORDER BY h.number DESC LIMIT 1), 0)) $$;
 
--- Advances a lock's horizon to its oldest live row. Returns the pid of a session whose old snapshot
--- blocks VACUUM, or NULL. A lock's first move always returns NULL.
+-- Advances a lock's horizon to its oldest live row. If it already had a horizon, returns the pid of
+-- any session whose old snapshot blocks VACUUM.
 CREATE OR REPLACE FUNCTION distributed_lock.move_horizon(lock_name text, clock timestamptz)
 RETURNS integer LANGUAGE plpgsql AS $$
 DECLARE
@@ -87,9 +87,8 @@ BEGIN
   RETURN true;
 END $$;
 
--- How long a waiter may stay silent while the lock is available before it loses its position. Live
--- waiters poll every 500 ms. Slow ones get extra time, in whole seconds so that the stored value
--- rarely changes.
+-- How long a waiter keeps its position without polling while the lock is available. Waiters poll
+-- every 500 ms. High latency adds whole seconds, so that the stored value rarely changes.
 CREATE OR REPLACE FUNCTION distributed_lock.position_ttl(request jsonb)
 RETURNS interval LANGUAGE sql IMMUTABLE
 AS $$ SELECT interval '1500 ms' + interval '1 s' * coalesce((request->'latency_ms')::bigint / 500,
@@ -140,7 +139,7 @@ DECLARE
   held record;
   ahead record;
 BEGIN
-  -- All holders have the same mode, so a shared claim need not read thousands of them.
+  -- Check only one holder, because all have the same mode and there may be thousands.
   IF request->>'mode' = 'shared' THEN
     IF (SELECT mode FROM holders(lock_name) LIMIT 1) = 'shared'
       AND NOT EXISTS (SELECT FROM waiters(lock_name))
@@ -203,8 +202,8 @@ BEGIN
     ttl = excluded.ttl;
 END $$;
 
--- Detects a search for holders and waiters that dead rows have slowed down. It normally takes 30
--- us.
+-- Returns true if a search for holders and waiters was slow, which indicates dead rows. 30 us is
+-- normal.
 CREATE OR REPLACE FUNCTION distributed_lock.is_slow_search(started timestamptz)
 RETURNS boolean LANGUAGE sql
 AS $$ SELECT clock_timestamp() > started + interval '300 us' $$;
@@ -294,7 +293,7 @@ BEGIN
       - (SELECT max((SELECT count(*) FROM holders(each_name)))
         FROM jsonb_array_elements_text(names) each_name)));
   END IF;
-  -- Move the horizon only on a grant, because waiting must not write.
+  -- Move the horizon only on a grant, so that a waiter's polls write nothing.
   IF slow IS NOT NULL THEN
     reply := reply || jsonb_build_object('old_snapshot', (SELECT max(move_horizon(each_name, clock))
       FROM unnest(slow) each_name));
@@ -310,8 +309,8 @@ BEGIN
     ELSE 'missing' END;
 END $$;
 
--- Each lease is [name, token, ttl in ms]. Locked rows are skipped, so that one lease cannot delay
--- the others.
+-- Renews leases, each given as [name, token, ttl in ms]. Skips locked rows, so that one lease
+-- cannot delay the others.
 CREATE OR REPLACE FUNCTION distributed_lock.renew(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql
 SET lock_timeout = '100ms' AS $$
@@ -323,8 +322,8 @@ BEGIN
     SELECT l->>0 AS name, (l->>1)::uuid AS token, (l->2)::bigint AS ttl_ms
     FROM jsonb_array_elements(request->'leases') l
   LOOP
-    -- First try a row that nobody has locked (xmax = 0). That avoids the extra WAL record of SKIP
-    -- LOCKED.
+    -- First try without SKIP LOCKED, which writes an extra WAL record. `xmax = 0` means that the
+    -- row is not locked.
     UPDATE holder SET until = clock + from_ms(lease.ttl_ms)
     WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released
       AND xmax = 0;
@@ -378,8 +377,8 @@ BEGIN
   IF NOT FOUND THEN
     UPDATE holder SET until = clock + from_ms(keep_ms), is_released = true
     WHERE name = lock_name AND token = own AND until > clock;
-    -- Try the delete again, in case only a renewal had locked the row. WHERE FOUND keeps FOUND
-    -- unchanged.
+    -- Retry the delete, in case a renewal had locked the row. WHERE FOUND stops PERFORM from
+    -- changing FOUND.
     PERFORM delete_expired(lock_name, clock) WHERE FOUND;
   END IF;
   IF FOUND THEN
@@ -431,7 +430,7 @@ BEGIN
   RETURN NOT FOUND;
 END $$;
 
--- Returns NULL if the lock is free.
+-- Describes a lock, or returns NULL if it is free.
 CREATE OR REPLACE FUNCTION distributed_lock.inspect(lock_name text, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
@@ -445,8 +444,7 @@ BEGIN
     HAVING count(*) > 0);
 END $$;
 
--- Returns the next locks whose names begin with a prefix, and the name after which the next page
--- begins.
+-- Returns a page of the locks whose names begin with a prefix, and the next page's cursor.
 CREATE OR REPLACE FUNCTION distributed_lock.list(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN

@@ -187,8 +187,8 @@ BEGIN
     -- Read the clock after waiting for the advisory locks, or a lease could already be expired when
     -- it is granted.
     clock := clock_timestamp();
-    -- Releases and waiters need no disk flush. After a crash, the lease expires and the waiter
-    -- polls again.
+    -- Skip the disk flush for plain releases and refused acquires. If a crash loses them, the lease
+    -- expires or the waiter polls again.
     CASE request->>'do'
     WHEN 'acquire' THEN
       reply := acquire(request, clock);
@@ -262,8 +262,8 @@ BEGIN
   RETURN NULL;
 END $$;
 
--- Deletes expired memos, and rows left by `hold_at_least` and by killed processes. It works in
--- small steps, because renewals wait behind it. Returns true if there may be more.
+-- Deletes expired rows in small batches, because renewals share the connection. Returns true if
+-- there may be more.
 CREATE OR REPLACE FUNCTION distributed_lock.sweep(clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE

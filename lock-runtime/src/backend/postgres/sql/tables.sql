@@ -15,7 +15,8 @@ BEGIN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
 
-  -- Detect a first install by the sequence. `version` is also empty after a schema-only restore.
+  -- Detect a first install by the missing sequence. An empty `version` table could also mean a
+  -- schema-only restore.
   IF to_regclass('distributed_lock.fence') IS NULL THEN
     CREATE SEQUENCE distributed_lock.fence;
     CREATE SEQUENCE distributed_lock.job_position;
@@ -67,8 +68,8 @@ BEGIN
       id uuid PRIMARY KEY,
       namespace text COLLATE "C" NOT NULL,
       key text NOT NULL,
-      -- The jobs of one group need the same lock, and run in the order of their positions. NULL:
-      -- the job is dead.
+      -- Jobs that need the same lock form a group, and run in `position` order. NULL for a dead
+      -- job.
       job_group text COLLATE "C",
       position bigint NOT NULL,
       is_first boolean NOT NULL DEFAULT false,
@@ -81,8 +82,7 @@ BEGIN
       state_at timestamptz NOT NULL,
       stored_at timestamptz NOT NULL,
       due_at timestamptz NOT NULL,
-      -- A worker can lease the job from this time on. NULL unless it waits and is the first of its
-      -- group.
+      -- When a worker may lease the job. NULL unless the job is waiting and first in its group.
       ready_at timestamptz,
       delay_ms bigint NOT NULL,
       attempts bigint NOT NULL,

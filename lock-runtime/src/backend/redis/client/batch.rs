@@ -40,8 +40,8 @@ pub(crate) enum Operation {
         set: Cmd,
         stream: Arc<str>,
     },
-    /// Deletes the key if it has this value, using a script because the server has no such command.
-    /// The reply is 1 if the key was deleted.
+    /// Deletes the key if it has this value, on servers that need a script for that. The reply is 1
+    /// if it did.
     Delete {
         key: String,
         value: String,
@@ -414,9 +414,9 @@ impl Batch {
         }
         add_merged(&mut commands, in_order.iter().map(|(call, merge)| (call, *merge)));
         let first_id = commands.len();
-        // Generate the fencing tokens (XADD) after all SETs, so that each token exceeds that of the
-        // key's previous holder. NOMKSTREAM leaves creating a stream to a script, which picks a
-        // first id above those of a deleted stream. For `kept`, see `redis/lua/lib/fences.lua`.
+        // Generate the fencing tokens (XADD) after all SETs, so that each exceeds the previous
+        // holder's. Never create the stream here: a script must, with an id above those of a
+        // deleted stream. For `kept`, see `redis/lua/lib/fences.lua`.
         for stream in streams {
             let kept = if stream.ends_with('}') { "0" } else { "1" };
             commands.add_command(command((

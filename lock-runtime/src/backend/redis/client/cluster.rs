@@ -31,7 +31,7 @@ const RETRY_DELAY_MS: (u64, u64) = (5, 40);
 
 pub(crate) struct Cluster(Arc<ClusterShared>);
 
-/// Adds a server check to a node's locator. The check runs on the node's first connection.
+/// Wraps a node's locator so that the first connection checks the server.
 type AddCheck = Box<dyn Fn(Arc<dyn ServerLocator>) -> Arc<dyn ServerLocator> + Send + Sync>;
 
 struct ClusterShared {
@@ -204,8 +204,7 @@ impl ServerLocator for NodeLocator {
         Box::pin(async {
             let address = self.endpoint.address();
             let is_master = |cluster: &ClusterShared| cluster.map.lock().is_master(&address);
-            // Only a master can be superseded. For any other node, such as a seed replica, never
-            // resolve.
+            // Never resolve for a node that is not a master: no failover replaces it.
             let Some(cluster) = self.cluster.upgrade().filter(|cluster| is_master(cluster)) else {
                 return std::future::pending().await;
             };
@@ -261,7 +260,7 @@ impl ClusterShared {
             (self.add_check)(Arc::new(locator)),
             &self.data_loss_epoch,
             &self.background,
-            // No per-runtime connections, because each runtime would need one to every node.
+            // Disable per-runtime connections: each runtime would need one to every node.
             false,
         );
         map.nodes.insert(Arc::from(address), (endpoint.clone(), node.clone()));
@@ -344,8 +343,8 @@ impl ClusterShared {
                 tracing::debug!(%address, "a node of the Redis Cluster has an address that cannot be used");
             }
         }
-        // Drop the nodes that are not masters, except the seeds (the nodes in the URL): the next
-        // refresh would have to reconnect to those.
+        // Drop all nodes except the masters and the seeds (the nodes in the URL), which the next
+        // refresh needs.
         let seeds: Vec<String> = self.seeds.iter().map(Endpoint::address).collect();
         map.nodes.retain(|address, _| {
             seeds.iter().any(|seed| **seed == **address) || masters.iter().flatten().any(|master| master == address)

@@ -22,8 +22,7 @@ use crate::background::clock::BootInstant;
 use crate::background::latency::{Latency, STALL_TIMEOUT};
 use crate::background::runtime::Deadline;
 
-/// Up to this many requests in flight, each request is written immediately, because batching so few
-/// gains nothing.
+/// Batching starts above this many requests in flight. With fewer, it gains nothing.
 const MAX_UNBATCHED: usize = 4;
 
 /// Cheap to clone. Requests arrive at the server in the order in which they were sent.
@@ -38,7 +37,7 @@ pub(crate) struct Connection {
 pub(crate) struct ConnectionState {
     multiplexed: MultiplexedConnection,
     batcher: Batcher,
-    /// Can no longer be upgraded once the socket's I/O task has ended.
+    /// Has no strong references once the socket's I/O task has ended.
     driver: Weak<()>,
     /// The failover count when the connection was opened. If the count has grown since, the
     /// connection points to an old master.
@@ -188,8 +187,7 @@ impl Connection {
         deadline: &Deadline,
     ) -> Result<impl Iterator<Item = Result<Value, CommandError>> + use<'_>, CommandError> {
         let batcher = &self.state.batcher;
-        // The future of `send_alone` is large and unused under load, so it is boxed to avoid
-        // copying it.
+        // Box the large `send_alone` future, so that batched requests do not pay for copying it.
         let replies = pin!(async {
             if self.is_busy() {
                 let sheddable = operation.set_key().map(|key| Sheddable::new(key, deadline));
@@ -214,8 +212,8 @@ impl Connection {
         }
     }
 
-    /// `reply` is passed by reference, because passing a future by value makes the caller's future
-    /// several times larger.
+    /// Awaits `reply` until the deadline. Taking it by value would make the caller's future several
+    /// times larger.
     async fn exchange<T>(
         &self,
         mut reply: Pin<&mut impl Future<Output = Result<T, RedisError>>>,
@@ -248,7 +246,7 @@ impl Connection {
     /// request was sent.
     async fn until_hopeless(&self, sent: BootInstant, mut progress: u64, deadline: &Deadline) {
         let state = &*self.state;
-        // If the deadline expired this soon, give up without marking the connection as stalled.
+        // A very short deadline is no evidence that the connection has stalled.
         if deadline.runtime().clock.now().since(sent) < STALL_TIMEOUT.0 {
             return;
         }
@@ -270,7 +268,6 @@ impl Connection {
     fn command_error(&self, error: RedisError) -> CommandError {
         let (error, is_broken) = parse_error(error);
         if is_broken {
-            // For `Unavailable`, an immediate reconnect would probably reach the same server.
             self.discard(matches!(error, CommandError::Unavailable(_)));
         }
         error

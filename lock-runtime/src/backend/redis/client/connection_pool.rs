@@ -39,13 +39,13 @@ use crate::background::latency::{STALL_GRACE, STALL_TIMEOUT};
 use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
 use crate::mutex::Mutex;
 
-/// The timeout for the first requests on a new connection.
+/// The timeout for the server check and HELLO on a new connection.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// A connection younger than this is not replaced when its server is unavailable, because a new
 /// connection would reach the same server.
 const MIN_CONNECTION_AGE: Duration = Duration::from_millis(250);
-/// The delay before reopening a failed or stalled connection on a caller's runtime, whose thread
-/// may be blocked.
+/// The delay before reopening a failed or stalled connection on a caller's runtime. That runtime's
+/// thread may be blocked.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Once this many runtimes are tracked, those without an open connection are removed, because they
 /// may have shut down.
@@ -80,8 +80,8 @@ pub(crate) struct ConnectionsShared {
 struct CallerRuntime {
     connection: Option<Connection>,
     was_connected: bool,
-    /// How many more requests use the background connection before this runtime gets its own.
-    /// Avoids connecting for a runtime that lives for one library call (up to four requests).
+    /// The number of requests left before this runtime gets its own connection. This avoids
+    /// connecting for a runtime that makes only one library call (up to four requests).
     first_requests: u8,
     /// The first request after this time opens a connection. It is `NEVER` while a connection is
     /// being opened, or if the runtime has no I/O driver.
@@ -89,7 +89,7 @@ struct CallerRuntime {
 }
 
 impl Connections {
-    /// Does not connect yet. If `per_runtime` is true, each caller's runtime gets its own
+    /// Creates the pool without connecting. With `per_runtime`, each caller's runtime gets its own
     /// connection.
     pub(crate) fn new(
         locator: Arc<dyn ServerLocator>,
@@ -132,8 +132,7 @@ impl Connections {
         }
     }
 
-    /// Returns the connection on the background runtime, and waits for it until the deadline.
-    /// Cancel safe.
+    /// Returns the background connection, waiting until the deadline for it to open. Cancel safe.
     pub(crate) async fn open(&self, deadline: &Deadline) -> BackendResult<Connection> {
         let connected = deadline.limit(ConnectionsShared::connect(&self.0)).await;
         connected.map_err(|_| self.0.connect_timeout())?
@@ -251,9 +250,8 @@ impl ConnectionsShared {
         }
     }
 
-    /// Fails the requests of a stalled connection and replaces the connection, unless it gets a
-    /// reply first. The future is boxed because it is recursive: its probe on another connection
-    /// may stall too.
+    /// Replaces a stalled connection and fails its requests, unless a reply arrives on it first.
+    /// Boxed because it is recursive: the connection that probes the server may stall too.
     pub(crate) fn replace_unless_slow(self: Arc<Self>, stalled: Connection) -> BoxFuture<'static, ()> {
         let progress = stalled.progress();
         Box::pin(async move {
@@ -337,7 +335,7 @@ impl ConnectionsShared {
         // caller's.
         let login = endpoint.login().await.map_err(|_| OpenError::Failed)?;
         let opening = endpoint.clone();
-        // The task has no timeout of its own. The handle aborts it when this future is dropped.
+        // No timeout is needed: dropping this future aborts the task.
         let connecting =
             AbortOnDropHandle::new(caller.spawn(async move { opening.open_multiplexed(&login, None).await }));
         let opened = match connecting.await {
@@ -357,7 +355,7 @@ impl ConnectionsShared {
         checked.map_err(|_| OpenError::Failed)
     }
 
-    /// Checks the server of a new connection and detects its commands, in one round trip.
+    /// Runs the locator's server check and detects the native commands, in one round trip.
     async fn check_server(
         self: &Arc<Self>,
         endpoint: &Endpoint,
@@ -378,7 +376,6 @@ impl ConnectionsShared {
                 self,
                 failover_epoch,
             )),
-            // No operation was sent on this connection yet.
             Ok(Err(failure)) => Err(BackendError {
                 applied: Applied::No,
                 ..failure
@@ -420,6 +417,6 @@ impl ConnectionsShared {
 
 enum OpenError {
     Failed,
-    /// The runtime was built without I/O.
+    /// The runtime has no I/O driver.
     NoIo,
 }

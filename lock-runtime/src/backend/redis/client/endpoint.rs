@@ -34,7 +34,7 @@ const CREDENTIALS_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(crate) struct Opened {
     pub(crate) connection: MultiplexedConnection,
     pub(crate) batcher: Batcher,
-    /// Can no longer be upgraded once the socket's I/O task has ended.
+    /// Alive while the socket's I/O task runs.
     pub(crate) driver: Weak<()>,
 }
 
@@ -73,7 +73,7 @@ pub(crate) enum NamedBy {
 fn connection_config() -> AsyncConnectionConfig {
     AsyncConnectionConfig::new()
         .set_connection_timeout(None)
-        // No response timeout: every caller has its own, and this one costs 3 % (measured).
+        // Disable the response timeout: callers have their own, and it costs 3 % (measured).
         .set_response_timeout(None)
         // Use a large buffer: requests keep their send order only while it has room.
         .set_pipeline_buffer_size(1 << 16)
@@ -128,9 +128,9 @@ impl Endpoint {
         self.address.to_string()
     }
 
-    /// Returns a hint if a connection may have failed on first use because the URL has the wrong
-    /// scheme. A TLS server closes a plaintext connection, and a plaintext server does not reply to
-    /// a TLS handshake.
+    /// Returns a hint for the error message if `failure` suggests that the URL has the wrong
+    /// scheme. A TLS server closes a plaintext connection, and a plaintext server ignores a TLS
+    /// handshake.
     pub(crate) fn scheme_hint(&self, failure: &BackendError) -> &'static str {
         let is_closed = redis_error(failure).is_some_and(RedisError::is_connection_dropped);
         match (&self.address, &self.tls) {
@@ -231,7 +231,8 @@ impl Endpoint {
             driver.await;
             drop(is_running);
         };
-        // Run both in one task, so that writing a batch needs no thread switch.
+        // Run the batcher and the driver in one task, so that writing a batch needs no thread
+        // switch.
         tokio::spawn(boxed(async move {
             join(batches, driver).await;
         }));
@@ -243,8 +244,8 @@ impl Endpoint {
         let (Some(tls), Address::Tcp { host, .. }) = (&self.tls, &self.address) else {
             return Ok(stream);
         };
-        // Mention the address's origin only if it is not the URL, which `tls::advice` already
-        // covers.
+        // Say where the address came from, unless that is the URL: `tls::advice` already mentions
+        // it.
         let origin = match self.named_by {
             NamedBy::Url => "",
             NamedBy::Sentinels | NamedBy::Cluster => self.origin(),
@@ -305,7 +306,6 @@ impl Endpoint {
     fn connect_failure(&self, origin: &str, what: &str, error: impl Error + Send + Sync + 'static) -> BackendError {
         BackendError {
             kind: BackendErrorKind::Transient,
-            // No operation was sent on this connection yet.
             applied: Applied::No,
             reason: format!("cannot connect to {}{origin}: {what}{}", self.address, cause(&error)),
             source: Some(Box::new(error)),
@@ -374,7 +374,7 @@ impl fmt::Display for Address {
 pub(crate) trait ServerLocator: Send + Sync + 'static {
     fn endpoint(&self) -> BackendFuture<'_, Endpoint>;
 
-    /// Checks the server of a new connection, before the first operation.
+    /// Verifies that a new connection's server is suitable, before any operation is sent.
     fn check_server<'a>(
         &'a self,
         _endpoint: &'a Endpoint,

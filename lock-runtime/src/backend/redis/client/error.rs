@@ -168,8 +168,8 @@ fn unknown_command(error: &RedisError) -> &'static str {
     }
 }
 
-/// Decides whether a command that failed with an unrecognized error code was applied. Script errors
-/// mean no. Any other error may come from a proxy, after the server applied the command.
+/// Decides whether a command was applied despite an unrecognized error code. After a script error
+/// it was not. Any other error may come from a proxy, so the outcome is unknown.
 fn applied_of_unknown(error: &RedisError) -> Applied {
     if error.code() == Some(SCRIPT_ERROR) || detail_contains(error, "script") {
         Applied::No

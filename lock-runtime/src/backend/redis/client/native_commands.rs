@@ -5,8 +5,8 @@ use redis::{Cmd, Value, cmd};
 
 use super::reply::{field, text};
 
-/// The optional commands of a server that supports at least `SET … NX GET` (Redis 7.0). Not created
-/// for older servers, or for proxies without HELLO.
+/// The optional commands that a server supports. Exists only for servers with HELLO and
+/// `SET … NX GET` (Redis 7.0).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct NativeCommands {
     /// `None` if a conditional delete needs a script.

@@ -21,7 +21,7 @@ const MAX_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of calls that can wait for replicas concurrently.
 const MAX_WAIT_CONNECTIONS: usize = 16;
 
-/// Connects lazily, on the first request.
+/// A server and its replicas. Connects on the first request.
 #[derive(Clone)]
 pub(crate) struct ReplicatedServer {
     pub(crate) connections: Connections,
@@ -39,7 +39,6 @@ struct ReplicaWaits {
 
 /// The replication that a script call needs in order to succeed (`min_replicas`).
 pub(crate) struct ReplicaConfirmation {
-    /// The number of replicas that must confirm the write.
     pub(crate) replicas: usize,
     /// Returns true if the script's reply shows that it wrote something.
     pub(crate) has_written: fn(&Value) -> bool,
@@ -48,7 +47,6 @@ pub(crate) struct ReplicaConfirmation {
 }
 
 impl ReplicatedServer {
-    /// If `per_runtime` is true, each caller's runtime gets its own connection.
     pub(crate) fn new(
         locator: Arc<dyn ServerLocator>,
         data_loss_epoch: &Arc<watch::Sender<u64>>,
@@ -167,8 +165,8 @@ fn too_many_waits() -> BackendError {
     )
 }
 
-/// WAIT gets half of the remaining time. The other half is reserved for the undo, in case the
-/// replicas do not confirm.
+/// Builds a WAIT for half of the remaining time. The rest is kept for undoing the write if the
+/// replicas do not confirm it.
 fn wait_command(replicas: usize, deadline: &Deadline) -> Cmd {
     let time = (deadline.left() / 2).min(MAX_WAIT_TIMEOUT);
     let mut wait = cmd("WAIT");

@@ -29,8 +29,8 @@ use crate::mutex::Mutex;
 
 /// How long to wait for the other sentinels after the first reply.
 const LATE_VOTE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to wait for the first reply. It must leave `connect` enough time to report that no
-/// sentinel replied.
+/// How long to wait for the first sentinel's reply. Must be short enough for `connect` to report
+/// that none replied.
 const FIRST_VOTE_TIMEOUT: Duration = Duration::from_millis(3_500);
 /// The delay before resubscribing to a sentinel after a subscription breaks.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -155,7 +155,7 @@ impl Sentinels {
     }
 
     fn record_failover(&self) {
-        // Announce the failover first, so that requests triggered by the data loss go to the new
+        // Signal the failover first, so that requests that react to `data_loss_epoch` go to the new
         // master.
         self.failover_epoch.send_modify(|count| *count += 1);
         self.data_loss_epoch.send_modify(|count| *count += 1);
@@ -217,7 +217,7 @@ async fn query_master(sentinel: &Sentinel, service: &str) -> BackendResult<Optio
     let mut last = BackendError::transient("");
     for endpoint in sentinel.endpoints() {
         match query_endpoint(endpoint, service).await {
-            // The sentinel may require a login, so try the next endpoint, which uses the master's.
+            // The sentinel may have refused the login, so try again with the master's credentials.
             Err(failure) if failure.kind == BackendErrorKind::Permanent => last = failure,
             reply => return reply,
         }

@@ -16,8 +16,8 @@ use crate::background::runtime::Deadline;
 pub(crate) enum Topology {
     Single {
         node: ReplicatedServer,
-        /// True if the address leads to a sharded service, detected by its rejection of scripts
-        /// whose keys span several slots.
+        /// True once the server has rejected a script with keys in several slots, which shows that
+        /// it is sharded.
         is_sharded: Arc<AtomicBool>,
     },
     Cluster(Cluster),
@@ -114,7 +114,7 @@ impl Topology {
     }
 }
 
-/// Returns `None` if the script did not run because its keys are on several nodes.
+/// Converts the error for keys on several nodes into `Ok(None)`.
 pub(crate) fn unsplit(reply: Result<Value, CommandError>) -> BackendResult<Option<Value>> {
     match reply {
         Ok(reply) => Ok(Some(reply)),

@@ -135,7 +135,7 @@ fn without_login() -> RedisConnectionInfo {
     RedisConnectionInfo::default().set_skip_set_lib_name()
 }
 
-/// The endpoints of one sentinel, which may require either its own login or the master's.
+/// Two ways to log in to one sentinel.
 #[derive(Clone)]
 pub(crate) struct Sentinel {
     /// Uses the sentinel's own user and password, if any.

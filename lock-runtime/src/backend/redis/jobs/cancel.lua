@@ -1,5 +1,5 @@
--- ARGV: id; 1 to prevent an unknown job from being enqueued later, else 0. Returns 1 (cancelled), 2
--- (running) or 0 (unknown).
+-- Cancels a job. ARGV: id, 1 to block a later enqueue if the id is unknown. Returns 1 (cancelled),
+-- 2 (running) or 0 (unknown).
 local id = ARGV[3]
 local record = read(id)
 if not record then

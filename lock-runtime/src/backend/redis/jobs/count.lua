@@ -1,4 +1,5 @@
--- Returns {due, delayed, running, unsupported, dead, ms since the first job became due or -1, now}.
+-- Counts jobs. Returns {due, delayed, running, unsupported, dead, ms since the oldest became due or
+-- -1, now}.
 local due = redis.call('ZCOUNT', PENDING, '-inf', now)
 local oldest = -1
 if due > 0 then

@@ -1,5 +1,5 @@
--- ARGV: id, group, payload, delay, attempts, limit. Returns {1} if the job is enqueued, or {0,
--- number of jobs} if the queue is full.
+-- Enqueues a job. ARGV: id, group, payload, delay, attempts, limit. Returns {1}, or {0, number of
+-- jobs} if the queue is full.
 local id, group = ARGV[3], ARGV[4]
 if redis.call('HGET', CALLS, id) or is_remembered('d:' .. id) or is_remembered('c:' .. id) then
   return {1}

@@ -1,5 +1,5 @@
--- ARGV: duration, then the id and token of each job lease. Returns, per lease, 1 if it was extended
--- or 0 if it is invalid.
+-- Extends job leases. ARGV: duration, then each job's id and token. Returns 1 (extended) or 0
+-- (invalid) for each.
 local lease = tonumber(ARGV[3])
 local refusal = begin()
 if refusal then

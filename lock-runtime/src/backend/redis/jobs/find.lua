@@ -1,4 +1,5 @@
--- ARGV: id. Returns {state, time, record, payload}, or 1 done, 2 cancelled, 0 unknown.
+-- Looks up a job. ARGV: id. Returns {state, time, record, payload}, or 1 (done), 2 (cancelled), 0
+-- (unknown).
 local id = ARGV[3]
 local text = redis.call('HGET', CALLS, id)
 if not text then

@@ -69,8 +69,8 @@ local function add_leased(id, record)
   }
 end
 
--- A retried request first gets back the jobs already leased with its tokens. Unused tokens lease
--- new jobs.
+-- If the request is a retry, return the jobs that its tokens already leased. Lease new jobs with
+-- the other tokens.
 local free_tokens = {}
 for i = TOKENS, #ARGV do
   local id = redis.call('HGET', LEASES, ARGV[i])
@@ -114,7 +114,7 @@ end
 local unsupported = {}
 local oldest = redis.call('ZRANGE', UNSUPPORTED, 0, 0, 'WITHSCORES')[2]
 if oldest then
-  -- Call `remember` first, because it removes dead workers.
+  -- Call `remember` before ZADD, because it may remove this worker from WORKERS.
   remember('w:' .. worker_id, WORKER_MEMORY)
   redis.call('ZADD', WORKERS, last_checked, worker_id)
   local over = (now_exactly - max_unsupported) * 1000

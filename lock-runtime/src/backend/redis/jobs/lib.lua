@@ -31,7 +31,7 @@ local CALLS, PAYLOADS, GROUPS, NEXTS, PENDING = KEYS[1], KEYS[2], KEYS[3], KEYS[
 local HEADS, RUNNING, LEASES, DEAD, ENDED = KEYS[6], KEYS[7], KEYS[8], KEYS[9], KEYS[10]
 local UNSUPPORTED, WORKERS = KEYS[11], KEYS[12]
 local CHANNEL, ENDED_MEMORY = ARGV[1], tonumber(ARGV[2])
--- For this many ms, a retried request gets the same reply.
+-- How many ms an ended job lease's result is kept for retried requests.
 local LEASE_MEMORY = 60000
 -- A reply stops growing once its payloads reach this size.
 local MAX_REPLY_BYTES = 8 * 1024 * 1024
@@ -46,8 +46,8 @@ local function refused(...)
   return type(reply) == 'table' and reply.err and reply
 end
 
--- Call before writing: after this no-op write, a server that is out of memory accepts the script's
--- other writes. Only `enqueue.lua` may fail for lack of memory.
+-- Makes a no-op first write and returns its error, if any. Redis then accepts the script's other
+-- writes even when out of memory. Only `enqueue.lua` may fail for lack of memory.
 local function begin()
   return refused('HDEL', LEASES, '')
 end
@@ -61,7 +61,7 @@ local function write(id, record)
   redis.call('HSET', CALLS, id, cjson.encode(record))
 end
 
--- Uses pcall because the user may lack permission for the channel. Workers then poll.
+-- Wakes the workers. If the user lacks permission for the channel, they poll instead.
 local function notify()
   redis.pcall('PUBLISH', CHANNEL, '')
 end
@@ -141,7 +141,7 @@ local function end_lease(id, record, how)
   record.token, record.worker, record.leased, record.lease, record.started = nil, nil, nil, nil, nil
 end
 
--- Removes a job from its state and its group. Returns true if the group's next job may now be
+-- Removes a job from the sorted sets and its group. Returns true if the group's next job may now be
 -- leasable.
 --
 -- If the next job waits for its lock, make it leasable now: the lock was probably just released.
@@ -185,7 +185,7 @@ local function finish(id, record, kind, how)
   return has_due
 end
 
--- The time is stored as a string, because cjson would round a number.
+-- Adds a job to DEAD. `time` is stored as a string, because cjson would round it.
 local function add_dead(id, record, time)
   record.died = string.format('%.3f', time)
   write(id, record)
@@ -201,7 +201,7 @@ local function dead_letter(id, record, cause, error, how)
   return has_due
 end
 
--- Adds a dead job to the end of its group. Returns true if it can be leased now.
+-- Requeues a dead job at the end of its group. Returns true if it can be leased now.
 local function retry(id, record)
   leave(id, record)
   record.cause, record.error, record.stalls, record.died = nil, nil, nil, nil

@@ -1,5 +1,5 @@
--- ARGV: state, offset, limit. Returns {id, time, record, payload} for each job. Selects by rank, so
--- later pages cost no more than the first.
+-- Lists jobs. ARGV: state, offset, limit. Returns {id, time, record, payload} for each. Selects by
+-- rank, so all pages cost the same.
 local state, offset, limit = ARGV[3], tonumber(ARGV[4]), tonumber(ARGV[5])
 local key, from, to = PENDING, offset, offset + limit - 1
 local is_backwards = false
@@ -13,7 +13,6 @@ elseif state == 'running' then
 elseif state == 'unsupported' then
   key = UNSUPPORTED
 else
-  -- Newest first.
   key, is_backwards = DEAD, true
   local count = redis.call('ZCARD', DEAD)
   from, to = math.max(0, count - 1 - to), count - 1 - from

@@ -117,7 +117,7 @@ fn millis(duration: Duration) -> u64 {
     crate::telemetry::millis(duration).min(MAX_DURATION_MS)
 }
 
-/// At least one millisecond, because a zero-length lease would expire immediately.
+/// Converts to ms, at least 1: a zero-length lease would expire immediately.
 fn lease_millis(lease: Duration) -> u64 {
     millis(lease).max(1)
 }
@@ -142,8 +142,8 @@ impl JobStore for RedisJobStore {
             let last_job = match self.servers.run_unsplit(calls, &script, None, &deadline).await? {
                 Some(reply) if reply::repair_status(&reply).is_some() => self.run(&script, deadline.left()).await?,
                 Some(reply) => reply,
-                // The slot is migrating. Use a single-key command, so that calls that are not
-                // enqueued keep working.
+                // The slot is migrating, so the script cannot run. Read the one key directly, so
+                // that calls that need no enqueueing still work.
                 None => {
                     self.servers
                         .run_command(groups, redis::cmd("HGET").arg((groups, group)), &deadline)

@@ -50,8 +50,8 @@ end
 -- value, or member and score. `visit` must be idempotent, and may return the arguments for a
 -- follow-up call.
 local function phases(progress)
-  -- Returns a job's record. If it is missing, creates a minimal dead letter: a larger one would
-  -- cause more evictions.
+  -- Returns a job's record. If it was evicted, creates a dead letter, kept small to avoid more
+  -- evictions.
   local function record_of(id)
     local record = read(id)
     if not record then
@@ -83,7 +83,7 @@ local function phases(progress)
     end
   end
 
-  -- Records the group and time of death of lost jobs, from the group's last job backwards. Earlier
+  -- Restores the group and time of death of evicted jobs, starting at the group's last job. Earlier
   -- jobs get earlier times, so that a retry keeps their order.
   local function bury_group(group, id, behind)
     local record = record_of(id)
@@ -170,7 +170,7 @@ local function phases(progress)
   }
 end
 
--- Returns true if the repair is complete.
+-- Repairs the next batch of entries. Returns true when done.
 local function repair_step(progress)
   local all = phases(progress)
   for _ = 1, STEP do

@@ -13,10 +13,10 @@ use crate::backend::redis::client::topology::Topology;
 use crate::backend::{BackendError, BackendResult};
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 
-/// Steps are pipelined so that a distant server idles less. A lock request waits behind at most
-/// this many steps.
+/// How many repair script calls are pipelined, to hide network latency. A lock request waits behind
+/// at most this many.
 const STEPS_PER_ROUND_TRIP: usize = 4;
-/// Kept short, so that a caller has time to reconnect after a step times out.
+/// The timeout for repair script calls. Short, to leave callers time to reconnect.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to poll while another client is repairing.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Why a script did not run its operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RepairStatus {
-    /// The script ran a repair step, and more are needed.
+    /// The script repaired part of the queue.
     Advanced,
     /// The script did nothing, and leaves the repair to another request.
     Busy,
@@ -75,7 +75,7 @@ impl Repair {
     }
 }
 
-/// `background` is weak, so that the task ends with its manager.
+/// Repeats `step` until the queue is repaired or the manager is dropped.
 async fn repair(
     servers: &Topology,
     key: &str,

@@ -12,7 +12,7 @@ use crate::backend::job_store::{
 };
 use crate::backend::{Applied, BackendError, BackendErrorKind};
 
-/// The error does not contain the reply, which may be megabytes of the user's data.
+/// Builds the error for an unexpected reply. Omits the reply, which may be megabytes of user data.
 pub(super) fn unexpected(script: &str) -> BackendError {
     BackendError::new(
         BackendErrorKind::Permanent,
@@ -21,7 +21,7 @@ pub(super) fn unexpected(script: &str) -> BackendError {
     )
 }
 
-/// Returns `None` if the queue is intact, in which case `reply` is the operation's own reply.
+/// Parses a repair status. `None` means that the queue is intact and the operation ran.
 pub(super) fn repair_status(reply: &Value) -> Option<RepairStatus> {
     match reply {
         Value::SimpleString(status) if status == "REPAIRING" => Some(RepairStatus::Advanced),

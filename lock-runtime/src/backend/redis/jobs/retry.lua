@@ -1,4 +1,4 @@
--- ARGV: id, request id. Returns 1 if the job was dead, else 0.
+-- Requeues a dead job. ARGV: id, request id. Returns 1 if it was dead, else 0.
 local id, request = ARGV[3], 's:' .. ARGV[4]
 -- This request was already applied. The job may have died again since, and must not be retried
 -- twice.

@@ -1,5 +1,5 @@
--- ARGV: latest time of death, limit, 1 to retry the jobs or 0 to delete them. Returns the number of
--- jobs. Times of death are fractional, so the range includes the whole last millisecond.
+-- Retries or deletes dead jobs. ARGV: latest time of death (whole ms, inclusive), limit, 1 to retry
+-- or 0 to delete. Returns the number of jobs.
 local until_when = '(' .. string.format('%.0f', tonumber(ARGV[3]) + 1)
 local found = redis.call('ZRANGEBYSCORE', DEAD, '-inf', until_when, 'LIMIT', 0, tonumber(ARGV[4]))
 if #found == 0 then

@@ -3,7 +3,7 @@
 use crate::backend::redis::client::script::LuaScript;
 
 macro_rules! script {
-    // An operation, which runs only on an intact queue.
+    // Runs `$file` only if the queue needs no repair.
     ($file:literal) => {
         script!(@whole "local damage = repair() if damage then return damage end\n", include_str!($file))
     };

@@ -1,4 +1,4 @@
--- ARGV: id, token, 1 to notify the workers, result. The remaining arguments depend on the result:
+-- Records a job's result. ARGV: id, token, 1 to notify the workers, result, and then by result:
 --   'dead', 'unsupported'  cause, error
 --   'postponed'            delay, 1 if the job waits for its lock, error
 --   'retry'                as for 'postponed', then the cause to record if this was the last attempt
@@ -45,7 +45,7 @@ elseif result == 'unsupported' then
   end_lease(id, record, 'unsupported')
   record.unsupported, record.error = ARGV[7], ARGV[8]
   write(id, record)
-  -- Sort the job after all positions in use, even if the clock was set back.
+  -- Give the job the highest score in UNSUPPORTED and WORKERS, even if the clock was set back.
   local position = clock[1] * 1000000 + clock[2]
   for _, key in ipairs({UNSUPPORTED, WORKERS}) do
     local last = redis.call('ZRANGE', key, -1, -1, 'WITHSCORES')[2]

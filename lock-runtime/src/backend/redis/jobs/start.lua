@@ -1,5 +1,5 @@
--- ARGV: id, token, lease duration. Returns 1 if the job lease was extended and the body may start,
--- or 0 if the lease is invalid.
+-- Records that a job's body starts, and extends its job lease. ARGV: id, token, duration. Returns
+-- 1, or 0 if the lease is invalid.
 local id = ARGV[3]
 local record = read(id)
 if not record or record.token ~= ARGV[4] then

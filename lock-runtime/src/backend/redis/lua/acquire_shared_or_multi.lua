@@ -11,8 +11,8 @@
 -- Several non-waiting claims can be merged into one call. ARGV is then `merged`, followed by each
 -- claim's key count and arguments, and the reply is an array with a reply or error per claim.
 
--- Merged claims reuse the time and the fast path's fencing token. Sharing a token is safe, because
--- those claims are for different locks.
+-- Cached across merged claims. They can share the fast path's fencing token, because they are for
+-- different locks.
 local time, unused_fence
 
 -- Fast path: the locks have no holders and no waiters.
@@ -81,7 +81,7 @@ local function take_or_wait(keys, args, mode, now)
     }
   end
   local is_repeated = waiter and waiter.request_number ~= '1'
-  -- False for a new call, which queues last even if the server's clock was set back.
+  -- A claim that has not waited yet goes last, even if the server's clock was set back.
   local has_waited = waited_ms ~= '0' or is_repeated
   -- When the claim started waiting for any of its locks. All wait queues order it by this time, so
   -- that multi-lock claims cannot deadlock.
@@ -190,8 +190,7 @@ local function take_or_wait(keys, args, mode, now)
     return refused
   end
   local free_permits = permits
-  -- Drawing the fencing token was a write, so the server accepts all further writes even if it is
-  -- out of memory.
+  -- `draw_fences` has written, so Redis accepts further writes even when out of memory.
   for _, lock in ipairs(locks) do
     -- Write a new value if the lock has no holders: a release in migrating_holders.rs may be about
     -- to delete it by its old value.
@@ -235,7 +234,7 @@ local function acquire(keys, args)
   if is_unused then
     return take_unused(keys, value, ttl_ms, fences, mode)
   end
-  -- Make the next claim for an unused lock draw a new fencing token, larger than any issued here.
+  -- Clear the cached fencing token, so that the next claim's token exceeds any issued below.
   time, unused_fence = server_ms(), nil
   return mode == 'shared' and #keys == 4 and join_readers(keys, value, ttl_ms, fences, time)
     or take_or_wait(keys, args, mode, time)

@@ -1,2 +1,2 @@
--- KEYS: probes (server_check.rs). Deletes those that are on this server, and returns their number.
+-- Deletes the test keys of server_check.rs. Returns how many were on this server.
 return redis.pcall('DEL', unpack(KEYS))

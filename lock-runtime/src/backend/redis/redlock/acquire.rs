@@ -95,8 +95,7 @@ impl QuorumServers {
             self.releases.tasks(),
         );
         let mut count = VoteCount::new(self.members.len(), self.quorum(), proposal);
-        // Start `limit` only once a majority has replied. Until then, each vote's own timeout
-        // applies.
+        // Once a majority has replied, the other servers have until `limit`.
         let (mut replies, mut limit) = (0, None);
         let result = loop {
             let vote = match limit {
@@ -136,9 +135,9 @@ impl QuorumServers {
         Ok(Acquired::granted(Fences::one(fence)))
     }
 
-    /// Returns the claim's fencing token, and true if no second request (`raise_fence`) is needed.
-    /// `is_in_time` means that voting finished within [`vote_timeout`]. Slower votes always need
-    /// the second request, to confirm that a majority still holds the lock.
+    /// Chooses the claim's fencing token. Returns false with it if `raise_fence` must still store
+    /// it. That includes votes slower than [`vote_timeout`] (`!is_in_time`), after which a majority
+    /// may no longer hold the lock.
     fn fence(&self, grants: &GrantedVotes, proposal: u64, is_in_time: bool) -> (Fence, bool) {
         self.observe_votes(grants);
         if grants.is_counted && is_in_time {
@@ -148,7 +147,7 @@ impl QuorumServers {
         }
     }
 
-    /// Feeds the servers' time and counters into future proposals.
+    /// Updates the estimates from which the next fencing token is proposed.
     fn observe_votes(&self, grants: &GrantedVotes) {
         if grants.is_too_high && !grants.is_counted {
             self.proposals.reset(grants.time, grants.highest_fence);
@@ -159,7 +158,7 @@ impl QuorumServers {
     }
 
     /// Stores `fence` as the fencing token counter on each server where the claim holds the lock.
-    /// Needed when the proposed token was not confirmed. Must succeed on a majority.
+    /// Fails unless a majority stores it.
     async fn raise_fence(&self, claim: &Claim, fence: Fence, timeout: Duration) -> BackendResult<()> {
         self.proposals.observe_fence(fence.get());
         let request = QuorumRequest::raise_fence(claim, fence);

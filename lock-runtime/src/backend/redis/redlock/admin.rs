@@ -75,8 +75,8 @@ impl Admin for RedlockBackend {
     }
 }
 
-/// Merges the names from all servers' scans. Ends once the finished scans overlap every possible
-/// majority, so that no held lock is missed.
+/// Merges the lock names that each server lists. Ends once so many servers have finished that every
+/// majority includes one, so no held lock is missed.
 fn merged(
     servers: &QuorumServers,
     scans: Vec<BoxStream<'static, BackendResult<Vec<String>>>>,
@@ -182,8 +182,8 @@ impl QuorumServers {
         Ok(held)
     }
 
-    /// Adds the waiting processes, which are counted by their subscriptions on each server. Their
-    /// owner labels are unknown.
+    /// Fills in each lock's waiting processes by counting its subscribers. Their owner labels are
+    /// unknown.
     async fn add_waiting(&self, held: &mut [HeldLock]) {
         let names: Vec<&str> = held.iter().map(|held| &*held.name).collect();
         let members = self.members.iter();

@@ -18,7 +18,6 @@ pub(super) struct FanOut<T: Send + 'static> {
 }
 
 impl<T: Send + 'static> FanOut<T> {
-    /// `tasks` tracks the unfinished requests after a drop.
     pub(super) fn new(
         requests: impl Iterator<Item: Future<Output = T> + Send + 'static>,
         background: &Arc<BackgroundRuntime>,
@@ -48,9 +47,9 @@ impl<T: Send + 'static> Drop for FanOut<T> {
         let rest = self
             .tasks
             .track_future(async move { while rest.next().await.is_some() {} });
-        // Finish the requests on the caller's runtime if possible, to avoid a thread switch. If
-        // that runtime shuts down, no lock leaks: releases move to the background runtime, and they
-        // also undo unfinished votes.
+        // Prefer the caller's runtime, to avoid a thread switch. No lock leaks if it shuts down: a
+        // dropped release continues on the background runtime, and also undoes a dropped vote
+        // request.
         match Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn(boxed(rest))),
             Err(_) => drop(self.background.spawn(rest)),

@@ -50,7 +50,8 @@ impl FenceProposals {
         self.highest.fetch_max(counter, Ordering::Relaxed);
     }
 
-    /// Resets both estimates to the servers' values, after a proposal was rejected as too high.
+    /// Resets the time and the highest fencing token to the servers' values, after they rejected a
+    /// token as too high.
     pub(super) fn reset(&self, time: u64, counter: u64) {
         self.time
             .store(time.saturating_sub(self.elapsed_micros()), Ordering::Relaxed);

@@ -143,8 +143,7 @@ impl RedlockBackend {
 }
 
 impl Backend for RedlockBackend {
-    /// No shared locks, cached results or jobs: independent servers cannot agree on a holder count,
-    /// a result or a job order.
+    /// No shared locks, cached results or jobs: independent servers cannot agree on them.
     fn capabilities(self: Arc<Self>, _namespace: &str) -> Capabilities {
         Capabilities {
             releases: self.0.releases.clone(),
@@ -237,8 +236,8 @@ fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
         Some((first, rest)) if rest.iter().all(|failure| failure.kind == first.kind) => first.kind,
         _ => BackendErrorKind::Transient,
     };
-    // Report `Unknown` unless every server definitely applied nothing: one may have granted the
-    // lock, which must then be released.
+    // Unless every server certainly applied nothing, report `Unknown`, so that a possible grant is
+    // released.
     let applied = if failures.iter().all(|failure| failure.applied == Applied::No) && !failures.is_empty() {
         Applied::No
     } else {

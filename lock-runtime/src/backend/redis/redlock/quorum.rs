@@ -13,8 +13,8 @@ use crate::holder::{HeldLock, StoredLock};
 pub(super) enum VoteResult {
     /// A majority granted the lock.
     Granted(GrantedVotes),
-    /// Another claim has, or may have, a majority. `remaining` is the time until its lock has
-    /// expired on enough servers to free a majority.
+    /// Another claim has, or may have, a majority. `remaining` is the time until a majority of
+    /// servers is free.
     Held(Option<StoredLock>),
     /// No claim can have a majority.
     Split,
@@ -31,7 +31,7 @@ pub(super) struct GrantedVotes {
     pub(super) is_too_high: bool,
     /// The largest fencing token that these servers store.
     pub(super) highest_fence: u64,
-    /// The earliest time of these servers, in microseconds since 1970.
+    /// The lowest clock reading of these servers, in microseconds since 1970.
     pub(super) time: u64,
 }
 
@@ -84,7 +84,8 @@ impl VoteCount {
         }
     }
 
-    /// Counts a server that is busy only because this manager's release has not reached it yet.
+    /// Counts a server that refused the lock only because this manager's release has not reached it
+    /// yet.
     pub(super) fn add_released(&mut self) {
         self.released += 1;
     }
@@ -203,7 +204,7 @@ impl RenewalCount {
     }
 }
 
-/// Counts the first replies to a release.
+/// Counts the replies to a release, ignoring background retries.
 pub(super) struct ReleaseCount {
     servers: usize,
     quorum: usize,
@@ -268,16 +269,16 @@ pub(super) fn held_by_majority(
     }
     let votes = holders.into_values().find(|votes| votes.len() >= quorum);
     Ok(votes.and_then(|mut votes| {
-        // Return the copy whose expiry ends the majority, so that its ttl is the lock's remaining
-        // time. A copy without a ttl (`None`) sorts last.
+        // The lock is held until fewer than `quorum` copies remain, so return the copy that expires
+        // at that point. One without a ttl sorts last.
         votes.sort_by_key(|held| held.lock.remaining.unwrap_or(Duration::MAX));
         let over = votes.len() - quorum;
         votes.into_iter().nth(over)
     }))
 }
 
-/// Returns true if the `missing` outstanding replies cannot change which value a majority stores.
-/// `votes` holds the lock as each server stores it.
+/// Returns true if `missing` more replies cannot change who holds the lock. `votes` has each
+/// server's copy of the lock so far.
 pub(super) fn is_decided(votes: &[&HeldLock], missing: usize, quorum: usize) -> bool {
     let same = |value: &str| votes.iter().filter(|vote| vote.lock.value == value).count();
     let most = votes

@@ -16,7 +16,7 @@ use crate::backend::{AfterRelease, Applied, BackendError, BackendResult, Claim, 
 use crate::background::runtime::RunToEnd;
 
 impl QuorumServers {
-    /// Returns as soon as a majority decides the result. The remaining releases continue in the
+    /// Releases the claim on all servers. Returns once a majority agrees; the rest continue in the
     /// background.
     pub(super) async fn release(
         self: &Arc<Self>,

@@ -13,7 +13,7 @@ use crate::backend::redis::RedisBackend;
 use crate::backend::{Backend, BackendResult, Claim, REPLY_TIMEOUT, Renewed};
 
 impl QuorumServers {
-    /// Returns when a majority has decided on each claim.
+    /// Renews the claims on all servers. Returns once each result is certain.
     pub(super) async fn renew(
         &self,
         claims: &[(&Claim, Duration)],
@@ -49,15 +49,13 @@ impl QuorumServers {
         Ok(results.collect())
     }
 
-    /// Retakes the lock on servers that lost it, while a majority still has it. Otherwise the next
-    /// data loss could end the lease (redsync#149). Servers that may not vote yet are never in
-    /// `members`.
+    /// Retakes a held lock on `members`, the servers that lost it, so that another data loss does
+    /// not end the lease (redsync#149). `members` never includes a server that may not vote yet.
     fn restore_lost(&self, claim: &Claim, ttl: Duration, members: &[usize]) {
         // Propose no fencing token, because the claim already has one.
         let request = Arc::new(QuorumRequest::vote(claim, ttl, 0));
         for &server in members {
             let pending_claim = self.claims.lock().get(&claim.value.token).cloned();
-            // Skip a claim that was released during the renewal.
             if let (Some(pending_claim), Ok(background)) = (pending_claim, self.background()) {
                 let (member, request) = (self.members[server].clone(), Arc::clone(&request));
                 let timeout = ttl.min(REPLY_TIMEOUT);

@@ -31,11 +31,11 @@ use crate::backend::{BackendError, BackendFuture, BackendResult};
 use crate::background::join_all::join_all;
 use crate::mutex::Mutex;
 
-/// How far a fence counter may be ahead of its server's time, in microseconds (see
+/// How far a fencing token counter may be ahead of its server's time, in microseconds (see
 /// `acquire_vote.lua`).
 const FENCE_LEAD: u64 = 10_000;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest delay before a suspended server is checked again.
+/// The longest delay before rechecking a server that may not vote yet.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) struct RestartGuard {
@@ -109,7 +109,7 @@ impl RestartGuard {
         } else {
             longest.unwrap_or_default().max(self.default_ttl)
         };
-        // Add the clock drift that a lease allows for.
+        // Add the same margin for clock drift as a lease does.
         Some(longest + longest / 100 + Duration::from_millis(2))
     }
 
@@ -129,7 +129,7 @@ impl RestartGuard {
         None
     }
 
-    /// Queries the other servers. Those that do not reply are left out.
+    /// Reads the stored data of all servers but `index`, skipping those that do not reply.
     async fn query_others(&self, index: usize) -> Vec<ServerMemory> {
         let others = self.endpoints.iter().enumerate().filter(|(other, _)| *other != index);
         let queries = others.map(|(_, endpoint)| async move {
@@ -144,8 +144,8 @@ impl RestartGuard {
 struct ServerMemory {
     /// The server's time, in microseconds since 1970.
     time: u64,
-    /// True if the stored run id (the marker) is that of the running process, so the server has
-    /// lost no lock since it was allowed to vote. False after any restart, even from a snapshot.
+    /// True if the server has not restarted since it was allowed to vote: the stored run id is
+    /// still its own.
     has_valid_marker: bool,
     longest_ttl: Option<Duration>,
     fence: Option<u64>,
@@ -242,9 +242,9 @@ impl GuardedServer {
                 .suspend(self.index, remaining.min(RETRY_DELAY), reason.clone());
             return Err(BackendError::transient(reason));
         }
-        // Restore the fencing token counter first, because writing the run id below lets the server
-        // vote. Use at least its time plus `FENCE_LEAD`, which exceeds every token that it
-        // accepted, even if too few other servers replied (see `acquire_vote.lua`).
+        // Restore the fencing token counter before the run id, which lets the server vote. Other
+        // servers may not have replied, so use at least this server's time plus `FENCE_LEAD`: it
+        // accepted no token that high (see `acquire_vote.lua`).
         let fences = others.iter().filter_map(|memory| memory.fence);
         let fence = fences
             .max()
@@ -252,8 +252,7 @@ impl GuardedServer {
             .max(own.time.saturating_add(FENCE_LEAD));
         let raise = RAISE_FENCE.keys(1).arg(names.fence_counter()).arg(fence).with_source();
         store(connection, &raise).await?;
-        // Store the longest ttl before the run id too: a valid run id tells others to trust this
-        // ttl.
+        // Store the longest ttl before the run id, which tells other managers to trust that ttl.
         if let Some(longest) = longest {
             store(connection, cmd("SET").arg(names.longest_ttl()).arg(millis(longest))).await?;
         }

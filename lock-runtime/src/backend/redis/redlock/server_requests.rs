@@ -126,7 +126,8 @@ impl RedisBackend {
         parse_raised(&self.0.topology.run("", &request.0, None, &deadline).await?)
     }
 
-    /// Raises the server's longest ttl to `ttl`. A restarted server waits that long before voting.
+    /// Raises the longest ttl stored on this server to `ttl`. A restarted server waits that long
+    /// before voting.
     pub(super) async fn record_ttl(&self, ttl: Duration, timeout: Duration) -> BackendResult<()> {
         let call = RAISE_FENCE.keys(1).arg(self.names().longest_ttl()).arg(millis(ttl));
         let deadline = self.deadline(timeout)?;

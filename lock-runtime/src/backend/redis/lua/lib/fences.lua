@@ -7,8 +7,8 @@
 
 -- Draws `count` (at most 1000) new fencing tokens. Returns the first one, or nil and the error.
 local function draw_fences(stream, count)
-  -- Trimming on every XADD is slower but saves memory, so do it only for the many per-slot streams
-  -- (their names end with '}').
+  -- Trim the many per-slot streams (names ending in '}') on every XADD. That is slower, but saves
+  -- memory.
   local kept = string.sub(stream, -1) == '}' and '0' or '1'
   local id = redis.pcall('XADD', stream, 'NOMKSTREAM', 'MAXLEN', '~', kept, '*', 'f', '')
   local ms, number, is_new

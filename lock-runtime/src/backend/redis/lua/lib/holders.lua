@@ -10,7 +10,7 @@ local function server_ms()
   return time[1] * 1000 + math.floor(time[2] / 1000)
 end
 
--- Returns nil for an exclusive claim.
+-- Returns 'shared', the number of permits, or nil if exclusive.
 local function mode_of(value)
   return string.match(value, '^[^\t]*\t[^\t]*\t%d+\t(%w+)$')
 end

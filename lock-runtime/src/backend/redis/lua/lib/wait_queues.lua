@@ -19,8 +19,8 @@
 -- permission for it, or if another client uses its key.
 
 -- Returns the wait queue functions for the claim `value` at time `now`. Their `lock` argument is a
--- table of keys: {name, stream, queue, holders}. Fast paths skip this call, which is as slow as a
--- Redis command.
+-- table of keys: {name, stream, queue, holders}. Fast paths avoid it: it is as slow as a Redis
+-- command.
 local function wait_queues(value, now)
   local queues = {}
   -- Limits the number of expired entries skipped per call, because the script blocks the server.
@@ -84,7 +84,7 @@ local function wait_queues(value, now)
     return texts[find_own(texts) or 0]
   end
 
-  -- Returns true if the claim was in the wait queue.
+  -- Removes the claim's entry. Returns true if it had one.
   function queues.leave(lock)
     local text = queues.own_position(lock)
     if text then
@@ -190,8 +190,8 @@ local function wait_queues(value, now)
   end
 
   -- Grants or reserves the lock for the first waiter with a valid entry, notifies that waiter and
-  -- the next one, and returns its value. If that waiter is this claim, only removes its entry.
-  -- During a gap, returns nil and the gap's remaining ms.
+  -- the next one, and returns its value. If that waiter is this claim, only removes its entry. If
+  -- the first entry is a pause (`is_gap`), returns nil and its remaining ms.
   --
   -- LPOP or PEXPIRE must be the first write, so that a server that is out of memory accepts the
   -- later writes.
@@ -252,9 +252,9 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Inserts a gap at the front of the wait queue if one is due. Clients of other libraries poll
-  -- (redis-py every 100 ms) and would otherwise never find the lock free. The key `next_gap` stores
-  -- when the next gap is due.
+  -- Periodically keeps the lock free for a moment, by putting a placeholder entry first in the wait
+  -- queue. Other libraries poll (redis-py every 100 ms) and would otherwise never get the lock. The
+  -- key `next_gap` stores the next time.
   function queues.open_gap_if_due(lock, next_gap)
     local GAP_MS, PERIOD_MS = 110, 1600
     local due = tonumber(redis.pcall('GET', next_gap))
@@ -315,8 +315,8 @@ local function wait_queues(value, now)
       local last_end = end_with_last(lock.name, lock.holders, now)
       if last_end then
         if (own_end or was_waiting) and redis.pcall('LINDEX', lock.queue, '0') then
-          -- Tell the first waiter if the lock now expires sooner. PTTL cannot show this: up to
-          -- Redis 7.0, it changes during a script.
+          -- Notify the first waiter if the lock now expires sooner. Do not compare PTTLs: up to
+          -- Redis 7.0, PTTL changes during a script.
           if own_end and tonumber(last_end) < own_end then
             queues.notify_first(lock)
           end
@@ -333,7 +333,6 @@ local function wait_queues(value, now)
       end
       own_end = now
     end
-    -- The lock has no holder left.
     if own_end or was_waiting or mode then
       queues.pass_on(lock, channel)
     end
