@@ -251,7 +251,6 @@ fn given<T>(
 
 fn skip_to_comma(input: ParseStream<'_>) {
     while !input.is_empty() && !input.peek(Token![,]) {
-        // Unreachable, because the input is not empty. `return` rules out an endless loop.
         if input.parse::<TokenTree>().is_err() {
             return;
         }

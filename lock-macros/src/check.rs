@@ -195,7 +195,7 @@ fn later(args: &Args, options: [&str; 2]) -> Span {
     later.map_or_else(Span::call_site, Ident::span)
 }
 
-/// Two options that cannot be used together, and the error message.
+/// The pairs of options that cannot be combined, with their error messages.
 const EXCLUSIVE: [([&str; 2], &str); 9] = [
     (
         ["shared", "permits"],

@@ -147,7 +147,7 @@ fn capture(param: &Param) -> TokenStream {
     names
         .into_iter()
         .map(|name| {
-            // Each attribute costs compile time, so it is written only where it is needed.
+            // Add `#[allow]` only where it is needed, because attributes cost compile time.
             let allowed = name
                 .to_string()
                 .starts_with('_')

@@ -368,7 +368,7 @@ fn call_path(private: &Private<'_>, plan: &Plan) -> TokenStream {
 /// to_status)))` with `error = to_status`.
 fn returns(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let ty = erased_return_type::erased(item);
-    // If the return type does not fit the policy, the compiler reports the error at this span.
+    // If `on_conflict` needs a different return type, the compiler reports that at this span.
     let span = item.body.output.as_ref().map_or_else(mixed_site, located);
     if let Some(convert) = &plan.error {
         let convert_span = located(convert);

@@ -125,7 +125,8 @@ pub(crate) fn duration(name: &Ident, value: &Value) -> Result<Time, String> {
     time(value).unwrap_or_else(|| Err(as_string(name, value, "10s", "a duration")))
 }
 
-/// Returns `None` if the value is neither a string nor an expression that may be a duration.
+/// Parses a duration option. Returns `None` if the value is neither a string nor an expression that
+/// may be a duration.
 fn time(value: &Value) -> Option<Result<Time, String>> {
     match value {
         Value::Expr(Expr::Lit(_)) => value.string().map(|text| duration::parse(&text).map(Time::Constant)),

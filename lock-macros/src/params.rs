@@ -138,9 +138,8 @@ fn pattern(pat: &Pat, passing: Passing, hidden: Ident, used: &[Ident], has_other
     let complete = match passing {
         // Keep the pattern: drop order is irrelevant for a borrowed value.
         Passing::Shared | Passing::Exclusive => Some((pat.clone(), Vec::new())),
-        // Destructure in the body, since no other macro needs the names. A pattern in the signature
-        // cannot move fields out of a `Drop` type, so that value would be dropped after the
-        // release.
+        // Destructure in the body, since no other macro needs the names. In the signature, a
+        // pattern cannot move fields out of a `Drop` type, so the value would outlive the lock.
         Passing::Owned if !has_other_macros => None,
         Passing::Owned => patterns::complete(pat, &hidden),
     };

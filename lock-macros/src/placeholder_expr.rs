@@ -93,8 +93,8 @@ pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident])
             .iter()
             .flat_map(Param::bindings)
             .any(|binding| params::plain(binding) == written.root);
-        // Never accept `{self.id}` as a hash tag, nor `{id}` in a key without placeholders, which
-        // all calls would share.
+        // Never accept `{self.id}` as a hash tag. Nor accept `{id}` in a key without placeholders,
+        // because all calls would share that key.
         let is_hash_tag = written.accesses.is_empty()
             && !roots.is_empty()
             && used.iter().any(|name| params::plain(name) == written.root);

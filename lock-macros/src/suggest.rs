@@ -1,7 +1,7 @@
 //! Suggestions for misspelled names.
 
-/// Returns the candidate that is most similar to `written`, or `None` if more than a third of its
-/// letters differ.
+/// Returns the candidate that is most similar to `written`. At most a third of the candidate's
+/// letters may differ.
 pub(crate) fn nearest<'a>(written: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let written = written.to_lowercase();
     candidates

@@ -8,7 +8,7 @@ use std::time::Duration;
 /// The path `::lock_runtime::__private`, or `my::path::__private` with `crate = my::path`.
 pub(crate) struct Private<'a> {
     krate: Option<&'a syn::Path>,
-    /// The compiler reports errors about this path here.
+    /// Where the compiler reports errors about this path.
     span: Span,
 }
 

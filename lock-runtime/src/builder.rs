@@ -334,7 +334,7 @@ impl LockManagerBuilder {
         if owner.len() > 256 || owner.chars().any(char::is_control) {
             return Err(invalid(
                 "owner",
-                "a label has at most 256 bytes and no control characters",
+                "it must have at most 256 bytes and no control characters",
             ));
         }
         if !has_complete_hash_tag(&self.settings.namespace) {

@@ -66,8 +66,8 @@ pub(crate) struct ResultSpec {
 }
 
 impl ResultSpec {
-    /// Builds the JSON to cache after a successful call. If serialization failed, it contains the
-    /// error instead, so later calls fail rather than run the body again.
+    /// Builds the JSON to cache after a successful call. If the value could not be serialized, the
+    /// JSON contains the error instead, so later calls fail rather than run the body again.
     pub(crate) fn record(&self, value: Result<&RawValue, &str>) -> String {
         let path = self.function.map(|function| function.path);
         let qualified = self.function.map(|function| function.qualified_path());

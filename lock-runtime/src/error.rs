@@ -159,7 +159,7 @@ pub enum LockError {
         key: Key,
         /// The name of the parameter.
         argument: &'static str,
-        /// The error of its `Serialize` or `Deserialize` implementation.
+        /// The error of the argument's `Serialize` or `Deserialize` implementation.
         source: Box<dyn Error + Send + Sync>,
     },
     /// The backend does not support this option. No request was sent, and a retry cannot succeed.
@@ -217,7 +217,7 @@ pub enum LockError {
 
 fn after_reentry(wants_more: bool) -> &'static str {
     if wants_more {
-        "it needs more than that body holds: lock all keys in the surrounding function, without `shared` or `permits`, and write `reentrant` on this one"
+        "it needs more than that body holds (another key, or exclusive access): lock all keys in the surrounding function, without `shared` or `permits`, and write `reentrant` on the inner function"
     } else {
         "write `reentrant` to share the lease, or use another key; if no function calls itself here, another attribute (`#[cached]` and `#[server]` do this) has copied the function together with `#[distributed_lock]`: write `#[distributed_lock]` above that attribute"
     }
@@ -245,8 +245,8 @@ impl LockError {
     }
 
     /// Creates an [`Unavailable`](Self::Unavailable) whose error chain shows the text of `source`
-    /// only once. If `reason` has that text in parentheses, it is removed from `reason`. If
-    /// `reason` has it anywhere else, `source` is dropped.
+    /// only once. If `reason` repeats that text in parentheses, the repetition is removed. If it
+    /// repeats the text anywhere else, `source` is dropped.
     pub(crate) fn backend(
         key: Option<Key>,
         reason: impl Into<String>,
@@ -302,7 +302,8 @@ impl LockError {
         }
     }
 
-    /// Creates a `Conflict` that names the held key, or the first key if that is unknown.
+    /// Creates a `Conflict` that names the held key. If it is not known which key is held, names
+    /// the first one.
     pub(crate) fn held_by(keys: &Keys, waited: Duration, holder: Option<StoredLock>) -> Self {
         let key = holder
             .as_ref()

@@ -12,10 +12,10 @@ use crate::lease::release::{PendingRelease, ReleaseOutcome};
 ///
 /// Dropping the guard releases the lock in the background. This works in a task, on a thread
 /// without a runtime, and while a runtime shuts down. An exiting thread waits up to 1 s for these
-/// releases. On Windows no thread waits, and with musl or on Android the main thread does not:
-/// there, exiting right after the drop may leave the lock held until its ttl expires. To prevent
-/// this, call [`release`](Self::release) or [`shutdown`](crate::LockManager::shutdown) before
-/// exiting.
+/// releases. On Windows, no thread waits. With musl or on Android, the main thread does not wait.
+/// In those cases, exiting right after the drop may leave the lock held until its ttl expires. To
+/// prevent this, call [`release`](Self::release) or [`shutdown`](crate::LockManager::shutdown)
+/// before exiting.
 ///
 /// Unlike a drop, [`release`](Self::release) reports whether the lock was still held.
 /// `std::mem::forget` keeps the lock forever, unless [`max_hold`](crate::LockRequest::max_hold) is
@@ -31,8 +31,8 @@ impl LockGuard {
         Self { handle }
     }
 
-    /// Returns the lease, with its key, fencing token and remaining time. A body gets its lease
-    /// from [`current()`](crate::current).
+    /// Returns the lease, with its key, fencing token and remaining time. A locked function has no
+    /// guard, and uses [`current()`](crate::current) instead.
     #[must_use]
     pub fn lease(&self) -> &Lease {
         self.handle.lease()

@@ -185,7 +185,7 @@ impl Holder {
     }
 
     /// The number of concurrent holders, including this one, which is the oldest. It exceeds 1 only
-    /// with `shared` or `permits`. Always 1 for a holder that comes from an error.
+    /// with `shared` or `permits`. Always 1 if this `Holder` is part of a `LockError`.
     #[must_use]
     pub fn shared_by(&self) -> u64 {
         self.holders
@@ -195,15 +195,15 @@ impl Holder {
     /// count with every request, so the number lags by up to half a second, or more with a longer
     /// [`backoff`](crate::LockRequest::backoff).
     ///
-    /// With Redlock, this is the number of waiting processes. Always 0 for a holder that comes from
-    /// an error.
+    /// With Redlock, this is the number of waiting processes. Always 0 if this `Holder` is part of
+    /// a `LockError`.
     #[must_use]
     pub fn waiters(&self) -> u64 {
         self.waiting.iter().map(WaitingProcess::calls).sum()
     }
 
     /// The processes that wait for the lock. On a single server and in a cluster, they get the lock
-    /// in this order. Empty for a holder that comes from an error.
+    /// in this order. Empty if this `Holder` is part of a `LockError`.
     #[must_use]
     pub fn waiting(&self) -> &[WaitingProcess] {
         &self.waiting

@@ -132,7 +132,7 @@ impl Key {
     }
 }
 
-/// The keys of one call. It gets all of their locks, or none.
+/// The keys of one call. The call acquires all of them, or none.
 #[derive(Debug, Clone)]
 pub(crate) struct Keys {
     first: Key,

@@ -8,15 +8,14 @@ use crate::telemetry::metrics::LockMetrics;
 
 /// The shortest ttl. With a shorter one, a single slow reply would end the lease.
 pub(crate) const MIN_TTL: Duration = Duration::from_millis(100);
-/// The shortest renewal interval. More frequent renewals would load the server without adding
-/// safety.
+/// The shortest renewal interval. A shorter one only adds server load.
 const MIN_RENEW: Duration = Duration::from_millis(1);
 /// The upper limit for every duration option: 100 years, as in the attribute. The sum of two such
 /// durations does not overflow.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(100 * 31_557_600);
 pub(crate) const DEFAULT_TTL: Duration = Duration::from_secs(30);
 pub(crate) const DEFAULT_WAIT: Duration = Duration::from_secs(10);
-/// Added to the ttl for the default wait, because a killed holder keeps the lock for one ttl.
+/// How far the default wait outlasts the ttl. A killed holder keeps the lock for one ttl.
 const DEFAULT_WAIT_AFTER_TTL: Duration = Duration::from_secs(5);
 /// The shortest and the longest delay between two attempts, unless the call sets a backoff.
 const DEFAULT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
@@ -49,7 +48,7 @@ pub(crate) enum OnLost {
 /// Who may cancel a body. This decides whether a cancellation logs a warning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StoppedBy {
-    /// The caller, usually by accident, so a warning is logged. A shield prevents the drop.
+    /// The caller, by dropping the call. That is usually an accident, so it logs a warning.
     Caller,
     /// Leader election (`lead`) or a worker, both of which drop bodies by design.
     Library,
@@ -62,7 +61,7 @@ pub(crate) enum LockMode {
     Exclusive,
     /// All other calls with this mode.
     Shared,
-    /// Other calls with semaphore permits, up to this number of holders in total. At least 2.
+    /// Other calls with `permits`. The number is the maximum of concurrent holders, at least 2.
     Permits(u32),
 }
 
@@ -187,7 +186,7 @@ impl CallOptions {
         self
     }
 
-    /// Adapts the options for a worker that runs a job, which waits for the lock as with
+    /// Adapts the options for running a job: the worker waits for the lock as with
     /// `on_conflict = "retry"`.
     #[cfg(feature = "queue")]
     pub(crate) const fn for_worker(mut self, wait: Duration) -> Self {
@@ -398,7 +397,7 @@ impl ResolvedOptions {
             (false, Some(0)) => {
                 return invalid(
                     "permits",
-                    "without permits nobody could hold the lock; write at least 1".to_owned(),
+                    "it must be at least 1; with `permits = 0` nobody could acquire the lock".to_owned(),
                 );
             }
             (true, None) => LockMode::Shared,

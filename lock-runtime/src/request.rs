@@ -22,7 +22,7 @@ use crate::manager::LockManager;
 use crate::options::{CallOptions, Caller};
 use crate::telemetry;
 
-/// The backoff range for `lead` after the backend has refused a request.
+/// The range of `lead`'s retry delay after a refused login or a missing permission.
 const REFUSED_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
 /// A request for one lock ([`LockManager::lock`]) or several ([`LockManager::lock_all`]). It has
@@ -91,9 +91,8 @@ impl LockManager {
 
 impl LockRequest {
     /// Sets the name under which the request appears in metrics and to operators
-    /// ([`Holder::function`](crate::Holder::function)). It takes the place of an annotated
-    /// function's key template and path. Default: the source file that calls
-    /// [`lock`](LockManager::lock).
+    /// ([`Holder::function`](crate::Holder::function)). Annotated functions appear under their key
+    /// template and path. Default: the source file that calls [`lock`](LockManager::lock).
     ///
     /// Use one name for all keys (`"order"`, not `"order:42"`), because each name creates a time
     /// series. The name is truncated at its first control character.
@@ -103,8 +102,8 @@ impl LockRequest {
         self
     }
 
-    /// Sets how long the lease lives without renewal. Default: the manager's, 30 s unless it was
-    /// changed. At least 100 ms.
+    /// Sets how long the lease lives without renewal. Minimum: 100 ms. Default: the manager's ttl
+    /// (30 s unless changed).
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.options = self.options.ttl(ttl);
         self
@@ -147,8 +146,8 @@ impl LockRequest {
     }
 
     /// Limits how long the lease is renewed, counted from the acquire. After this time the lease is
-    /// lost ([`LostReason::MaxHold`](crate::LostReason::MaxHold)). At least the ttl. Default: no
-    /// limit.
+    /// lost ([`LostReason::MaxHold`](crate::LostReason::MaxHold)). Must be at least the ttl.
+    /// Default: no limit.
     pub fn max_hold(mut self, max_hold: Duration) -> Self {
         self.options = self.options.max_hold(max_hold);
         self
@@ -169,9 +168,9 @@ impl LockRequest {
         self
     }
 
-    /// Requests a shared (read) lock. Any number of `shared` requests can hold the lock together,
-    /// and all other requests wait until they have released it: many readers, or one writer. While
-    /// a writer waits, new readers wait behind it.
+    /// Requests a shared (read) lock. Many readers can hold the lock together, or one writer. A
+    /// request without `shared` waits until all readers have released the lock. While a writer
+    /// waits, new readers wait behind it.
     ///
     /// Cannot be combined with [`permits`](Self::permits), and is not supported with Redlock.
     pub fn shared(mut self) -> Self {
@@ -179,9 +178,9 @@ impl LockRequest {
         self
     }
 
-    /// Uses the lock as a semaphore: up to `permits` requests with this option can hold it at the
-    /// same time, and they exclude all requests without it. Each request applies its own limit, so
-    /// two versions of an application may use different numbers. Default: 1.
+    /// Uses the lock as a semaphore: up to `permits` requests can hold it at the same time. While
+    /// they do, a request without this option cannot acquire the lock. Each request applies its own
+    /// limit, so two versions of an application may use different numbers. Default: 1.
     ///
     /// Cannot be combined with [`shared`](Self::shared), and is not supported with Redlock.
     pub fn permits(mut self, permits: u32) -> Self {
@@ -263,7 +262,7 @@ impl LockRequest {
     }
 
     /// Acquires the lock, runs `body`, and releases the lock, as an annotated function does. The
-    /// lease is renewed while the body runs. If it is lost, the body is dropped.
+    /// lease is renewed while the body runs. Losing the lease drops the body.
     ///
     /// # Errors
     ///
@@ -285,9 +284,9 @@ impl LockRequest {
     ///
     /// The key or the [`fingerprint`](Self::fingerprint) must cover everything that the result
     /// depends on. The first `Ok` is cached for `result_ttl`, counted from the end of the call.
-    /// After an `Err`, a panic, a lost lease or a crash, nothing is cached: the next call runs its
-    /// body, immediately if it is already waiting. The lock is held until the result is stored. If
-    /// storing does not succeed within one ttl, a warning is logged, and the next call runs its
+    /// After an `Err`, a panic, a lost lease or a crash, nothing is cached, and the next call runs
+    /// its body. A waiting call does so immediately. The lock is held until the result is stored.
+    /// If storing does not succeed within one ttl, a warning is logged, and the next call runs its
     /// body again. [`LockManager::forget`] removes a cached result.
     ///
     /// Requires the feature `once`. Not supported with Redlock.

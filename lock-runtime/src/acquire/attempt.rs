@@ -90,18 +90,18 @@ impl Granted {
 pub(crate) struct Attempt<'a> {
     acquirer: &'a Acquirer,
     caller: Caller,
-    /// The index of the key that was held when the last request was refused.
+    /// The index of the held key that blocked the last request.
     pub(crate) busy_key: Option<usize>,
     /// The indices of the keys, in the order in which the current [reservation](super::reservation)
     /// locks them. Empty without a reservation.
     pub(crate) reserves: Vec<usize>,
     pub(crate) latency: Duration,
-    /// The maximum request timeout. It doubles each time it expires.
+    /// The upper limit for a request's timeout. It doubles whenever a request reaches it.
     timeout: Duration,
     /// When the current series of failures began. `None` if the last request did not fail.
     failing: Option<(BootInstant, FailureGuard)>,
-    /// A shutdown waits for this attempt even after the grace period, because a request in flight
-    /// may still acquire a lock.
+    /// Makes a shutdown wait for this attempt even after the grace period, because a request in
+    /// flight may still acquire a lock.
     _tokens: [TaskTrackerToken; 2],
 }
 

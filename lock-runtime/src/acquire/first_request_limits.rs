@@ -17,16 +17,16 @@ use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
 use crate::mutex::Mutex;
 
-/// The maximum number of readers of one lock that send their first request at once. It is more than
-/// a connection keeps in flight, so it costs no throughput.
+/// The maximum number of readers of one lock that send their first request at once. A connection
+/// keeps fewer requests in flight, so this costs no throughput.
 pub(super) const MAX_READER_REQUESTS: usize = if cfg!(test) { 256 } else { 8_192 };
 /// The maximum number of concurrent cached-result reads, across all locks. At a round-trip time of
 /// 80 ms it allows 25,000 calls per second, about what two cores can send.
 #[cfg(feature = "once")]
 pub(super) const MAX_RESULT_READS: usize = MAX_READER_REQUESTS / 4;
 
-/// If no waiting call gets a permit for this long, all are let through. The cause is then not
-/// overload, but an unreachable server or unpolled permit holders.
+/// The limit is lifted if no waiting call gets a permit for this long. Then the server is
+/// unreachable, or the calls with permits are not being polled.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
 
 pub(crate) struct Limit {
@@ -107,8 +107,8 @@ impl Limit {
 #[derive(Default)]
 pub(crate) struct FirstRequestLimits {
     readers: Mutex<HashMap<String, Weak<Limit>>>,
-    /// A `once` call holds a permit during its first read of the cached result, but never while it
-    /// waits for a lock.
+    /// Limits how many `once` calls do their first read of the cached result at once. No call holds
+    /// a permit while it waits for a lock.
     #[cfg(feature = "once")]
     result_reads: std::sync::OnceLock<Arc<Limit>>,
 }

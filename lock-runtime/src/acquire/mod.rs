@@ -36,12 +36,12 @@ use crate::telemetry::Telemetry;
 
 /// The total time for all requests of a call without `wait`. Such a call must return within 5 s.
 const NO_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
-/// A call stops waiting for a permit in `wait_for_entry` this long before its deadline. With a
-/// thousand calls ahead of it, starting an acquire task that late would be wasted work.
+/// A call with less time left than this stops waiting in `wait_for_entry`: a thousand calls are
+/// ahead of it.
 const MIN_TASK_WAIT: Duration = Duration::from_millis(100);
 pub(crate) const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
-/// Cancel safe: after a drop, whatever it has locked is released in the background.
+/// An acquire in progress. Dropping it releases its locks in the background.
 pub(crate) type PendingAcquire = BoxFuture<'static, Result<LeaseHandle, LockError>>;
 
 /// Acquires locks. A manager has one for the real clock, and one for each test runtime with a
@@ -87,9 +87,8 @@ impl Acquirer {
         }
         let telemetry = || Telemetry::capture(context.redact_keys);
         let started = self.clock().now().minus(options.delay);
-        // A waiting, exclusive multi-key call skips its first request if a key is known to be held:
-        // such requests delay the call that is next in line. Other modes may find room in a held
-        // lock.
+        // If a key is known to be held, a waiting, exclusive multi-key call skips its first
+        // request, which would delay the next call in line. Other modes may share the lock.
         let may_skip =
             keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
         let (_permit, entered) = if may_skip {
@@ -171,7 +170,7 @@ impl Acquirer {
         let Some(entry) = self.waiters.turns.entry(keys, options.mode) else {
             return Ok(None);
         };
-        // A shutdown or an outage also ends this wait, because it fails the calls that hold the
+        // A shutdown or an outage also ends this wait: the calls ahead fail and return their
         // permits.
         let deadline = started.plus(options.wait.holder.unwrap_or_default());
         let last_entry = deadline.minus(MIN_TASK_WAIT);

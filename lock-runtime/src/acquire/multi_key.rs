@@ -62,8 +62,8 @@ pub(super) async fn acquire(
         if !matches!(reply, Acquired::Granted { .. }) {
             return Ok(reply);
         }
-        // The claim now holds all locks. The next request gives them a common fencing token and the
-        // full ttl, or releases them if it fails.
+        // The claim now holds all locks. Request them once more, to get a common fencing token and
+        // the full ttl. A failure releases them.
         whole.queue = Some(QueueRequest {
             request_number: queue.request_number.max(2),
             ..queue
@@ -137,8 +137,8 @@ async fn in_steps(
             Refusal::KeepsEarlier if is_queued => 0..index + 1,
             _ => index..index + usize::from(is_queued),
         };
-        // Select the steps to release. A step that was busy or failed needs no release: the backend
-        // cleans it up.
+        // Select the groups of locks to release. The backend itself cleans up those that were busy
+        // or failed.
         let is_left = |other: &usize| match replies.get(*other) {
             Some(reply) => !kept.contains(other) && matches!(reply, Ok(Acquired::Granted { .. } | Acquired::Queued(_))),
             None => request.is_repeated(),
@@ -153,8 +153,8 @@ async fn in_steps(
         if is_confirmed {
             taken.steps.clear();
         } else if is_queued {
-            // Fail, so that the retry uses a new claim. If this claim were reused, the unconfirmed
-            // release could arrive late and end its lease.
+            // Fail, so that the retry uses a new claim. The unconfirmed release could arrive late
+            // and end a lease of the old one.
             return Err(BackendError::transient(
                 "the server has not confirmed the release of a partly acquired set of locks",
             ));
@@ -205,7 +205,8 @@ fn worst_refusal(replies: &[BackendResult<Acquired>]) -> Option<usize> {
     ranked.min().map(|(_, index)| index)
 }
 
-/// Converts a step's reply into a reply for the whole claim, by translating the key index.
+/// Converts the reply for some of a claim's locks (`step`) into one for the whole claim, by
+/// translating the key index.
 fn for_claim(mut reply: Acquired, step: &Claim, claim: &Claim) -> Acquired {
     if let Acquired::Busy(Some(holder)) | Acquired::Queued(Some(holder)) = &mut reply {
         let busy = step.keys.all().get(holder.key_index);

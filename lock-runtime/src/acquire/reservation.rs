@@ -21,8 +21,8 @@ const FIRST_LENGTH: Duration = Duration::from_millis(400);
 /// list.
 #[derive(Default)]
 pub(super) struct Reservation {
-    /// The keys that have blocked the call since the last reservation. The last entry blocks it
-    /// now.
+    /// The keys that have blocked the call since the last reservation, ending with the one that
+    /// blocks it now.
     waited_for: Vec<usize>,
     /// All keys, in the order of reserving. Empty before the first reservation.
     order: Vec<usize>,

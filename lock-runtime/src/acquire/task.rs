@@ -32,8 +32,8 @@ use crate::key::Key;
 use crate::lease::release;
 use crate::options::{Caller, LockMode};
 
-/// The initial ttl, before latency is added, when a release passes the lock to the first entry in
-/// the server's wait queue. It is short in case the receiving process has died.
+/// The initial ttl of a lock that a release passes to the next waiting process. It is short in case
+/// that process has died. The latency is added to it.
 const GRANT_TTL: Duration = Duration::from_millis(1_500);
 /// How long a slow caller may hold up the other waiters, while it sends its own requests or picks
 /// up a cached result.
@@ -180,8 +180,8 @@ impl<'a> TaskClaim<'a> {
         }
     }
 
-    /// Returns `None` if the backend stores nothing for the claim. The release continues if the
-    /// future is dropped.
+    /// Releases the claim, even if the future is dropped. Returns `None` if the backend stores
+    /// nothing for it.
     fn release(&mut self) -> Option<RunToEnd<()>> {
         // Add `position_ttl`, because another holder's release may grant this claim the lock until
         // its wait queue position expires.
@@ -215,7 +215,7 @@ struct Acquisition<'a> {
 impl<'a> Acquisition<'a> {
     fn new(task: &'a AcquireTask, waiter: Arc<Waiter>) -> Self {
         // Use `InBody` so that the task keeps sending requests during a shutdown's grace period.
-        // The shutdown itself removes the waiters that it refuses.
+        // The shutdown itself fails the waiters that must stop.
         let mut attempt = Attempt::new(&task.acquirer, Caller::InBody);
         attempt.busy_key = waiter.busy_key.get().copied();
         Self {
@@ -272,8 +272,8 @@ impl<'a> Acquisition<'a> {
                 None
             }
         };
-        // Sleep until it is this task's turn, unless a waiter has timed out. Its error depends on
-        // whether the lock is held or the backend is down.
+        // Sleep until it is this task's turn. If a waiter has timed out, first find out which error
+        // it gets: a conflict or an outage.
         if permission == Permission::Wait && !task.any(Waiter::is_overdue) {
             task.wait_for_change(self.waiter.options.backoff.1.max(CALLER_TIMEOUT))
                 .await;
@@ -318,7 +318,7 @@ impl<'a> Acquisition<'a> {
         if !self.claim.is_stored {
             self.replace_claim();
         } else if self.reservation.until().is_none() {
-            // Update `since`, which must show when the lock was acquired.
+            // Refresh the timestamp, so that it shows when the lock was acquired.
             self.claim.claim.value.since = wall_time();
         }
         Continue(())
@@ -378,8 +378,8 @@ impl<'a> Acquisition<'a> {
             }
             Err(NotGranted::Failed(failure)) => {
                 task.with_queue(|queue| queue.record_missing_reply(sent, &failure.reason));
-                // Pass the turn to the next task: it either uses another server, or must see the
-                // failure for itself.
+                // Let the next task poll the lock. It may use another server, and otherwise must
+                // see the failure for itself.
                 self.turn = None;
             }
             Ok(_) | Err(NotGranted::ShutDown) => {}
@@ -415,8 +415,8 @@ impl<'a> Acquisition<'a> {
         };
         let name = turn_name(key, self.waiter.options.mode);
         if self.reservation.keeps_busy_key() {
-            // Poll without waiting for a turn, because this call already holds a lock that others
-            // are waiting for.
+            // Poll without waiting for other tasks, because this call holds a lock that others are
+            // waiting for.
             self.turn = None;
         } else if self.turn.as_ref().is_none_or(|turn| turn.name() != name) {
             self.turn = Some(
@@ -481,8 +481,8 @@ impl<'a> Acquisition<'a> {
     #[cfg(feature = "once")]
     async fn load_result(&mut self) {
         let (task, context) = (self.task, self.task.acquirer.context());
-        // Skip this read if a waiter is overdue: it has time for only one more request, and reads
-        // the result itself after a conflict.
+        // Skip this read if a waiter has timed out. That waiter has time for only one more request,
+        // and reads the result itself after a conflict.
         if !task.any(|waiter| waiter.options.awaits_result) || task.any(Waiter::is_overdue) {
             return;
         }
@@ -499,8 +499,8 @@ impl<'a> Acquisition<'a> {
             // the lock.
             return context.result_waiters.publish(&task.name, read, &record);
         }
-        // Release the claim before the calls return, because the previous holder's release may have
-        // granted it the lock.
+        // Release the claim before the `once` calls return, because the server may have granted it
+        // the lock by now.
         if let Some(release) = self.claim.release() {
             release.await;
         }

@@ -16,12 +16,12 @@ use crate::key::{Key, Keys};
 use crate::mutex::Mutex;
 use crate::options::LockMode;
 
-/// How long a reply that names a lock's holder counts as current. It exceeds the default poll
-/// interval of 500 ms.
+/// How long a reported holder is assumed to keep its lock: longer than the default poll interval of
+/// 500 ms.
 const REPLY_LIFETIME: Duration = Duration::from_millis(700);
 
-/// From this latency on, a task requests a lock as soon as this process releases it, without
-/// waiting for the notification. At lower latencies, that saves no time.
+/// The minimum latency at which a task requests a lock as soon as this process releases it. Below
+/// that, waiting for the notification is just as fast.
 const FAR_AWAY: Duration = Duration::from_millis(8);
 
 /// The maximum number of calls per contended key that get an acquire task; the rest wait for a
@@ -36,8 +36,8 @@ pub(super) struct Turns {
     by_name: Mutex<HashMap<String, TurnQueue>>,
 }
 
-/// The tasks waiting for their turn. The current task keeps its turn even if an older call arrives,
-/// because it has a position in the server's wait queue.
+/// The tasks waiting for their turn to poll one lock. An older call does not displace the current
+/// task, which has a position in the server's wait queue.
 #[derive(Default)]
 struct TurnQueue {
     /// Wakes the task whose turn it is.
@@ -55,8 +55,8 @@ struct TurnQueue {
     entry: Entry,
 }
 
-/// Limits how many calls for this key may start an acquire task. Dropping it lets all waiting calls
-/// through, because calls that now wait for other keys may not return their permits.
+/// Limits how many calls for this key may start an acquire task. Dropping it lifts the limit,
+/// because calls that now wait for other keys may not return their permits.
 struct Entry(Arc<Semaphore>);
 
 impl Entry {
@@ -112,8 +112,8 @@ pub(super) fn turn_name(key: &Key, mode: LockMode) -> String {
 }
 
 impl Turns {
-    /// Returns the holder of one of `keys`, if tasks of this process take turns on that key and one
-    /// of them got a reply recently.
+    /// Returns the recently reported holder of one of `keys`. Only covers keys that tasks of this
+    /// process take turns to poll.
     pub(super) fn known_holder(&self, keys: &Keys, mode: LockMode, now: BootInstant) -> Option<StoredLock> {
         let by_name = self.by_name.lock();
         if by_name.is_empty() {
@@ -131,8 +131,8 @@ impl Turns {
         })
     }
 
-    /// Returns the semaphore from which a new call needs a permit, if tasks of this process take
-    /// turns on one of `keys`.
+    /// Returns the semaphore that limits how many calls start an acquire task, if tasks already
+    /// take turns to poll one of `keys`.
     pub(super) fn entry(&self, keys: &Keys, mode: LockMode) -> Option<Arc<Semaphore>> {
         let by_name = self.by_name.lock();
         if by_name.is_empty() {
@@ -143,7 +143,7 @@ impl Turns {
         Some(Arc::clone(&longest.entry.0))
     }
 
-    /// Call this when this process is about to release `keys`. If the server is slow, wakes the
+    /// Announces that this process is about to release `keys`. If the server is slow, wakes the
     /// task that polls each key, so that its request closely follows the release.
     pub(super) fn release_begins(&self, keys: &Keys, mode: LockMode) {
         if !keys.are_several() || mode != LockMode::Exclusive {
@@ -233,8 +233,8 @@ impl Turn<'_> {
         }
     }
 
-    /// Returns true, once, if it is this task's turn and its next request should follow a pending
-    /// release by this process.
+    /// Returns true, once, if this task has the turn to poll a lock that this process is about to
+    /// release.
     pub(super) fn take_expected_release(&self) -> bool {
         let mut by_name = self.turns.by_name.lock();
         by_name

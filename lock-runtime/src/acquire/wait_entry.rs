@@ -17,8 +17,8 @@ use crate::options::LockMode;
 /// within 1 s of its timeout.
 pub(crate) const REPLY_GRACE: Duration = Duration::from_millis(700);
 
-/// Dropping the entry removes the caller from the wait queue. If the caller was granted a lease in
-/// the meantime, the next waiter gets it.
+/// A caller's place in the wait queue. Dropping it leaves the queue, and passes on any lease that
+/// the caller was granted in the meantime.
 pub(crate) struct WaitEntry<'a> {
     acquirer: &'a Acquirer,
     waiter: Arc<Waiter>,

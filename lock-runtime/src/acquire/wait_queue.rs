@@ -15,9 +15,8 @@ use crate::background::clock::BootInstant;
 use crate::holder::StoredLock;
 use crate::options::LockMode;
 
-/// How long a reply that the lock is held counts as current.
+/// How long a lock is assumed to stay held after the server said so.
 const BUSY_REPLY_LIFETIME: Duration = Duration::from_millis(100);
-/// The lower bound of `batch_limit`.
 const MIN_BATCH_LIMIT: usize = 128;
 
 #[derive(Default)]
@@ -31,7 +30,8 @@ pub(super) struct WaitQueue {
     /// A new caller may send its own request, because requests are in flight for all waiters and
     /// the lock has room for more holders.
     has_room: bool,
-    /// While a batch of acquires is in flight: when its newest waiter started to wait.
+    /// When the newest waiter in the current batch of acquire requests began to wait. `None` if no
+    /// batch is in flight.
     batch_end: Option<BootInstant>,
     /// The most waiters to request the lock for at once. The server refuses readers that arrived
     /// after a waiting writer, so with many writers, unlimited batches would take quadratic time.
@@ -45,8 +45,8 @@ pub(super) struct WaitQueue {
     missing_reply: Option<(BootInstant, String)>,
     /// Notifies the acquire task. `None` if no task is running.
     task: Option<Arc<Notify>>,
-    /// Set when a hand-off empties the queue. Delays the new holder's release from returning; see
-    /// `take_awaited_release`.
+    /// Keeps the release of a handed-off lease from returning until the task has left the backend's
+    /// wait queue. Set when a hand-off empties this queue.
     awaited_release: Option<DropGuard>,
 }
 
@@ -154,8 +154,8 @@ impl WaitQueue {
     /// the caller should give up now.
     pub(super) fn request_last_reply(&mut self, waiter: &Arc<Waiter>, now: BootInstant) -> Option<Wake> {
         let goes_on = self.waiters.len() > 1;
-        // If a request is in flight for this waiter, wait for the reply. Under high contention,
-        // most requests are for waiters about to time out, whose grants would otherwise be wasted.
+        // If a request is in flight for this waiter, wait for the reply, so that a grant is not
+        // wasted. Under high contention, most requests are for waiters about to time out.
         let is_in_batch = self.batch_end.is_some_and(|end| waiter.started() <= end);
         if !self.awaits_reply(waiter) || (goes_on && !is_in_batch && self.is_busy_at(now)) {
             return None;
@@ -221,8 +221,8 @@ impl WaitQueue {
         self.position_delay
     }
 
-    /// Ends a batch and sizes the next one. `admitted` counts the grants, and `refused_after` is
-    /// the latency of the first refusal.
+    /// Ends a batch of acquires and limits the next one's size. `admitted` counts the grants, and
+    /// `refused_after` is the latency of the first refusal.
     pub(super) fn end_batch(&mut self, admitted: usize, refused_after: Option<Duration>) {
         let is_limited = refused_after.is_some() || self.batch_limit == Some(admitted);
         self.batch_limit = is_limited.then(|| MIN_BATCH_LIMIT.max(2 * admitted));
@@ -230,8 +230,8 @@ impl WaitQueue {
         (self.has_room, self.batch_end) = (false, None);
     }
 
-    /// Removes `waiter`, which got the lock, and records `holder`. Returns how many others have not
-    /// timed out (at most `max`), or `None` if `waiter` already left.
+    /// Removes `waiter`, which got the lock, and records `holder`. Returns the number of waiters
+    /// that still have time (at most `max`), or `None` if `waiter` already left.
     pub(super) fn take(
         &mut self,
         waiter: &Arc<Waiter>,

@@ -128,8 +128,8 @@ impl WaitQueues {
     }
 }
 
-/// Fails if the manager is shutting down and no longer accepts this caller. Hold the queues' mutex,
-/// so that a concurrent shutdown is either seen here or finds the waiter.
+/// Fails if the manager is shutting down and no longer accepts this caller. Call it under the
+/// queues' mutex, so that a concurrent shutdown cannot miss the waiter.
 fn check_open(waiter: &Waiter, context: &ManagerContext) -> Result<(), LockError> {
     if context.is_closed_to(waiter.options.caller) {
         return Err(waiter.shut_down_error());

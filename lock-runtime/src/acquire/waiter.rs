@@ -1,4 +1,4 @@
-//! One caller of this process that waits for a lock, and its result.
+//! A caller in this process that waits for a lock, and the outcome of that wait.
 
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -115,8 +115,8 @@ impl Waiter {
         self.overdue.store(true, Ordering::Release);
     }
 
-    /// Returns the time at which the caller stops waiting for a backend that has not replied since
-    /// `silent`.
+    /// Returns when the caller gives up on the backend. `silent` is when the backend stopped
+    /// replying.
     pub(crate) fn backend_deadline(&self, silent: BootInstant) -> BootInstant {
         silent
             .max(self.started)

@@ -11,8 +11,8 @@ use super::{Applied, BackendError, BackendErrorKind};
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::runtime::Deadline;
 
-/// Shed nothing while the backlog is shorter than this. It then drains so quickly that even an old
-/// request may get its reply in time.
+/// No request is dropped while the backlog is shorter than this, because even an old one may then
+/// get its reply in time.
 const MIN_SHED_LEN: usize = 256;
 
 #[derive(Clone, Copy)]
@@ -78,7 +78,8 @@ impl<T> Backlog<T> {
             if requests.is_empty() {
                 self.by_key.remove(&key_hash);
             } else if is_shed {
-                // Stay on this key: after another round, its next request would be stale too.
+                // Serve this key again, or its next request would also be too old by the time it is
+                // reached.
                 self.turns.push_front(key_hash);
             } else {
                 self.turns.push_back(key_hash);

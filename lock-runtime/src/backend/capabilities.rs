@@ -29,10 +29,10 @@ pub(crate) struct Capabilities {
     /// The backend wakes a local waiter just before it sends a release, so that the waiter's
     /// acquire goes in the same batch.
     pub(crate) acquires_with_release: bool,
-    /// Replaces the default of [`renewal_window`](Self::renewal_window).
+    /// Overrides how early a lease may be renewed.
     pub(crate) long_renewal_window: Option<Duration>,
-    /// Retries failed releases in the background. The manager waits for it on shutdown, and gives
-    /// it the runtime that the whole backend uses.
+    /// Retries failed releases in the background, and a shutdown waits for them. It also receives
+    /// the manager's runtime for the whole backend.
     pub(crate) releases: ReleaseRetries,
 }
 

@@ -23,8 +23,8 @@ pub(super) trait Server: Clone + Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = BackendResult<Released>> + Send;
 
-    /// Cancels an acquire. Returns `None` if it was never sent, or else a function that releases
-    /// one lock, ordered after `request`.
+    /// Cancels an acquire. Returns a function that sends the release of one lock, ordered after
+    /// `request`, or `None` if `request` was never sent.
     fn cancel(&self, request: Self::Request) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>>;
 }
 

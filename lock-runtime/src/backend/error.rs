@@ -26,8 +26,8 @@ impl BackendError {
         Self::new(BackendErrorKind::Transient, Applied::No, reason)
     }
 
-    /// The error for a lock that only an abandoned claim of this process holds. A conflict would
-    /// make a `"skip"` call skip although no body runs.
+    /// The error for a lock held only by an abandoned claim of this process. It is not a conflict,
+    /// or a `"skip"` call would skip although nobody runs the body.
     pub(super) fn releasing() -> Self {
         let reason = "an earlier request of this process has locked the key, and its release has no reply yet";
         Self::new(BackendErrorKind::Releasing, Applied::No, reason)
@@ -75,8 +75,8 @@ impl BackendError {
 pub(crate) enum BackendErrorKind {
     /// The backend is unreachable or temporarily rejects requests. A retry may succeed.
     Transient,
-    /// A claim that this manager abandoned still holds the lock. Its release is in flight, so a
-    /// retry may succeed.
+    /// The lock is still held by a claim that this manager abandoned. The release is in flight, so
+    /// a retry may succeed.
     Releasing,
     /// The Redlock servers' votes were split between several claims. A retry may succeed.
     Split,

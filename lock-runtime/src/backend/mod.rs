@@ -135,7 +135,7 @@ pub(crate) struct QueueRequest {
     pub(crate) request_number: u64,
     /// The number of fencing tokens to request, at least 1.
     pub(crate) fences: u64,
-    /// How many calls of this process wait for the lock, for operators.
+    /// How many calls of this process wait for the lock. Shown to operators.
     pub(crate) calls: u64,
     /// The initial ttl if another holder's release grants the lock to this claim. It is short in
     /// case this process has died. If zero, a release only notifies the claim.

@@ -1,4 +1,4 @@
-//! Notifies all subscribers of one topic, in the order in which they wait.
+//! Notifies all subscribers of one topic, in the order in which they began waiting.
 //!
 //! tokio's `watch` wakes its receivers in random order, which would make simulations
 //! non-deterministic.

@@ -53,7 +53,8 @@ impl Default for RetryPermits {
     }
 }
 
-/// Only a `Retry` counts against [`MAX_RETRIES_IN_FLIGHT`]. A `First` try is sent at once.
+/// Whether a release is sent for the first time. Only retries count against
+/// [`MAX_RETRIES_IN_FLIGHT`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Try {
     First,
@@ -64,7 +65,8 @@ enum Try {
 pub(super) enum LateRequest {
     None,
     Possible,
-    /// Only if this release fails. It was sent after the acquire, on the same connection.
+    /// A release already follows the acquire on the same connection. The acquire can be late only
+    /// if that release fails.
     Before(BackendFuture<'static, Released>),
 }
 
@@ -116,8 +118,8 @@ impl ReleaseRetries {
         failure
     }
 
-    /// Releases with brief retries while the caller waits. An error includes the remaining hold
-    /// time, for [`release_later`](Self::release_later).
+    /// Releases a lock, with brief retries while the caller waits. An error includes how long the
+    /// lock must stay held, for [`release_later`](Self::release_later).
     pub(super) async fn release_now<F: Future<Output = BackendResult<Released>>>(
         &self,
         after: AfterRelease,
@@ -215,7 +217,7 @@ impl ReleaseRetries {
                 let reply = send(after.later(clock.now().since(started)), REPLY_TIMEOUT).await;
                 drop((permit, in_progress.take()));
                 let now = clock.now();
-                // Treat `WrongType` as success: such a key is not a lock.
+                // Stop retrying on `WrongType` too: such a key is not a lock.
                 let is_over = reply.map_or_else(|failure| failure.kind == BackendErrorKind::WrongType, |_| true);
                 if is_over && !std::mem::replace(&mut has_reply, true) {
                     deadline = deadline.min(now.plus(longer));
@@ -268,7 +270,7 @@ impl ReleaseRetries {
 }
 
 impl AfterRelease {
-    /// Subtracts the elapsed `time` from the remaining hold time.
+    /// Subtracts the elapsed `time` from how long the lock must stay held.
     fn later(self, time: Duration) -> Self {
         match self {
             Self::TakenFor(remaining) if remaining > time => Self::TakenFor(remaining - time),

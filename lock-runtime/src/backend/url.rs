@@ -101,7 +101,10 @@ fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, L
         "redis+cluster" | "rediss+cluster" => {
             let hosts = HostList::split(url)?;
             if !matches!(hosts.path.trim_matches('/'), "" | "0") {
-                return Err(invalid("database", "Redis Cluster only has database 0; leave it out"));
+                return Err(invalid(
+                    "database",
+                    "Redis Cluster only has database 0; leave the number out",
+                ));
             }
             Ok(Arc::new(RedisBackend::cluster(&hosts.urls()?, settings)?))
         }

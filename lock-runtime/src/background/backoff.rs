@@ -15,8 +15,8 @@ fn doubled(delay: Duration, longest: Duration) -> Duration {
     delay.saturating_mul(2).min(longest)
 }
 
-/// Each delay is random, between `shortest` and a bound that doubles after each delay, up to
-/// `longest` ("full jitter", AWS Architecture Blog 2015).
+/// Random retry delays ("full jitter", AWS Architecture Blog 2015). Each is between `shortest` and
+/// `bound`, which doubles every time until it reaches `longest`.
 pub(crate) struct JitteredBackoff {
     shortest: Duration,
     bound: Duration,

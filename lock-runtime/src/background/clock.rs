@@ -59,7 +59,7 @@ pub(crate) enum ClockSource {
 }
 
 impl Clock {
-    /// Returns the clock that the caller follows: tokio's if it is paused on the current runtime.
+    /// Returns tokio's clock if it is paused on the current runtime, and otherwise the real clock.
     ///
     /// Tokio does not expose whether its clock is paused, so read it between two readings of the
     /// real clock. If its time is outside that range, it is paused.
@@ -132,7 +132,7 @@ pub(crate) fn nanos(duration: Duration) -> u64 {
 /// This clock keeps running during a suspend, unlike the one that `Instant` reads.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const CLOCK_ID: rustix::time::ClockId = rustix::time::ClockId::Boottime;
-/// Unlike on Linux, `CLOCK_MONOTONIC` keeps running during a suspend. `Instant` and tokio read
+/// On Apple systems, `CLOCK_MONOTONIC` keeps running during a suspend. `Instant` and tokio read
 /// `CLOCK_UPTIME_RAW`, which stops.
 #[cfg(target_vendor = "apple")]
 const CLOCK_ID: rustix::time::ClockId = rustix::time::ClockId::Monotonic;

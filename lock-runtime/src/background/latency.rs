@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The minimum and maximum [`Latency::stall_timeout`] for a fast server.
+/// The minimum and maximum time to wait for a reply before suspecting a dead connection.
+/// [`Latency::stall_timeout`] may exceed the maximum if the server is slow.
 pub(crate) const STALL_TIMEOUT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
 /// How long to keep waiting on a silent connection after another one gets a reply. A server that
 /// was only paused replies on both at about the same time.
@@ -12,7 +13,7 @@ pub(crate) const STALL_GRACE: Duration = Duration::from_millis(50);
 /// the value.
 const NEGLIGIBLE: Duration = Duration::from_millis(50);
 
-/// How long the last reply took.
+/// How long the server's most recent reply took.
 #[derive(Default)]
 pub(crate) struct Latency {
     millis: AtomicU64,

@@ -115,7 +115,7 @@ impl BackgroundRuntime {
     }
 
     /// Returns true after [`stop`](Self::stop). From then on every timeout expires immediately, so
-    /// callers must not retry after one.
+    /// callers must stop retrying.
     pub(crate) fn is_stopped(&self) -> bool {
         self.wakers.is_stopped()
     }
@@ -287,7 +287,7 @@ impl<T: Send + 'static> Future for RunToEnd<T> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
         let Some(future) = &mut self.future else {
-            // Polled after it was ready, which `.await` never does.
+            // Reached only if the future is polled after completion.
             return Poll::Pending;
         };
         let output = std::task::ready!(future.as_mut().poll(context));

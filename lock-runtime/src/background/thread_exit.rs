@@ -30,7 +30,7 @@ pub(crate) struct ReleaseInProgress {
     _of_thread: Option<Weak<()>>,
 }
 
-/// Marks the start of a release. Call it on the thread that must wait for it.
+/// Marks the start of a release. Call this on the thread whose exit must wait for the release.
 pub(crate) fn begin_release() -> ReleaseInProgress {
     ReleaseInProgress {
         _of_all: Arc::downgrade(&ALL_THREADS),

@@ -34,7 +34,7 @@ struct TimerState<T> {
     /// When the driver task wakes next. Removing an entry never changes this, so short-lived
     /// entries cause no extra wake-ups.
     next_wake: BootInstant,
-    /// True while a task drives this timer. It ends with its runtime.
+    /// True while a task drives this timer. That task ends when its runtime does.
     has_driver: bool,
 }
 
@@ -168,8 +168,8 @@ impl<T: Clone> Timer<T> {
         due
     }
 
-    /// Returns when the driver must wake next, if nothing changes. `now` is the time of its latest
-    /// wake-up.
+    /// Returns when the driver must wake next, if nothing changes. `now` is when the driver last
+    /// woke.
     pub(crate) fn next_wake(&self, now: BootInstant) -> BootInstant {
         let mut state = self.state();
         state.sort();

@@ -143,7 +143,8 @@ impl<R> Call<R> {
         }
     }
 
-    /// Sets a duration that is computed at run time. `option` is its setter on [`CallOptions`].
+    /// Sets an option whose duration is computed at run time. `option` is the setter on
+    /// [`CallOptions`].
     pub fn set(&mut self, option: fn(CallOptions, Duration) -> CallOptions, value: Duration) {
         if let Some(rare) = self.rare() {
             rare.options = option(rare.options, value);
@@ -343,8 +344,8 @@ impl<R> Call<R> {
         })
     }
 
-    /// Releases the lock. Returns the function's output, or why the lease was lost. In that case,
-    /// the caller must run the user's `compensate = …` call.
+    /// Releases the lock, and returns the function's output. If the lease was lost, returns the
+    /// reason instead, and the caller must run the user's `compensate = …` call.
     pub fn end_or_lost(&mut self, outcome: BodyOutcome<R>) -> impl Future<Output = Result<R, LostReason>> {
         self.release(outcome, |outcome| match outcome {
             BodyOutcome::Finished(output) | BodyOutcome::Refused(output) => Ok(output),
@@ -352,8 +353,8 @@ impl<R> Call<R> {
         })
     }
 
-    /// Releases the lock, then returns `output(outcome)`. An `async fn` would store `outcome`
-    /// twice.
+    /// Releases the lock, then returns `output(outcome)`. Not an `async fn`, which would store
+    /// `outcome` twice.
     fn release<T>(
         &mut self,
         outcome: BodyOutcome<R>,
@@ -405,7 +406,7 @@ fn no_key() -> LockError {
 ///
 /// The fields are public because a constructor would be compiled again for each body.
 pub struct Complete<'a, R, F> {
-    /// Must be declared before the body, so that the body is dropped first.
+    /// The generated code must declare the call before the body, so that the body is dropped first.
     pub call: &'a mut Call<R>,
     /// Set to `None` before the lock is released.
     pub body: Pin<&'a mut Option<F>>,

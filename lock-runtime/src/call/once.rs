@@ -46,8 +46,8 @@ impl<T: Serialize + DeserializeOwned> Cacheable for T {
     }
 }
 
-/// Creates the [`ResultCodec`] of a return type. `T` is a separate parameter, so that an unsuitable
-/// return type causes a single compile error.
+/// Creates the [`ResultCodec`] of a return type. `T` is a separate parameter, so that a return type
+/// that cannot be cached causes a single compile error.
 #[must_use]
 pub const fn result_codec<R: Fallible<Value = T>, T: Cacheable>() -> ResultCodec<R> {
     ResultCodec {

@@ -97,7 +97,7 @@ impl<E: From<LockError>> CarriesLockError for E {
     }
 }
 
-/// `Result<T, E>` with any `E`.
+/// Implemented for every `Result<T, E>`, even if `E` cannot be made from a `LockError`.
 #[diagnostic::on_unimplemented(
     message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
     label = "this type cannot carry an error",
@@ -164,8 +164,8 @@ pub fn failed<T, E>(error: E) -> Result<T, E> {
 
 /// Makes the output of a function whose body did not run.
 ///
-/// The macro creates it once, with the return type's source span, so that an unsuitable type causes
-/// one compile error, at that type.
+/// The macro creates it once, with the return type's source span. So if that type cannot carry a
+/// `LockError`, the compiler reports one error, at that type.
 pub struct Returns<R> {
     pub(crate) refused: fn(LockError) -> R,
     /// Creates the output of a skipped call. `None` unless `on_conflict = "skip"`.

@@ -109,7 +109,7 @@ pub(super) fn duration(duration: Duration) -> String {
     humantime::format_duration(Duration::from_secs(duration.as_secs())).to_string()
 }
 
-/// Returns the elapsed time by the local clock, or zero if that clock is behind.
+/// Returns the elapsed time by the local clock, or zero if `since` is in the future.
 pub(super) fn age(since: SystemTime) -> Duration {
     since.elapsed().unwrap_or_default()
 }

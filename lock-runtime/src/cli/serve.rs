@@ -43,7 +43,7 @@ const PAGE: &str = include_str!("page.html");
 const MOST_LOCKS: usize = 200;
 const MOST_DEAD_LETTERS: u32 = 100;
 /// The minimum pause between reads of the page's data from the backend. After a slow read, the
-/// pause is ten times its duration, to limit the load on the backend.
+/// pause is ten times as long as the read, to limit the load on the backend.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a request waits for fresh data before it returns the cached data.
 const STATE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -133,7 +133,7 @@ async fn state(State(site): State<Arc<Site>>) -> Response {
     match state {
         None => (
             StatusCode::GATEWAY_TIMEOUT,
-            "the locks are being read for the first time\n",
+            "the list of locks is still loading; retry shortly\n",
         )
             .into_response(),
         Some(PageState { shown: Err(error), .. }) => (StatusCode::BAD_GATEWAY, error).into_response(),
@@ -204,7 +204,7 @@ impl Site {
     /// Returns the manager for `namespace`, or an error response if the page is read-only.
     fn change(&self, namespace: &str) -> Result<LockManager, Refusal> {
         if !self.allow_changes {
-            let refused = "this page is read-only; start it with `--allow-changes`\n";
+            let refused = "this page is read-only; restart `serve` with `--allow-changes`\n";
             return Err((StatusCode::FORBIDDEN, refused.to_owned()));
         }
         self.target.in_namespace(namespace).map_err(failed)

@@ -72,7 +72,7 @@ impl TargetArgs {
 
 impl Target {
     /// Rejects an unknown namespace that is a prefix of an existing one, such as `shop` for
-    /// `shop:`. It scans all keys, so it runs only for names that end in a letter or digit.
+    /// `shop:`. The check scans all keys, so it runs only for names that end in a letter or digit.
     async fn check_namespace(&self) -> Result<(), CliError> {
         let named = self.named.as_deref();
         let Some(named) = named.filter(|name| name.ends_with(char::is_alphanumeric)) else {
@@ -113,8 +113,8 @@ impl Target {
         Ok(locks.unwrap_or_else(|| self.first.clone()))
     }
 
-    /// Calls `visit` for each held lock whose key starts with `prefix`, starting before the scan is
-    /// complete.
+    /// Calls `visit` for each held lock whose key starts with `prefix`, without waiting for the
+    /// scan to finish.
     ///
     /// Locks in a namespace that the scan discovers late are visited last. Exception: if `a:b:` is
     /// discovered late and `a:` is already known, the locks of `a:b:` are reported under `a:`.
@@ -188,7 +188,8 @@ impl Target {
             match self.in_namespace(namespace)?.inspect(&name[namespace.len()..]).await {
                 Ok(holder) => found.extend(holder.map(|holder| Held::new(namespace, holder))),
                 Err(error) if used.contains(namespace) => failure = Some(error),
-                // The scan did not find the default namespace, and the user may lack access to it.
+                // Ignore an error in the default namespace: the scan did not find it, and the user
+                // may lack access.
                 Err(_) => {}
             }
         }

@@ -123,7 +123,7 @@ impl ManagerContext {
     }
 
     /// Returns true if a cancelled body should be logged: at most once a minute per function,
-    /// because client disconnects cancel bodies all the time.
+    /// because bodies are often cancelled when a client disconnects.
     pub(crate) fn must_report_cancelled(&self, now: BootInstant, function: &'static str) -> bool {
         let mut next_reports = self.cancelled_bodies.lock();
         let next = next_reports.entry(function).or_insert(now);

@@ -1,4 +1,4 @@
-//! Logs an outage of the backend in a few events, however many operations fail.
+//! Logs an outage of the backend in a few events, no matter how many operations fail.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -7,9 +7,9 @@ use serde::de::{self, Deserialize, Deserializer, IntoDeserializer, Visitor};
 use serde::{Serialize, Serializer};
 use serde_json::Error;
 
-/// JSON's data model, extended with the values that JSON cannot represent. It keeps JSON's shapes,
-/// the only ones that serde's tagged, untagged and flattened types can read: a struct is a map, a
-/// variant is its name or a one-entry map, and a newtype is its content.
+/// JSON's data model, extended with the values that JSON cannot represent. As in JSON, a struct is
+/// a map, a variant is its name or a one-entry map, and a newtype is its content. Serde's tagged,
+/// untagged and flattened types can read only these forms.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Value {
     /// `()`, and a struct without fields.

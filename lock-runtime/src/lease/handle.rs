@@ -62,8 +62,8 @@ impl LeaseHandle {
         }
     }
 
-    /// Creates the lease for a grant and starts renewing it. If a shutdown already rejects such
-    /// callers, releases the lease and returns `None`.
+    /// Creates the lease for a grant and starts renewing it. If a shutdown already refuses
+    /// `caller`, releases the lease and returns `None`.
     pub(crate) fn start(
         active_leases: &Arc<ActiveLeases>,
         grant: NewLease,

@@ -22,7 +22,7 @@ thread_local! {
 struct HeldLeases {
     handles: Vec<LeaseHandle>,
     /// The task in which each body was polled. An executor inside a body (for example a `LocalSet`)
-    /// polls other tasks on the same thread; these must not see the lease.
+    /// polls other tasks on the same thread. Those tasks must not see the lease.
     tasks: Vec<Option<task::Id>>,
 }
 
@@ -81,7 +81,7 @@ pub(crate) fn enter<T>(handle: &mut Option<LeaseHandle>, poll: impl FnOnce() -> 
     poll()
 }
 
-/// A lease of an enclosing body that holds a lock which the nested call wants.
+/// An enclosing body's lease on a lock that the nested call wants.
 pub(crate) enum SurroundingLease {
     /// The lease holds everything that the call wants, so the call can re-enter it.
     Covers(LeaseHandle),
@@ -90,8 +90,8 @@ pub(crate) enum SurroundingLease {
     Overlaps(Key),
 }
 
-/// Finds the innermost lease of this manager around the caller that holds one of these locks. Also
-/// returns [`Caller::InBody`] if any lease of this manager surrounds the caller.
+/// Finds the innermost enclosing lease that holds one of `keys`. Also returns [`Caller::InBody`] if
+/// there is any enclosing lease. Only this manager's leases count.
 pub(crate) fn find_held(
     context: &Arc<ManagerContext>,
     keys: &Keys,

@@ -27,15 +27,15 @@ pub(crate) enum ReleaseOutcome {
     Failed(BackendError),
 }
 
-/// A running or finished release. The caller polls it; if dropped, it continues in the background.
+/// A running or finished release. If the caller drops it, the release continues in the background.
 pub(crate) enum PendingRelease {
     Done(ReleaseOutcome),
     Running(RunToEnd<ReleaseOutcome>),
 }
 
 impl PendingRelease {
-    /// Waits for the outcome for at most one second, plus one ttl if a result is being cached.
-    /// Cancel safe.
+    /// Waits until the release finishes, for at most one second, plus one ttl if a result is being
+    /// cached. Cancel safe.
     pub(crate) async fn wait(self) -> ReleaseOutcome {
         match self {
             Self::Done(outcome) => outcome,
@@ -149,7 +149,7 @@ async fn store_result(
 }
 
 /// Marks the claim as contended after a long hold, so that the first release request already checks
-/// for waiters. That costs the server a few extra microseconds.
+/// for waiters.
 fn claim_to_release(lease: &LeaseInner) -> Cow<'_, Claim> {
     let mut claim = Cow::Borrowed(&lease.claim);
     if !claim.is_contended && lease.held_until_release() >= LONG_HOLD {
@@ -168,8 +168,8 @@ async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: 
     let claim = claim_to_release(lease);
     let reply = release_each(&lease.context, &claim, after_release(lease), lease.options.ttl).await;
     if let (Ok(_), Some(released)) = (&reply, &lease.hand_offs.position_released) {
-        // Wait until this process has left the backend's wait queue. The release may have granted
-        // the lock to its leftover entry, and the caller's next call would find the lock held.
+        // Wait until this process has left the backend's wait queue. Otherwise the caller's next
+        // call could find the lock granted to the process's leftover queue entry.
         let limit = lease.clock.now().plus(background.latency.at_least(STALL_TIMEOUT.1));
         let _released_or_slow = Box::pin(background.timeout_at(limit, released.cancelled())).await;
     }
@@ -196,8 +196,8 @@ async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: 
     }
 }
 
-/// Releases all locks of the claim concurrently. Returns the first failure, or else the reply for
-/// the first lock that the claim did not hold.
+/// Releases all locks of the claim concurrently. Returns the first failure, or else the first reply
+/// that says a lock was no longer held.
 pub(crate) fn release_each<'a>(
     context: &'a ManagerContext,
     claim: &'a Claim,

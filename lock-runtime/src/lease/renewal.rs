@@ -16,13 +16,12 @@ use crate::lease::release;
 use crate::lease::state::LeaseInner;
 use crate::lease::timer::LeaseTimer;
 
-/// The maximum number of leases per renewal request. 250 keys block Redis for about 0.5 ms, less
-/// than its own expiry scan (up to 1 ms).
+/// The maximum number of leases per renewal request. 250 keys block Redis for about 0.5 ms.
 const LEASES_PER_RENEWAL: usize = 250;
 
 /// Renews the leases of `timer` until its runtime ends or the manager is shut down.
-/// [`ActiveLeases::watch`](crate::lease::active_leases::ActiveLeases::watch) starts it with the
-/// first lease.
+/// [`ActiveLeases::watch`](crate::lease::active_leases::ActiveLeases::watch) starts this task for
+/// the first lease.
 pub(crate) fn run(
     timer: Arc<LeaseTimer>,
     background: &Arc<BackgroundRuntime>,
@@ -97,8 +96,8 @@ async fn run_loop(renewals: Renewals) {
                 continue;
             }
             let timeout = renewals.retry_after(&lease, now);
-            // Schedule the expiry check only if the lease may expire during this renewal. Otherwise
-            // the batch reschedules the lease afterwards.
+            // Schedule the expiry check only if the lease may expire during this renewal. All other
+            // leases are rescheduled when their batch ends.
             if lease.next_event() < now.plus(timeout * 2) {
                 timer.update([&lease]);
             }
@@ -229,8 +228,8 @@ fn apply_replies(
     }
 }
 
-/// Repeats the release of leases that ended during the renewal, which may have extended their locks
-/// past `hold_at_least`.
+/// Repeats the release of leases that ended during a renewal. The renewal may have extended their
+/// locks past `hold_at_least`.
 fn undo_if_released(renewals: &Renewals, leases: &[Arc<LeaseInner>]) {
     if let Some(background) = renewals.background.upgrade() {
         for lease in leases.iter().filter(|lease| lease.is_released()) {

@@ -45,8 +45,8 @@ pub(crate) async fn run_while_held<F: Future>(
 }
 
 /// Polls `body` once, like [`run_while_held`]. `Ready(None)` means that `output` holds the body's
-/// output, and `Ready(Some(_))` that the lease was lost. Takes a `dyn Future` so that it is
-/// compiled once per output type. Writes to `output` because the value may be too large to move.
+/// output, and `Ready(Some(_))` that the lease was lost. `body` is a `dyn Future` so that this
+/// function is compiled once per output type. `output` avoids moving a large value.
 pub(crate) fn poll<T>(
     handle: &mut Option<LeaseHandle>,
     on_lost: OnLost,
@@ -168,8 +168,8 @@ pub(crate) fn release_to_await(pending: Option<PendingRelease>, end: BodyEnd) ->
     }
 }
 
-/// Waits for the first reply to the release. A failure was logged, is retried in the background,
-/// and never replaces the body's output.
+/// Waits for the first reply to the release. Ignores a failure, which is already logged and is
+/// retried in the background.
 pub(crate) async fn wait_released(pending: PendingRelease) {
     drop(pending.wait().await);
 }

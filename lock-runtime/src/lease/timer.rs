@@ -11,7 +11,7 @@ use crate::lease::state::LeaseInner;
 pub(crate) struct LeaseTimer {
     /// All leases that are not released yet.
     pub(crate) inner: Arc<Timer<Arc<LeaseInner>>>,
-    /// When the backend last may have lost its data, as a `BootInstant` in nanoseconds.
+    /// The time of the backend's latest possible data loss, as a `BootInstant` in nanoseconds.
     data_loss_at: AtomicU64,
 }
 
@@ -50,7 +50,8 @@ impl LeaseTimer {
         self.update(&leases);
     }
 
-    /// Returns true if the backend may have lost the lease since its last confirmation.
+    /// Returns true if the backend may have lost its data since it last granted or renewed the
+    /// lease.
     pub(crate) fn may_be_lost(&self, lease: &LeaseInner) -> bool {
         self.data_loss_at.load(Ordering::SeqCst) > lease.last_confirmed().as_nanos()
     }

@@ -403,8 +403,8 @@ impl ManagerInner {
     }
 }
 
-/// How long a shutdown waits for bodies with lost leases to be dropped before it releases their
-/// locks anyway. With `on_lost = "abort"`, a body is dropped at its next poll.
+/// How long a shutdown waits for a body to be dropped after its lease is lost. Then the lock is
+/// released anyway. With `on_lost = "abort"`, a body is dropped at its next poll.
 const BODY_DROP_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a shutdown waits for the final releases. Any remaining locks expire with their ttl.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -439,7 +439,7 @@ pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
     }
 }
 
-/// Refuses this kind of caller from now on, including calls that are already waiting.
+/// Refuses new and waiting calls of the kind `caller`, as a step of the shutdown.
 pub(crate) fn close_to(manager: &ManagerInner, caller: Caller) {
     let context = &manager.context;
     // Update the state before notifying, so that a woken task sees it.

@@ -27,7 +27,7 @@ use crate::telemetry::metrics::LockMetrics;
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Encodes and decodes a body's output `R` for the cache. The macro creates it with the return
-/// type's source span, so that an unsuitable type causes one compile error, at that type.
+/// type's source span, so a type that cannot be cached causes one compile error, at that type.
 pub struct ResultCodec<R> {
     pub(crate) is_success: fn(&R) -> bool,
     /// Encodes the value inside `Ok`.
@@ -72,8 +72,8 @@ impl LockManager {
     /// Returns the cached result, or runs `body` under the lock. The inner error means that the
     /// lease was lost.
     ///
-    /// The lease is placed in `handle`. Releasing or dropping the handle caches a new successful
-    /// result.
+    /// The lease is placed in `handle`. If the body succeeded, its result is cached when the handle
+    /// is released or dropped.
     pub(crate) async fn run_once<R, F: Future<Output = R>>(
         &self,
         key: Key,
@@ -111,7 +111,7 @@ impl LockManager {
         Ok(outcome)
     }
 
-    /// Waits for a permit to read the cache. Returns it and the time waited.
+    /// Waits at the limit on concurrent cache reads. Returns the permit and the time waited.
     async fn permit_to_read(&self, key: &Key, wait: WaitLimits) -> Result<(Option<Permit>, Duration), LockError> {
         // Skip the limit if another call already waits for this key's result, so that a burst for
         // one key does not delay other keys.

@@ -86,7 +86,7 @@ impl Tie {
         };
         let value = encode(value, pending.spec.read_back).map_err(|error| {
             invalid(format!(
-                "pass the value that the function returns in `Ok`; this one cannot be read as its type ({error})"
+                "the value is not the function's result: it cannot be read as its type ({error}); pass what the function returns in `Ok`"
             ))
         })?;
         let (result, result_ms) = (&*pending.spec.record(Ok(&value)), json::millis(pending.spec.ttl));

@@ -14,7 +14,7 @@ use crate::backend::job_store::{Cancellation, DeadJobAction, FindReply, JobState
 use crate::error::LockError;
 use crate::manager::LockManager;
 
-/// Limits the dead letters that one request moves or deletes: a long script would block the server.
+/// The most dead letters that one request moves or deletes. A long script would block the server.
 const DEAD_JOBS_PER_REQUEST: u32 = 200;
 const MAX_LISTED: u32 = 1_000;
 /// How often `Queue::wait` polls the job's state, because notifications can be lost.
@@ -51,8 +51,8 @@ pub struct Queue {
 }
 
 impl LockManager {
-    /// Returns the job queue, to which calls are added when their lock is held
-    /// (`on_conflict = "queue"`).
+    /// Returns the job queue. A call with `on_conflict = "queue"` is added to it if its lock is
+    /// held.
     #[must_use]
     pub fn queue(&self) -> Queue {
         Queue { manager: self.clone() }

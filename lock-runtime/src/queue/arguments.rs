@@ -9,7 +9,7 @@ use super::registry::{Input, StateType, missing_state_text};
 use crate::encoding::{self, EncodingError, Fields};
 
 /// A parameter type that can be stored in a job. Equivalent to `Serialize + DeserializeOwned`; the
-/// trait exists for its compile error.
+/// trait gives a clearer compile error.
 #[diagnostic::on_unimplemented(
     message = "a parameter of type `{Self}` cannot be stored in a job",
     label = "`on_conflict = \"queue\"` stores the arguments, so this type must be `serde::Serialize` and `serde::Deserialize`",
@@ -152,7 +152,7 @@ impl Unreadable {
     }
 }
 
-/// The arguments of a job that will be enqueued, or the first error.
+/// The arguments for a new job, or the first serialization error.
 #[must_use]
 pub struct Arguments(pub(super) Result<Fields, Unstorable>);
 

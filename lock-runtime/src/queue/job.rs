@@ -151,7 +151,8 @@ impl Job {
         system_time(self.record.stored)
     }
 
-    /// Returns the scheduled time of the next attempt. A release of the lock can start it earlier.
+    /// Returns the scheduled time of the next attempt. The job may run earlier if its lock is
+    /// released.
     ///
     /// `None` unless the state is [`JobState::Due`] or [`JobState::Delayed`].
     #[must_use]

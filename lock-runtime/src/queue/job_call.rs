@@ -26,8 +26,8 @@ const MAX_WAIT_IN_QUEUE: Duration = Duration::from_secs(1);
 
 /// One call of an annotated function, made by the user's code or by a worker.
 ///
-/// The expansion declares it before the body, like every [`Call`], so that the body is dropped
-/// before the lock is released.
+/// Like every [`Call`], it is declared before the body, so that the body is dropped before the lock
+/// is released.
 pub struct JobCall<R> {
     inner: Call<R>,
     returns: QueueReturns<R>,
@@ -81,8 +81,7 @@ impl<R> JobCall<R> {
         self.delay = Some(delay);
     }
 
-    /// Tries once to acquire the lock. A worker waits briefly for the lock if the job's scheduled
-    /// time has come.
+    /// Tries to acquire the lock. Only a job whose scheduled time has come waits for it, briefly.
     pub async fn enter(&mut self) -> Entered<R> {
         match Box::pin(self.try_enter()).await {
             Ok(entered) => entered,
@@ -160,8 +159,8 @@ impl<R> JobCall<R> {
         Ok(PreparedJob::of_job(key.namespace(), &job))
     }
 
-    /// Returns the key if this direct call would overtake earlier jobs, and so must be enqueued
-    /// even if its lock is free.
+    /// Returns the key if it has unfinished jobs. The call must then be enqueued behind them, even
+    /// if the lock is free.
     fn key_with_unfinished_jobs(&self) -> impl Future<Output = Result<Option<Key>, LockError>> + use<R> {
         let manager = self.manager.clone().or_else(LockManager::installed);
         let (key, options) = (self.inner.requested_key().cloned(), self.inner.options());
@@ -232,7 +231,7 @@ impl<R> JobCall<R> {
     }
 }
 
-/// The expansion sets the key and the durations on the inner call.
+/// Lets the expansion set the key and durations on the inner call.
 impl<R> Deref for JobCall<R> {
     type Target = Call<R>;
 

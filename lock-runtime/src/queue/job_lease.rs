@@ -39,7 +39,8 @@ pub(super) struct JobLeases {
 }
 
 impl JobLeases {
-    /// Returns the leases, and the task that extends them. Dropping its handle ends the task.
+    /// Creates an empty set of job leases, and a task that extends them until its handle is
+    /// dropped.
     ///
     /// The task runs on the background thread, so it keeps working if a body blocks the worker's
     /// runtime.
@@ -119,7 +120,7 @@ impl JobLeases {
     /// A job whose job lease is lost keeps running under its lock, and its result still counts.
     async fn extend(&self, leases: Vec<(Uuid, Uuid)>) -> BackendResult<()> {
         let (sent, lease) = (leases.clone(), self.lease);
-        // Time out when the leases expire: a third of their TTL has already passed.
+        // Time out when the leases expire: two thirds of their TTL are left.
         let limits = lease * 2 / 3;
         let extended = self
             .client
@@ -180,8 +181,8 @@ impl JobLeases {
     }
 }
 
-/// The lease of one job. Dropping it without a result returns the job to the queue, unless its body
-/// has succeeded.
+/// The lease of one job. Unless the body has succeeded, dropping it without a result returns the
+/// job to the queue.
 pub(super) struct JobLease {
     leases: Arc<JobLeases>,
     id: Uuid,

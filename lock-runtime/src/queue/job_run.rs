@@ -1,9 +1,9 @@
 //! One run of a job: its input, and its result.
 //!
 //! A worker calls the annotated function itself, so that the function's other attributes apply. The
-//! worker passes the run to the function's [`JobCall`](super::job_call::JobCall) in a task-local.
-//! The body cannot take the run by mistake, because the function creates its `JobCall` before any
-//! user code runs.
+//! worker passes the run to the function's [`JobCall`](super::job_call::JobCall) in a task-local. A
+//! call in the body cannot take the run by mistake, because the function creates its `JobCall`
+//! before any user code runs.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -100,7 +100,7 @@ impl JobRun {
             };
             STARTING.sync_scope(RefCell::new(Some(run)), || {
                 let polled = call.as_mut().poll(context);
-                // If a wrapper has not called the function yet, keep the run for the next poll.
+                // Keep the run for the next poll if it was not taken: a wrapper may delay the call.
                 pending_run = STARTING.with(RefCell::take);
                 polled
             })
@@ -115,8 +115,7 @@ impl JobRun {
 
     /// Reports the output of the function.
     ///
-    /// If the function did not create its `JobCall`, it did not run: a wrapper returned without
-    /// calling it, or moved it to another task.
+    /// Reports an error instead if a wrapper skipped the function, or moved it to another task.
     pub fn ended(&self, output: Result<(), String>) {
         let started = self.0.started.load(Ordering::Acquire);
         self.set_report(RunReport::Ended(if started {

@@ -60,7 +60,7 @@ impl Payload {
         let arguments = match field(&payload, "arguments") {
             Some(arguments) => arguments,
             None if payload.contains_key("arguments") => {
-                return broken("the `arguments` in the job's payload have no names");
+                return broken("the job's `arguments` have no names: they are not a JSON object");
             }
             None => Fields::new(),
         };

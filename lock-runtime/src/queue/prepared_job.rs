@@ -11,8 +11,7 @@ use crate::backend::postgres::{jobs, json};
 use crate::error::LockError;
 
 tokio::task_local! {
-    /// Set while `PreparedJob::new` polls an annotated function, which stores the prepared job
-    /// here.
+    /// Receives the job from the annotated function that `PreparedJob::new` is polling.
     static PREPARED: Cell<Option<Result<PreparedJob, LockError>>>;
 }
 
@@ -31,8 +30,8 @@ impl PreparedJob {
     /// The statement that enqueues the job. Bind [`value`](Self::value) to `$1`, as `text`.
     pub const SQL: &str = "SELECT distributed_lock.store_call($1)";
 
-    /// Takes the key and the arguments of a call that was not awaited:
-    /// `PreparedJob::new(send_mail(id))`. The body does not run, and nothing is sent.
+    /// Prepares a job from a call that was not awaited: `PreparedJob::new(send_mail(id))`. The body
+    /// does not run, and nothing is sent.
     ///
     /// Pass the annotated function itself. Any other code in `call` runs immediately, until it
     /// first has to wait.

@@ -59,7 +59,7 @@ impl Function {
         while index < paths.len() {
             assert!(
                 !is_same(paths[index], self.path),
-                "`formerly` names the present path of the function: leave it out"
+                "`formerly` names the present path of the function: list only its earlier paths"
             );
             index += 1;
         }
@@ -67,7 +67,7 @@ impl Function {
         self
     }
 
-    /// Returns an error if a worker with this state cannot run a call with these arguments.
+    /// Checks that `arguments` and `state` supply every parameter.
     pub(super) fn check(&self, arguments: &Stored, state: &WorkerState) -> Result<(), Unreadable> {
         self.inputs
             .iter()
@@ -136,7 +136,7 @@ impl<T: Any> Input for State<T> {
 }
 
 impl<T: Any> State<T> {
-    /// Returns the worker's value.
+    /// Returns the worker's value for this parameter.
     ///
     /// # Errors
     ///
@@ -169,8 +169,8 @@ pub static DISTRIBUTED_LOCK_FUNCTIONS: [Registered];
 
 /// Adds an entry to the list of functions.
 ///
-/// In this macro, avoid `cfg` for platforms that the compiler does not know. That causes a warning
-/// in the user's crate, which only an `#[allow]` at that crate's root can silence (rustc 1.95).
+/// Do not use `cfg` here for platforms unknown to the compiler. The user's crate would get a
+/// warning that only an `#[allow]` at its root can silence (rustc 1.95).
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __submit {
@@ -187,10 +187,9 @@ macro_rules! __submit {
 pub(super) struct Functions(BTreeMap<&'static str, &'static Function>);
 
 impl Functions {
-    /// # Errors
-    ///
-    /// [`LockError::InvalidWorker`] if two functions have the same path (`formerly` included), or a
-    /// function has two `#[state]` parameters of the same type.
+    /// Collects the registered functions. Fails with [`LockError::InvalidWorker`] if two functions
+    /// have the same path (`formerly` included), or a function has two `#[state]` parameters of the
+    /// same type.
     pub(super) fn of_this_program() -> Result<Self, LockError> {
         let functions = DISTRIBUTED_LOCK_FUNCTIONS.iter().map(|registered| registered.0);
         // Add the test function by hand: within this crate, the `unsafe_code` lint rejects

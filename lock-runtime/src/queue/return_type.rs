@@ -107,7 +107,7 @@ pub struct QueueReturns<R> {
     pub(super) is_success: fn(&R) -> bool,
 }
 
-/// Returns the conversions for a return type with `E: From<LockError>`.
+/// Creates the [`QueueReturns`] for a return type with `E: From<LockError>`.
 #[must_use]
 pub const fn returns_or_queues<R: Queueable>() -> QueueReturns<R> {
     QueueReturns {
@@ -117,8 +117,8 @@ pub const fn returns_or_queues<R: Queueable>() -> QueueReturns<R> {
     }
 }
 
-/// The return types for `on_conflict = "queue"` with the option `error`: `Result<T, E>` where
-/// `T: Queued`, with any `E`.
+/// The return types for `on_conflict = "queue"` with `error = …`: `Result<T, E>` where `T: Queued`,
+/// with any `E`.
 #[diagnostic::on_unimplemented(
     message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
     label = "this type cannot carry an error",
@@ -135,7 +135,7 @@ impl<T: Queued, E> FallibleOrQueued for Result<T, E> {
     }
 }
 
-/// Returns the conversions for a function with `error = …`. `refused` converts a `LockError`.
+/// Creates the [`QueueReturns`] for a function with `error = …`. `refused` converts a `LockError`.
 pub fn returns_or_queues_by<R: FallibleOrQueued<Value = T, Error = E>, T, E>(
     refused: fn(LockError) -> Result<T, E>,
 ) -> QueueReturns<R> {

@@ -19,8 +19,8 @@ use crate::key::Key;
 use crate::manager::LockManager;
 use crate::telemetry::Telemetry;
 
-/// The timeout of a request that a caller awaits: an unavailable backend must produce an error
-/// within 5 s.
+/// The timeout of a request that user code awaits. If the backend is unavailable, the call must
+/// fail within 5 s.
 pub(super) const CALLER_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone)]
@@ -31,9 +31,7 @@ pub(super) struct JobStoreClient {
 }
 
 impl JobStoreClient {
-    /// # Errors
-    ///
-    /// [`LockError::Unsupported`] when the manager's backend has no job queue.
+    /// Creates a client. Fails with [`LockError::Unsupported`] if the backend has no job queue.
     pub(super) fn new(manager: &LockManager, key: Option<&Key>) -> Result<Self, LockError> {
         let context = Arc::clone(&manager.0.context);
         let store = Arc::clone(context.capabilities.jobs(key)?);
@@ -73,11 +71,10 @@ impl JobStoreClient {
             .backend_replied(self.background.clock.now(), &Telemetry::DISABLED);
     }
 
-    /// Sends `request` until there is a reply, a permanent failure, or a timeout. The request must
-    /// be idempotent.
+    /// Retries `request` until there is a reply, a permanent failure, or a timeout. The request
+    /// must be idempotent.
     ///
-    /// With a server backend, the request continues if this future is dropped: `read` still gets
-    /// the reply.
+    /// `read` converts the reply. With a server backend, it runs even if this future is dropped.
     pub(super) async fn request<T, R, Q>(
         &self,
         timeout: Duration,

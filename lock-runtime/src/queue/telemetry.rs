@@ -50,7 +50,7 @@ pub(super) fn run_settled(run: Option<&Span>, job: &LeasedJob, result: &JobResul
     let shown_error = |error| unless_redacted(error, redact);
     let outcome = match (settled, result) {
         (SettleReply::NotLeased, JobResult::Done) => {
-            debug!(%ticket, "job done, but it had already ended");
+            debug!(%ticket, "job done, but this worker no longer held the job lease");
             "done"
         }
         (SettleReply::NotLeased, result) if !matches!(result, JobResult::Postponed { .. }) => {
@@ -92,7 +92,7 @@ pub(super) fn run_settled(run: Option<&Span>, job: &LeasedJob, result: &JobResul
 }
 
 pub(super) fn not_withdrawn(ticket: Ticket, reason: &str) {
-    warn!(%ticket, reason, "a job could not be withdrawn, so it may run although its caller got an error");
+    warn!(%ticket, reason, "a job could not be withdrawn after a failed enqueue, so it may run although its caller got an error");
 }
 
 pub(super) fn not_settled(job: &LeasedJob, reason: &str) {

@@ -27,7 +27,7 @@ pub struct ShieldLayer {
 }
 
 impl ShieldLayer {
-    /// Creates a layer with a limit of 30 s.
+    /// Creates a layer with a [`limit`](Self::limit) of 30 s.
     pub const fn new() -> Self {
         Self { limit: DEFAULT_LIMIT }
     }

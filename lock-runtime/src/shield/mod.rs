@@ -21,8 +21,8 @@ use crate::telemetry::millis;
 
 const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
 
-/// Lets work under a lock in `future` run to completion even if the caller is dropped, for example
-/// when an HTTP client disconnects.
+/// Lets `future` finish its work under a lock even if the caller is dropped, for example when an
+/// HTTP client disconnects.
 ///
 /// Without a shield, a dropped call stops its body and releases its lock immediately. A `COMMIT`
 /// that is still in flight can then arrive after the next holder has read the row, and an update is
@@ -88,8 +88,8 @@ pub struct Shield<F: Future + Send + 'static> {
     limit: Duration,
     /// Set by the first poll.
     scope: Option<Arc<Scope>>,
-    /// Captured when the future first yields while it has work under a lock, because the shield may
-    /// be dropped on another thread or outside the span.
+    /// Saved because the shield may be dropped on another thread or outside the span. Set when the
+    /// future first yields during work under a lock.
     caller: Option<Caller>,
 }
 

@@ -79,8 +79,8 @@ impl Drop for ShieldToken {
     }
 }
 
-/// Returns true if an enclosing shield was dropped and has no work left. The caller must then start
-/// no new call, which would keep the shield's future alive.
+/// Returns true if an enclosing shield was dropped and has no work left. Do not start a new call
+/// then: it would keep the shield's future alive.
 pub(crate) fn is_finished() -> bool {
     let is_finished = |scope: &Scope| scope.is_detached.load(Ordering::Acquire) && scope.is_idle();
     CURRENT

@@ -148,8 +148,8 @@ mod recorded {
     /// Sets the queue gauges: the number of jobs in each of [`QUEUE_STATES`], and how long the
     /// oldest due job has been due.
     ///
-    /// `None` (no worker in this process reports counts) sets them to NaN, so that alerts ignore
-    /// them.
+    /// Pass `None` if no worker in this process reports counts. The gauges become NaN, which alerts
+    /// ignore.
     #[cfg(feature = "queue")]
     pub(crate) fn queue(counts: Option<([u64; 5], Duration)>) {
         for (index, state) in QUEUE_STATES.into_iter().enumerate() {
@@ -272,7 +272,6 @@ mod recorded {
         series: &'static Series,
         gauge: Gauge,
         on_conflict: OnConflict,
-        /// Reads the clock of the leases.
         now: fn() -> Duration,
         started: Duration,
     }
@@ -311,8 +310,8 @@ mod recorded {
             }
         }
 
-        /// Records the acquire's result: the grant time (on the clock passed to `start`), or the
-        /// error.
+        /// Records the acquire's result. `Ok` holds the time of the grant, on the clock passed to
+        /// `start`.
         pub(crate) fn finish(mut self, granted: Result<Duration, &LockError>) {
             let Some(pending) = self.pending.take() else {
                 return;

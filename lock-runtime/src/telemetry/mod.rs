@@ -88,7 +88,7 @@ impl Telemetry {
         }
     }
 
-    /// The span of the lease; its body runs inside.
+    /// The lease's span, in which the body runs.
     pub(crate) fn span(&self) -> Option<Span> {
         self.subscriber.as_ref().map(|subscriber| subscriber.span.clone())
     }
@@ -115,7 +115,7 @@ impl Telemetry {
         self.emit(|subscriber| trace!(key = %subscriber.shown(key), fence = fence.get(), "lease renewed"));
     }
 
-    /// Logs a late renewal. `held_leases` is the manager's total.
+    /// Logs a late renewal. `held_leases` counts all leases of the manager.
     pub(crate) fn renewal_late(&self, key: &Key, late: Duration, held_leases: usize) {
         self.emit(|subscriber| {
             let late_ms = millis(late);

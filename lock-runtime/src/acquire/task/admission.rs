@@ -1,5 +1,5 @@
-//! Gives a grant to the first waiter, and acquires the lock for as many other waiters as it has
-//! room for.
+//! Gives a grant to the first waiter, and requests the lock for as many other waiters as can share
+//! it.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::pin::pin;
@@ -21,8 +21,8 @@ use crate::options::{Caller, LockMode};
 /// The delay before the first renewal of a grant that arrived as a notification. A body that
 /// finishes sooner needs no renewal.
 const FIRST_RENEWAL_DELAY: Duration = Duration::from_millis(50);
-/// The maximum number of waiters admitted together with the first one. All their requests must get
-/// a reply within one timeout.
+/// The maximum number of additional waiters to request the lock for after a grant. All these
+/// requests must get a reply within one timeout.
 const MAX_BATCH: u32 = 1_000;
 
 /// How a grant arrived.
@@ -105,8 +105,8 @@ impl Acquisition<'_> {
         self.claim.claim.value.mode == LockMode::Shared
     }
 
-    /// Returns the waiter that may receive the claim's lease. A shared claim serves only the reader
-    /// it was created for, because a later reader could overtake a waiting writer.
+    /// Returns the waiter that may receive the claim's lease. For a shared lock, only the reader
+    /// that the claim was created for may, because a later one could overtake a waiting writer.
     fn receiver(&self) -> Option<Arc<Waiter>> {
         self.task.with_queue(|queue| {
             if self.is_shared() {
@@ -172,7 +172,7 @@ impl AcquireTask {
             return false;
         };
         if how != Grant::InBatch {
-            // Fail the overdue waiters with a conflict: this grant proves that the lock is held.
+            // Fail the timed-out waiters with a conflict: this grant proves that the lock is held.
             let _whether_any_is_left = self.refuse(&NotGranted::Busy(Some(holder)));
         }
         lease.hand_offs = hand_off_budget(now, granted.fences.count, others);

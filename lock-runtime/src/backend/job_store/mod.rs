@@ -111,8 +111,8 @@ pub(crate) struct LeasedJobs {
     pub(crate) leased: Vec<LeasedJob>,
     /// Jobs that are not due yet and wait for their lock, selected by [`LookAhead`].
     pub(crate) upcoming: Vec<UpcomingJob>,
-    /// The jobs that died during this request, because their worker stopped during the last attempt
-    /// or no worker could run them.
+    /// The jobs that this request made dead letters, because their worker stopped during the last
+    /// attempt or no worker could run them.
     pub(crate) dead: Vec<Uuid>,
     /// Unsupported jobs that the worker has not checked yet, sorted by position.
     pub(crate) unsupported: Vec<UnsupportedJob>,
@@ -193,7 +193,7 @@ pub(crate) enum SettleReply {
     /// The job is dead, because that was its last attempt.
     Exhausted,
     /// The worker no longer holds the job lease, or the job has ended. Nothing changes, except that
-    /// [`JobResult::Postponed`] refunds an attempt that the lease's expiry used up.
+    /// [`JobResult::Postponed`] restores an attempt lost to the lease's expiry.
     NotLeased,
 }
 
@@ -356,7 +356,7 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// job is first in its group and is waiting for its lock.
     fn make_due(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()>;
 
-    /// Tells all workers what an operator has changed, for their logs.
+    /// Tells all workers about an operator's change, so that they can log it.
     #[cfg(feature = "cli-core")]
     fn announce(&self, _change: String, _timeout: Duration) -> BackendFuture<'_, ()> {
         Box::pin(std::future::ready(Ok(())))

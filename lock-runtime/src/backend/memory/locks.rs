@@ -46,7 +46,7 @@ struct LockTableState {
 struct Lock {
     /// In acquisition order. Only shared locks and semaphores have more than one.
     holders: Vec<LockHolder>,
-    /// In the order in which their calls began.
+    /// The wait queue, sorted by when each call began.
     waiting: Vec<WaitEntry>,
 }
 
@@ -55,8 +55,8 @@ struct LockHolder {
     expires: BootInstant,
 }
 
-/// A process that waits for a lock. Later claims can overtake it only if they are exclusive, and at
-/// most [`MAX_PASSES`] times.
+/// A process that waits for a lock. Only exclusive claims can overtake it, and at most
+/// [`MAX_PASSES`] times.
 struct WaitEntry {
     value: OwnerToken,
     calls: u64,
@@ -72,7 +72,7 @@ struct WaitEntry {
 const MAX_PASSES: u32 = 3;
 
 const LOCKS_PER_PAGE: usize = 500;
-/// How many force-releases are kept. A holder looks up its entry at its next renewal.
+/// How many force-releases are remembered, so that a holder can look up who released its lock.
 const MAX_FORCED_RELEASES: usize = 100;
 const SWEEP_THRESHOLD: usize = 1_024;
 
@@ -153,7 +153,7 @@ impl LockTable {
         };
         let refused_index = claim.keys.all().iter().position(refused);
         let refused_by = refused_index.map(|index| &claim.keys.all()[index]);
-        // Leave the wait queues of the claim's other locks: it waits for one at a time.
+        // A claim waits for one lock at a time, so remove it from the other locks' wait queues.
         let mut left = Vec::new();
         let others = claim.keys.all().iter().filter(|key| Some(*key) != refused_by);
         for key in others.take_while(|_| request.is_repeated()) {
@@ -482,7 +482,8 @@ impl Lock {
         })
     }
 
-    /// Returns the oldest holder, and the time until an expiry could let `value` acquire the lock.
+    /// Returns the oldest holder, and the time until an expiry could admit the claim with token
+    /// `value`.
     fn in_the_way_of(&self, value: &OwnerToken, now: BootInstant) -> Option<StoredLock> {
         let oldest = self.stored(now)?;
         let shares = |holder: &&LockHolder| holder.value.mode.is_compatible(value.mode);

@@ -22,12 +22,11 @@ pub(super) const STATEMENTS: [(&str, &[Type]); 2] = [
     ),
 ];
 
-/// A serialized request.
 #[derive(Default)]
 pub(super) struct Encoded {
     /// Empty if the request only waits for the connection to open.
     pub(super) json: String,
-    /// The advisory locks that it takes.
+    /// The names of the advisory locks that the request takes.
     pub(super) names: Vec<String>,
     /// If true, the batcher wakes this process's waiters for the lock, so that their acquires join
     /// the release's batch.
@@ -79,7 +78,6 @@ impl From<Request<'_>> for Encoded {
     }
 }
 
-/// Requests for one transaction.
 pub(super) struct Batch {
     pub(super) len: usize,
     json: String,

@@ -32,8 +32,8 @@ use crate::background::runtime::{Deadline, RuntimeRef};
 /// Limits the advisory locks of a batch, one per lock name. By default the server has room for 64
 /// per connection (`max_locks_per_transaction`).
 const MAX_BATCH_NAMES: usize = 64;
-/// Leaves the rest of a burst for one lock in the [`Backlog`], where other locks' requests can
-/// overtake it.
+/// The batch size limit. The rest of a burst for one lock stays in the [`Backlog`], where requests
+/// for other locks can overtake it.
 const MAX_BATCH_REQUESTS: usize = 128;
 /// A batch is closed once it exceeds this size, so that it runs in milliseconds.
 const MAX_BATCH_BYTES: usize = 64 * 1024;
@@ -44,8 +44,8 @@ const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_millis(250);
 const FAR_AWAY: Duration = Duration::from_millis(8);
 /// When pipelining, send at most this many non-full batches per network round trip.
 const STATEMENTS_PER_ROUND_TRIP: u32 = 12;
-/// Send at most this many non-full batches in the time that the server needs to execute one. More
-/// would only queue up there.
+/// The maximum number of non-full batches sent while the server executes one. More would only queue
+/// up there.
 const STATEMENTS_PER_SERVER_TIME: u32 = 4;
 const MAX_PIPELINED: usize = 16;
 
@@ -57,7 +57,7 @@ pub(super) struct Connector {
     pub(super) background: RuntimeRef,
     /// Counts reconnects, because each may indicate a failover.
     pub(super) data_loss_epoch: watch::Sender<u64>,
-    /// The last connection attempt timed out, so the next one gets twice the timeout.
+    /// True if the last connection attempt timed out. The next one then gets twice the timeout.
     pub(super) has_timed_out: AtomicBool,
 }
 
@@ -117,8 +117,8 @@ impl Connector {
         registered.and(prepared)
     }
 
-    /// Opens a connection to replace `stalled`. Returns it only once the server reports that it is
-    /// not working on the stalled request.
+    /// Opens a connection to replace `stalled`, then waits until the server is no longer running
+    /// the stalled request.
     async fn replacement(&self, stalled: &Connection) -> Connection {
         loop {
             if let Ok(connection) = self.connect().await {
@@ -148,8 +148,8 @@ struct Queued {
     /// `None` if the request bypasses the overload [`Backlog`], because it finishes work that has
     /// already started.
     sheddable: Option<Sheddable>,
-    /// Set by the batcher when it sends the request, or by the caller when it times out or is
-    /// cancelled. Whoever sets it first wins.
+    /// Decides the race between sending and withdrawing the request. The batcher sets it to send,
+    /// and the caller sets it on timeout or cancellation.
     is_taken: Arc<AtomicBool>,
     reply: oneshot::Sender<BackendResult<Value>>,
 }
@@ -169,8 +169,8 @@ impl Batcher {
         }
     }
 
-    /// Queues a request, which is sent even if nobody awaits the reply. Under overload, `backlog`
-    /// gives its key and maximum wait in the [`Backlog`]; `None` bypasses it.
+    /// Queues a request, which is sent even if nobody awaits the reply. `backlog` is the request's
+    /// key and how long it may wait in the [`Backlog`] under overload. `None` bypasses the backlog.
     pub(super) fn send(
         &self,
         request: Encoded,
@@ -204,7 +204,7 @@ impl Batcher {
         self.request(Encoded::default(), timeout).await
     }
 
-    /// Queues a request immediately, rather than on the first poll.
+    /// Queues a request immediately, rather than when the future is first polled.
     pub(super) fn request<T: DeserializeOwned>(
         &self,
         request: Encoded,
@@ -342,7 +342,7 @@ struct Statements<'a> {
     latency: Latency,
     /// The interval between pipelined statements, or `None` if pipelining is off.
     interval: Option<Duration>,
-    /// The connection replaces a failed one, and no statement has succeeded on it yet.
+    /// True if the connection replaces a failed one, and no statement has succeeded on it yet.
     is_replaced: bool,
 }
 

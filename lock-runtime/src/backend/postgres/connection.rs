@@ -23,7 +23,7 @@ use super::error::{classify, no_reply, unreadable_reply, wrong_part};
 use super::subscriptions::Subscriptions;
 use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult, REPLY_TIMEOUT};
 
-/// Covers connecting, logging in and the first reply.
+/// The timeout for connecting, logging in and the first reply.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_millis(3_500);
 const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two cancel requests, so that the server can start the next pipelined
@@ -36,8 +36,8 @@ const IS_SERVER_SLOW: &str = "SELECT EXISTS (SELECT FROM pg_stat_activity
     WHERE datname = current_database() AND pid = coalesce($1, pid) AND state = 'active' AND wait_event_type IS DISTINCT FROM 'Client'
     AND starts_with(query, 'CALL distributed_lock.') AND query_start < now() - interval '50 ms')";
 
-/// Returns why the server cannot store locks, or NULL; whether it has the schema; and the id of the
-/// server process.
+/// Selects three columns: why the server cannot store locks (NULL if it can), whether the schema
+/// exists, and the server process id.
 const CHECK_SERVER: &str = "SELECT CASE
     WHEN pg_is_in_recovery() THEN 'this PostgreSQL server is a standby; the URL must lead to the primary'
     WHEN current_setting('server_version_num')::int < 140000 THEN 'this PostgreSQL server is too old; use version 14 or later'
@@ -45,12 +45,12 @@ const CHECK_SERVER: &str = "SELECT CASE
     END, EXISTS (SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version'),
     pg_backend_pid()";
 
-/// Dropping it closes the connection.
+/// A connection to the primary. Closed on drop.
 pub(super) struct Connection {
     pub(super) client: Client,
-    /// Some version of the schema existed at login.
+    /// True if any version of the schema existed at login.
     pub(super) had_schema: bool,
-    /// There is a pooler between this client and the server.
+    /// True if there is a pooler between this client and the server.
     pub(super) is_pooled: bool,
     /// The latency of a query that does not wait for the disk, measured at login.
     pub(super) round_trip: Duration,
@@ -59,7 +59,7 @@ pub(super) struct Connection {
     prepared: OnceLock<Vec<Statement>>,
     endpoint: Endpoint,
     topics: Arc<Subscriptions>,
-    /// The server has warned that a commit did not wait for its synchronous standby.
+    /// True if the server has warned that a commit did not wait for its synchronous standby.
     is_unconfirmed: Arc<AtomicBool>,
     /// Reads and writes the stream. It ends when the connection breaks.
     pub(super) driver: AbortOnDropHandle<()>,
@@ -155,8 +155,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns true if the server is still running a request of `stalled`, which is then slow
-    /// rather than dead. Behind a pooler, the request of any client of this database counts.
+    /// Returns true if the server is still running a request from the connection `stalled`, so the
+    /// connection is not dead. Behind a pooler, any client's request in this database counts.
     pub(super) async fn is_server_slow(&self, stalled: &Self) -> BackendResult<bool> {
         let process = (!stalled.is_pooled).then_some(stalled.process);
         let row = self
@@ -225,7 +225,7 @@ impl Connection {
     }
 }
 
-/// The message `CancelRequest`: length, code, process id and key, 4 bytes each.
+/// Builds the protocol's `CancelRequest` message: length, code, process id and key, 4 bytes each.
 async fn cancel_request(client: &Client) -> BackendResult<Vec<u8>> {
     let mut message = Vec::new();
     let stream = tokio::io::join(tokio::io::empty(), &mut message);

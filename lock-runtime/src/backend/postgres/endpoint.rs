@@ -22,7 +22,6 @@ const DEFAULT_PORT: u16 = 5432;
 const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 const EXAMPLE: &str = "write for example `postgres://user:password@host:5432/database`";
 
-/// One server, and how to log in there.
 #[derive(Clone)]
 pub(super) struct Endpoint {
     host: Host,
@@ -70,7 +69,10 @@ impl Endpoint {
         }
         let (hosts, ports) = (config.get_hosts(), config.get_ports());
         if ports.len() > 1 && ports.len() != hosts.len() {
-            return Err(invalid("port", format!("hosts and ports do not match; {EXAMPLE}")));
+            return Err(invalid(
+                "port",
+                format!("the numbers of hosts and ports differ; {EXAMPLE}"),
+            ));
         }
         let endpoint = |(index, host): (usize, &Host)| Self {
             host: host.clone(),

@@ -23,7 +23,7 @@ pub(super) fn classify(error: Error) -> BackendError {
                     "; the URL must lead to the primary, and its role must not be read-only",
                 ),
                 "53100" => (Transient, "; the disk of the server is full"),
-                "53300" => (Transient, "; a manager needs up to 5 connections"),
+                "53300" => (Transient, "; each lock manager needs up to 5 connections"),
                 "55P03" => (
                     Transient,
                     "; another session blocks the schema `distributed_lock`, see `pg_stat_activity`",

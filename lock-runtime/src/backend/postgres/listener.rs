@@ -49,7 +49,7 @@ async fn connect(connector: &Connector, direct: Option<&[Endpoint]>) -> Option<C
             Err(failure) if std::mem::take(&mut must_warn) => {
                 tracing::warn!(
                     reason = failure.reason,
-                    "no connection to `notifications_url`, so waiters poll every 500 ms"
+                    "could not connect to `notifications_url`, so waiters poll every 500 ms"
                 );
             }
             Err(_) => {}

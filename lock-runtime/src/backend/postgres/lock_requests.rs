@@ -12,7 +12,7 @@ use crate::holder::{HeldLock, StoredLock, WaitingProcess};
 use crate::key::Key;
 use crate::options::LockMode;
 
-/// The server takes an advisory lock for each of a request's `names`.
+/// A request to the server, which takes an advisory lock for each of its `names`.
 #[derive(Serialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub(super) enum Request<'a> {
@@ -197,7 +197,7 @@ impl From<Lock> for HeldLock {
 #[derive(Deserialize)]
 pub(super) struct Page {
     pub(super) locks: Vec<Option<Lock>>,
-    /// The name after which the next page begins.
+    /// The cursor: the next page begins after this name.
     pub(super) last: Option<String>,
 }
 

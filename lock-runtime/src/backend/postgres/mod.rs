@@ -49,14 +49,14 @@ const RENEWAL_WINDOW: Duration = Duration::from_millis(500);
 /// The delay before retrying a renewal whose row was locked, usually by the release of the same
 /// lease.
 const LOCKED_ROW_DELAY: Duration = Duration::from_millis(10);
-/// How long to retry renewals whose rows are locked, which delays their whole batch.
+/// How long to retry renewals whose rows are locked. The retries delay the whole batch.
 const LOCKED_ROW_TIMEOUT: Duration = Duration::from_millis(250);
 /// Under overload, a read of a cached result is dropped after this long. That is safe: a `once`
 /// call reads again when it holds the lock.
 const MAX_LOAD_DELAY: Duration = Duration::from_millis(250);
 const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
-/// An acquire takes one advisory lock per key, and the whole server only has room for a few
-/// thousand.
+/// The limit on keys per claim. Each key takes an advisory lock, and the whole server only has room
+/// for a few thousand.
 const MAX_KEYS: usize = 1_000;
 /// Namespace and key must fit in one index entry (2,704 bytes), and an escaped key can take 2,048.
 const MAX_NAMESPACE_BYTES: usize = 256;
@@ -67,17 +67,16 @@ pub(crate) struct PostgresBackend {
     namespace: Arc<str>,
 }
 
-/// A manager's connections.
 struct Database {
     connector: Arc<Connector>,
-    /// Acquires and releases. They share a connection, so that a release never overtakes its
+    /// Runs acquires and releases. They share a connection, so that a release never overtakes its
     /// acquire.
     locks: Batcher,
-    /// Renewals and deletes of expired rows. Neither waits for other transactions.
+    /// Runs renewals and deletes expired rows. Neither waits for other transactions.
     renewals: Batcher,
     #[cfg(feature = "queue")]
     jobs: Batcher,
-    /// Lists and counts, which can be slow.
+    /// Runs list and count requests, which can be slow.
     reports: Batcher,
     /// Started by the first subscription.
     listener: OnceLock<AbortOnDropHandle<()>>,
@@ -171,8 +170,8 @@ impl PostgresBackend {
         crate::backend::deadline(&self.database.connector.background, timeout)
     }
 
-    /// Opens both connections that a lease needs up front, because the server may have no free
-    /// connection when the first renewal is due.
+    /// Opens the connections for locks and for renewals. The latter is opened now because the
+    /// server may have no free connection when the first renewal is due.
     async fn connect(&self, timeout: Duration) -> BackendResult<()> {
         let deadline = self.deadline(timeout)?;
         // Retry a rejected login, because the `credentials` function may return a new password.
@@ -195,7 +194,7 @@ impl PostgresBackend {
     ) -> BackendResult<Acquired> {
         if claim.keys.all().len() > MAX_KEYS {
             return Err(BackendError::permanent(format!(
-                "with PostgreSQL, one call can lock at most {MAX_KEYS} keys; use one key for all of them"
+                "with PostgreSQL, one call can lock at most {MAX_KEYS} keys; lock one broader key instead"
             )));
         }
         *in_flight = InFlight::Request(self.database.locks.send(
@@ -207,7 +206,8 @@ impl PostgresBackend {
             return Err(runtime_ended());
         };
         let reply = pending.wait().await;
-        // Assume that a failed acquire may still reach the server, even after its release.
+        // If the acquire failed, assume that it may still reach the server, even after the cleanup
+        // release.
         *in_flight = InFlight::Lost;
         let reply = reply?;
         if let AcquireReply::Granted {
@@ -220,7 +220,7 @@ impl PostgresBackend {
         reply.into_acquired(claim, request).ok_or_else(error::unreadable_reply)
     }
 
-    /// Queues the request immediately, rather than on the first poll.
+    /// Queues a release immediately, rather than when the future is first polled.
     fn queue_release(
         &self,
         claim: &Claim,
@@ -268,7 +268,7 @@ impl PostgresBackend {
         }
     }
 
-    /// Sends a request on the connection for locks. `backlog` is as for [`Batcher::send`].
+    /// Sends a request on the `locks` connection. See [`Batcher::send`] for `backlog`.
     fn send<T: DeserializeOwned + 'static>(
         &self,
         request: impl Into<Encoded>,

@@ -21,7 +21,7 @@ pub const SCHEMA: &str = concat!(
 /// The version that `sql/tables.sql` stores.
 const VERSION: i32 = 6;
 
-/// The prefix of the error for a role that cannot install [`SCHEMA`] itself.
+/// The start of the error message for a role that cannot install [`SCHEMA`] itself.
 pub(super) const NOT_INSTALLED: &str = "the schema `distributed_lock` is missing or too old";
 
 /// Returns true if this client can use the schema without an upgrade. Fails if the schema is

@@ -17,8 +17,8 @@ use crate::mutex::Mutex;
 /// How often waiters poll to keep their positions (`position_ttl` in `locks.sql`), and how often
 /// workers poll for jobs enqueued in an application's transaction.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Without a listener, a worker polls for the release of up to 1,000 locks. The interval is at
-/// least this much per lock.
+/// The minimum poll interval per watched lock. Without a `LISTEN` connection, a worker polls for
+/// the release of up to 1,000 locks.
 const POLL_INTERVAL_PER_WATCH: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
@@ -95,7 +95,8 @@ impl Subscriptions {
         self.is_listening.load(Ordering::Acquire)
     }
 
-    /// Also wakes all subscribers, which may have missed a message.
+    /// Records whether a connection is listening, and wakes all subscribers, which may have missed
+    /// a message.
     pub(super) fn set_listening(&self, is_listening: bool) {
         self.is_listening.store(is_listening, Ordering::Release);
         let topics: Vec<_> = self.by_name.lock().values().filter_map(Weak::upgrade).collect();
@@ -105,7 +106,8 @@ impl Subscriptions {
 
 struct PollingSubscription {
     messages: NotifierSubscription,
-    /// `Some` for a worker awaiting a lock's release. It polls only while there is no listener.
+    /// `Some` for a worker that watches for a lock's release. Such a worker polls only while no
+    /// connection is listening.
     watch: Option<Arc<Subscriptions>>,
     background: RuntimeRef,
     /// Stored here, so that cancelling a wait does not restart the timer.
@@ -117,14 +119,16 @@ impl PollingSubscription {
         let Some(topics) = &self.watch else {
             return Some(POLL_INTERVAL);
         };
-        // Each watch holds a clone of this `Arc`, so the reference count approximates their number.
+        // Estimate the number of watched locks from the reference count: each watch holds a clone
+        // of this `Arc`.
         let watches = u32::try_from(Arc::strong_count(topics)).unwrap_or(u32::MAX);
         (!topics.is_listening()).then(|| POLL_INTERVAL.max(POLL_INTERVAL_PER_WATCH * watches))
     }
 }
 
 impl Subscription for PollingSubscription {
-    /// Does not wait for the listener, which notifies all subscribers when it connects.
+    /// Resolves immediately, even if the listener is not connected yet: it wakes all subscribers
+    /// when it connects.
     fn ready(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }

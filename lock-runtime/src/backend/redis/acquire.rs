@@ -26,7 +26,8 @@ use crate::holder::is_shared;
 use crate::key::Key;
 use crate::options::LockMode;
 
-/// Bounds on how long a release reserves the lock for a waiter that must send its own acquire.
+/// When a release only reserves the lock, the waiter must send its own acquire. These are the
+/// minimum and maximum time that it gets.
 const RESERVATION: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(3));
 /// A claim with more keys is not merged with other claims, because a long script blocks every other
 /// client of the server.
@@ -56,8 +57,8 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Acquired> {
-        // A step acquires part of a multi-lock claim. It needs the multi-lock script, which keeps
-        // claims in the same order in all wait queues.
+        // A request for part of a multi-lock claim (`is_step`) needs the multi-lock script, which
+        // orders claims the same way in all wait queues.
         let is_step = request.queue.is_some_and(|queue| queue.grant_ttl.is_zero());
         // Box the script futures: they are large and rarely used.
         if is_step || !claim.is_plain() {
@@ -135,8 +136,8 @@ impl RedisBackend {
         }
     }
 
-    /// Tries to acquire with SET. Returns `None` if the caller must fall back to a script, and then
-    /// sets `may_hold_lock` if the SET may have succeeded.
+    /// Tries to acquire with SET. Returns `None` if the caller must fall back to a script. In that
+    /// case, `may_hold_lock` says whether the SET may have succeeded.
     async fn acquire_by_commands(
         &self,
         connection: &Connection,
@@ -239,8 +240,8 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Option<Acquired>> {
-        // With `min_replicas`, have the holder's release reserve the lock instead of granting it,
-        // because a release cannot wait for replicas.
+        // With `min_replicas`, ask the holder's release to only reserve the lock for this waiter.
+        // It must not grant the lock, because it cannot wait for replicas.
         let (keep, granted_fences) = match self.0.min_replicas {
             0 => (queue.grant_ttl, queue.fences),
             _ => (reservation(queue), 0),
@@ -297,8 +298,8 @@ impl RedisBackend {
         }
     }
 
-    /// Appends the fields of a wait queue entry. `keep` is the ttl if a release grants or reserves
-    /// the lock for it.
+    /// Appends the fields of a wait queue entry. `keep` is the lock's ttl once a release has
+    /// granted it to this waiter or reserved it.
     fn with_waiter(&self, script: ScriptCall, queue: QueueRequest, keep: Duration) -> ScriptCall {
         let channel = self.0.subscriptions.granted_channel();
         script.arg((
@@ -310,7 +311,8 @@ impl RedisBackend {
         ))
     }
 
-    /// How replicas confirm a single-lock claim, or `None` if `min_replicas` is 0.
+    /// Returns the replication that acquiring this single-lock claim requires, or `None` if
+    /// `min_replicas` is 0.
     fn confirmation(&self, claim: &Claim) -> Option<ReplicaConfirmation> {
         (self.0.min_replicas > 0).then(|| {
             let (name, value, after) = (claim.name(), claim.value.text(), AfterRelease::Nothing);
@@ -336,7 +338,7 @@ impl RedisBackend {
     }
 }
 
-/// The leading arguments of the scripts that use the wait queue.
+/// The first arguments of every script that uses the wait queue.
 fn claim_args(claim: &Claim, request: AcquireRequest) -> impl ToRedisArgs {
     // Rounded down, so that a claim never seems older than a waiter that came before it.
     let waited_ms = u64::try_from(request.waited.as_millis()).unwrap_or(u64::MAX);

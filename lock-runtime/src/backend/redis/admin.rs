@@ -26,7 +26,7 @@ use crate::options::LockMode;
 
 /// The COUNT of each SCAN. One SCAN takes 0.1 to 0.3 ms with a million locks (measured).
 const KEYS_PER_SCAN: u32 = 100;
-/// Listing truncates longer values: they are not locks.
+/// Listing truncates values to this size. A longer value cannot be a lock.
 const MAX_VALUE_BYTES: u32 = 1_024;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long the record of a forced release outlives the lock's ttl.
@@ -77,8 +77,8 @@ impl Admin for RedisBackend {
                 return Ok(false);
             };
             if let Some(only) = only {
-                // Check that `only` is the oldest holder's token, the one shown to operators.
-                // `value` may hold another.
+                // Compare `only` with the oldest holder's token, which is the one that operators
+                // see. `value` may name another holder.
                 let shown = self.read_lock(name, None, &deadline).await?;
                 if shown.is_none_or(|held| token_of(&held.lock.value) != only) {
                     return Ok(false);
@@ -164,7 +164,7 @@ impl RedisBackend {
         Box::pin(stream::try_unfold(scan, Scan::next_page))
     }
 
-    /// An element is `None` if that lock is no longer held.
+    /// Reads the named locks, with `None` for each that is no longer held.
     pub(super) async fn read_locks(&self, names: &[String]) -> BackendResult<Vec<Option<HeldLock>>> {
         let mut locks = Vec::with_capacity(names.len());
         let Some((first, rest)) = names.split_first() else {
@@ -282,7 +282,6 @@ pub(super) fn new_names(
     Box::pin(new.try_filter(|page| std::future::ready(!page.is_empty())))
 }
 
-/// Escapes the glob characters of a SCAN pattern.
 fn escape(text: &str) -> String {
     let mut pattern = String::with_capacity(text.len());
     for char in text.chars() {

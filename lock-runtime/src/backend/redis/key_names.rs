@@ -41,7 +41,6 @@ impl<'a> KeyNames<'a> {
         }
     }
 
-    /// The fencing token stream of this slot.
     pub(super) fn in_slot(self, slot: u16) -> String {
         [self.namespace, RESERVED_PREFIX, "fences:{", &tag_of(slot), "}"].concat()
     }
@@ -61,12 +60,13 @@ impl<'a> KeyNames<'a> {
         self.beside_lock("result:{", lock)
     }
 
-    /// The key with the time of the next pause in which `lock` stays free for clients that poll.
+    /// The key that stores when `lock` will next be left free briefly, so that polling clients can
+    /// get it.
     pub(super) fn next_gap(self, lock: &str) -> String {
         self.beside_lock("gap:{", lock)
     }
 
-    /// Records who force-released `lock`, so that its holder can find out.
+    /// The key that tells the holder of `lock` who force-released it.
     pub(super) fn released_by_force(self, lock: &str) -> String {
         self.beside_lock("forced:{", lock)
     }
@@ -87,7 +87,7 @@ impl<'a> KeyNames<'a> {
         format!("{}:{}", self.name("granted"), Uuid::new_v4())
     }
 
-    /// A key used to check whether all keys are on one server.
+    /// The name of a test key, for checking whether all keys are on one server.
     pub(super) fn probe(self, id: Uuid, number: usize) -> String {
         format!("{}:{number}:{id}", self.name("probe"))
     }

@@ -78,7 +78,7 @@ impl RedisBackend {
     ) -> BackendResult<Released> {
         let (name, topology, stay_ms) = (claim.name(), &self.0.topology, remaining_ms(after));
         // Read the value before leaving the holder set. If the set empties and a new holder joins,
-        // the value changes, so the conditional delete below spares that holder.
+        // the value changes, so the conditional delete below keeps the new holder's lock.
         let lock = self.read_value(name, deadline).await?;
         let value = match reply::raw_value(&lock)? {
             None => return Ok(Released::Missing),
@@ -108,8 +108,8 @@ impl RedisBackend {
         })
     }
 
-    /// Makes the lock expire with its last holder, retrying in the background until the slot has
-    /// moved. Separate commands could undo a concurrent renewal.
+    /// Shortens the lock's ttl to that of its last holder, once the slot has moved. Retries a
+    /// script in the background, because separate commands could undo a concurrent renewal.
     fn shorten_after_move(&self, claim: &Claim, remaining: Duration) {
         let (backend, name, mut nobody) = (self.clone(), claim.name().to_owned(), claim.value.clone());
         nobody.token = Uuid::nil();

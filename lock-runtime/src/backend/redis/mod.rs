@@ -232,7 +232,7 @@ impl RedisBackend {
         Ok(self.0.topology.run(name, &script, None, &deadline).await? != Value::Int(0))
     }
 
-    /// Runs a command on a key that belongs to the lock `name`. Retries may run it twice.
+    /// Runs a command on a helper key of the lock `name`. Retries may run the command twice.
     pub(super) async fn run_beside_lock(&self, name: &str, command: &Cmd, timeout: Duration) -> BackendResult<Value> {
         let deadline = self.deadline(timeout)?;
         retry(&deadline, if_transient(), || {
@@ -369,7 +369,10 @@ impl Subscription for WatchedRelease {
             self.channel.ready().await;
             match self.backend.watch(&self.name).await {
                 Ok(is_held) => self.was_free = !is_held,
-                Err(failure) => tracing::debug!(reason = failure.reason, "releases of a lock may be noticed late"),
+                Err(failure) => tracing::debug!(
+                    reason = failure.reason,
+                    "could not watch a lock; its release may be noticed late"
+                ),
             }
         })
     }

@@ -89,7 +89,8 @@ impl RedisBackend {
         }
     }
 
-    /// Releases the lock if its value is `value`, and removes that claim from the wait queue.
+    /// Releases the lock if its value is `value`, and removes the claim with that value from the
+    /// wait queue.
     pub(super) async fn release_by_script(
         &self,
         name: &str,

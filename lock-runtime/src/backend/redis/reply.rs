@@ -18,7 +18,7 @@ pub(super) fn without_mark(value: &[u8]) -> &[u8] {
 }
 
 /// Parses the reply to an acquire that requested `count` fencing tokens. Returns `None` if the lock
-/// was granted, but the tokens need another request.
+/// was granted, but the tokens must be requested separately.
 pub(super) fn acquired(reply: &Value, count: u64) -> BackendResult<Option<Acquired>> {
     let parts = match reply {
         Value::Array(parts) => parts.as_slice(),

@@ -1,4 +1,4 @@
-//! Caches the results of `once`, each in a key that belongs to its lock.
+//! Caches the results of `once`, in one extra key per lock.
 
 use std::time::Duration;
 

@@ -37,7 +37,7 @@ const OLDEST_VERSION: u32 = 5;
 /// How many random keys are written to detect a sharding proxy. With two servers, the chance of
 /// missing it is about 1 in 30,000.
 const PROBES: usize = 16;
-/// Cleans up the test keys if the connection breaks before they are deleted.
+/// The ttl of the test keys, in case the connection breaks before they are deleted.
 const PROBE_TTL_MS: u32 = 5_000;
 
 /// Connects to every server.
@@ -64,7 +64,7 @@ pub(super) async fn check(topology: &Topology, deadline: &Deadline) -> Result<()
 #[derive(Debug, Clone)]
 pub(super) struct CheckSettings {
     namespace: String,
-    /// Ignore permission errors: an operator's manager acquires no locks, and may have access only
+    /// If true, permission errors are ignored: the CLI acquires no locks, and may have access only
     /// to another namespace.
     is_operator: bool,
 }
@@ -78,7 +78,7 @@ impl CheckSettings {
     }
 }
 
-/// Wraps a locator, and checks the server at the first connection.
+/// Wraps a [`ServerLocator`], and checks the server on the first connection.
 pub(super) struct HealthChecked {
     locator: Arc<dyn ServerLocator>,
     settings: CheckSettings,
@@ -159,7 +159,8 @@ impl HealthChecked {
                 );
             }
             Ok(_) => {}
-            // Detect a server that closed the connection on INFO or on TIME, which is sent later.
+            // TIME is sent after INFO, so this detects a server that closes the connection on
+            // either.
             Err(failure) if is_closed(&failure) => return Err(closes_connections(&server, failure)),
             Err(failure) => {
                 tracing::info!(
@@ -296,7 +297,8 @@ fn check_server_info(server: &str, info: &ServerInfo) -> BackendResult<()> {
         Some(_) => {}
         None => tracing::warn!(server, version, "the server does not report its Redis version"),
     }
-    // Reject a replica, except in a cluster, where it redirects. Valkey reports `server_mode`.
+    // Reject a replica, unless it is a cluster node, which redirects requests. Valkey reports its
+    // mode as `server_mode`.
     if info.get("role") == Some("slave") && info.get("redis_mode").or(info.get("server_mode")) != Some("cluster") {
         // Transient, because it may become the master.
         return Err(BackendError::transient(format!(

@@ -41,7 +41,7 @@ pub(super) struct Subscriptions {
 #[derive(Default)]
 struct Channels {
     by_name: BTreeMap<String, Channel>,
-    /// The claims that wait for a message on the granted channel, by their tokens.
+    /// The claims that wait for a message on `granted_channel`, by owner token.
     claims: HashMap<Uuid, Arc<Inbox>>,
     /// True while the connection task (`run`) is running.
     has_task: bool,
@@ -218,7 +218,7 @@ async fn run(mut task_guard: TaskGuard) {
     let mut delay = RECONNECT_DELAY;
     loop {
         let started = Instant::now();
-        // Watch for failovers before connecting, so that one during the connect is noticed.
+        // Watch for failovers first, so that a failover while connecting is noticed.
         let failover_epoch = subscriptions.locator.failover_epoch();
         match timeout(REPLY_TIMEOUT, connect(&*subscriptions.locator)).await {
             Ok(Ok(connection)) => receive(&subscriptions, connection, failover_epoch).await,
@@ -248,15 +248,15 @@ async fn run(mut task_guard: TaskGuard) {
 
 /// Logs at debug level, because the Redis user may simply lack permission for channels.
 fn log_disconnected(reason: &str) {
-    tracing::debug!(reason, "no subscription; waiters use their timers");
+    tracing::debug!(reason, "not subscribed to lock releases; waiters poll instead");
 }
 
 async fn connect(locator: &dyn ServerLocator) -> BackendResult<PubSub> {
     locator.endpoint().await?.subscribe().await
 }
 
-/// How often to check for waiters and close an idle connection. Closing is delayed because another
-/// waiter often follows soon.
+/// How often to close the connection if it has no waiters. It is not closed at once, because
+/// another waiter often follows soon.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Receives messages until the connection breaks or there are no waiters.

@@ -1,8 +1,8 @@
 //! Tracks which locks probably have waiters, so that their next acquire respects the wait queue.
 //!
-//! A plain SET ignores the wait queue. That is usually harmless, because a release hands off the
-//! lock atomically. But a lock with waiters is briefly free after `hold_at_least` and during a gap
-//! for polling clients, and a process that acquires in a loop would win it every time.
+//! A plain SET ignores the wait queue. That is usually harmless, because a release grants the lock
+//! to the next waiter atomically. But the lock is briefly free after `hold_at_least` and with
+//! `turns_for_pollers`, and a process that acquires in a loop would win it every time.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -74,7 +74,7 @@ struct Progress {
     is_released: bool,
     /// The lease is valid before this moment. Only a confirmed renewal moves it.
     deadline: BootInstant,
-    /// The end of `max_hold`. `NEVER`: there is none.
+    /// When `max_hold` ends, or `NEVER` if it is not set.
     max_end: BootInstant,
     next_renewal: BootInstant,
     is_renewing: bool,
@@ -82,19 +82,18 @@ struct Progress {
     failing: Option<FailureGuard>,
     /// The time at which the body finished or the release started.
     finished_at: Option<BootInstant>,
-    /// While this token exists, a shutdown gives the body its grace period. It is dropped when the
-    /// release starts or a loss is reported.
+    /// While this token exists, a shutdown gives the body its grace period. The token lasts until
+    /// the release starts or a loss is reported.
     held: Option<TaskTrackerToken>,
     /// While this token exists, a shutdown waits briefly for the body of a lost lease to be
-    /// dropped. It is dropped when the release starts.
+    /// dropped. The token lasts until the release starts.
     unreleased: Option<TaskTrackerToken>,
-    /// Keeps the shield in which the lease was acquired running. It is dropped together with
-    /// `held`.
+    /// Keeps the caller's enclosing shield running. This token is dropped together with `held`.
     shield: Option<ShieldToken>,
 }
 
 impl Progress {
-    /// Returns the state at `now`, and records a loss.
+    /// Returns the state at `now`. Records a loss if the deadline or `max_hold` has passed.
     fn state_at(&mut self, now: BootInstant) -> LeaseState {
         if now >= self.max_end && self.max_end <= self.deadline {
             self.record_loss(LostReason::MaxHold);
@@ -171,8 +170,8 @@ impl LeaseInner {
         self.progress.lock()
     }
 
-    /// Returns the state now. A lease is lost from its deadline on. This only records the loss; the
-    /// renewal task, which wakes at each deadline, [reports](Self::report_loss) it.
+    /// Returns the current state. Past the deadline, this only records the loss; the renewal task,
+    /// which wakes at each deadline, [reports](Self::report_loss) it.
     pub(crate) fn state(&self) -> LeaseState {
         self.progress().state_at(self.clock.now())
     }
@@ -181,8 +180,8 @@ impl LeaseInner {
         self.state().loss()
     }
 
-    /// Returns the loss, if any, when a body finishes. The last handle also records the time, so
-    /// that an expiry between now and the release does not count as a loss.
+    /// Returns why the lease was lost, if it was. Call this when a body finishes. If only one
+    /// handle is left, a later expiry no longer counts as a loss.
     pub(crate) fn finish(&self) -> Option<LostReason> {
         let now = self.clock.now();
         let mut progress = self.progress();
@@ -330,7 +329,8 @@ impl LeaseInner {
         self.progress().is_released
     }
 
-    /// Returns when the last confirmed request was sent, minus the clock drift allowance.
+    /// Returns the send time of the last successful acquire or renewal, minus the clock drift
+    /// allowance.
     pub(crate) fn last_confirmed(&self) -> BootInstant {
         BootInstant::from_nanos(self.deadline().as_nanos().saturating_sub(nanos(self.options.ttl)))
     }
@@ -358,8 +358,8 @@ pub(crate) struct HandOffBudget {
     pub(crate) left: u64,
     /// Hand-offs stop at this time, because other processes are waiting too.
     pub(crate) until: BootInstant,
-    /// `Some` if this lease was handed off to the last waiter. Cancelled once the acquire task has
-    /// left the backend's wait queue.
+    /// `Some` if this lease was handed off to the last waiter. The token is cancelled once this
+    /// process has left the backend's wait queue.
     pub(crate) position_released: Option<CancellationToken>,
 }
 
@@ -392,8 +392,8 @@ pub(crate) fn next_renewal(sent: BootInstant, options: &LeaseOptions) -> BootIns
 }
 
 impl LeaseInner {
-    /// Starts a renewal if one is due at `now`, or soon after. Returns true if it did; then call
-    /// [`end_renewal`](Self::end_renewal) after it.
+    /// Starts a renewal if one is due at `now`, or soon after. If this returns true, call
+    /// [`end_renewal`](Self::end_renewal) after the request.
     #[must_use]
     pub(crate) fn begin_renewal(&self, now: BootInstant) -> bool {
         let early = self.options.renew_every.map_or(Duration::ZERO, |period| {

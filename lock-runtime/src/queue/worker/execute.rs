@@ -98,8 +98,8 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
     work.instrument(run.clone()).await;
 }
 
-/// The maximum retry delay for a job that could not start because the backend was unavailable.
-/// Without this cap it could wait for hours, because no lock release wakes it.
+/// The maximum retry delay for a job that could not start because the backend was unavailable. No
+/// lock release wakes such a job, so it could otherwise wait for hours.
 const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(2);
 
 struct AfterRun {
@@ -167,8 +167,8 @@ impl AfterRun {
         match report {
             Some(RunReport::Ended(Ok(()))) => Self::settled(JobResult::Done),
             Some(RunReport::Ended(Err(error))) => Self::again(FailureReason::Failed, job, &error),
-            // Deserializing the arguments failed in the run, but succeeds now. Count a failed
-            // attempt: marked as unsupported, the job would be leased here forever.
+            // Count a failed attempt: the arguments failed to deserialize in the run, but are
+            // readable now. If the job were marked unsupported, this worker would keep leasing it.
             Some(RunReport::Unreadable(unreadable)) if context.supports(&job.payload) => {
                 Self::again(FailureReason::Exhausted, job, &unreadable.reason)
             }
@@ -199,8 +199,8 @@ impl AfterRun {
                 reason: LostReason::Shutdown,
                 ..
             } => Self::settled(JobResult::HandedBack),
-            // The job was woken early because its lock was free, but another caller won the race.
-            // Keep the job's scheduled time.
+            // Keep the job's scheduled time: it was woken early for a free lock, but another caller
+            // got the lock first.
             LockError::Conflict { key, .. } if key.as_str() == job.group && !job.early.is_zero() => Self {
                 result: JobResult::HandedBack,
                 watch_after: Some(Duration::from_millis(fastrand::u64(RETRY_DELAY_MS.0..RETRY_DELAY_MS.1))),

@@ -21,8 +21,8 @@ const SUBSCRIBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a watch checks that its job is still waiting.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A worker's watches, one per waiting job. Only the first job of a lock waits for it, so there is
-/// also one watch per lock.
+/// A worker's watches, one per waiting job. Only a lock's first job waits, so no lock is watched
+/// twice.
 #[derive(Clone)]
 pub(super) struct LockWatches(Arc<LockWatchesShared>);
 
@@ -68,7 +68,7 @@ impl LockWatches {
                 if failure.kind != BackendErrorKind::Transient {
                     tracing::debug!(
                         reason = failure.reason,
-                        "a lock cannot be watched; its jobs run at their scheduled time"
+                        "could not watch a lock for its release; its jobs will be retried at their scheduled time instead of as soon as it is free"
                     );
                     return;
                 }

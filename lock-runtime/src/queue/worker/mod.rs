@@ -19,7 +19,7 @@ use crate::options::MAX_DURATION;
 
 const DEFAULT_CONCURRENCY: usize = 16;
 const DEFAULT_JOB_LEASE: Duration = Duration::from_secs(30);
-/// The minimum `job_ttl`. It leaves time to retry a failed extension.
+/// The minimum `job_ttl`. It leaves time to retry if extending a job lease fails.
 const MIN_JOB_LEASE: Duration = Duration::from_millis(500);
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
 #[cfg(feature = "metrics")]
@@ -37,8 +37,8 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// [`JobState::Unsupported`](crate::JobState::Unsupported). If a value for a `#[state]` parameter
 /// is missing, the worker logs a warning when it starts.
 ///
-/// A worker starts a job as soon as its lock is released. It watches at most 1,000 locks for this.
-/// Jobs for other locks start at the time of their next attempt.
+/// A worker watches up to 1,000 locks, and starts a job as soon as the job's lock is released. Jobs
+/// for other locks start at the time of their next attempt.
 ///
 /// ```
 /// # use lock_runtime::{LockError, LockManager};

@@ -37,8 +37,8 @@ const MAX_POLLS_IN_FLIGHT: usize = 16;
 /// The maximum number of locks that a worker watches. Jobs for other locks start at the time of
 /// their next attempt.
 const MAX_WATCHED_LOCKS: usize = 1_000;
-/// After a notification, the worker watches the locks of this many of the newest jobs. A periodic
-/// fetch finds the other jobs.
+/// How many of the newest jobs to fetch after a notification, to watch their locks. A periodic
+/// fetch finds the rest.
 const NEWEST_WATCHED: usize = 32;
 const UNSUPPORTED_PER_POLL: usize = 100;
 /// The worker polls at least this often, because a notification may be lost.
@@ -68,7 +68,7 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
     let mut poller = Poller::new(&leases, &context, worker.concurrency);
     // The subscription must exist before the first poll, so that no new job is missed.
     if timeout(Duration::from_millis(500), subscription.ready()).await.is_err() {
-        tracing::debug!("no subscription yet; the worker polls at intervals");
+        tracing::debug!("the worker is not subscribed to new jobs yet, so it polls at intervals");
     }
     loop {
         let room = poller.room(running.len());
@@ -98,7 +98,7 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
         }
     }
     leases.stop();
-    // Wait for the polls in flight, and drop their replies: this returns their jobs to the queue.
+    // Return the jobs leased by polls still in flight to the queue, by dropping the replies.
     while poller.next_reply().await.is_some() {}
     drop(end_watches);
     let grace = async {
@@ -149,12 +149,12 @@ struct Poller<'a> {
     next_without_room: Instant,
     /// No notification triggers a poll before this time.
     not_before: Instant,
-    /// Which upcoming (not yet due) jobs the next poll requests.
+    /// Which jobs that are not due yet the next poll should list.
     look_ahead: LookAhead,
     /// When to next fetch the full list of jobs whose locks to watch. Repeated periodically,
     /// because notifications can be lost and ended watches make room for new ones.
     next_survey: Instant,
-    /// The list position of the last unsupported job that this worker has checked.
+    /// How far this worker has checked the backend's list of unsupported jobs.
     last_checked: u64,
     /// Jobs that were marked unsupported but that this worker can run, as (position, id). They are
     /// leased when slots are free.
@@ -163,8 +163,8 @@ struct Poller<'a> {
     /// failed try already leased.
     unanswered: VecDeque<LeaseJobsRequest>,
     retry_delays: Box<dyn Iterator<Item = Duration> + Send>,
-    /// `Some` from a failed poll until a successful one. Keeps replies to other requests from being
-    /// logged as the end of the outage.
+    /// `Some` while polls fail, so that a reply to another request is not logged as the end of the
+    /// outage.
     outage: Option<FailureGuard>,
 }
 
@@ -199,8 +199,8 @@ impl<'a> Poller<'a> {
 
     /// Returns how many more jobs the worker can lease while `runs` jobs are running.
     fn room(&self, runs: usize) -> usize {
-        // Jobs that are only storing their result occupy no slot. Exempt at most `concurrency` of
-        // them, or they would pile up when storing is slow.
+        // Do not count jobs that are only storing their result, up to `concurrency` of them.
+        // Without that limit, they would pile up when storing is slow.
         let finishing = self.leases.finishing().min(self.concurrency);
         self.concurrency
             .saturating_sub(runs.saturating_sub(finishing) + self.requested)
@@ -319,8 +319,8 @@ impl<'a> Poller<'a> {
     fn request(&self, wanted: usize, worker: &str) -> LeaseJobsRequest {
         let supported: Vec<Uuid> = self.supported.iter().take(wanted).map(|(_, id)| *id).collect();
         let (last_checked, check_limit) = match self.supported.get(wanted) {
-            // This worker can run this job, but has no free slot. Report it as not yet checked, or
-            // the backend would count it as rejected.
+            // Report this job as not yet checked, or the backend would count it as rejected. The
+            // worker supports it, but has no free slot.
             Some((position, _)) => (position - 1, 0),
             None if wanted == 0 => (self.last_checked, 0),
             None => (self.last_checked, UNSUPPORTED_PER_POLL),

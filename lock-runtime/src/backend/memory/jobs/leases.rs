@@ -11,8 +11,8 @@ use crate::backend::job_store::{
 };
 use crate::telemetry::millis;
 
-/// A worker that is silent for this long counts as dead. An unsupported job can then die without
-/// that worker having checked it.
+/// A worker that sends no request for this long is presumed dead. Unsupported jobs then no longer
+/// wait for it to check them.
 const WORKER_MEMORY_MS: u64 = 60_000;
 /// The `cause` of a job whose worker stopped in its last attempt.
 const EXHAUSTED: &str = "exhausted";

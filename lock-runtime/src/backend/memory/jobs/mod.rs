@@ -60,7 +60,7 @@ impl MemoryJobStore {
         Self {
             jobs: store.jobs(namespace),
             locks: store,
-            // A lock's key cannot begin with `RESERVED_PREFIX`.
+            // The prefix prevents a clash with a lock's name: no key may begin with it.
             channel: format!("{namespace}{RESERVED_PREFIX}{{queue}}"),
         }
     }

@@ -26,7 +26,7 @@ pub(super) struct JobTable {
     pub(super) groups: HashMap<String, BTreeMap<u64, Uuid>>,
     /// The waiting jobs that were due at the last `update_due`.
     pub(super) due: Order,
-    /// The other waiting jobs.
+    /// The waiting jobs not in `due`.
     pub(super) delayed: Order,
     /// The waiting jobs that are first in their group, sorted by when they can be leased.
     pub(super) heads: Order,
@@ -179,8 +179,8 @@ impl JobTable {
         }
     }
 
-    /// Removes a job from its group, so that the next job can be leased. If that job is waiting for
-    /// the lock, it can be leased immediately, because the lock was probably just released.
+    /// Removes a job from its group. If the next job is waiting for the lock, it can be leased
+    /// immediately, because the lock was probably just released.
     pub(super) fn leave_group(&mut self, id: Uuid, now: u64) {
         let Some(job) = self.jobs.get(&id) else {
             return;
@@ -200,8 +200,7 @@ impl JobTable {
             return;
         }
         if job.for_lock {
-            // Postpone the due time, because a job that is leased before it is due uses no attempt
-            // if the lock is held.
+            // Postpone the due time: until then, finding the lock held costs the job no attempt.
             let before = (job.due, next);
             job.due = job.due.max(now.saturating_add(millis(job.delay)));
             let planned = (job.due, next);

@@ -79,7 +79,7 @@ impl TlsClient {
                 })?;
                 config
                     .with_client_auth_cert(parse_certificates(certificate, "client's certificate")?, key)
-                    .map_err(|error| invalid(format!("the client's certificate and key: {error}")))?
+                    .map_err(|error| invalid(format!("the client's certificate and key cannot be used: {error}")))?
             }
         };
         Ok(Self(Arc::new(config).into()))
@@ -92,7 +92,7 @@ impl TlsClient {
     /// Returns the rustls error. [`advice`] explains how to fix it.
     pub(crate) async fn connect(&self, host: &str, stream: Box<dyn Stream>) -> io::Result<Box<dyn Stream>> {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| {
-            io::Error::other("no certificate can contain this host name; write another name of the server")
+            io::Error::other("this host name is not valid for TLS; use another name of the server in the URL")
         })?;
         Ok(Box::new(self.0.connect(name, stream).await?))
     }
@@ -235,7 +235,7 @@ impl TrustedAuthorities {
         for certificate in &named {
             roots
                 .add(certificate.clone())
-                .map_err(|error| invalid(format!("the authority's certificate (`ca`): {error}")))?;
+                .map_err(|error| invalid(format!("the authority's certificate (`ca`) cannot be used: {error}")))?;
         }
         if ca.is_none() {
             let system = rustls_native_certs::load_native_certs();
@@ -277,9 +277,9 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         };
         match authorities.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
-            // Accept a self-signed certificate that is listed in `ca`. webpki rejects it for being
-            // an authority, but only after checking its validity period, so only the name is left
-            // to check.
+            // Accept a self-signed certificate that is listed in `ca`, although webpki rejects it
+            // for being an authority. webpki has already checked the validity period, so check only
+            // the name.
             Err(Error::InvalidCertificate(CertificateError::Other(_))) if named.contains(end_entity) => {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
                 Ok(ServerCertVerified::assertion())

@@ -64,7 +64,6 @@ impl fmt::Debug for Tls {
     }
 }
 
-/// Builds an error that tells the user which feature to enable in Cargo.toml.
 fn missing_feature(what: &str) -> LockError {
     invalid(
         "scheme",

@@ -67,8 +67,8 @@ BEGIN
   END IF;
 END $$;
 
--- Ends the job's lease, if any. Records that in `memo`, so that a resent request gets the same
--- reply and a late one cannot reuse the token.
+-- Ends the job's lease, if any, and records the result in `memo`. A resent request then gets the
+-- same reply, and a delayed one cannot reuse the token.
 CREATE OR REPLACE FUNCTION distributed_lock.end_lease(j distributed_lock.job, result text)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -172,8 +172,8 @@ BEGIN
     END IF;
   END LOOP;
   IF EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'unsupported') THEN
-    -- Mark an unsupported job as dead only after every worker has checked it: one that can run it
-    -- may have been busy.
+    -- Mark an unsupported job as dead only after every worker has checked it, because a worker that
+    -- supports it may have been at capacity.
     PERFORM set_memo('worker ' || queue, request->>'worker_id', request->>'last_checked',
       '1 minute');
     checked := (SELECT min(value::bigint) FILTER (WHERE until > clock) FROM memo

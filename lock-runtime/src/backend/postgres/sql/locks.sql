@@ -39,7 +39,7 @@ BEGIN
   END IF;
   DELETE FROM horizon WHERE name = lock_name AND number = low;
   INSERT INTO horizon VALUES (lock_name, oldest);
-  -- `xact_start` is NULL for sessions of other roles, so NULL counts as old.
+  -- Count a NULL `xact_start` as old, because it is NULL for the sessions of other roles.
   RETURN (SELECT (array_agg(pid ORDER BY greatest(age(backend_xmin), age(backend_xid)) DESC))[1]
     FROM pg_stat_activity
     WHERE low > 0 AND greatest(age(backend_xmin), age(backend_xid)) > 2000
@@ -87,8 +87,9 @@ BEGIN
   RETURN true;
 END $$;
 
--- How long a waiter keeps its position without polling while the lock is available. Waiters poll
--- every 500 ms. High latency adds whole seconds, so that the stored value rarely changes.
+-- Returns how long a waiter that stops polling keeps its position once the lock is available.
+-- Waiters poll every 500 ms. Latency is added in whole seconds, so that the stored value rarely
+-- changes.
 CREATE OR REPLACE FUNCTION distributed_lock.position_ttl(request jsonb)
 RETURNS interval LANGUAGE sql IMMUTABLE
 AS $$ SELECT interval '1500 ms' + interval '1 s' * coalesce((request->'latency_ms')::bigint / 500,
@@ -164,7 +165,7 @@ BEGIN
   THEN
     RETURN NULL;
   END IF;
-  -- Only waiters block the claim. Start their ttl, so that dead waiters expire.
+  -- If only other waiters block the claim, start their ttl, so that dead ones expire.
   IF held.excludes IS NOT TRUE AND held.count < room THEN
     UPDATE waiter SET until = clock + ttl
     WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL;
@@ -178,8 +179,8 @@ BEGIN
       AND (held.is_exclusive OR (NOT held.excludes AND held.count >= room)));
 END $$;
 
--- The time until a lock expires. An expired lock that a tie still holds reports 50 ms, so that
--- waiters poll: the end of the tie sends no notification.
+-- Returns the time until a lock expires. If it has expired but a tie still holds it, returns 50 ms
+-- so that waiters poll, because the end of a tie sends no notification.
 CREATE OR REPLACE FUNCTION distributed_lock.remaining_ms(until timestamptz, clock timestamptz)
 RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT CASE WHEN until > clock THEN distributed_lock.to_ms(until - clock) ELSE 50 END $$;
@@ -265,7 +266,7 @@ BEGIN
     END LOOP;
     IF refusal IS NOT NULL THEN
       IF request ? 'calls' THEN
-        -- A claim waits for one lock at a time.
+        -- Leave the other wait queues, because a claim waits for one lock at a time.
         FOR other IN
           DELETE FROM waiter WHERE name = ANY (used) AND name <> lock_name AND token = own
           RETURNING name
@@ -301,7 +302,7 @@ BEGIN
   RETURN reply;
 END $$;
 
--- The reply for a claim that does not hold this lock.
+-- Returns the reply for a claim that does not hold this lock.
 CREATE OR REPLACE FUNCTION distributed_lock.loss(lock_name text, clock timestamptz)
 RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
@@ -345,8 +346,7 @@ BEGIN
   RETURN to_jsonb(replies);
 END $$;
 
--- Notifies the waiting processes, and the workers with a job for this lock, that a holder has
--- released it.
+-- Announces a release to the waiting processes, and to the workers that have a job for this lock.
 CREATE OR REPLACE FUNCTION distributed_lock.announce_release(lock_name text, lock_namespace text,
   clock timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
@@ -377,8 +377,8 @@ BEGIN
   IF NOT FOUND THEN
     UPDATE holder SET until = clock + from_ms(keep_ms), is_released = true
     WHERE name = lock_name AND token = own AND until > clock;
-    -- Retry the delete, in case a renewal had locked the row. WHERE FOUND stops PERFORM from
-    -- changing FOUND.
+    -- Retry the delete, in case a renewal had locked the row. `WHERE FOUND` preserves the value of
+    -- FOUND.
     PERFORM delete_expired(lock_name, clock) WHERE FOUND;
   END IF;
   IF FOUND THEN

@@ -187,8 +187,8 @@ BEGIN
     -- Read the clock after waiting for the advisory locks, or a lease could already be expired when
     -- it is granted.
     clock := clock_timestamp();
-    -- Skip the disk flush for plain releases and refused acquires. If a crash loses them, the lease
-    -- expires or the waiter polls again.
+    -- Skip the disk flush for plain releases and refused acquires. Losing them in a crash is safe:
+    -- the lease expires, or the waiter polls again.
     CASE request->>'do'
     WHEN 'acquire' THEN
       reply := acquire(request, clock);

@@ -73,7 +73,7 @@ BEGIN
       job_group text COLLATE "C",
       position bigint NOT NULL,
       is_first boolean NOT NULL DEFAULT false,
-      -- An application's transaction enqueued the job, and no worker has seen it yet.
+      -- True if an application's transaction enqueued the job and no worker has seen it yet.
       is_new boolean NOT NULL DEFAULT true,
       payload text NOT NULL,
       state text NOT NULL DEFAULT 'waiting',
@@ -111,9 +111,9 @@ BEGIN
       ADD stalls bigint NOT NULL DEFAULT 0;
   END IF;
 
-  -- A lock's `horizon` is the number at which searches for its holders and waiters start. Their
-  -- rows have increasing numbers, and all rows below the horizon are deleted. This skips the dead
-  -- rows that VACUUM cannot remove while a session holds an old snapshot.
+  -- A lock's `horizon` is the row number at which searches for its holders and waiters start. Row
+  -- numbers increase, and all rows below the horizon are already deleted. Searches thus skip the
+  -- dead rows that VACUUM cannot remove while a session holds an old snapshot.
   IF to_regclass('distributed_lock.horizon') IS NULL THEN
     CREATE TABLE distributed_lock.horizon (name text COLLATE "C", number bigint,
       PRIMARY KEY (name, number)) WITH (vacuum_truncate = false);

@@ -1,4 +1,4 @@
-//! Sends the requests of one scheduler turn as one pipeline.
+//! Sends concurrent requests as one pipeline.
 //!
 //! Under load this saves a write per request. On the server, the operations of a batch share one
 //! XADD per stream and one delete script. A pipeline is sent without waiting for the replies to the
@@ -34,21 +34,20 @@ const MAX_SHEDDABLE_IN_FLIGHT: usize = 4_096;
 const SETS_BEFORE_OPTIMISM: usize = 1_000;
 
 pub(crate) enum Operation {
-    /// `set` is `SET key value NX GET PX ttl`. The replies are the SET reply, a
+    /// Acquires a lock with `set`, which is `SET key value NX GET PX ttl`. Returns the SET reply, a
     /// [fencing token](reply::id_to_number) from `stream`, and optionally the PTTL reply.
     SetNx {
         set: Cmd,
         stream: Arc<str>,
     },
-    /// Deletes the key if it has this value, on servers that need a script for that. The reply is 1
-    /// if it did.
+    /// Deletes the key if it has this value, and replies 1 if it did. Used on servers without a
+    /// conditional delete command.
     Delete {
         key: String,
         value: String,
     },
     Merged(Cmd, Merge),
     Command(Cmd),
-    /// Each command gets its own reply.
     Commands(Vec<Cmd>),
 }
 
@@ -89,7 +88,6 @@ pub(crate) struct Batcher {
 
 #[derive(Default)]
 struct BatcherShared {
-    /// The number of operations that are waiting to be batched.
     unsent: AtomicUsize,
     /// The number of batches that received replies, even if their callers have stopped waiting.
     answered: AtomicU64,
@@ -217,8 +215,7 @@ async fn run(
                 },
             }
         }
-        // Poll the batches in flight, or their replies would be starved as long as there is
-        // something to send.
+        // Poll the batches in flight here, or continuous sending would starve them.
         while let Some(Some(sheddable)) = in_flight.next().now_or_never() {
             queue.sheddable_in_flight -= sheddable;
         }
@@ -308,7 +305,7 @@ fn key_of(set: &Cmd) -> Option<&[u8]> {
 /// stream.
 struct Batch {
     commands: Pipeline,
-    /// The position of each operation's replies.
+    /// Where each operation's replies are in the pipeline's reply.
     places: Vec<Place>,
     has_deletes: bool,
     asks_ttl: bool,
@@ -415,7 +412,7 @@ impl Batch {
         add_merged(&mut commands, in_order.iter().map(|(call, merge)| (call, *merge)));
         let first_id = commands.len();
         // Generate the fencing tokens (XADD) after all SETs, so that each exceeds the previous
-        // holder's. Never create the stream here: a script must, with an id above those of a
+        // holder's. Leave creating the stream to a script, which starts it above the ids of a
         // deleted stream. For `kept`, see `redis/lua/lib/fences.lua`.
         for stream in streams {
             let kept = if stream.ends_with('}') { "0" } else { "1" };

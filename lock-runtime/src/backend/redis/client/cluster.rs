@@ -31,7 +31,7 @@ const RETRY_DELAY_MS: (u64, u64) = (5, 40);
 
 pub(crate) struct Cluster(Arc<ClusterShared>);
 
-/// Wraps a node's locator so that the first connection checks the server.
+/// Wraps a node's locator so that the first connection verifies the server's version and settings.
 type AddCheck = Box<dyn Fn(Arc<dyn ServerLocator>) -> Arc<dyn ServerLocator> + Send + Sync>;
 
 struct ClusterShared {
@@ -204,7 +204,7 @@ impl ServerLocator for NodeLocator {
         Box::pin(async {
             let address = self.endpoint.address();
             let is_master = |cluster: &ClusterShared| cluster.map.lock().is_master(&address);
-            // Never resolve for a node that is not a master: no failover replaces it.
+            // Wait forever if this node is not a master, because no failover will replace it.
             let Some(cluster) = self.cluster.upgrade().filter(|cluster| is_master(cluster)) else {
                 return std::future::pending().await;
             };
@@ -223,7 +223,6 @@ impl ServerLocator for NodeLocator {
 }
 
 impl ClusterShared {
-    /// Returns the node that owns `slot`, and the version of the slot map.
     async fn node_for_slot(&self, slot: u16, deadline: &Deadline) -> BackendResult<(ReplicatedServer, u64)> {
         if let Some(found) = self.map.lock().node_for_slot(slot) {
             return Ok(found);

@@ -37,7 +37,7 @@ pub(crate) struct Connection {
 pub(crate) struct ConnectionState {
     multiplexed: MultiplexedConnection,
     batcher: Batcher,
-    /// Has no strong references once the socket's I/O task has ended.
+    /// Can be upgraded only while the socket's I/O task runs.
     driver: Weak<()>,
     /// The failover count when the connection was opened. If the count has grown since, the
     /// connection points to an old master.
@@ -212,8 +212,8 @@ impl Connection {
         }
     }
 
-    /// Awaits `reply` until the deadline. Taking it by value would make the caller's future several
-    /// times larger.
+    /// Awaits `reply` until the deadline. `reply` is borrowed, because moving it would make the
+    /// caller's future several times larger.
     async fn exchange<T>(
         &self,
         mut reply: Pin<&mut impl Future<Output = Result<T, RedisError>>>,
@@ -273,8 +273,8 @@ impl Connection {
         error
     }
 
-    /// Removes the connection from its pool. Set `same_server` if an immediate reconnect would
-    /// probably reach the same server; the pool may then delay it.
+    /// Removes the connection from its pool. Set `same_server` if a reconnect would probably reach
+    /// the same server: the pool then keeps a recently opened connection.
     fn discard(&self, same_server: bool) {
         if let Some(connections) = self.state.connections.upgrade() {
             connections.discard(self, same_server);
@@ -282,7 +282,6 @@ impl Connection {
     }
 }
 
-/// Counts a request until it has a reply or is dropped.
 struct InFlight<'a>(&'a AtomicUsize);
 
 impl<'a> InFlight<'a> {

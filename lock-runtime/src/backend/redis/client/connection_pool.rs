@@ -44,8 +44,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// A connection younger than this is not replaced when its server is unavailable, because a new
 /// connection would reach the same server.
 const MIN_CONNECTION_AGE: Duration = Duration::from_millis(250);
-/// The delay before reopening a failed or stalled connection on a caller's runtime. That runtime's
-/// thread may be blocked.
+/// The delay before reopening a failed or stalled connection on a caller's runtime, whose thread
+/// may be blocked.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Once this many runtimes are tracked, those without an open connection are removed, because they
 /// may have shut down.
@@ -111,15 +111,15 @@ impl Connections {
         }))
     }
 
-    /// Returns a separate connection to the same server, without per-runtime connections. Does not
+    /// Returns a separate pool for the same server, with only a background connection. Does not
     /// connect yet.
     pub(crate) fn dedicated(&self) -> Self {
         let (locator, data_loss_epoch) = (Arc::clone(&self.0.locator), Arc::clone(&self.0.data_loss_epoch));
         Self::new(locator, data_loss_epoch, self.0.background.clone(), false)
     }
 
-    /// Returns the current runtime's connection, or else the background connection, which is opened
-    /// if necessary. Waits only briefly for it to open, so that the caller can try another server.
+    /// Returns the current runtime's connection, or else the background connection. If that must be
+    /// opened first, waits only briefly, so that the caller can try another server.
     ///
     /// Cancel safe: a connection that is being opened is kept for the next caller.
     pub(crate) async fn get(&self, deadline: &Deadline) -> BackendResult<Connection> {
@@ -267,8 +267,8 @@ impl ConnectionsShared {
                 () = self.after_recovery(|| (!stalled.is_stalled()).then_some(())) => return,
                 () = failed_over => {}
                 () = self.until_another_replies(&stalled) => {
-                    // Keep the connection if it made progress: the server is only slow, and closing
-                    // it would lose the cleanup commands still queued on it.
+                    // Keep the connection if it received a reply, which shows that the server is
+                    // only slow. Closing it would lose the cleanup commands still queued on it.
                     if stalled.progress() != progress {
                         return stalled.recover();
                     }
@@ -331,8 +331,8 @@ impl ConnectionsShared {
 
     async fn open_on(self: &Arc<Self>, caller: &Handle, failover_epoch: u64) -> Result<Connection, OpenError> {
         let endpoint = self.locator.endpoint().await.map_err(|_| OpenError::Failed)?;
-        // Fetch the login on the background runtime: the `credentials` callback may not work on the
-        // caller's.
+        // Fetch the login on the background runtime, because the `credentials` callback may not
+        // work on the caller's runtime.
         let login = endpoint.login().await.map_err(|_| OpenError::Failed)?;
         let opening = endpoint.clone();
         // No timeout is needed: dropping this future aborts the task.
@@ -343,7 +343,7 @@ impl ConnectionsShared {
             Ok(Err(failure)) => {
                 tracing::debug!(
                     reason = failure.reason,
-                    "no connection on the caller's runtime; its requests use the background thread"
+                    "could not connect on the caller's runtime; its requests will use the background thread"
                 );
                 return Err(OpenError::Failed);
             }
@@ -390,8 +390,8 @@ impl ConnectionsShared {
             .map_or(BootInstant::NEVER, |background| background.clock.now())
     }
 
-    /// Removes a broken or stalled connection, so that a new one is opened. Set `same_server` if an
-    /// immediate reconnect would probably reach the same server; it may then be delayed.
+    /// Removes a broken or stalled connection, so that a new one is opened. Set `same_server` if a
+    /// reconnect would probably reach the same server: a recently opened connection is then kept.
     pub(crate) fn discard(&self, connection: &Connection, same_server: bool) {
         let now = self.now();
         let mut current = self.current.lock();

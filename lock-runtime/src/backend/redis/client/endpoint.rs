@@ -43,7 +43,7 @@ pub(crate) struct Endpoint {
     address: Address,
     named_by: NamedBy,
     tls: Option<TlsClient>,
-    /// Database, protocol, and the user and password of the URL.
+    /// The database, protocol, user and password from the URL.
     login: RedisConnectionInfo,
     /// Provides the user and password for each new connection.
     credentials: Option<Credentials>,
@@ -73,7 +73,8 @@ pub(crate) enum NamedBy {
 fn connection_config() -> AsyncConnectionConfig {
     AsyncConnectionConfig::new()
         .set_connection_timeout(None)
-        // Disable the response timeout: callers have their own, and it costs 3 % (measured).
+        // Disable the response timeout: callers have their own, and it adds 3 % overhead
+        // (measured).
         .set_response_timeout(None)
         // Use a large buffer: requests keep their send order only while it has room.
         .set_pipeline_buffer_size(1 << 16)
@@ -244,8 +245,8 @@ impl Endpoint {
         let (Some(tls), Address::Tcp { host, .. }) = (&self.tls, &self.address) else {
             return Ok(stream);
         };
-        // Say where the address came from, unless that is the URL: `tls::advice` already mentions
-        // it.
+        // Say where the address came from, unless it came from the URL, which `tls::advice` already
+        // mentions.
         let origin = match self.named_by {
             NamedBy::Url => "",
             NamedBy::Sentinels | NamedBy::Cluster => self.origin(),
@@ -316,7 +317,7 @@ impl Endpoint {
         let failure = classify(error);
         let (kind, hint) = if self.credentials.is_some() && is_login_refused(&failure) {
             // Retryable, because the `credentials` callback may return a valid login next time.
-            (BackendErrorKind::Transient, "; they came from `credentials`")
+            (BackendErrorKind::Transient, "; the login came from `credentials`")
         } else {
             (failure.kind, "")
         };
@@ -344,7 +345,7 @@ fn socket_advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => "nothing listens there; is it running?",
         io::ErrorKind::PermissionDenied => {
-            "this process has no permission; for a Unix socket, see `unixsocketperm` and the group of the server's user"
+            "this process has no permission to connect; for a Unix socket, see `unixsocketperm` and the group of the server's user"
         }
         _ => "it cannot be reached",
     }
@@ -374,7 +375,8 @@ impl fmt::Display for Address {
 pub(crate) trait ServerLocator: Send + Sync + 'static {
     fn endpoint(&self) -> BackendFuture<'_, Endpoint>;
 
-    /// Verifies that a new connection's server is suitable, before any operation is sent.
+    /// Verifies a new connection's server (for example, that it is the master) before any operation
+    /// is sent.
     fn check_server<'a>(
         &'a self,
         _endpoint: &'a Endpoint,

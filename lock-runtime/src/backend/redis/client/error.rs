@@ -52,7 +52,6 @@ pub(crate) fn is_forbidden(failure: &BackendError) -> bool {
     failure.kind == BackendErrorKind::Permanent && failure.applied == Applied::No
 }
 
-/// Adds the server's address to the message, unless the message already contains it.
 pub(crate) fn add_address(reason: String, address: &str) -> String {
     if reason.contains(address) {
         reason
@@ -168,8 +167,8 @@ fn unknown_command(error: &RedisError) -> &'static str {
     }
 }
 
-/// Decides whether a command was applied despite an unrecognized error code. After a script error
-/// it was not. Any other error may come from a proxy, so the outcome is unknown.
+/// Decides whether a command that failed with an unknown error code was applied. A failed script
+/// was not. Any other error may come from a proxy, so the outcome is unknown.
 fn applied_of_unknown(error: &RedisError) -> Applied {
     if error.code() == Some(SCRIPT_ERROR) || detail_contains(error, "script") {
         Applied::No

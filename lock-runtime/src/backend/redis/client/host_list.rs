@@ -52,7 +52,6 @@ impl<'a> HostList<'a> {
         })
     }
 
-    /// Splits the service name from the path.
     pub(crate) fn service(self) -> Result<(Self, String), LockError> {
         let path = self.path.trim_start_matches('/');
         let (service, path) = path.split_at(path.find('/').unwrap_or(path.len()));

@@ -5,7 +5,7 @@ use redis::{Cmd, Value, cmd};
 
 use super::reply::{field, text};
 
-/// The optional commands that a server supports. Exists only for servers with HELLO and
+/// The optional commands that a server supports. Only created for servers with HELLO and
 /// `SET … NX GET` (Redis 7.0).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct NativeCommands {

@@ -142,7 +142,7 @@ async fn wait_for_replicas(
         Ok(Value::Int(count)) => BackendError::new(
             BackendErrorKind::Unconfirmed,
             Applied::Unknown,
-            format!("{count} of {wanted} replicas (min_replicas) confirmed the lease in time, so it was released"),
+            format!("only {count} of {wanted} replicas (min_replicas) confirmed the lease in time, so it was released"),
         ),
         Ok(other) => reply::unexpected(&other),
         Err(failure) => failure,
@@ -165,8 +165,8 @@ fn too_many_waits() -> BackendError {
     )
 }
 
-/// Builds a WAIT for half of the remaining time. The rest is kept for undoing the write if the
-/// replicas do not confirm it.
+/// Builds a WAIT whose timeout is half the remaining time. The rest is kept for undoing the write
+/// if the replicas do not confirm it.
 fn wait_command(replicas: usize, deadline: &Deadline) -> Cmd {
     let time = (deadline.left() / 2).min(MAX_WAIT_TIMEOUT);
     let mut wait = cmd("WAIT");

@@ -27,7 +27,6 @@ pub(crate) fn text(reply: &Value) -> Option<String> {
     }
 }
 
-/// Finds a value in a list of alternating names and values.
 pub(crate) fn field<'a>(fields: &'a [Value], name: &str) -> Option<&'a Value> {
     let mut pairs = fields.chunks_exact(2);
     pairs.find_map(|pair| (text(&pair[0])? == name).then_some(&pair[1]))

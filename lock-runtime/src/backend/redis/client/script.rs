@@ -125,7 +125,6 @@ impl ScriptCall {
     }
 }
 
-/// The name and the arguments of a command.
 pub(crate) fn words(command: &Cmd) -> impl Iterator<Item = &[u8]> {
     command.args_iter().filter_map(|word| match word {
         redis::Arg::Simple(word) => Some(word),

@@ -56,7 +56,6 @@ impl Topology {
         }
     }
 
-    /// Closes the connections on the callers' runtimes.
     pub(crate) fn close(&self) {
         if let Self::Single { node, .. } = self {
             node.connections.close();

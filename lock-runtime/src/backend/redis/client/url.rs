@@ -135,7 +135,7 @@ fn without_login() -> RedisConnectionInfo {
     RedisConnectionInfo::default().set_skip_set_lib_name()
 }
 
-/// Two ways to log in to one sentinel.
+/// A sentinel, with the two logins to try.
 #[derive(Clone)]
 pub(crate) struct Sentinel {
     /// Uses the sentinel's own user and password, if any.
@@ -285,7 +285,7 @@ fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
     {
         return if has_password {
             let reason = format!(
-                "the server at {address} refused it, or the user `{user}`; if the server has no password, leave it out"
+                "the server at {address} refused this password or the user `{user}`; if the server has no password, leave it out"
             );
             invalid("password", reason)
         } else {
@@ -302,7 +302,7 @@ fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
         if failure.reason.contains("permission") {
             return invalid(
                 "database",
-                "this user may not select one; allow it `+select`, or leave the number out",
+                "the Redis user may not select a database; grant it `+select`, or leave the number out",
             );
         }
         return invalid(

@@ -1,2 +1,2 @@
--- ARGV: group. Returns the id of the group's last job, or nil.
+-- Returns the id of a group's last job, or nil. ARGV: group.
 return redis.pcall('HGET', GROUPS, ARGV[3])

@@ -109,8 +109,8 @@ do
   lease_job(id)
 end
 
--- A job that stays unsupported for too long becomes a dead letter, but only after every worker has
--- checked it: a worker that can run it may have been at capacity.
+-- A job that stays unsupported for too long becomes a dead letter. Wait until every worker has
+-- checked it, because one that supports it may have been at capacity.
 local unsupported = {}
 local oldest = redis.call('ZRANGE', UNSUPPORTED, 0, 0, 'WITHSCORES')[2]
 if oldest then

@@ -61,7 +61,7 @@ local function write(id, record)
   redis.call('HSET', CALLS, id, cjson.encode(record))
 end
 
--- Wakes the workers. If the user lacks permission for the channel, they poll instead.
+-- Wakes the workers. If the Redis user lacks permission for the channel, the workers poll instead.
 local function notify()
   redis.pcall('PUBLISH', CHANNEL, '')
 end

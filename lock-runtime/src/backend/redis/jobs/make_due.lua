@@ -1,4 +1,4 @@
--- ARGV: id. Makes a job that waits for its lock leasable now. Returns 1 if it did, else 0.
+-- Makes a job leasable now if it is waiting for its lock. ARGV: id. Returns 1 if it did, else 0.
 local id = ARGV[3]
 local at = redis.call('ZSCORE', HEADS, id)
 if not at or tonumber(at) <= now or read(id).for_lock ~= 1 then

@@ -50,7 +50,7 @@ const KEYS: [&str; 12] = [
 const MAX_COUNT: u64 = 1 << 53;
 /// Caps durations at 100 years, so that timestamps fit in the 14 digits that cjson writes exactly.
 const MAX_DURATION_MS: u64 = 100 * 365 * 24 * 60 * 60 * 1_000;
-/// A script blocks the server, so each one handles a limited number of jobs.
+/// Limits on the jobs per script call, because a script blocks the server.
 const MAX_LISTED: u32 = 1_000;
 const MAX_SWEPT: u32 = 200;
 const MAX_LEASED: usize = 100;
@@ -79,7 +79,7 @@ impl RedisJobStore {
         }
     }
 
-    /// Returns a call of `script` with the arguments that all scripts get.
+    /// Builds a call of `script` with the keys and arguments that all scripts share.
     fn call(&self, script: &'static LuaScript) -> ScriptCall {
         let call = script.keys(self.keys.len());
         let call = self.keys.iter().fold(call, |call, key| call.arg(key));
@@ -100,7 +100,6 @@ impl RedisJobStore {
         }
     }
 
-    /// Runs a script and converts its reply with `read`. `name` is the script's name in errors.
     async fn request<T>(
         &self,
         name: &str,
@@ -142,8 +141,8 @@ impl JobStore for RedisJobStore {
             let last_job = match self.servers.run_unsplit(calls, &script, None, &deadline).await? {
                 Some(reply) if reply::repair_status(&reply).is_some() => self.run(&script, deadline.left()).await?,
                 Some(reply) => reply,
-                // The slot is migrating, so the script cannot run. Read the one key directly, so
-                // that calls that need no enqueueing still work.
+                // The slot is migrating, so the script cannot run. Read its one key directly, so
+                // that calls can still run if they need not be enqueued.
                 None => {
                     self.servers
                         .run_command(groups, redis::cmd("HGET").arg((groups, group)), &deadline)

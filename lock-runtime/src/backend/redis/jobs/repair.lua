@@ -84,7 +84,7 @@ local function phases(progress)
   end
 
   -- Restores the group and time of death of evicted jobs, starting at the group's last job. Earlier
-  -- jobs get earlier times, so that a retry keeps their order.
+  -- jobs get earlier times, so that requeuing them keeps their order.
   local function bury_group(group, id, behind)
     local record = record_of(id)
     if record.cause then

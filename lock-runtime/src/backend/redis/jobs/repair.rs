@@ -35,7 +35,7 @@ pub(super) struct Repair {
     /// Identifies this store to the server, which lets one client repair at a time. All repair
     /// tasks of the store use it, so a new task can resume at once.
     client: Uuid,
-    /// The task holds the mutex while it runs, and stores any non-retryable error in it.
+    /// Locked while the repair task runs. Holds the task's non-retryable error, if any.
     failure: Arc<Mutex<Option<BackendError>>>,
 }
 

@@ -1,7 +1,6 @@
 -- Requeues a dead job. ARGV: id, request id. Returns 1 if it was dead, else 0.
 local id, request = ARGV[3], 's:' .. ARGV[4]
--- This request was already applied. The job may have died again since, and must not be retried
--- twice.
+-- Ignore a resent request, even if the job has died again since.
 if is_remembered(request) then
   return 1
 end

@@ -1,7 +1,7 @@
 -- Records a job's result. ARGV: id, token, 1 to notify the workers, result, and then by result:
 --   'dead', 'unsupported'  cause, error
 --   'postponed'            delay, 1 if the job waits for its lock, error
---   'retry'                as for 'postponed', then the cause to record if this was the last attempt
+--   'retry'                as for 'postponed', then the cause in case no attempt is left
 -- Returns 1 (settled), 2 (dead, no attempts left) or 0 (not leased).
 local id, token, must_notify, result = ARGV[3], ARGV[4], ARGV[5] == '1', ARGV[6]
 local record = read(id)

@@ -14,7 +14,8 @@ if type(held) == 'table' then
   return held
 end
 local is_free, may_be_queued = not held, true
--- Peek without writing: after a script's first write, Redis stops enforcing its memory limit.
+-- Check for a waiter without writing, because Redis stops enforcing its memory limit after a
+-- script's first write.
 if is_free and type(redis.pcall('LINDEX', lock.queue, '0')) == 'string' then
   held, gap_ms = queues.grant_next(lock)
   may_be_queued = not queues.is_own(held)

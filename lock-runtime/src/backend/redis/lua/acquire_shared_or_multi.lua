@@ -11,7 +11,7 @@
 -- Several non-waiting claims can be merged into one call. ARGV is then `merged`, followed by each
 -- claim's key count and arguments, and the reply is an array with a reply or error per claim.
 
--- Cached across merged claims. They can share the fast path's fencing token, because they are for
+-- Merged claims share the time and the fast path's fencing token. That is safe because they are for
 -- different locks.
 local time, unused_fence
 
@@ -213,7 +213,7 @@ local function take_or_wait(keys, args, mode, now)
     if not lock.is_queue_empty then
       queues.leave(lock)
       if not mode then
-        -- Mark the lock if waiters remain, so that the release hands it off.
+        -- Mark the lock if waiters remain, so that the release passes it on.
         queues.mark(lock, redis.pcall('LINDEX', lock.queue, '0') and value or '')
       elseif is_new then
         queues.notify_sharing(lock, 1, mode)

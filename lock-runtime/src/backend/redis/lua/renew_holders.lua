@@ -1,7 +1,5 @@
--- Renews locks that have several holders.
--- KEYS: for each claim: lock, set of holders. ARGV: the values of the claims, then their ttls in
--- ms.
--- Returns a digit for each, as renew.lua does.
+-- Renews locks that have several holders. KEYS, per claim: lock, holder set. ARGV: the claims'
+-- values, then their ttls in ms. Returns the same as renew.lua.
 local now = server_ms()
 local replies = {}
 for i = 1, #ARGV / 2 do

@@ -135,9 +135,9 @@ impl QuorumServers {
         Ok(Acquired::granted(Fences::one(fence)))
     }
 
-    /// Chooses the claim's fencing token. Returns false with it if `raise_fence` must still store
-    /// it. That includes votes slower than [`vote_timeout`] (`!is_in_time`), after which a majority
-    /// may no longer hold the lock.
+    /// Returns the claim's fencing token, and whether it is ready to use. If not, `raise_fence`
+    /// must store it first. That is also needed if the votes took longer than [`vote_timeout`]
+    /// (`!is_in_time`), because the claim may have lost its majority.
     fn fence(&self, grants: &GrantedVotes, proposal: u64, is_in_time: bool) -> (Fence, bool) {
         self.observe_votes(grants);
         if grants.is_counted && is_in_time {

@@ -75,8 +75,8 @@ impl Admin for RedlockBackend {
     }
 }
 
-/// Merges the lock names that each server lists. Ends once so many servers have finished that every
-/// majority includes one, so no held lock is missed.
+/// Merges the lock names that each server lists. Ends once every possible majority includes a
+/// server whose scan has finished, so no held lock is missed.
 fn merged(
     servers: &QuorumServers,
     scans: Vec<BoxStream<'static, BackendResult<Vec<String>>>>,

@@ -47,9 +47,9 @@ impl<T: Send + 'static> Drop for FanOut<T> {
         let rest = self
             .tasks
             .track_future(async move { while rest.next().await.is_some() {} });
-        // Prefer the caller's runtime, to avoid a thread switch. No lock leaks if it shuts down: a
-        // dropped release continues on the background runtime, and also undoes a dropped vote
-        // request.
+        // Prefer the caller's runtime, to avoid a thread switch. No lock leaks if that runtime
+        // shuts down: a dropped release continues on the background runtime, and frees any lock
+        // that a dropped vote request took.
         match Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn(boxed(rest))),
             Err(_) => drop(self.background.spawn(rest)),

@@ -2,9 +2,9 @@
 //! Each proposal is larger than the previous one.
 //!
 //! Any proposal is safe: servers reject one that is too low, which only costs a second request. All
-//! managers propose the current time, so it is usually above the servers' counters. They use the
-//! servers' time because a client's clock may be wrong: a fast clock would push the counters ahead,
-//! and a slow clock would always propose too low.
+//! managers propose the current time, which is usually above the servers' counters. A client's own
+//! clock is not used, because it may be wrong: a fast clock would push the counters ahead, and a
+//! slow clock would always propose too low.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

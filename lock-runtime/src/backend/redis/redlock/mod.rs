@@ -236,8 +236,8 @@ fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
         Some((first, rest)) if rest.iter().all(|failure| failure.kind == first.kind) => first.kind,
         _ => BackendErrorKind::Transient,
     };
-    // Unless every server certainly applied nothing, report `Unknown`, so that a possible grant is
-    // released.
+    // Report `Unknown` unless the request certainly had no effect on any server, so that a possible
+    // grant is released.
     let applied = if failures.iter().all(|failure| failure.applied == Applied::No) && !failures.is_empty() {
         Applied::No
     } else {

@@ -13,8 +13,8 @@ use crate::holder::{HeldLock, StoredLock};
 pub(super) enum VoteResult {
     /// A majority granted the lock.
     Granted(GrantedVotes),
-    /// Another claim has, or may have, a majority. `remaining` is the time until a majority of
-    /// servers is free.
+    /// Another claim has, or may have, a majority. [`StoredLock::remaining`] is the time until a
+    /// majority of servers is free.
     Held(Option<StoredLock>),
     /// No claim can have a majority.
     Split,
@@ -277,8 +277,8 @@ pub(super) fn held_by_majority(
     }))
 }
 
-/// Returns true if `missing` more replies cannot change who holds the lock. `votes` has each
-/// server's copy of the lock so far.
+/// Returns true if the outstanding replies cannot change who holds the lock. `missing` is their
+/// number, and `votes` has the copies of the lock received so far.
 pub(super) fn is_decided(votes: &[&HeldLock], missing: usize, quorum: usize) -> bool {
     let same = |value: &str| votes.iter().filter(|vote| vote.lock.value == value).count();
     let most = votes

@@ -16,8 +16,8 @@ use crate::backend::{AfterRelease, Applied, BackendError, BackendResult, Claim, 
 use crate::background::runtime::RunToEnd;
 
 impl QuorumServers {
-    /// Releases the claim on all servers. Returns once a majority agrees; the rest continue in the
-    /// background.
+    /// Releases the claim on all servers. Returns once a majority agrees; the other requests
+    /// continue in the background.
     pub(super) async fn release(
         self: &Arc<Self>,
         claim: &Claim,
@@ -33,7 +33,8 @@ impl QuorumServers {
             }
         }
         release.final_result().ok_or_else(|| BackendError {
-            // Some servers may have released the lock. The others are released in the background.
+            // Some servers may have released the lock. The other releases continue in the
+            // background.
             applied: Applied::Unknown,
             ..no_majority(release.failures, "replied to the release")
         })
@@ -113,7 +114,7 @@ impl ServerRelease {
         if let AfterRelease::TakenFor(remaining) = after
             && let Err(failure) = self.member.record_ttl(remaining, timeout).await
         {
-            // Only log this: the release below reports a failing server.
+            // Only log the error: if the server is failing, the release below reports that.
             tracing::debug!(reason = failure.reason, "could not record how long a lock stays held");
         }
         let Some(pending_claim) = &self.pending_claim else {

@@ -235,16 +235,16 @@ impl GuardedServer {
         {
             let remaining = delay.saturating_sub(server.up);
             let reason = format!(
-                "{address} started {:?} ago and may have lost locks; it votes in {remaining:?}, when the longest ttl is over, or as soon as enough other servers confirm that there were no locks",
+                "{address} started {:?} ago and may have lost locks; it can grant locks again in {remaining:?}, when the longest ttl is over, or as soon as enough other servers confirm that there were no locks",
                 server.up
             );
             self.guard
                 .suspend(self.index, remaining.min(RETRY_DELAY), reason.clone());
             return Err(BackendError::transient(reason));
         }
-        // Restore the fencing token counter before the run id, which lets the server vote. Other
-        // servers may not have replied, so use at least this server's time plus `FENCE_LEAD`: it
-        // accepted no token that high (see `acquire_vote.lua`).
+        // Restore the fencing token counter first, because storing the run id lets the server vote.
+        // Other servers may not have replied, so use at least this server's time plus `FENCE_LEAD`.
+        // This server never accepted a token that high (see `acquire_vote.lua`).
         let fences = others.iter().filter_map(|memory| memory.fence);
         let fence = fences
             .max()
@@ -252,7 +252,7 @@ impl GuardedServer {
             .max(own.time.saturating_add(FENCE_LEAD));
         let raise = RAISE_FENCE.keys(1).arg(names.fence_counter()).arg(fence).with_source();
         store(connection, &raise).await?;
-        // Store the longest ttl before the run id, which tells other managers to trust that ttl.
+        // Store the longest ttl first, because other managers trust it once the run id is stored.
         if let Some(longest) = longest {
             store(connection, cmd("SET").arg(names.longest_ttl()).arg(millis(longest))).await?;
         }

@@ -152,8 +152,8 @@ impl RedisBackend {
         reply::subscriber_counts(reply)
     }
 
-    /// Releases the lock. If `behind` is set, the release uses that connection, so that it arrives
-    /// after an earlier request on it.
+    /// Releases the lock on this server. If `behind` is set, the release is sent on that
+    /// connection, so that it cannot overtake an earlier request.
     pub(super) async fn release_vote(
         &self,
         request: &QuorumRequest,

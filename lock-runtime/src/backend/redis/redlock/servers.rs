@@ -46,8 +46,8 @@ impl QuorumServers {
         Arc::clone(self.claims.lock().entry(claim.value.token).or_insert_with(new))
     }
 
-    /// Adds a vote to the count. `Busy` is no conflict if this manager has already released the
-    /// holder's claim.
+    /// Adds a vote to the count. A `Busy` vote does not count as a conflict if this manager has
+    /// already released the claim that it names.
     pub(super) fn count_vote(&self, count: &mut VoteCount, vote: BackendResult<Vote>) {
         match &vote {
             Ok(Vote::Busy { holder, .. }) if self.releases.is_released(holder) => count.add_released(),

@@ -7,8 +7,8 @@
 
 -- Draws `count` (at most 1000) new fencing tokens. Returns the first one, or nil and the error.
 local function draw_fences(stream, count)
-  -- Trim the many per-slot streams (names ending in '}') on every XADD. That is slower, but saves
-  -- memory.
+  -- Trim per-slot streams (names ending in '}') on every XADD. That is slower, but saves memory,
+  -- because there are many.
   local kept = string.sub(stream, -1) == '}' and '0' or '1'
   local id = redis.pcall('XADD', stream, 'NOMKSTREAM', 'MAXLEN', '~', kept, '*', 'f', '')
   local ms, number, is_new
@@ -18,8 +18,8 @@ local function draw_fences(stream, count)
     local time = redis.pcall('EXISTS', stream) == 0 and redis.pcall('TIME')
     is_new = time and not time.err
     if is_new then
-      -- Use the microseconds as the sequence number, to exceed the ids of a stream that was deleted
-      -- in this millisecond.
+      -- Use the microseconds as the sequence number, so that the id exceeds those of a stream
+      -- deleted in this millisecond.
       ms, number = time[1] * 1000 + math.floor(time[2] / 1000), time[2] % 1000
     else
       id = redis.pcall('XADD', stream, 'MAXLEN', '0', '*', 'f', '')

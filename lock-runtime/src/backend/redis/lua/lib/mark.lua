@@ -1,6 +1,6 @@
 -- A waiter appends this mark to the value of an exclusive lock. The holder's conditional delete
--- then fails, so it runs the release script, which hands off the lock atomically. Keep in sync with
--- `reply.rs`.
+-- then fails, and the holder runs the release script, which passes the lock on atomically. Keep in
+-- sync with `reply.rs`.
 local MARK = '\t-waited'
 
 -- Returns true if `held`, the lock's stored value, equals `value` with or without the mark.

@@ -19,8 +19,8 @@
 -- permission for it, or if another client uses its key.
 
 -- Returns the wait queue functions for the claim `value` at time `now`. Their `lock` argument is a
--- table of keys: {name, stream, queue, holders}. Fast paths avoid it: it is as slow as a Redis
--- command.
+-- table of keys: {name, stream, queue, holders}. Fast paths do not call this, because it is as slow
+-- as a Redis command.
 local function wait_queues(value, now)
   local queues = {}
   -- Limits the number of expired entries skipped per call, because the script blocks the server.
@@ -60,7 +60,7 @@ local function wait_queues(value, now)
   end
   queues.parse = parse
 
-  -- A gap is an entry that keeps the lock free and holds back the waiters behind it.
+  -- Returns true for a placeholder entry, which keeps the lock free for polling clients.
   local function is_gap(position)
     return position.keep_ms == '0'
   end
@@ -189,9 +189,9 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Grants or reserves the lock for the first waiter with a valid entry, notifies that waiter and
-  -- the next one, and returns its value. If that waiter is this claim, only removes its entry. If
-  -- the first entry is a pause (`is_gap`), returns nil and its remaining ms.
+  -- Grants or reserves the lock for the first waiter with a valid entry, and returns that waiter's
+  -- value. Notifies the first two waiters. If the first is this claim, only removes its entry. If
+  -- the first entry is a placeholder (`is_gap`), returns nil and its remaining ms.
   --
   -- LPOP or PEXPIRE must be the first write, so that a server that is out of memory accepts the
   -- later writes.
@@ -236,8 +236,8 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Hands off a lock without a holder to the next waiter, or deletes it. `channel` notifies
-  -- watchers outside the wait queue.
+  -- Passes a lock that has no holder to the next waiter, or else deletes the lock. `channel`
+  -- notifies watchers outside the wait queue.
   function queues.pass_on(lock, channel)
     local next, gap_ms = queues.grant_next(lock)
     if is_own(next) then
@@ -267,9 +267,8 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Releases the claim's exclusive lock, or removes its wait queue entry. `held` is the lock's
-  -- stored value, and `stay_ms` is how long the lock remains held. Returns 1 (released), 0
-  -- (missing) or 2 (held by another claim).
+  -- Releases the claim's exclusive lock after `stay_ms`, or removes its wait queue entry. `held` is
+  -- the lock's stored value. Returns 1 (released), 0 (missing) or 2 (held by another claim).
   function queues.release(lock, held, stay_ms, channel)
     if is_own(held) and stay_ms > 0 then
       redis.call('PEXPIRE', lock.name, stay_ms)
