@@ -53,8 +53,8 @@ impl Child {
     /// SIGSTOP; returns when every thread of it is paused.
     fn pause(&self) {
         self.0.pause();
-        let stands_still = || platform::stands_still(self.0.id());
-        eventually_blocking("the process stands still", LATE, stands_still);
+        let is_paused = || platform::is_paused(self.0.id());
+        eventually_blocking("the process is paused", LATE, is_paused);
     }
 
     /// Ends its standard input, waits until it is gone, and gives what it said since the last

@@ -60,7 +60,7 @@ impl Shop {
                     }
                 }
             };
-            assert_eq!(within(LATE * 2, "a stored call's end", end).await, JobOutcome::Done);
+            assert_eq!(within(LATE * 2, "a job's end", end).await, JobOutcome::Done);
         }
     }
 

@@ -91,12 +91,12 @@ struct Database {
 }
 
 impl Database {
-    /// Warns, at most once a minute, that the server process `process` blocks VACUUM.
-    fn warn_of_old_snapshot(&self, process: u64) {
+    /// Warns, at most once a minute, that the PostgreSQL session `pid` blocks VACUUM.
+    fn warn_of_old_snapshot(&self, pid: u64) {
         let minute = self.created.elapsed().as_secs() / 60;
         if self.next_warning_minute.fetch_max(minute + 1, Ordering::Relaxed) <= minute {
             tracing::warn!(
-                pid = process,
+                pid,
                 "a PostgreSQL session keeps an old snapshot, so VACUUM cannot remove the rows of released locks; end its transaction (see `pg_stat_activity`)"
             );
         }
@@ -211,11 +211,11 @@ impl PostgresBackend {
         *in_flight = InFlight::Lost;
         let reply = reply?;
         if let AcquireReply::Granted {
-            old_snapshot: Some(process),
+            old_snapshot: Some(pid),
             ..
         } = reply
         {
-            self.database.warn_of_old_snapshot(process);
+            self.database.warn_of_old_snapshot(pid);
         }
         reply.into_acquired(claim, request).ok_or_else(error::unreadable_reply)
     }

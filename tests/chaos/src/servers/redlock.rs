@@ -34,7 +34,7 @@ impl Redlock {
             Fault::Pause => server.pause(),
             Fault::Flush => tell(server, &["FLUSHALL"])?,
             Fault::Fill => tell(server, &["CONFIG", "SET", "maxmemory", "1"])?,
-            other => bail!("`{}` does not happen to independent servers", other.name()),
+            other => bail!("`{}` does not happen to Redlock servers", other.name()),
         }
         Ok(())
     }

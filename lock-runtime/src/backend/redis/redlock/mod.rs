@@ -143,7 +143,7 @@ impl RedlockBackend {
 }
 
 impl Backend for RedlockBackend {
-    /// No shared locks, cached results or jobs: independent servers cannot agree on them.
+    /// No shared locks, cached results or jobs: Redlock servers cannot agree on them.
     fn capabilities(self: Arc<Self>, _namespace: &str) -> Capabilities {
         Capabilities {
             releases: self.0.releases.clone(),
@@ -158,7 +158,7 @@ impl Backend for RedlockBackend {
             if count.is_multiple_of(2) {
                 tracing::warn!(
                     servers = count,
-                    "an even number of Redlock servers tolerates no more failures than one server fewer; use an odd number"
+                    "an even number of Redlock servers adds no fault tolerance (4 tolerate one failure, as 3 do); use an odd number; use an odd number"
                 );
             }
             let replies = join_all(self.0.members.iter().map(|member| member.check(timeout))).await;
