@@ -139,7 +139,7 @@ fn option_name(input: ParseStream<'_>) -> syn::Result<Ident> {
     }
     if input.peek(LitStr) {
         let literal: LitStr = input.fork().parse()?;
-        return Err(input.error(format!("a value without a name: write `key = {:?}`", literal.value())));
+        return Err(input.error(format!("missing option name: write `key = {:?}`", literal.value())));
     }
     Err(input.error("expected an option, for example `key = \"order:<id>\"`"))
 }
@@ -152,7 +152,7 @@ fn option_value(input: ParseStream<'_>, name: &Ident) -> syn::Result<Value> {
         let message = if input.peek(token::Paren) {
             format!("options are written with `=`: `{name} = ...`")
         } else {
-            format!("expected `=` and a value, or a comma, after `{name}`")
+            format!("expected `=` or `,` after `{name}`")
         };
         return Err(input.error(message));
     }
@@ -164,10 +164,10 @@ fn option_value(input: ParseStream<'_>, name: &Ident) -> syn::Result<Value> {
         ));
     }
     if input.peek(Token![>]) || input.peek(Token![=]) {
-        return Err(input.error(format!("options are written with `=` alone: `{name} = ...`")));
+        return Err(input.error(format!("expected a single `=`: write `{name} = ...`")));
     }
-    // Try the list on a fork first: if parsing failed on `input`, syn would report the rest of the
-    // list as a second error.
+    // Parse the list on a fork of `input` first. If parsing failed on `input` itself, syn would
+    // report the rest of the list as a second error.
     if input.peek(token::Bracket)
         && let Err(error) = input.fork().parse::<Expr>()
     {

@@ -94,7 +94,7 @@ fn check_ttl(args: &Args, errors: &mut Errors) {
         errors.over(
             at,
             format!(
-                "a lease of {} cannot be renewed in time: write at least \"{shortest}\"",
+                "a `ttl` of {} is too short to renew the lease in time: write at least \"{shortest}\"",
                 display(ttl)
             ),
         );
@@ -116,7 +116,7 @@ fn check_renew(args: &Args, errors: &mut Errors) {
         let half = display(ttl / 2);
         errors.over(
             at,
-            format!("one failed renewal would lose the lease: write at most half of the ttl, `renew = \"{half}\"`, or leave `renew` out"),
+            format!("`renew` is so long that one failed renewal would lose the lease: write at most half of the ttl, `renew = \"{half}\"`, or leave `renew` out"),
         );
     }
 }

@@ -13,8 +13,8 @@ use syn::spanned::Spanned;
 /// The name of the variable for the `LostReason`.
 const REASON: &str = "reason";
 
-/// Finds the parameters that `call`, the `compensate` expression, uses. Reports `&mut` ones, which
-/// cannot be cloned.
+/// Finds the parameters that the `compensate` expression (`call`) uses. Reports an error for each
+/// `&mut` parameter among them, because it cannot be cloned.
 pub(crate) fn check(call: &Expr, item: &Item, errors: &mut Errors) -> Compensation {
     let span = call.span();
     let mut tokens = call.to_token_stream();

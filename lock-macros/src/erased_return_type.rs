@@ -4,8 +4,8 @@ use crate::item::Item;
 use syn::visit_mut::{self, VisitMut};
 use syn::{Token, Type, TypeInfer};
 
-/// Returns the declared return type, if any, with `_` for each `impl Trait`, which a body cannot
-/// contain.
+/// Returns the declared return type, if any. Each `impl Trait` is replaced by `_`, because
+/// `impl Trait` is not allowed inside a body.
 pub(crate) fn erased(item: &Item) -> Option<Type> {
     let mut ty = item.body.output.clone()?;
     Erase.visit_type_mut(&mut ty);

@@ -151,7 +151,7 @@ pub(crate) fn backoff(name: &Ident, value: &Value) -> Result<(Duration, Duration
 
 pub(crate) fn once(name: &Ident, value: &Value) -> Result<Time, String> {
     let time = time(value).unwrap_or_else(|| Err(as_string(name, value, "24h", "a duration")))?;
-    // `test`: unit tests use `once` even if its feature is off.
+    // The condition includes `test`, because unit tests use `once` even if its feature is off.
     needs_feature("once", "once", cfg!(any(feature = "once", test)))?;
     Ok(time)
 }
@@ -160,7 +160,7 @@ pub(crate) fn renew(name: &Ident, value: &Value) -> Result<Renew, String> {
     match value.literal() {
         Some(Lit::Bool(literal)) if !literal.value => Ok(Renew::Never),
         Some(Lit::Bool(_)) => Err(
-            "`renew = true` has no effect: leave `renew` out for a renewal every third of the ttl, or write how often, \
+            "`renew = true` has no effect: renewal is on by default, three times per ttl; leave `renew` out, or write an interval, \
                  `renew = \"3s\"`"
                 .to_owned(),
         ),
@@ -180,7 +180,8 @@ pub(crate) fn policy(name: &Ident, value: &Value) -> Result<Policy, String> {
     ];
     let policy = one_of(name, value, "policy", "policies", &policies)?;
     if policy == Policy::Queue {
-        // `test`: unit tests use `"queue"` even if its feature is off.
+        // The condition includes `test`, because unit tests use `"queue"` even if its feature is
+        // off.
         needs_feature("\"queue\"", "queue", cfg!(any(feature = "queue", test)))?;
     }
     Ok(policy)

@@ -75,7 +75,7 @@ pub(crate) fn without(item: TokenStream) -> TokenStream {
     tokens
 }
 
-const SUPPORTED: &str = "write `#[serde(default)]`, `#[serde(default = \"path\")]` or `#[serde(alias = \"former name\")]`; anything else belongs on the type";
+const SUPPORTED: &str = "write `#[serde(default)]`, `#[serde(default = \"path\")]` or `#[serde(alias = \"former name\")]`; put other serde attributes on the definition of the parameter's type";
 
 /// Reads `#[serde(default)]`, `#[serde(default = "path")]` and `#[serde(alias = "name")]`.
 pub(crate) fn serde(attrs: &[Attribute], errors: &mut Errors) -> Serde {

@@ -20,7 +20,8 @@ pub(crate) enum ParamKind {
     Receiver { this: Ident, passing: Passing },
     /// `id: u64`, `mut id: u64`
     Named { name: Ident, passing: Passing },
-    /// `_: T`: gets a name, so that it can be dropped before the lock is released.
+    /// `_: T`: the parameter gets a hidden name, so that it can be dropped before the lock is
+    /// released.
     Unnamed { hidden: Ident },
     /// `Path(id): T`: the pattern stays in the signature, because other attributes may use the name
     /// `id`. In `(a, _): T`, the `_` gets a hidden name, so that its value can be dropped before
@@ -95,7 +96,7 @@ pub(crate) fn parse(sig: &Signature, queue_attrs: Vec<QueueAttributes>, attrs: &
         .collect()
 }
 
-/// Analyses one parameter. `used` are the names in the attributes of other macros.
+/// Analyses one parameter. `used` lists the names that appear in the attributes of other macros.
 fn param(position: usize, arg: &FnArg, queue_attrs: QueueAttributes, used: &[Ident], has_other_macros: bool) -> Param {
     match arg {
         FnArg::Receiver(receiver) => {

@@ -1,4 +1,4 @@
-//! Converts the placeholders of a template to expressions with the function's parameters.
+//! Converts the placeholders of a key template to expressions that read the function's parameters.
 
 use crate::error::Errors;
 use crate::item::Item;
@@ -158,7 +158,9 @@ fn unknown<'a>(placeholder: &Placeholder, bindings: impl Iterator<Item = &'a Ide
         return format!("`<{text}>` names `self`, but the function is not a method: use a parameter");
     }
     if names().next().is_none() {
-        return format!("`<{text}>` names no parameter: the function has none; write `<<` for the character `<`");
+        return format!(
+            "`<{text}>` names no parameter: the function has none; add one, or write `<<` and `>>` for literal brackets"
+        );
     }
     format!(
         "`<{text}>` names no parameter{}",

@@ -79,7 +79,7 @@ pub(crate) struct QueuePlan {
     pub(crate) arguments: Vec<Argument>,
 }
 
-/// Where a worker gets an argument from when it runs a job.
+/// The source of an argument when a worker runs a job.
 pub(crate) enum Argument {
     /// `#[state]`: the worker's value of this type.
     State(Box<Type>),

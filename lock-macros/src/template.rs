@@ -101,8 +101,8 @@ pub(crate) fn placeholder(text: &str) -> Result<Placeholder, String> {
     }
     let malformed = |why: &str| {
         format!(
-            "`<{text}>` {why}: a placeholder is a parameter or `self`, then any of `.field`, `.0`, `.method()`; \
-             for anything else write the key as an expression"
+            "`<{text}>` {why}: start with a parameter or `self`, optionally followed by fields or method calls \
+             without arguments, as in `<order.id>` or `<self.name()>`; for anything else write the key as an expression"
         )
     };
     let mut steps = text.split('.');
@@ -170,7 +170,7 @@ fn check_separators(parts: &[Part]) -> Vec<String> {
                 {
                     let (a, b) = (&previous.text, &placeholder.text);
                     problems.push(format!(
-                        "`<{a}>` and `<{b}>` need one of `:`, `/`, `|` and `#` between them, so that different values \
+                        "`<{a}>` and `<{b}>` need a separator (`:`, `/`, `|` or `#`) between them, so that different values \
                          never make the same key: write `<{a}>:<{b}>`"
                     ));
                 }

@@ -20,7 +20,8 @@ use crate::key::Key;
 use crate::manager::{LockManager, ManagerInner};
 use crate::options::{MAX_DURATION, check_ttl};
 
-/// Must stay below the 5 s that [`LockManagerBuilder::connect`] documents.
+/// This must stay below 5 s, because [`LockManagerBuilder::connect`] promises to fail within that
+/// time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The settings of a [`LockManager`], from [`LockManager::builder`].
@@ -113,9 +114,9 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets a `postgres://` URL for the same database as [`url`](Self::url) that bypasses a
-    /// transaction-mode pooler. The manager opens one connection to it, to be notified of releases
-    /// immediately.
+    /// Sets a `postgres://` URL that bypasses a transaction-mode pooler. It must lead to the same
+    /// database as [`url`](Self::url). The manager opens one connection with it, to be notified of
+    /// releases immediately.
     ///
     /// Behind a pooler and without this URL, waiters poll every 500 ms. Without a pooler you do not
     /// need it.
@@ -132,9 +133,9 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Calls `credentials` for the user and the password of each new connection, instead of taking
-    /// them from the URL. This is for passwords that change, such as the tokens of AWS IAM or
-    /// Microsoft Entra ID.
+    /// Gets the user and the password for each new connection by calling `credentials`, instead of
+    /// taking them from the URL. This is for passwords that change, such as the tokens of AWS IAM
+    /// or Microsoft Entra ID.
     ///
     /// ```no_run
     /// # async fn token() -> Result<String, std::io::Error> { Ok(String::new()) }
@@ -251,8 +252,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Configures a manager for the CLI, which never acquires locks. It needs fewer permissions,
-    /// and also works on Redlock servers that do not grant locks yet.
+    /// Configures a manager for the CLI, which never acquires locks. Such a manager needs fewer
+    /// permissions, and also works on Redlock servers that do not grant locks yet.
     #[cfg(feature = "cli-core")]
     pub(crate) fn operator(mut self) -> Self {
         self.settings.is_operator = true;
@@ -282,8 +283,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets the label that is stored with each lock, for operators. Default: the host name and the
-    /// process id, as in `web-1:4711`.
+    /// Sets the label that is stored with each lock, so that operators can see who holds it.
+    /// Default: the host name and the process id, as in `web-1:4711`.
     ///
     /// The label has at most 256 bytes and no control characters. Do not put a secret into it.
     pub fn owner(mut self, owner: impl Into<String>) -> Self {
@@ -304,9 +305,9 @@ impl LockManagerBuilder {
 
     /// Sets how long a call without its own `wait` waits for a held lock or an unavailable backend.
     ///
-    /// Default: 10 s for the backend. For the lock, the default is 10 s or the call's `ttl` + 5 s,
-    /// whichever is longer, so that a killed holder's lease with the same `ttl` expires during the
-    /// wait. Calls with `on_conflict = "skip"` wait for the backend only.
+    /// By default, a call waits 10 s for the backend. For the lock, it waits 10 s or its `ttl` + 5
+    /// s, whichever is longer. So if a holder with the same `ttl` was killed, its lease expires
+    /// during the wait. Calls with `on_conflict = "skip"` wait for the backend only.
     pub fn default_wait(mut self, wait: Duration) -> Self {
         self.default_wait = Some(wait);
         self
@@ -350,8 +351,8 @@ impl LockManagerBuilder {
             ));
         };
         let (backend, clock_source) = url::open(&address, &self.settings)?;
-        // Make this thread, usually the main thread, wait for pending releases when it exits. Do it
-        // now, because the first call may run on another thread.
+        // Make this thread, usually the main thread, wait for pending releases when it exits. This
+        // cannot be left to the first lock call, which may run on another thread.
         crate::background::thread_exit::wait_at_thread_exit();
         let mut context = ManagerContext::new(backend, self.settings.namespace, &owner);
         (context.default_ttl, context.default_wait) = (self.settings.default_ttl, self.default_wait);
@@ -427,8 +428,9 @@ impl LockManager {
     }
 }
 
-/// Returns true if appending a key to the namespace cannot change the hash tag (see the Redis
-/// Cluster specification). Otherwise a lock and its helper keys could end up in different slots.
+/// Returns true if the namespace has no `{`, or has a complete, non-empty hash tag (see the Redis
+/// Cluster specification). With any other namespace, a lock and its helper keys could end up in
+/// different slots.
 fn has_complete_hash_tag(namespace: &str) -> bool {
     match namespace.split_once('{') {
         None => true,

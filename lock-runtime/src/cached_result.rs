@@ -1,5 +1,5 @@
-//! The record that `once` caches after a success: the value, and the function and fingerprint it
-//! belongs to.
+//! The record that `once` caches after a successful call. It contains the returned value, the name
+//! of the function, and the call's fingerprint.
 //!
 //! ```json
 //! {"function":"shop::charge","fingerprint":"9f86d0…","value":{"receipt":7}}
@@ -28,7 +28,7 @@ pub fn fingerprint<T: AsRef<[u8]> + ?Sized>(request: &T) -> Fingerprint {
 
 #[derive(Clone, Copy)]
 pub(crate) struct Function {
-    /// The module path and name that operators see.
+    /// The function's module path and name, as they are shown to operators.
     pub(crate) path: &'static str,
     /// The `type_name` of an item declared inside the function. Unlike `path`, it includes the type
     /// that a method belongs to.

@@ -23,15 +23,17 @@ pub enum LockError {
     )]
     #[non_exhaustive]
     Conflict {
-        /// The requested lock. If several were requested, the one that another caller held.
+        /// The requested lock. If several were requested, this is the one that another caller held.
         key: Key,
         /// How long the call waited.
         waited: Duration,
-        /// The holder at the last attempt, if the backend reported it.
+        /// Who held the lock at the call's last attempt to acquire it, if the backend reported
+        /// that.
         holder: Option<Box<Holder>>,
     },
-    /// The backend did not reply, or refused the request: it is out of memory, read-only or still
-    /// loading, or the user lacks a permission. If a call returns this, its body did not run.
+    /// The backend did not reply, or it refused the request. It refuses if it is out of memory,
+    /// read-only or still loading, or if the user lacks a permission. If a call returns this, its
+    /// body did not run.
     #[error("lock backend unavailable{}: {reason}", for_key(.key.as_ref()))]
     #[non_exhaustive]
     Unavailable {
@@ -113,8 +115,8 @@ pub enum LockError {
         /// What is wrong, and how to fix it.
         reason: String,
     },
-    /// The backend has a value of another type under this key, so it is not a lock. The value was
-    /// not changed.
+    /// The backend already uses this key for a value whose data type is not that of a lock. The
+    /// value was not changed.
     #[error(
         "the backend holds a value of another type under the key of lock `{key}`, and it was not changed; use another key or another namespace"
     )]
@@ -302,8 +304,8 @@ impl LockError {
         }
     }
 
-    /// Creates a `Conflict` that names the held key. If it is not known which key is held, names
-    /// the first one.
+    /// Creates a `Conflict` that names the held key, or the first of `keys` if it is not known
+    /// which one is held.
     pub(crate) fn held_by(keys: &Keys, waited: Duration, holder: Option<StoredLock>) -> Self {
         let key = holder
             .as_ref()

@@ -13,7 +13,7 @@ pub(crate) struct StoredLock {
     /// The lock's value: an [`OwnerToken`](crate::backend::OwnerToken) as text, or whatever another
     /// client library stored.
     pub(crate) value: String,
-    /// The remaining time without a renewal; `None`: the lock has no ttl.
+    /// How long the lock stays held without a renewal, or `None` if it has no ttl.
     pub(crate) remaining: Option<Duration>,
     /// In the reply to a multi-key claim, the index of this lock among the claim's keys.
     /// Otherwise 0.
@@ -23,9 +23,9 @@ pub(crate) struct StoredLock {
 /// A held lock and its waiters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct HeldLock {
-    /// Includes the namespace.
+    /// The lock's full name, including the namespace.
     pub(crate) name: String,
-    /// The oldest holder.
+    /// The stored value and remaining time of the lock's oldest holder.
     pub(crate) lock: StoredLock,
     /// The number of concurrent holders, at least 1.
     pub(crate) holders: u64,

@@ -23,8 +23,8 @@ pub(crate) const RESERVED_PREFIX: &str = "distributed-lock:";
 /// | [`Key::from_segments`] | encodes values and joins them with `:` |
 #[derive(Clone)]
 pub struct Key {
-    /// The namespace of the manager that last used the key, followed by the key. They share one
-    /// string, so that the full name needs no copy.
+    /// The key, prefixed with the namespace of the manager that last used it. Both are in one
+    /// string, so that the lock's full name can be read without a copy.
     text: String,
     namespace_len: usize,
 }
@@ -122,7 +122,7 @@ impl Key {
         Err(LockError::InvalidKey { key, reason })
     }
 
-    /// The first 80 characters, for the text of an error.
+    /// Returns the key cut to its first 80 characters, for error messages.
     pub(crate) fn shortened(&self) -> Self {
         let key = self.as_str();
         match key.char_indices().nth(80) {

@@ -15,7 +15,8 @@ const MIN_RENEW: Duration = Duration::from_millis(1);
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(100 * 31_557_600);
 pub(crate) const DEFAULT_TTL: Duration = Duration::from_secs(30);
 pub(crate) const DEFAULT_WAIT: Duration = Duration::from_secs(10);
-/// How far the default wait outlasts the ttl. A killed holder keeps the lock for one ttl.
+/// By default, a call waits at least this much longer than the ttl, because the lock of a killed
+/// holder stays held for one ttl.
 const DEFAULT_WAIT_AFTER_TTL: Duration = Duration::from_secs(5);
 /// The shortest and the longest delay between two attempts, unless the call sets a backoff.
 const DEFAULT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
@@ -61,7 +62,8 @@ pub(crate) enum LockMode {
     Exclusive,
     /// All other calls with this mode.
     Shared,
-    /// Other calls with `permits`. The number is the maximum of concurrent holders, at least 2.
+    /// Other calls with `permits`. The value is the maximum number of concurrent holders, and is at
+    /// least 2.
     Permits(u32),
 }
 
@@ -121,7 +123,7 @@ pub struct CallOptions {
     pub(crate) stopped_by: StoppedBy,
 }
 
-/// `const` methods, so that the options of an attribute are a constant.
+/// These methods are `const`, so that the macro can build an attribute's options as a constant.
 #[allow(
     missing_docs,
     reason = "named as the attribute's options, which are documented there"
@@ -286,7 +288,8 @@ pub(crate) struct ResolvedOptions {
     pub(crate) caller: Caller,
     /// True if the call has `once`: it stops waiting when another call caches a result.
     pub(crate) awaits_result: bool,
-    /// How much of its `wait` the call has already spent queued at a concurrency limit.
+    /// How much of its `wait` the call has already spent waiting for a permit from a concurrency
+    /// limit.
     pub(crate) delay: Duration,
 }
 
@@ -294,8 +297,8 @@ pub(crate) struct ResolvedOptions {
 pub(crate) struct WaitLimits {
     /// How long to wait for a held lock. `None` means no waiting.
     pub(crate) holder: Option<Duration>,
-    /// How long to wait for an unavailable backend. `None`: retry only to learn whether an
-    /// unanswered request acquired the lock.
+    /// How long to wait for an unavailable backend. With `None`, the call retries only to learn
+    /// whether an unanswered request acquired the lock.
     pub(crate) backend: Option<Duration>,
 }
 

@@ -22,7 +22,8 @@ use crate::manager::LockManager;
 use crate::options::{CallOptions, Caller};
 use crate::telemetry;
 
-/// The range of `lead`'s retry delay after a refused login or a missing permission.
+/// The range of the delay before `lead` retries, if its login was refused or a permission is
+/// missing.
 const REFUSED_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
 /// A request for one lock ([`LockManager::lock`]) or several ([`LockManager::lock_all`]). It has
@@ -77,7 +78,7 @@ impl LockManager {
     }
 
     fn request_for(&self, keys: Keys, caller: &'static Location<'static>) -> LockRequest {
-        // Default to the file name. A line number would change with unrelated edits.
+        // The default name is the caller's file. A line number would change with unrelated edits.
         let file = caller.file();
         LockRequest {
             manager: self.clone(),
@@ -285,9 +286,9 @@ impl LockRequest {
     /// The key or the [`fingerprint`](Self::fingerprint) must cover everything that the result
     /// depends on. The first `Ok` is cached for `result_ttl`, counted from the end of the call.
     /// After an `Err`, a panic, a lost lease or a crash, nothing is cached, and the next call runs
-    /// its body. A waiting call does so immediately. The lock is held until the result is stored.
-    /// If storing does not succeed within one ttl, a warning is logged, and the next call runs its
-    /// body again. [`LockManager::forget`] removes a cached result.
+    /// its body. If a call is already waiting, it starts immediately. The lock is held until the
+    /// result is stored. If storing does not succeed within one ttl, a warning is logged, and the
+    /// next call runs its body again. [`LockManager::forget`] removes a cached result.
     ///
     /// Requires the feature `once`. Not supported with Redlock.
     ///

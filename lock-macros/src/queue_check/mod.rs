@@ -133,15 +133,13 @@ fn check_is_safe(item: &Item, errors: &mut Errors) {
 fn check_is_not_generic(item: &Item, errors: &mut Errors) {
     for param in &item.sig.generics.params {
         let (what, instead) = match param {
-            GenericParam::Lifetime(_) => ("lifetime", "leave it out, and write owned types for the parameters"),
-            GenericParam::Type(_) => ("type parameter", "write the type itself"),
-            GenericParam::Const(_) => ("const parameter", "write a parameter, or the value itself"),
+            GenericParam::Lifetime(_) => ("lifetime", "remove the lifetime, and give the parameters owned types"),
+            GenericParam::Type(_) => ("type parameter", "write a concrete type"),
+            GenericParam::Const(_) => ("const parameter", "write an ordinary parameter or a fixed value"),
         };
         errors.over(
             param,
-            format!(
-                "a worker that runs a job does not know the {what} of its caller, so {QUEUE} allows none: {instead}"
-            ),
+            format!("{QUEUE} does not allow generics, because a job cannot store the {what} of a call: {instead}"),
         );
     }
 }
@@ -172,9 +170,9 @@ fn argument(param: &Param, pat: &TokenStream, ty: &Type, errors: &mut Errors) ->
             pat,
             match &param.kind {
                 ParamKind::Unnamed { .. } => {
-                    "a job argument needs a name, and `_` is not a name: write one, for example `_unused`".to_owned()
+                    "a job stores its arguments by name, and `_` is not a name: write for example `_unused`".to_owned()
                 }
-                _ => "a job argument needs a name, and a pattern is not a name: write a name, and destructure the value in \
+                _ => "a job stores its arguments by name, and a pattern is not a name: write a name, and destructure the value in \
                       the body"
                     .to_owned(),
             },
@@ -191,7 +189,8 @@ fn argument(param: &Param, pat: &TokenStream, ty: &Type, errors: &mut Errors) ->
     })
 }
 
-/// Returns true if the parameter has `#[state]`. Reports wrong forms of it.
+/// Returns true if the parameter has `#[state]`. Reports an error if that attribute is written
+/// incorrectly.
 fn check_state_attribute(param: &Param, errors: &mut Errors) -> bool {
     let queue_attrs = &param.queue_attrs;
     for attr in &queue_attrs.state {
@@ -218,12 +217,15 @@ fn check_state_attribute(param: &Param, errors: &mut Errors) -> bool {
 
 /// Returns the `T` in a `#[state]` parameter of type `&T`. Any other type is an error.
 fn state(pat: &TokenStream, ty: &Type, errors: &mut Errors) -> Option<Type> {
-    let why = "many calls use the worker's state at the same time";
+    let why = "a `#[state]` value is shared between jobs";
     let reference = match ungrouped(ty) {
         Type::Reference(reference) => reference,
         other => {
             let owned = written(other);
-            errors.over(ty, format!("{why}: write `#[state] {pat}: &{owned}`"));
+            errors.over(
+                ty,
+                format!("{why}, so the parameter must be a reference: write `#[state] {pat}: &{owned}`"),
+            );
             return None;
         }
     };
@@ -267,7 +269,7 @@ fn state(pat: &TokenStream, ty: &Type, errors: &mut Errors) -> Option<Type> {
         Some(Found::Borrow(at)) => {
             errors.over(
                 at,
-                "a worker's state outlives every job, so it cannot borrow: write a type that owns its values",
+                "a `#[state]` value outlives every job, so it cannot borrow: write a type that owns its values",
             );
             None
         }
@@ -308,9 +310,7 @@ fn check_is_owned(pat: &TokenStream, ty: &Type, errors: &mut Errors) -> bool {
 }
 
 fn no_opaque() -> String {
-    format!(
-        "a worker that runs a job does not know the type of an `impl Trait`, so {QUEUE} allows none: write the type itself"
-    )
+    format!("with {QUEUE}, a job cannot store the type of an `impl Trait` parameter: write a concrete type")
 }
 
 /// Returns the paths in `formerly` (`crate_name::module::function`) and reports invalid ones.

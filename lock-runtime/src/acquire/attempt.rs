@@ -53,7 +53,7 @@ pub(crate) fn wall_time() -> u64 {
 
 #[derive(Debug)]
 pub(crate) enum NotGranted {
-    /// Another claim has the lock. `None`: its holder is unknown.
+    /// Another claim holds the lock. The value is `None` if the holder is unknown.
     Busy(Option<StoredLock>),
     /// Like `Busy`, but the claim now has a position in the backend's wait queue.
     Queued(Option<StoredLock>),

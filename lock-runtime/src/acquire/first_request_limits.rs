@@ -17,21 +17,21 @@ use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
 use crate::mutex::Mutex;
 
-/// The maximum number of readers of one lock that send their first request at once. A connection
-/// keeps fewer requests in flight, so this costs no throughput.
+/// The maximum number of readers of one lock that send their first request at once. This limit
+/// costs no throughput, because a connection keeps even fewer requests in flight.
 pub(super) const MAX_READER_REQUESTS: usize = if cfg!(test) { 256 } else { 8_192 };
 /// The maximum number of concurrent cached-result reads, across all locks. At a round-trip time of
 /// 80 ms it allows 25,000 calls per second, about what two cores can send.
 #[cfg(feature = "once")]
 pub(super) const MAX_RESULT_READS: usize = MAX_READER_REQUESTS / 4;
 
-/// The limit is lifted if no waiting call gets a permit for this long. Then the server is
-/// unreachable, or the calls with permits are not being polled.
+/// The limit is lifted if no waiting call gets a permit for this long. Such a stall means that the
+/// server is unreachable, or that the calls with permits are not being polled.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
 
 pub(crate) struct Limit {
     capacity: usize,
-    /// Closed and replaced to let all waiting calls through.
+    /// To let all waiting calls through, this semaphore is closed, which wakes them, and replaced.
     permits: Mutex<Arc<Semaphore>>,
     /// Counts the calls that have waited for a permit and got it.
     passed: AtomicU64,
@@ -66,8 +66,9 @@ impl Limit {
         })
     }
 
-    /// Waits for a permit, and fails as overloaded at `until`. Returns `None` after [`STUCK_AFTER`]
-    /// without progress; the call then continues without a permit.
+    /// Waits for a permit, and fails with an overload error if none is available by `until`.
+    /// Returns `None` if no call has got a permit for [`STUCK_AFTER`]; this call then continues
+    /// without one.
     pub(super) async fn pass(
         self: Arc<Self>,
         background: &BackgroundRuntime,
@@ -97,7 +98,8 @@ impl Limit {
                 break;
             }
         }
-        // Reset the flag first, so that a call waiting on the new semaphore starts another task.
+        // Reset the flag first, so that a call that waits on the new semaphore starts a new `watch`
+        // task.
         self.is_watched.store(false, Ordering::Release);
         let stuck = std::mem::replace(&mut *self.permits.lock(), Arc::new(Semaphore::new(self.capacity)));
         stuck.close();

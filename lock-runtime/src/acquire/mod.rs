@@ -36,8 +36,8 @@ use crate::telemetry::Telemetry;
 
 /// The total time for all requests of a call without `wait`. Such a call must return within 5 s.
 const NO_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
-/// A call with less time left than this stops waiting in `wait_for_entry`: a thousand calls are
-/// ahead of it.
+/// A call stops waiting for a permit in `wait_for_entry` this long before its deadline. About a
+/// thousand calls are ahead of it, so it is unlikely to get the lock in time.
 const MIN_TASK_WAIT: Duration = Duration::from_millis(100);
 pub(crate) const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
@@ -87,8 +87,9 @@ impl Acquirer {
         }
         let telemetry = || Telemetry::capture(context.redact_keys);
         let started = self.clock().now().minus(options.delay);
-        // If a key is known to be held, a waiting, exclusive multi-key call skips its first
-        // request, which would delay the next call in line. Other modes may share the lock.
+        // An exclusive multi-key call that may wait skips its first request if one of its keys is
+        // known to be held. That request would only delay the next call in line. Calls in other
+        // modes still send it, because they may be able to share the lock.
         let may_skip =
             keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
         let (_permit, entered) = if may_skip {

@@ -107,8 +107,8 @@ async fn in_steps(
     let busy_step = steps
         .iter()
         .position(|step| busy_key.is_some_and(|key| step.keys.all().contains(key)));
-    // Send all steps in one round if the server is slow and the call does not wait. Two rounds,
-    // plus one to raise the fencing tokens, could exceed the timeout.
+    // If the server is slow and the call does not wait, send the requests for all locks at once.
+    // Two rounds of requests, plus a third to raise the fencing tokens, could exceed the timeout.
     let is_hurried = request.queue.is_none() && acquirer.background().latency.get() * 4 > timeout();
     let last_of_first = if is_hurried {
         steps.len() - 1
@@ -153,8 +153,8 @@ async fn in_steps(
         if is_confirmed {
             taken.steps.clear();
         } else if is_queued {
-            // Fail, so that the retry uses a new claim. The unconfirmed release could arrive late
-            // and end a lease of the old one.
+            // Fail, so that the retry uses a new claim. If it reused this claim, the unconfirmed
+            // release could arrive late and end its lease.
             return Err(BackendError::transient(
                 "the server has not confirmed the release of a partly acquired set of locks",
             ));
@@ -190,10 +190,10 @@ async fn acquire_each(
 }
 
 /// Returns the index of the reply that decides the outcome of the whole claim, or `None` if all
-/// steps were granted.
+/// replies are grants.
 ///
-/// `Queued` ranks last, because it lets the caller reuse the claim, which is not allowed if any
-/// step was busy or failed.
+/// `Queued` has the lowest priority, because it lets the caller reuse the claim. Reuse is not
+/// allowed if any other reply is `Busy` or an error.
 fn worst_refusal(replies: &[BackendResult<Acquired>]) -> Option<usize> {
     let ranked = replies.iter().enumerate().filter_map(|(index, reply)| match reply {
         Err(failure) if failure.kind.is_final() => Some((0, index)),

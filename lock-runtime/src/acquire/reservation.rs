@@ -43,8 +43,8 @@ impl Reservation {
         self.waited_for.retain(|key| *key != busy);
         self.waited_for.push(busy);
         if let Some(until) = &mut self.until {
-            // Each lock takes a few requests, so extend the reservation. Allow only one extension
-            // per key, so that it eventually ends.
+            // Extend the reservation, because acquiring each lock takes a few requests. Allow only
+            // one extension per key, so that the reservation eventually ends.
             if self.extensions < keys.all().len() {
                 (*until, self.extensions) = (until.plus(latency * 4), self.extensions + 1);
             }

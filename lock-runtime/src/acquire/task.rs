@@ -32,14 +32,14 @@ use crate::key::Key;
 use crate::lease::release;
 use crate::options::{Caller, LockMode};
 
-/// The initial ttl of a lock that a release passes to the next waiting process. It is short in case
-/// that process has died. The latency is added to it.
+/// The initial ttl of a lock that a release passes to the next waiting process. The ttl is short in
+/// case that process has died. The server's latency is added to this value.
 const GRANT_TTL: Duration = Duration::from_millis(1_500);
 /// How long a slow caller may hold up the other waiters, while it sends its own requests or picks
 /// up a cached result.
 const CALLER_TIMEOUT: Duration = Duration::from_millis(100);
-/// The delay between a grant to this process and the next request, so that a short body can release
-/// first.
+/// How long the task delays its next request after a grant to this process, so that a short body
+/// can release the lock first.
 const SHORT_BODY: Duration = Duration::from_millis(2);
 /// The backend keeps a wait queue position for this long after the task's next poll is due.
 const QUEUE_POSITION_GRACE: Duration = Duration::from_secs(1);
@@ -180,8 +180,8 @@ impl<'a> TaskClaim<'a> {
         }
     }
 
-    /// Releases the claim, even if the future is dropped. Returns `None` if the backend stores
-    /// nothing for it.
+    /// Releases the claim. The release completes even if the returned future is dropped. Returns
+    /// `None` if the backend stores nothing for the claim.
     fn release(&mut self) -> Option<RunToEnd<()>> {
         // Add `position_ttl`, because another holder's release may grant this claim the lock until
         // its wait queue position expires.
@@ -378,8 +378,8 @@ impl<'a> Acquisition<'a> {
             }
             Err(NotGranted::Failed(failure)) => {
                 task.with_queue(|queue| queue.record_missing_reply(sent, &failure.reason));
-                // Let the next task poll the lock. It may use another server, and otherwise must
-                // see the failure for itself.
+                // Let the next task poll the lock. That task may use another server. If it uses the
+                // same one, it needs to see the failure for itself.
                 self.turn = None;
             }
             Ok(_) | Err(NotGranted::ShutDown) => {}
@@ -401,8 +401,8 @@ impl<'a> Acquisition<'a> {
         reply
     }
 
-    /// Queues a multi-key call for its [`Turn`] to poll the key that blocked it, unless it is
-    /// already queued for that key.
+    /// Puts a multi-key call in line for a [`Turn`] to poll the key that blocked it. Does nothing
+    /// if the call is already in line for that key.
     fn queue_for_turn(&mut self) {
         let (task, keys) = (self.task, &self.waiter.keys);
         let Some(key) = self
@@ -461,9 +461,9 @@ impl<'a> Acquisition<'a> {
             return None;
         };
         let (sent, now) = (self.claim.replied_at, self.task.now());
-        // Accept only a grant for the latest request, because an older grant may have expired. Its
-        // exact time is unknown, so count its ttl from when that request was sent. Half of the ttl
-        // must remain, for the first renewal.
+        // Accept only a grant for the latest request, because an older grant may have expired. The
+        // exact time of the grant is unknown, so count its ttl from when that request was sent.
+        // Half of the ttl must remain, to leave time for the first renewal.
         (request_number == request.request_number && now < sent.plus(request.grant_ttl / 2)).then_some(Granted {
             fences: Fences {
                 first: fence,

@@ -20,8 +20,8 @@ use crate::options::LockMode;
 /// 500 ms.
 const REPLY_LIFETIME: Duration = Duration::from_millis(700);
 
-/// The minimum latency at which a task requests a lock as soon as this process releases it. Below
-/// that, waiting for the notification is just as fast.
+/// If the server's latency is at least this high, a task requests a lock as soon as this process
+/// releases it. At a lower latency, waiting for the notification is just as fast.
 const FAR_AWAY: Duration = Duration::from_millis(8);
 
 /// The maximum number of calls per contended key that get an acquire task; the rest wait for a
@@ -56,7 +56,7 @@ struct TurnQueue {
 }
 
 /// Limits how many calls for this key may start an acquire task. Dropping it lifts the limit,
-/// because calls that now wait for other keys may not return their permits.
+/// because calls that have moved on to wait for other keys might never return their permits.
 struct Entry(Arc<Semaphore>);
 
 impl Entry {
@@ -93,7 +93,7 @@ pub(super) enum Permission {
     Queue {
         calls_behind: u64,
     },
-    /// Send one request without joining the wait queue, because the lock has room.
+    /// Send one request without joining the wait queue, because the lock has room for more holders.
     TryOnce,
     Wait,
 }
@@ -163,8 +163,8 @@ impl Turns {
         woken.iter().for_each(|task| task.notify_one());
     }
 
-    /// Queues for a turn on the lock `name`. `wake` is notified when the turn comes, unless it
-    /// comes immediately.
+    /// Puts a task in line for its turn to poll the lock `name`. `wake` is notified when the turn
+    /// comes, unless it comes immediately.
     pub(super) fn join(&self, name: &str, started: BootInstant, wake: &Arc<Notify>) -> Turn<'_> {
         let mut by_name = self.by_name.lock();
         let priority = if let Some(queue) = by_name.get_mut(name) {
@@ -233,8 +233,8 @@ impl Turn<'_> {
         }
     }
 
-    /// Returns true, once, if this task has the turn to poll a lock that this process is about to
-    /// release.
+    /// Returns true if it is this task's turn to poll a lock that this process is about to release.
+    /// It returns true only once per release.
     pub(super) fn take_expected_release(&self) -> bool {
         let mut by_name = self.turns.by_name.lock();
         by_name

@@ -58,7 +58,8 @@ impl<'a> WaitEntry<'a> {
         self.tries_itself
     }
 
-    /// Leaves further attempts to the acquire task. `holder` blocked the caller's own attempt.
+    /// Leaves further attempts to the acquire task. `holder` is the lock holder that blocked the
+    /// caller's own attempt.
     ///
     /// # Errors
     ///

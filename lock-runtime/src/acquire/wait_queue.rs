@@ -30,10 +30,10 @@ pub(super) struct WaitQueue {
     /// A new caller may send its own request, because requests are in flight for all waiters and
     /// the lock has room for more holders.
     has_room: bool,
-    /// When the newest waiter in the current batch of acquire requests began to wait. `None` if no
+    /// The start time of the newest waiter in the current batch of acquire requests. `None` if no
     /// batch is in flight.
     batch_end: Option<BootInstant>,
-    /// The most waiters to request the lock for at once. The server refuses readers that arrived
+    /// The maximum number of acquire requests in one batch. The server refuses readers that arrived
     /// after a waiting writer, so with many writers, unlimited batches would take quadratic time.
     batch_limit: Option<usize>,
     position_delay: Duration,
@@ -45,8 +45,8 @@ pub(super) struct WaitQueue {
     missing_reply: Option<(BootInstant, String)>,
     /// Notifies the acquire task. `None` if no task is running.
     task: Option<Arc<Notify>>,
-    /// Keeps the release of a handed-off lease from returning until the task has left the backend's
-    /// wait queue. Set when a hand-off empties this queue.
+    /// While this guard exists, the release of a handed-off lease does not return. It is set when a
+    /// hand-off empties this queue, and dropped once the task has left the backend's wait queue.
     awaited_release: Option<DropGuard>,
 }
 
@@ -199,7 +199,7 @@ impl WaitQueue {
         std::mem::take(&mut self.first_tries).then(|| self.waiters.pop_front())?
     }
 
-    /// Selects up to `room` waiters, other than `except`, to request the lock for at once. They
+    /// Selects up to `room` waiters, other than `except`, for one batch of acquire requests. They
     /// stay queued. Call [`end_batch`](Self::end_batch) when the requests have ended.
     pub(super) fn begin_batch(&mut self, except: &Arc<Waiter>, room: usize) -> Vec<Arc<Waiter>> {
         let room = self.batch_limit.map_or(room, |limit| limit.min(room));
@@ -230,8 +230,8 @@ impl WaitQueue {
         (self.has_room, self.batch_end) = (false, None);
     }
 
-    /// Removes `waiter`, which got the lock, and records `holder`. Returns the number of waiters
-    /// that still have time (at most `max`), or `None` if `waiter` already left.
+    /// Removes `waiter`, which got the lock, and records `holder`. Returns how many other waiters
+    /// have not timed out (at most `max`), or `None` if `waiter` has already left.
     pub(super) fn take(
         &mut self,
         waiter: &Arc<Waiter>,

@@ -55,7 +55,8 @@ pub(crate) fn queue_name(keys: &Keys, mode: LockMode) -> Cow<'_, str> {
 }
 
 impl WaitQueues {
-    /// Calls `change` for the queue `name`, under the mutex. Returns the default if there is none.
+    /// Calls `change` for the queue `name`, under the mutex. Returns `T::default()` if there is no
+    /// such queue.
     pub(super) fn with<T: Default>(&self, name: &str, change: impl FnOnce(&mut WaitQueue) -> T) -> T {
         let mut by_name = self.by_name.lock();
         let Some(queue) = by_name.get_mut(name) else {
@@ -189,8 +190,9 @@ pub(crate) fn hand_off_budget(granted_at: BootInstant, fences: u64, others: usiz
     }
 }
 
-/// Returns true if the waiter can use the rest of the lease. A waiter that never renews cannot,
-/// because it needs its full ttl. The ttls must be equal, or a renewal could shorten the lease.
+/// Returns true if the waiter can use the rest of the lease. A waiter that never renews needs its
+/// full ttl, so it cannot use a remainder. The waiter and the lease must also have the same ttl, or
+/// a renewal could shorten the lease.
 fn is_enough_for(lease: &LeaseInner, waiter: &Waiter, now: BootInstant) -> bool {
     let min_remaining = (waiter.options.lease.ttl / 4).min(MIN_REMAINING_TTL);
     waiter.options.lease.ttl == lease.options.ttl

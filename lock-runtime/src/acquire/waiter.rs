@@ -27,7 +27,7 @@ pub(crate) struct Waiter {
     pub(crate) busy_key: OnceLock<usize>,
     telemetry: Telemetry,
     started: BootInstant,
-    /// The caller has timed out, and only awaits its final attempt.
+    /// The caller has timed out, and only waits for the reply to its final attempt.
     overdue: AtomicBool,
     result: Mutex<Option<oneshot::Sender<Outcome>>>,
 }

@@ -17,7 +17,7 @@ const MIN_SHED_LEN: usize = 256;
 
 #[derive(Clone, Copy)]
 pub(super) struct Sheddable {
-    /// A collision is harmless: the two keys share one queue.
+    /// A hash collision is harmless: the two keys then share one queue.
     key_hash: u64,
     clock: Clock,
     /// After this time, too little of the timeout is left for a reply.
@@ -67,7 +67,8 @@ impl<T> Backlog<T> {
         self.len += 1;
     }
 
-    /// Returns the next request to send. Those that have waited too long go to `shed`.
+    /// Returns the next request to send. Requests that have waited too long are passed to `shed`
+    /// instead.
     pub(super) fn pop(&mut self, mut shed: impl FnMut(T)) -> Option<T> {
         loop {
             let key_hash = self.turns.pop_front()?;

@@ -31,8 +31,8 @@ pub(crate) struct Capabilities {
     pub(crate) acquires_with_release: bool,
     /// Overrides how early a lease may be renewed.
     pub(crate) long_renewal_window: Option<Duration>,
-    /// Retries failed releases in the background, and a shutdown waits for them. It also receives
-    /// the manager's runtime for the whole backend.
+    /// Retries failed releases in the background. A shutdown waits for these retries. The whole
+    /// backend also gets the manager's runtime through this field.
     pub(crate) releases: ReleaseRetries,
 }
 

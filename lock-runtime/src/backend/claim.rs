@@ -9,7 +9,7 @@ use uuid::Uuid;
 use crate::key::{Key, Keys};
 use crate::options::LockMode;
 
-/// One caller's request for, or hold on, one or more locks. Several locks are acquired together.
+/// The locks that one caller wants or holds. If there are several, they are acquired together.
 #[derive(Debug, Clone)]
 pub(crate) struct Claim {
     /// The keys, including the namespace.
@@ -63,7 +63,7 @@ pub(crate) struct OwnerToken {
     pub(crate) function: &'static str,
     /// The time of the request, in Unix milliseconds.
     pub(crate) since: u64,
-    /// Part of the stored text, so that the Redis scripts can read it.
+    /// The mode is part of the stored text, so that the Redis scripts can read it.
     pub(crate) mode: LockMode,
 }
 

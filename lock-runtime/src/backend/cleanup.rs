@@ -15,7 +15,7 @@ pub(super) trait Server: Clone + Send + Sync + 'static {
 
     fn releases(&self) -> &ReleaseRetries;
 
-    /// Sends one release of a claim for one lock.
+    /// Sends one release request. `claim` must be for a single lock.
     fn send_release(
         &self,
         claim: &Claim,
@@ -23,8 +23,8 @@ pub(super) trait Server: Clone + Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = BackendResult<Released>> + Send;
 
-    /// Cancels an acquire. Returns a function that sends the release of one lock, ordered after
-    /// `request`, or `None` if `request` was never sent.
+    /// Cancels an acquire. Returns `None` if `request` was never sent. Otherwise returns a function
+    /// that releases one lock, in such a way that the release reaches the server after `request`.
     fn cancel(&self, request: Self::Request) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>>;
 }
 
@@ -84,8 +84,8 @@ impl<S: Server> Drop for AcquireGuard<'_, S> {
                 release_behind => (false, release_behind),
             },
         };
-        // Also retry for `position_ttl`: while the claim is in the wait queue, the server can still
-        // grant it the lock.
+        // Add `position_ttl` to the time for retrying the release: while the claim is in the wait
+        // queue, the server can still grant it the lock.
         let ttl = self.request.ttl + self.request.queue.map_or(Duration::ZERO, |queue| queue.position_ttl);
         self.server.releases().record_released(self.claim.value.token);
         for part in self.claim.parts().iter() {

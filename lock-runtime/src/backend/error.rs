@@ -26,8 +26,8 @@ impl BackendError {
         Self::new(BackendErrorKind::Transient, Applied::No, reason)
     }
 
-    /// The error for a lock held only by an abandoned claim of this process. It is not a conflict,
-    /// or a `"skip"` call would skip although nobody runs the body.
+    /// The error for a lock that is held only by an abandoned claim of this process. If this were
+    /// reported as a conflict, a `"skip"` call would skip although nobody runs the body.
     pub(super) fn releasing() -> Self {
         let reason = "an earlier request of this process has locked the key, and its release has no reply yet";
         Self::new(BackendErrorKind::Releasing, Applied::No, reason)

@@ -208,8 +208,8 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, Acquired>;
 
-    /// Splits a multi-lock claim into parts that can each be acquired atomically. All callers get
-    /// them in the same order.
+    /// Splits a multi-lock claim into parts that can each be acquired atomically. The order of the
+    /// parts is the same for all callers.
     fn steps(&self, claim: &Claim) -> Vec<Claim> {
         in_order(claim.parts().into_owned())
     }
@@ -235,8 +235,8 @@ pub(crate) trait Backend: Send + Sync + 'static {
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription>;
 
-    /// Counts events that may have lost locks, such as a reconnect or a failover. On a change, the
-    /// manager renews all leases immediately.
+    /// Counts events in which the server may have lost locks, such as a reconnect or a failover.
+    /// When the count changes, the manager renews all leases immediately.
     fn data_loss_epoch(&self) -> Option<watch::Receiver<u64>> {
         None
     }

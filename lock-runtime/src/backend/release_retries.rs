@@ -29,7 +29,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 pub(super) const LATE_REQUEST_PERIOD: Duration = Duration::from_secs(10);
 /// Limits concurrent retries, because a burst would keep a slow server overloaded.
 const MAX_RETRIES_IN_FLIGHT: usize = 256;
-/// How many owner tokens of released claims are remembered: more than there are releases in flight.
+/// How many owner tokens of released claims are remembered. The limit is meant to exceed the number
+/// of releases in flight.
 const MAX_RELEASED_TOKENS: usize = 1_024;
 
 #[derive(Clone, Default)]
@@ -39,7 +40,8 @@ pub(crate) struct ReleaseRetries(Arc<RetriesShared>);
 struct RetriesShared {
     runtime: RuntimeRef,
     tasks: TaskTracker,
-    /// Cancelled shortly before the end of a shutdown: each task sends one more release, and ends.
+    /// This token is cancelled shortly before a shutdown ends. Each retry task then sends one more
+    /// release and exits.
     last_call: CancellationToken,
     released_tokens: Mutex<VecDeque<Uuid>>,
     retry_permits: RetryPermits,
@@ -65,8 +67,8 @@ enum Try {
 pub(super) enum LateRequest {
     None,
     Possible,
-    /// A release already follows the acquire on the same connection. The acquire can be late only
-    /// if that release fails.
+    /// A release was already sent after the acquire, on the same connection. The acquire can arrive
+    /// late only if that release fails.
     Before(BackendFuture<'static, Released>),
 }
 
@@ -92,8 +94,8 @@ impl ReleaseRetries {
         self.0.runtime.set(runtime);
     }
 
-    /// Releases and returns the first definite result. After a failure, retries in the background
-    /// until `ttl` has elapsed.
+    /// Releases a lock and returns the server's reply. If that fails, returns the error and retries
+    /// in the background until `ttl` has elapsed.
     pub(super) async fn release(
         &self,
         after: AfterRelease,
@@ -186,8 +188,8 @@ impl ReleaseRetries {
         runtime.spawn(self.0.tasks.track_future(task));
     }
 
-    /// Retries a release until it gets a reply, then keeps resending it for `longer`. Stops once
-    /// `ttl` has elapsed.
+    /// Retries a release in the background until the server replies, and then keeps resending it
+    /// for the duration `longer`. Stops at the latest when `ttl` has elapsed.
     fn repeat(
         &self,
         runtime: &Arc<BackgroundRuntime>,
@@ -217,7 +219,8 @@ impl ReleaseRetries {
                 let reply = send(after.later(clock.now().since(started)), REPLY_TIMEOUT).await;
                 drop((permit, in_progress.take()));
                 let now = clock.now();
-                // Stop retrying on `WrongType` too: such a key is not a lock.
+                // Treat a `WrongType` error as a final reply, because a key of another type is not
+                // a lock.
                 let is_over = reply.map_or_else(|failure| failure.kind == BackendErrorKind::WrongType, |_| true);
                 if is_over && !std::mem::replace(&mut has_reply, true) {
                     deadline = deadline.min(now.plus(longer));

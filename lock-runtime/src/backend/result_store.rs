@@ -21,8 +21,8 @@ pub(crate) trait ResultStore: Send + Sync {
     /// Returns the cached result for the lock `name`.
     fn load<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>>;
 
-    /// Like [`load`](Self::load), but has priority under overload, because the call has already
-    /// completed its acquire.
+    /// Like [`load`](Self::load), but the request has priority when the backend is overloaded,
+    /// because the call has already completed its acquire.
     fn load_after_acquire<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
         self.load(name, timeout)
     }

@@ -22,8 +22,8 @@ pub(crate) struct BackendSettings {
     /// A direct PostgreSQL URL that bypasses the pooler.
     pub(crate) notifications_url: Option<String>,
     pub(crate) min_replicas: usize,
-    /// Whether to leave a contended Redis lock free occasionally, for clients that poll. `None`:
-    /// only if the namespace is empty.
+    /// Whether to leave a contended Redis lock free occasionally, so that clients that poll can
+    /// acquire it. With `None`, this is done only if the namespace is the empty string.
     pub(crate) turns_for_pollers: Option<bool>,
     /// True if the backend opens a connection on each runtime that acquires locks.
     pub(crate) runtime_connections: bool,
@@ -45,8 +45,8 @@ impl Default for BackendSettings {
             notifications_url: None,
             min_replicas: 0,
             turns_for_pollers: None,
-            // Off with `panic = "abort"`: connecting on a runtime without I/O panics, which would
-            // end the process.
+            // Disable this with `panic = "abort"`, because connecting on a runtime that has no I/O
+            // driver panics, which would end the process.
             runtime_connections: cfg!(panic = "unwind"),
             is_operator: false,
             network: None,

@@ -37,7 +37,7 @@ pub(crate) fn open(
     address: &BackendAddress,
     settings: &BackendSettings,
 ) -> Result<(Arc<dyn Backend>, ClockSource), LockError> {
-    // Discard the cached client, because the builder's certificates may have changed.
+    // Discard the cached TLS client, because the builder's certificates may have changed.
     let settings = &BackendSettings {
         tls_client: Arc::default(),
         ..settings.clone()

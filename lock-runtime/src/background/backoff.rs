@@ -15,8 +15,8 @@ fn doubled(delay: Duration, longest: Duration) -> Duration {
     delay.saturating_mul(2).min(longest)
 }
 
-/// Random retry delays ("full jitter", AWS Architecture Blog 2015). Each is between `shortest` and
-/// `bound`, which doubles every time until it reaches `longest`.
+/// Random retry delays ("full jitter", AWS Architecture Blog 2015). Each delay is between
+/// `shortest` and `bound`. `bound` doubles after each delay, up to `longest`.
 pub(crate) struct JitteredBackoff {
     shortest: Duration,
     bound: Duration,

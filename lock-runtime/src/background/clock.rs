@@ -42,7 +42,7 @@ impl BootInstant {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Clock {
-    /// The machine's clock, including the time of a suspend.
+    /// The machine's clock, which keeps running while the machine is suspended.
     Real,
     /// Tokio's clock, which a test has paused.
     Paused,
@@ -52,7 +52,8 @@ pub(crate) enum Clock {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClockSource {
     Real,
-    /// Tokio's clock if a test has paused it, else the real one. For the in-process backend.
+    /// The in-process backend uses tokio's clock if a test has paused it, and otherwise the real
+    /// one.
     PausedOrReal,
     /// For a simulated network: everything uses the caller's runtime and clock.
     Simulated,

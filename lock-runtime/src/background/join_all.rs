@@ -1,11 +1,11 @@
-//! A `join_all` that is compiled once.
+//! A type-erased `join_all`, whose code is not duplicated for each type of future.
 
 use std::pin::Pin;
 
 use futures_util::future::maybe_done;
 
-/// Like `futures_util::future::join_all`, but type-erased. Copies of the generic version were a
-/// tenth of the functions in a debug build.
+/// Like `futures_util::future::join_all`, but type-erased to reduce code size. Instantiations of
+/// the generic version made up a tenth of the functions in a debug build.
 pub(crate) fn join_all<F>(futures: impl IntoIterator<Item = F>) -> impl Future<Output = Vec<F::Output>>
 where
     F: Future<Output: Send> + Send,

@@ -6,11 +6,11 @@ use std::time::Duration;
 /// The minimum and maximum time to wait for a reply before suspecting a dead connection.
 /// [`Latency::stall_timeout`] may exceed the maximum if the server is slow.
 pub(crate) const STALL_TIMEOUT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
-/// How long to keep waiting on a silent connection after another one gets a reply. A server that
-/// was only paused replies on both at about the same time.
+/// How long to keep waiting for a reply on one connection after another connection has received
+/// one. A server that was only paused replies on both at about the same time.
 pub(crate) const STALL_GRACE: Duration = Duration::from_millis(50);
-/// A latency below this affects no timeout. It is stored as zero, so that threads do not contend on
-/// the value.
+/// A latency below this threshold affects no timeout. Such a latency is stored as zero, so that
+/// threads do not contend on the stored value.
 const NEGLIGIBLE: Duration = Duration::from_millis(50);
 
 /// How long the server's most recent reply took.

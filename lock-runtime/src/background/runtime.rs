@@ -30,7 +30,7 @@ pub(crate) struct BackgroundRuntime {
     handle: Handle,
     /// The wakers of tasks that wait for a timeout.
     wakers: Arc<Timer<Waker>>,
-    /// `None`: the runtime belongs to the caller.
+    /// The thread that runs the runtime, or `None` if the runtime belongs to the caller.
     thread: Option<BackgroundThread>,
 }
 
@@ -158,7 +158,7 @@ async fn wake_tasks(wakers: Arc<Timer<Waker>>, clock: Clock) {
     }
 }
 
-/// The limit was reached, or the runtime was stopped.
+/// The error for a wait that timed out, or that ended because the runtime was stopped.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Elapsed;
 
@@ -249,7 +249,8 @@ impl Deadline {
 pub(crate) struct RuntimeRef(Arc<OnceLock<Weak<BackgroundRuntime>>>);
 
 impl RuntimeRef {
-    /// Sets the runtime. Later calls are ignored; only a simulated manager has several runtimes.
+    /// Sets the runtime on the first call, and ignores later calls. Only a manager in a simulation
+    /// has more than one runtime.
     pub(crate) fn set(&self, runtime: &Arc<BackgroundRuntime>) {
         self.0.get_or_init(|| Arc::downgrade(runtime));
     }

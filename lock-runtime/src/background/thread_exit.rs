@@ -23,10 +23,10 @@ thread_local! {
 /// Counts unfinished releases: each holds a weak reference to this `Arc`.
 struct UnfinishedReleases(Arc<()>);
 
-/// Marks a release as unfinished until it is dropped.
+/// A release counts as unfinished until this guard is dropped.
 pub(crate) struct ReleaseInProgress {
     _of_all: Weak<()>,
-    /// `None`: the thread is ending, and does not wait any more.
+    /// This is `None` if the thread is already exiting and no longer waits for releases.
     _of_thread: Option<Weak<()>>,
 }
 

@@ -1,4 +1,4 @@
-//! A timer with many entries, for one driver task that sleeps until the first entry is due.
+//! A timer with many entries. A single task, the driver, sleeps until the earliest entry is due.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,10 +15,11 @@ const KEPT_CAPACITY: usize = 1_024;
 /// New entries are sorted once there are this many, or when the driver wakes.
 const MAX_UNSORTED: usize = 1_024;
 
-/// Values with due times. A `T` is a lease, or the waker of a task.
+/// A set of values, each with a time at which it is due. A value is a lease or the waker of a task.
 pub(crate) struct Timer<T> {
     state: Mutex<TimerState<T>>,
-    /// Wakes the driver task early: for an earlier entry, or when the timer stops.
+    /// Wakes the driver task when an entry is due before the planned wake-up, or when the timer
+    /// stops.
     changed: Notify,
     stopped: AtomicBool,
 }
@@ -40,7 +41,7 @@ struct TimerState<T> {
 
 struct Entry<T> {
     id: u64,
-    /// `NEVER` if the entry has fired and is not rescheduled yet.
+    /// When the entry is due, or `NEVER` if it has fired and is not rescheduled yet.
     at: BootInstant,
     is_sorted: bool,
     value: T,
@@ -137,7 +138,7 @@ impl<T: Clone> Timer<T> {
         Some(entry.value)
     }
 
-    /// Returns the first result of `find`, which is called under the mutex.
+    /// Calls `find` on the values while holding the mutex, and returns the first `Some`.
     pub(crate) fn find_map<U>(&self, find: impl Fn(&T) -> Option<U>) -> Option<U> {
         self.state().entries.iter().find_map(|(_, entry)| find(&entry.value))
     }
@@ -182,8 +183,8 @@ impl<T: Clone> Timer<T> {
         state.next_wake
     }
 
-    /// Resolves when an entry is due before the last [`next_wake`](Self::next_wake), or the timer
-    /// was stopped. Cancel safe.
+    /// Resolves when an entry is scheduled before the time that [`next_wake`](Self::next_wake) last
+    /// returned, or when the timer is stopped. Cancel safe.
     pub(crate) async fn changed(&self) {
         self.changed.notified().await;
     }
@@ -230,7 +231,8 @@ impl<T> TimerState<T> {
     }
 }
 
-/// Held by the timer's driver task. Once it is dropped, the next `insert` asks for a new driver.
+/// The timer's driver task holds this guard. Once the guard is dropped, the next `insert` tells its
+/// caller to start a new driver.
 pub(crate) struct DriverGuard<T: Clone>(pub(crate) Arc<Timer<T>>);
 
 impl<T: Clone> Drop for DriverGuard<T> {

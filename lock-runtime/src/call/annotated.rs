@@ -19,8 +19,8 @@ use crate::options::{CallOptions, OnConflict};
 
 /// One call of an annotated function.
 ///
-/// The generated code declares it before the body, so the body and the parameters are dropped
-/// before the lock is released, even if the caller drops the future.
+/// The generated code declares the `Call` before the body, so the body and the parameters are
+/// dropped before the lock is released, even if the caller drops the future.
 pub struct Call<R> {
     options: &'static CallOptions,
     returns: Returns<R>,
@@ -37,14 +37,14 @@ enum CallPhase<R> {
     /// The key and the manager are being set.
     NotStarted {
         key: Template,
-        /// `None`: the installed manager.
+        /// If this is `None`, the call uses the installed manager.
         manager: Option<Arc<dyn AnyManager>>,
         rare: Option<Box<RareParts>>,
     },
     Acquiring(PendingAcquire),
-    /// Polls the body, and watches for a loss of the lease.
+    /// The body is running, and the call watches for a loss of the lease.
     Running(LossWatch),
-    /// Waits for the release; then returns the output.
+    /// The call waits until the lock is released, and then returns the stored output.
     Releasing(BoxFuture<'static, ()>, Box<R>),
     Done,
 }
@@ -56,20 +56,20 @@ struct RareParts {
     keys: Vec<Key>,
 }
 
-/// Creates a call of a function that returns `R`, for the policies `"fail"` and `"retry"`.
+/// Creates a call of a function that returns `R` and has `on_conflict = "fail"` or `"retry"`.
 #[must_use]
 pub const fn call<R: Lockable>(options: &'static CallOptions) -> Call<R> {
     Call::new(options, returns())
 }
 
-/// Creates a call of a function that returns `R`, for the policy `"skip"`.
+/// Creates a call of a function that returns `R` and has `on_conflict = "skip"`.
 #[must_use]
 pub const fn call_or_skip<R: Skippable>(options: &'static CallOptions) -> Call<R> {
     Call::new(options, returns_or_skips())
 }
 
 impl<R> Call<R> {
-    /// Creates a call without a key.
+    /// Creates a call whose key is not set yet.
     #[must_use]
     pub const fn new(options: &'static CallOptions, returns: Returns<R>) -> Self {
         Self {
@@ -99,7 +99,7 @@ impl<R> Call<R> {
     }
 
     /// Appends literal text and then an encoded placeholder value to the key. One method does both,
-    /// so that most keys need only one call.
+    /// so that the generated code can build most keys with a single method call.
     pub fn part<V: KeyValue + ?Sized>(&mut self, text: &str, value: &V) {
         if let Some(key) = self.template() {
             key.part(text, value);
@@ -153,7 +153,7 @@ impl<R> Call<R> {
 
     /// Acquires the lock, unless the call holds it already, and polls `body` while it is held.
     ///
-    /// Not an `async fn`, so that the compiler generates little code for each body.
+    /// This is not an `async fn`, so that the compiler generates little code for each body.
     pub fn run<'a, F: Future<Output = R>>(
         &'a mut self,
         mut body: Pin<&'a mut F>,
@@ -180,7 +180,7 @@ impl<R> Call<R> {
     }
 
     /// Releases the lock after the body was dropped. If the call must wait for the release,
-    /// `output` is kept in `CallPhase::Releasing` until then.
+    /// `output` is kept in `CallPhase::Releasing` until the release has finished.
     fn release_after(&mut self, end: BodyEnd, output: &mut Poll<R>) {
         let lost = match end {
             BodyEnd::Lost(reason) => self.lost(reason),
@@ -224,7 +224,7 @@ impl<R> Call<R> {
         self.poll_held(body, context, output)
     }
 
-    /// Acquires the lock, which is released when this call is dropped.
+    /// Acquires the lock. Dropping this `Call` releases it.
     #[cfg(feature = "queue")]
     pub(crate) async fn acquire(&mut self) -> Result<(), LockError> {
         poll_fn(|context| self.poll_acquire(context)).await
@@ -296,7 +296,7 @@ impl<R> Call<R> {
         Some(LockError::Lost { key, reason })
     }
 
-    /// The key, before the call starts.
+    /// Returns the key, or `None` once the call has started.
     #[cfg(feature = "queue")]
     pub(crate) fn requested_key(&self) -> Option<&Key> {
         match &self.phase {
@@ -353,8 +353,8 @@ impl<R> Call<R> {
         })
     }
 
-    /// Releases the lock, then returns `output(outcome)`. Not an `async fn`, which would store
-    /// `outcome` twice.
+    /// Releases the lock, then returns `output(outcome)`. This is not an `async fn`, because its
+    /// future would then store `outcome` twice.
     fn release<T>(
         &mut self,
         outcome: BodyOutcome<R>,

@@ -31,7 +31,7 @@ impl Template {
         self.0.text_mut().push_str(text);
     }
 
-    /// Appends literal text and the encoded value of the placeholder after it.
+    /// Appends literal text, and then the encoded value of a placeholder.
     pub fn part<V: KeyValue + ?Sized>(&mut self, text: &str, value: &V) {
         self.text(text);
         value.write_into(self.0.text_mut());
@@ -69,8 +69,8 @@ impl<T: Display + ?Sized> KeyValue for T {
     }
 }
 
-/// An expression for `key`. Every type with `Into<Key>` implements this; the trait exists for its
-/// error message.
+/// A value that the user can pass as `key = …`. Every type with `Into<Key>` implements this; the
+/// trait exists for its error message.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a lock key",
     label = "`key` takes a template such as \"order:<id>\", or an expression that is a `Key`, `String` or `&str`",
@@ -93,8 +93,8 @@ pub fn key<K: IntoKey>(key: K) -> Key {
     key.into_key()
 }
 
-/// An expression for `manager`. Every type with `AsRef<LockManager>` implements this; the trait
-/// exists for its error message.
+/// A value that the user can pass as `manager = …`. Every type with `AsRef<LockManager>` implements
+/// this; the trait exists for its error message.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a lock manager",
     label = "`manager` takes an expression that is a `LockManager`, `&LockManager` or `AsRef<LockManager>`",

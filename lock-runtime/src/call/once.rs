@@ -64,7 +64,7 @@ pub struct Once {
     pub ttl: Duration,
     /// The `type_name` of an item declared in the function. It includes a method's `Self` type.
     pub inner_item: &'static str,
-    /// Earlier paths of the function.
+    /// The paths that the function had before it was renamed or moved.
     pub formerly: &'static [&'static str],
     /// `None` if the option `fingerprint` is not set.
     pub fingerprint: Option<Fingerprint>,

@@ -5,8 +5,8 @@ use crate::error::LockError;
 /// The value that an annotated function with `on_conflict = "skip"` returns when the lock is
 /// already held.
 ///
-/// `()` and `Option<_>` implement it. Implement it for your own type to use that as the `T` of
-/// `Result<T, E>`.
+/// `()` and `Option<_>` implement it. Implement it for your own type `T` if such a function should
+/// return `Result<T, E>`.
 ///
 /// ```
 /// enum Nightly { Done { rows: u64 }, Elsewhere }
@@ -164,15 +164,16 @@ pub fn failed<T, E>(error: E) -> Result<T, E> {
 
 /// Makes the output of a function whose body did not run.
 ///
-/// The macro creates it once, with the return type's source span. So if that type cannot carry a
-/// `LockError`, the compiler reports one error, at that type.
+/// The macro creates this struct in only one place, and gives that code the source span of the
+/// return type. So if that type cannot carry a `LockError`, the compiler reports a single error,
+/// which points to the type.
 pub struct Returns<R> {
     pub(crate) refused: fn(LockError) -> R,
     /// Creates the output of a skipped call. `None` unless `on_conflict = "skip"`.
     pub(crate) skipped: Option<fn() -> R>,
 }
 
-/// Creates the [`Returns`] for the policies `"fail"` and `"retry"`.
+/// Creates the [`Returns`] for `on_conflict = "fail"` and `"retry"`.
 #[must_use]
 pub const fn returns<R: Lockable>() -> Returns<R> {
     Returns {
@@ -181,7 +182,7 @@ pub const fn returns<R: Lockable>() -> Returns<R> {
     }
 }
 
-/// Creates the [`Returns`] for the policy `"skip"`.
+/// Creates the [`Returns`] for `on_conflict = "skip"`.
 #[must_use]
 pub const fn returns_or_skips<R: Skippable>() -> Returns<R> {
     Returns {

@@ -43,10 +43,12 @@ impl Held {
         Self::new(namespace, Holder::new(key, held, |_| None))
     }
 
-    /// Returns false if this entry is probably not a lock. An entry with an acquisition time always
-    /// is one. Without that time, it is rejected if its namespace is empty and the operator did not
-    /// specify it (`!is_named`), or if its key contains `RESERVED_PREFIX` and so may be internal to
-    /// a nested namespace.
+    /// Returns false if this entry is probably not a lock. That is the case if it has no
+    /// acquisition time, and one of these applies:
+    ///
+    /// - It is in the empty namespace, and the operator did not ask for that namespace
+    ///   (`!is_named`).
+    /// - Its key contains `RESERVED_PREFIX`, so it may be an internal key of a nested namespace.
     pub(super) fn is_lock(&self, is_named: bool) -> bool {
         let is_any_text = self.namespace.is_empty() && !is_named;
         let may_be_text = is_any_text || self.holder.key().as_str().contains(RESERVED_PREFIX);

@@ -104,7 +104,7 @@ pub(super) fn printable(text: &str) -> String {
     printable
 }
 
-/// Whole seconds, as in `3m 12s`.
+/// Formats a duration in whole seconds, as in `3m 12s`.
 pub(super) fn duration(duration: Duration) -> String {
     humantime::format_duration(Duration::from_secs(duration.as_secs())).to_string()
 }

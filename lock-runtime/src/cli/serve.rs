@@ -6,8 +6,8 @@
 //! - The `Host` header is checked, which rejects other names that resolve to 127.0.0.1 (DNS
 //!   rebinding).
 //! - Cross-site requests are rejected (`Sec-Fetch-Site`).
-//! - A change needs the content type `application/json`. Browsers send it to another site only with
-//!   that site's permission (CORS), which this server never grants.
+//! - A change needs the content type `application/json`. Browsers send such a request to another
+//!   site only with that site's permission (CORS), which this server never grants.
 
 use std::fmt::Display;
 use std::hash::{BuildHasher, RandomState};
@@ -51,11 +51,12 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(5);
 struct Site {
     target: Target,
     allow_changes: bool,
-    /// Derives holder ids for the page, so that owner tokens never reach the browser.
+    /// Hashes owner tokens into ids for the page, so that the tokens never reach the browser.
     hasher: RandomState,
     /// The number of changes made through the page.
     changes: AtomicU64,
-    /// Held while the state is read, so that one task reads for all browsers.
+    /// A task holds this mutex while it reads the page's data from the backend, so that one read
+    /// serves all browsers.
     reading: Mutex<()>,
     state: watch::Sender<Option<PageState>>,
 }
@@ -201,7 +202,8 @@ impl Site {
         shown
     }
 
-    /// Returns the manager for `namespace`, or an error response if the page is read-only.
+    /// Returns the manager with which to make a change in `namespace`, or an error response if the
+    /// page is read-only.
     fn change(&self, namespace: &str) -> Result<LockManager, Refusal> {
         if !self.allow_changes {
             let refused = "this page is read-only; restart `serve` with `--allow-changes`\n";

@@ -16,8 +16,8 @@ use crate::key::RESERVED_PREFIX;
 use crate::manager::LockManager;
 
 const DEFAULT_NAMESPACE: &str = "lock:";
-/// How many keys to scan for namespaces before the first locks are shown. On most servers, this
-/// covers all keys.
+/// The CLI scans this many keys to discover namespaces before it shows the first locks. Most
+/// servers have fewer keys.
 const FIRST_KEYS: usize = 10_000;
 const LOCKS_PER_READ: usize = 500;
 
@@ -31,7 +31,7 @@ pub(super) struct TargetArgs {
     namespace: Option<String>,
 }
 
-/// A server, with one namespace or all.
+/// The server that a command works on, and the namespace if the operator specified one.
 #[derive(Debug)]
 pub(super) struct Target {
     url: String,
@@ -113,8 +113,8 @@ impl Target {
         Ok(locks.unwrap_or_else(|| self.first.clone()))
     }
 
-    /// Calls `visit` for each held lock whose key starts with `prefix`, without waiting for the
-    /// scan to finish.
+    /// Scans the server, and calls `visit` for each held lock whose key starts with `prefix`. The
+    /// calls begin while the scan is still running.
     ///
     /// Locks in a namespace that the scan discovers late are visited last. Exception: if `a:b:` is
     /// discovered late and `a:` is already known, the locks of `a:b:` are reported under `a:`.
@@ -142,7 +142,8 @@ impl Target {
         };
         let mut names = all.search(Search::Everything);
         let (mut found, mut waiting) = (BTreeSet::new(), Vec::new());
-        // The namespaces whose locks are visited while the scan continues.
+        // The namespaces found in the first `FIRST_KEYS` keys, and the default one. Their locks are
+        // visited while the scan continues.
         let mut early: Option<BTreeSet<String>> = None;
         while let Some(page) = names.try_next().await.map_err(failed)? {
             found.extend(page.namespaces);
@@ -239,14 +240,14 @@ impl<V: FnMut(Held) -> Result<(), CliError>> AllLocks<'_, V> {
     }
 }
 
-/// Adds the default namespace. The scan misses it if only other client libraries use it, because
-/// they store no fencing tokens.
+/// Adds the default namespace to `found`. A scan recognizes a namespace by its fencing tokens, so
+/// it misses a namespace that only other client libraries use.
 fn with_default(found: &BTreeSet<String>) -> BTreeSet<String> {
     let default = [DEFAULT_NAMESPACE.to_owned()];
     found.iter().cloned().chain(default).collect()
 }
 
-/// Returns the longest matching namespace, because one namespace can be a prefix of another.
+/// Returns the namespace that is a prefix of `name`. If several are, returns the longest.
 fn namespace_of<'a>(name: &str, namespaces: &'a BTreeSet<String>) -> Option<&'a str> {
     let namespaces = namespaces.iter().map(String::as_str);
     namespaces

@@ -23,16 +23,16 @@ use crate::telemetry;
 /// The minimum interval between warnings about cancelled bodies of the same function.
 const CANCELLED_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Shared by all clones of a manager, and by its leases.
-// Aligned to keep the `Arc`'s reference count, which each call writes, off the cache line of the
-// fields that other threads read.
+/// The state that all clones of a manager and its leases share.
+// Each call writes the `Arc`'s reference count. The alignment keeps that count on a different cache
+// line from the fields, which other threads read.
 #[repr(align(64))]
 pub(crate) struct ManagerContext {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) capabilities: Capabilities,
     /// The prefix of every key.
     pub(crate) namespace: String,
-    /// The owner label. It is stored with every owner token, for operators.
+    /// The label that shows operators who holds a lock. It is stored with every owner token.
     pub(crate) owner: Arc<str>,
     pub(crate) default_ttl: Duration,
     pub(crate) default_wait: Option<Duration>,
@@ -48,7 +48,7 @@ pub(crate) struct ManagerContext {
     pub(crate) outage: Outage,
     pub(crate) late_renewals: Mutex<LogThrottle>,
     differing_permits: Mutex<LogThrottle>,
-    /// The earliest time at which a cancelled body may be reported again, per function.
+    /// For each function, the earliest time of the next warning that its body was cancelled.
     cancelled_bodies: Mutex<HashMap<&'static str, BootInstant>>,
     /// Cancelled when a shutdown begins.
     pub(crate) shutdown_started: CancellationToken,
@@ -122,8 +122,8 @@ impl ManagerContext {
         }
     }
 
-    /// Returns true if a cancelled body should be logged: at most once a minute per function,
-    /// because bodies are often cancelled when a client disconnects.
+    /// Returns true if the cancellation of a body should be logged. This happens at most once a
+    /// minute per function, because bodies are often cancelled when a client disconnects.
     pub(crate) fn must_report_cancelled(&self, now: BootInstant, function: &'static str) -> bool {
         let mut next_reports = self.cancelled_bodies.lock();
         let next = next_reports.entry(function).or_insert(now);

@@ -15,7 +15,8 @@ use crate::telemetry::{Telemetry, millis, shown};
 
 /// The initial and the maximum interval between two events about the same problem.
 const LOG_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
-/// The maximum delay before a new outage is logged, if it closely follows the previous one.
+/// If an outage begins soon after the previous one, rate limiting delays its first log event by at
+/// most this long.
 const MAX_DELAY_AFTER_OUTAGE: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
@@ -23,7 +24,7 @@ pub(crate) struct Outage {
     /// How many operations are currently failing and being retried, indexed by
     /// [`FailingOperation`].
     failing: [AtomicUsize; 3],
-    /// An operation has failed since the end of the last outage.
+    /// Whether an operation has failed since the end of the last outage.
     has_failures: AtomicBool,
     /// Nothing is logged while this mutex is held.
     state: Mutex<OutageState>,
@@ -104,7 +105,8 @@ impl ManagerContext {
         });
     }
 
-    /// Records a reply of the backend. Logs the end of the outage if no other operation fails.
+    /// Records a reply of the backend. Logs the end of the outage if no other operation is still
+    /// failing.
     pub(crate) fn backend_replied(&self, now: BootInstant, telemetry: &Telemetry) {
         let outage = &self.outage;
         if !outage.has_failures.load(Ordering::Relaxed) || !outage.is_over() {

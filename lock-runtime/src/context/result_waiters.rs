@@ -1,5 +1,5 @@
-//! The `once` calls that wait for a cached result. When one read finds the result, they all return
-//! it.
+//! The `once` calls that wait for a cached result. When one of them reads the result from the
+//! backend, they all return it.
 
 use std::collections::HashMap;
 
@@ -32,8 +32,9 @@ struct Found {
     read: Read,
 }
 
-/// The logical time at which a cached result was read: the number of subscriptions until then.
-/// Later subscribers ignore that result, because `forget` may have deleted it since.
+/// The logical time at which a read of a cached result began, measured as the number of calls that
+/// had subscribed by then. Calls that subscribe later ignore that result, because `forget` may have
+/// deleted it in the meantime.
 #[derive(Default, Clone, Copy, PartialEq, PartialOrd)]
 pub(crate) struct Read(u64);
 
@@ -91,7 +92,8 @@ impl ResultWaiters {
 }
 
 impl ResultWaiter<'_> {
-    /// Resolves to a cached result whose read began after this call subscribed. Cancel safe.
+    /// Waits until a cached result is published, and returns it. Ignores results of reads that
+    /// began before this call subscribed. Cancel safe.
     pub(crate) fn record(&self) -> impl Future<Output = String> + use<> {
         let (mut found, number) = (self.found.clone(), self.number);
         async move {

@@ -1,13 +1,13 @@
-//! The stored form of results and of job arguments: JSON, or RON inside JSON for a value that JSON
-//! would change.
+//! Encodes cached results and job arguments as JSON. A value that would not survive a JSON round
+//! trip is written as RON, wrapped in a JSON object.
 //!
 //! ```text
 //! Some(7)                       7
 //! Patch { note: Some(None) }    {"$ron":"{\"note\":Some(None)}"}
 //! ```
 //!
-//! The user's value is converted to a [`Value`] before it is written as RON. Written directly,
-//! field names such as `@type` and newtypes in tagged enums would fail (see the README of ron
+//! The user's value is converted to a [`Value`] before it is written as RON. Without that step, RON
+//! would fail on field names such as `@type` and on newtypes in tagged enums (see the README of ron
 //! 0.12).
 
 mod to_value;
@@ -48,9 +48,9 @@ pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> R
         Ok((found, text)) if found == expected => return Ok(text),
         json => json,
     };
-    // Some types never round-trip exactly, as with `skip_deserializing`. Accept a changed value
-    // unless it is null, or has lost a part that JSON writes as `null`, such as `Some(None)` or
-    // NaN.
+    // Accept a value that changed in the round trip, because some types always do, such as those
+    // with `skip_deserializing`. But reject it if it is now null, or if it has lost a part that
+    // JSON writes as `null`, such as `Some(None)` or NaN.
     let is_intact = |found: &Value| found.ambiguous_nulls() == expected.ambiguous_nulls() && !found.is_null();
     match (json, as_ron()) {
         (Ok((found, text)), Ok((same, _))) if found == same && is_intact(&found) => Ok(text),
@@ -79,7 +79,7 @@ pub(crate) fn read_back<T: Serialize + DeserializeOwned>(text: &str) -> Result<V
     Ok(to_value(&decode::<T>(text)?)?.sorted())
 }
 
-/// Decodes a field. `None` if it is missing or has another type.
+/// Decodes a field. Returns `None` if it is missing or is not a `T`.
 pub(crate) fn field<T: DeserializeOwned>(fields: &Fields, name: &str) -> Option<T> {
     serde_json::from_str(fields.get(name)?.get()).ok()
 }

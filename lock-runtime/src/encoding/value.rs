@@ -16,7 +16,8 @@ pub enum Value {
     Unit,
     /// `None`.
     None,
-    /// `Some` wrapping `Unit`, `None` or `Some`. Any other `Some` is represented by its content.
+    /// A `Some` that contains `Unit`, `None` or another `Some`. Any other `Some(x)` is stored as
+    /// just `x`.
     Some(Box<Value>),
     /// A `bool`.
     Bool(bool),

@@ -14,8 +14,8 @@ use crate::lease::state::LeaseInner;
 use crate::lease::timer::LeaseTimer;
 use crate::telemetry::metrics::HoldEnd;
 
-// Aligned to keep the `Arc`'s reference count, which each call writes, off the cache line of the
-// fields that other threads read.
+// The alignment avoids false sharing: each call writes the `Arc`'s reference count, while other
+// threads read these fields.
 #[repr(align(64))]
 pub(crate) struct ActiveLeases {
     pub(crate) context: Arc<ManagerContext>,
@@ -58,8 +58,8 @@ impl ActiveLeases {
             let driver = renewal::run(Arc::clone(&self.timer), &self.background, &self.context);
             self.background.spawn(driver);
         }
-        // Check for a backend data loss after the insert. Otherwise both this check and a
-        // concurrent `renew_all` could miss the lease.
+        // Check only after the insert whether the backend may have lost its data. Otherwise both
+        // this check and a concurrent `renew_all` could miss the lease.
         if self.timer.may_be_lost(lease) {
             lease.renew_now(self.background.clock.now());
             self.timer.update([lease]);

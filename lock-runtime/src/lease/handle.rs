@@ -19,16 +19,16 @@ pub(crate) struct LeaseHandle {
     lease: Lease,
     active_leases: Arc<dyn AnyActiveLeases>,
     kind: HandleKind,
-    /// Keeps an enclosing shield running from the start of the body to the end of the call,
-    /// including a compensation that runs after the lease ends.
+    /// Keeps an enclosing shield running from the start of the body to the end of the call. That
+    /// includes the `compensate` function, which runs after the lease has ended.
     shield: Option<ShieldToken>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HandleKind {
-    /// The call that acquired the lease.
+    /// The handle of the call that acquired the lease, before its body has started.
     First,
-    /// The call that acquired the lease, once its body has started.
+    /// The handle of the call that acquired the lease, after its body has started.
     Running,
     Reentered,
     /// A released handle, which is no longer counted.
@@ -62,8 +62,8 @@ impl LeaseHandle {
         }
     }
 
-    /// Creates the lease for a grant and starts renewing it. If a shutdown already refuses
-    /// `caller`, releases the lease and returns `None`.
+    /// Creates the lease for a grant and starts renewing it. If the manager is shutting down and no
+    /// longer accepts this kind of `caller`, releases the lease and returns `None`.
     pub(crate) fn start(
         active_leases: &Arc<ActiveLeases>,
         grant: NewLease,

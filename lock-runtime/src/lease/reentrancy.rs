@@ -17,8 +17,8 @@ thread_local! {
     static HELD_LEASES: RefCell<HeldLeases> = const { RefCell::new(HeldLeases { handles: Vec::new(), tasks: Vec::new() }) };
 }
 
-/// Uses two parallel lists for speed: one list of pairs caused a store-forwarding stall in each
-/// poll of a body.
+/// The leases of the bodies that this thread is polling. It uses two parallel lists, because one
+/// list of pairs caused a store-forwarding stall in each poll of a body.
 struct HeldLeases {
     handles: Vec<LeaseHandle>,
     /// The task in which each body was polled. An executor inside a body (for example a `LocalSet`)
@@ -45,11 +45,11 @@ impl HeldLeases {
     }
 }
 
-/// Returns the lease of the innermost annotated body, or [`run`](crate::LockRequest::run), around
-/// the caller.
+/// Returns the lease of the innermost locked body that encloses the caller. That is the body of an
+/// annotated function or of [`run`](crate::LockRequest::run).
 ///
-/// Returns `None` outside such a body, in a task spawned by a body, and in a `compensate` call,
-/// because only the nesting of futures counts.
+/// Returns `None` outside such a body. A task that a body spawns and a `compensate` call are
+/// outside too, because their futures are not nested in the body.
 #[must_use]
 pub fn current() -> Option<Lease> {
     let task = task::try_id();
@@ -85,8 +85,8 @@ pub(crate) fn enter<T>(handle: &mut Option<LeaseHandle>, poll: impl FnOnce() -> 
 pub(crate) enum SurroundingLease {
     /// The lease holds everything that the call wants, so the call can re-enter it.
     Covers(LeaseHandle),
-    /// The lease holds this lock, but the call needs more locks or exclusive access, so it would
-    /// deadlock with itself.
+    /// The lease holds this lock, but the call needs more locks or exclusive access. Waiting for
+    /// them would deadlock the call with its enclosing body.
     Overlaps(Key),
 }
 

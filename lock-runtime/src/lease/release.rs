@@ -34,8 +34,8 @@ pub(crate) enum PendingRelease {
 }
 
 impl PendingRelease {
-    /// Waits until the release finishes, for at most one second, plus one ttl if a result is being
-    /// cached. Cancel safe.
+    /// Waits until the release finishes. The wait is limited to one second, or to one second plus
+    /// one ttl if a result is being cached. Cancel safe.
     pub(crate) async fn wait(self) -> ReleaseOutcome {
         match self {
             Self::Done(outcome) => outcome,
@@ -72,7 +72,7 @@ pub(crate) fn start_with_result(
 ) -> Option<PendingRelease> {
     let pending = lease.result.get()?;
     let (result, released) = (pending.get()?, pending.released.clone().drop_guard());
-    // These tokens make a shutdown wait for this release as long as for a running body.
+    // These tokens make a shutdown give this release the same grace period as a running body.
     let tokens = [&lease.context.held_leases, &lease.context.releases].map(|tracker| tracker.token());
     let (releases, lease, owned) = (&lease.context.releases, Arc::clone(lease), Arc::clone(background));
     let release = async move {
@@ -234,7 +234,8 @@ pub(crate) fn explain_loss(lease: &Arc<LeaseInner>, background: &BackgroundRunti
     });
 }
 
-/// Releases again, because a renewal that completed after the release may have extended the key.
+/// Releases the lock a second time, because a renewal that completed after the first release may
+/// have extended its ttl.
 pub(crate) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) {
     // Without `hold_at_least` the release has deleted the key, and a renewal never creates one.
     if lease.options.hold_at_least.is_none() {

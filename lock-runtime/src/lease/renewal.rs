@@ -56,7 +56,7 @@ pub(crate) fn run(
 struct Renewals {
     timer: Arc<LeaseTimer>,
     clock: Clock,
-    /// Weak, because the runtime's own tasks hold this struct.
+    /// This reference is weak to avoid a cycle: the runtime's own tasks hold this struct.
     background: Weak<BackgroundRuntime>,
     backend: Arc<dyn Backend>,
     window: Duration,
@@ -87,8 +87,8 @@ async fn run_loop(renewals: Renewals) {
     let mut data_loss = backend.data_loss_epoch();
     while !timer.inner.is_stopped() {
         let now = clock.now();
-        // Batch the leases by request timeout (in powers of two), so that a short lease does not
-        // shorten the timeout of long ones.
+        // Put leases with similar request timeouts (the same power of two) into one batch, so that
+        // a lease with a short ttl does not shorten the timeout of the others.
         let mut batches: Vec<RenewalBatch> = Vec::new();
         for lease in timer.inner.take_due(now.plus(renewals.window)) {
             if !lease.begin_renewal(now) {
@@ -134,7 +134,7 @@ async fn data_loss_changed(data_loss: &mut Option<watch::Receiver<u64>>) {
     {
         return;
     }
-    // The backend is closed, or never reports a data loss.
+    // Wait forever: the backend is closed, or is of a kind that never reports a data loss.
     std::future::pending().await
 }
 

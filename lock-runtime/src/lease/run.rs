@@ -44,9 +44,11 @@ pub(crate) async fn run_while_held<F: Future>(
     .await
 }
 
-/// Polls `body` once, like [`run_while_held`]. `Ready(None)` means that `output` holds the body's
-/// output, and `Ready(Some(_))` that the lease was lost. `body` is a `dyn Future` so that this
-/// function is compiled once per output type. `output` avoids moving a large value.
+/// Polls `body` once, like [`run_while_held`]. Returns `Ready(None)` if the body has finished, and
+/// `Ready(Some(_))` if the lease was lost.
+///
+/// The body's result is written to `output`, to avoid moving a large value. `body` is a
+/// `dyn Future` so that this function is compiled only once per output type.
 pub(crate) fn poll<T>(
     handle: &mut Option<LeaseHandle>,
     on_lost: OnLost,
@@ -92,7 +94,7 @@ pub(crate) fn poll<T>(
         }
         Poll::Pending if aborts => {
             watch.register(handle, context);
-            // A loss before `register` did not wake this task, so check again.
+            // Check again, because a loss that happened before `register` has not woken this task.
             lease
                 .recorded_loss()
                 .map_or(Poll::Pending, |reason| Poll::Ready(Some(reason)))
@@ -123,8 +125,8 @@ impl LossWatch {
 
 /// Runs the body of [`LockRequest::run`](crate::LockRequest::run), then releases the lease.
 pub(crate) async fn run<F: Future>(handle: LeaseHandle, on_lost: OnLost, body: F) -> Result<F::Output, LockError> {
-    // Declared before the body, so that the body is dropped before the lock is released, also when
-    // this future is dropped.
+    // Declare the handle before the body, so that the body is dropped before the lock is released,
+    // even if this future is cancelled.
     let mut handle = Some(handle);
     let outcome = {
         let body = std::pin::pin!(body);
@@ -159,7 +161,7 @@ pub(crate) enum BodyEnd {
 /// Returns `pending` if the call must wait for the release to finish.
 pub(crate) fn release_to_await(pending: Option<PendingRelease>, end: BodyEnd) -> Option<PendingRelease> {
     match (pending, end) {
-        // Do not wait after an expiry: its cause may be a hanging backend.
+        // Do not wait if the lease expired, because the backend may be hanging.
         (_, BodyEnd::Lost(LostReason::Expired))
         // The body did not run, so the caller has no reason to wait.
         | (_, BodyEnd::Refused)

@@ -11,7 +11,8 @@ use crate::lease::state::LeaseInner;
 pub(crate) struct LeaseTimer {
     /// All leases that are not released yet.
     pub(crate) inner: Arc<Timer<Arc<LeaseInner>>>,
-    /// The time of the backend's latest possible data loss, as a `BootInstant` in nanoseconds.
+    /// The last time at which the backend may have lost its data, as a `BootInstant` in
+    /// nanoseconds.
     data_loss_at: AtomicU64,
 }
 
@@ -39,7 +40,7 @@ impl LeaseTimer {
         }
     }
 
-    /// Makes the renewal of every lease due: the backend may have lost its data.
+    /// Schedules an immediate renewal of every lease, because the backend may have lost its data.
     pub(crate) fn renew_all(&self, now: BootInstant) {
         // Store the time first, so that a lease inserted concurrently sees it in `may_be_lost`.
         self.data_loss_at.store(now.as_nanos(), Ordering::SeqCst);

@@ -36,7 +36,8 @@ impl Holders {
             manager.0.background(&Key::from(&prefix))?;
             let namespace = context.namespace.clone();
             let pages = context.capabilities.admin(None)?.list(&format!("{namespace}{prefix}"));
-            // Collected once for all pages, because the manager may hold many leases.
+            // Collect the fencing tokens once for all pages, because the manager may hold many
+            // leases.
             let fences = Arc::new(manager.own_fences());
             let holders = pages.map_ok(move |page| {
                 let (namespace, fences) = (namespace.clone(), Arc::clone(&fences));

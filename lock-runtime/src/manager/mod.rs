@@ -70,7 +70,7 @@ pub(crate) struct ManagerInner {
     on_caller_runtimes: Mutex<HashMap<runtime::Id, Acquirer>>,
 }
 
-/// Used by annotated functions without the option `manager`.
+/// The process-wide manager. Annotated functions use it unless they set the option `manager`.
 static INSTALLED: OnceLock<LockManager> = OnceLock::new();
 
 impl LockManager {
@@ -360,7 +360,8 @@ impl ManagerInner {
     }
 
     /// Returns the [`Acquirer`], and starts the background thread if necessary. A test runtime with
-    /// a paused or simulated clock gets its own. `key` is for error messages.
+    /// a paused or simulated clock gets a separate `Acquirer`. `key` is only used in error
+    /// messages.
     pub(crate) fn acquirer(&self, key: &Key) -> Result<Cow<'_, Acquirer>, LockError> {
         let is_on_caller_runtime = match self.clock_source {
             ClockSource::Real => false,
@@ -408,8 +409,9 @@ impl ManagerInner {
 const BODY_DROP_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a shutdown waits for the final releases. Any remaining locks expire with their ttl.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a shutdown waits for timed-out acquires that may still reach the server. Background
-/// releases then send one last deletion, to remove any lock that those acquires created.
+/// How long a shutdown waits for timed-out acquires that may still reach the server. After that,
+/// each background release sends one last delete request, to remove any lock that those acquires
+/// created.
 const LAST_DELETION_AFTER: Duration = Duration::from_millis(1_500);
 
 pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
@@ -466,7 +468,7 @@ async fn wait_and_release(manager: Arc<ManagerInner>, grace: Duration) {
     close_to(&manager, Caller::InBody);
     mark_all_lost(&manager);
     let _ = timeout(BODY_DROP_TIMEOUT, context.unreleased_leases.wait()).await;
-    // Again, for leases that were granted during the wait above.
+    // Repeat this for leases that were granted during the wait above.
     mark_all_lost(&manager);
     for acquirer in manager.acquirers() {
         for lease in acquirer.active_leases.all() {

@@ -26,8 +26,9 @@ use crate::telemetry::metrics::LockMetrics;
 /// How long a call waits for its first cache read before it also starts to acquire the lock.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Encodes and decodes a body's output `R` for the cache. The macro creates it with the return
-/// type's source span, so a type that cannot be cached causes one compile error, at that type.
+/// Encodes and decodes a body's output `R` for the cache. The macro creates the codec with the
+/// source span of the return type, so that an uncacheable return type causes a single compile error
+/// that points at it.
 pub struct ResultCodec<R> {
     pub(crate) is_success: fn(&R) -> bool,
     /// Encodes the value inside `Ok`.
@@ -111,10 +112,11 @@ impl LockManager {
         Ok(outcome)
     }
 
-    /// Waits at the limit on concurrent cache reads. Returns the permit and the time waited.
+    /// Waits for a permit to read the cache, because the number of concurrent reads is limited.
+    /// Returns the permit and how long the call waited.
     async fn permit_to_read(&self, key: &Key, wait: WaitLimits) -> Result<(Option<Permit>, Duration), LockError> {
-        // Skip the limit if another call already waits for this key's result, so that a burst for
-        // one key does not delay other keys.
+        // Bypass the limit if another call is already waiting for this key's result, so that a
+        // burst of calls for one key does not delay calls for other keys.
         if self.0.context.result_waiters.has_subscribers(key.name()) {
             return Ok((None, Duration::ZERO));
         }

@@ -108,7 +108,7 @@ impl Tie {
     }
 }
 
-// Not derived: a result may be secret.
+// `Debug` is not derived, because a tie may contain a result with secret data.
 impl fmt::Debug for Tie {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tie")

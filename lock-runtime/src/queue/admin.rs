@@ -198,7 +198,7 @@ impl Queue {
         self.sweep_dead(DeadJobAction::Forget, older_than).await
     }
 
-    /// Publishes an operator's change to the workers, which log it.
+    /// Tells the workers about a change that an operator made to the queue, so that they log it.
     #[cfg(feature = "cli-core")]
     pub(crate) async fn announce(&self, change: &str) -> Result<(), LockError> {
         let change = format!("{}: {change}", self.manager.0.context.owner);

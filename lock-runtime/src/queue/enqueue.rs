@@ -22,7 +22,7 @@ use crate::options::CallOptions;
 /// How long to retry withdrawing a job whose caller never received a ticket.
 const WITHDRAWAL_RETRY: Duration = Duration::from_secs(600);
 
-/// Returns the namespaced `key` if it has unfinished jobs. New calls must not overtake them.
+/// Returns the namespaced `key` if it has unfinished jobs. New calls must not overtake those jobs.
 pub(super) async fn key_with_unfinished_jobs(
     manager: &LockManager,
     mut key: Key,
@@ -33,8 +33,8 @@ pub(super) async fn key_with_unfinished_jobs(
     let resolved = context.resolve_options(options, &key)?;
     let client = JobStoreClient::new(manager, Some(&key))?;
     let (surrounding, caller) = find_held(context, &key.clone().into(), resolved.mode);
-    // Skip the check if a surrounding body holds the lock, as it may itself be one of the jobs.
-    // Also skip it if a shutdown will reject the call.
+    // Skip the check if a surrounding body holds the lock, because that body may itself be one of
+    // the jobs. Also skip the check if a shutdown will reject the call.
     if surrounding.is_some() || context.is_closed_to(caller) {
         return Ok(None);
     }

@@ -213,15 +213,15 @@ impl Job {
         self.record.worker.as_deref()
     }
 
-    /// Returns the reason why the job is a dead letter. For an unsupported job: the reason why it
-    /// will become one.
+    /// Returns the reason why the job is a dead letter. For an unsupported job, returns the reason
+    /// why it will become one.
     #[must_use]
     pub fn cause(&self) -> Option<FailureReason> {
         self.record.cause.as_deref().map(FailureReason::of)
     }
 
-    /// Returns the error of the last attempt. For an unsupported job: the reason why the worker
-    /// could not run it.
+    /// Returns the error of the last attempt. For an unsupported job, returns the reason why the
+    /// worker could not run it.
     #[must_use]
     pub fn last_error(&self) -> Option<&str> {
         self.record.error.as_deref()

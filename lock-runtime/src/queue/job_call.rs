@@ -37,8 +37,8 @@ pub struct JobCall<R> {
     /// `Some` if a worker makes this call.
     job: Option<JobRun>,
     manager: Option<LockManager>,
-    /// The key to enqueue the job under. Set if its lock is held or earlier jobs are waiting for
-    /// it.
+    /// The key under which the job will be enqueued. It is set if the lock is held or earlier jobs
+    /// are waiting for the lock.
     taken: Option<Key>,
 }
 
@@ -68,7 +68,7 @@ impl<R> JobCall<R> {
         }
     }
 
-    /// Sets the manager, instead of the installed one. Jobs always use the worker's manager.
+    /// Sets the manager to use instead of the installed one. Jobs always use the worker's manager.
     pub fn manager<M: ManagerRef + ?Sized>(&mut self, manager: &M) {
         if self.job.is_none() {
             self.inner.manager(manager);
@@ -81,7 +81,8 @@ impl<R> JobCall<R> {
         self.delay = Some(delay);
     }
 
-    /// Tries to acquire the lock. Only a job whose scheduled time has come waits for it, briefly.
+    /// Tries to acquire the lock. The call does not wait, unless it runs a job whose scheduled time
+    /// has come. Such a call waits briefly.
     pub async fn enter(&mut self) -> Entered<R> {
         match Box::pin(self.try_enter()).await {
             Ok(entered) => entered,
@@ -167,7 +168,8 @@ impl<R> JobCall<R> {
         async move {
             match manager.zip(key) {
                 Some((manager, key)) => enqueue::key_with_unfinished_jobs(&manager, key, &options).await,
-                // No manager or no key: the acquire returns the error.
+                // The call has no manager or no key. The acquire that follows will report that
+                // error.
                 None => Ok(None),
             }
         }

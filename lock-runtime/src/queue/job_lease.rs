@@ -32,8 +32,8 @@ pub(super) struct JobLeases {
     stopping: AtomicBool,
     /// True if more jobs were due than the last poll could lease.
     has_backlog: AtomicBool,
-    /// The number of succeeded jobs that still have to release their lock and store their result.
-    /// They do not count towards the worker's concurrency.
+    /// The number of jobs whose body has succeeded, but that still have to release their lock and
+    /// store their result. They do not count towards the worker's concurrency.
     finishing: AtomicUsize,
     slot_freed: Notify,
 }
@@ -68,7 +68,7 @@ impl JobLeases {
         self.lease
     }
 
-    /// Records that this worker leases no more jobs, so `settle` must notify the other workers.
+    /// Records that this worker has stopped leasing jobs, so that `settle` notifies other workers.
     pub(super) fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
     }
@@ -106,7 +106,7 @@ impl JobLeases {
 
     pub(super) async fn extend_all(&self) {
         let all: Vec<(Uuid, Uuid)> = self.held.lock().iter().map(|(id, token)| (*id, *token)).collect();
-        // Concurrently, so that a slow reply does not delay the other requests.
+        // Send the batches concurrently, so that a slow reply does not delay the other requests.
         join_all(all.chunks(LEASES_PER_REQUEST).map(|batch| async move {
             if let Err(failure) = self.extend(batch.to_vec()).await {
                 self.client.record_failure(&failure);
@@ -120,7 +120,7 @@ impl JobLeases {
     /// A job whose job lease is lost keeps running under its lock, and its result still counts.
     async fn extend(&self, leases: Vec<(Uuid, Uuid)>) -> BackendResult<()> {
         let (sent, lease) = (leases.clone(), self.lease);
-        // Time out when the leases expire: two thirds of their TTL are left.
+        // Time out after two thirds of the TTL, because the job leases expire then.
         let limits = lease * 2 / 3;
         let extended = self
             .client
@@ -159,8 +159,8 @@ impl JobLeases {
         result: JobResult,
         has_left_slot: bool,
     ) -> oneshot::Receiver<BackendResult<SettleReply>> {
-        // Notify all workers, so that one polls for the next job. Skip that if this job is done or
-        // dead and this worker is about to poll anyway.
+        // Notify all workers, so that one of them polls for the next job. Skip the notification if
+        // this job is done or is a dead letter, and this worker is about to poll anyway.
         let gets_room = !has_left_slot && !self.stopping.load(Ordering::Acquire);
         let notify = !gets_room || !matches!(result, JobResult::Done | JobResult::Dead { .. });
         let (sender, receiver) = oneshot::channel();
@@ -181,13 +181,13 @@ impl JobLeases {
     }
 }
 
-/// The lease of one job. Unless the body has succeeded, dropping it without a result returns the
-/// job to the queue.
+/// The lease of one job. Dropping it without storing a result returns the job to the queue, unless
+/// the body has succeeded.
 pub(super) struct JobLease {
     leases: Arc<JobLeases>,
     id: Uuid,
     token: Uuid,
-    /// The job's base retry delay, for the retry that `drop` schedules after a panic.
+    /// The job's base retry delay. `drop` uses it to schedule a retry after a panic.
     delay: Duration,
     attempts_made: u32,
     /// The job was leased before its scheduled time, because its lock may be free.

@@ -90,7 +90,7 @@ impl JobRun {
         state.ok_or_else(|| Unreadable::state(self.0.function.path, std::any::type_name::<T>()))
     }
 
-    /// Awaits `call`, the annotated function's future, and passes this run to its `JobCall`.
+    /// Awaits the annotated function's future, and passes this run to that function's `JobCall`.
     pub async fn within<F: Future>(&self, call: F) -> F::Output {
         let mut call = pin!(call);
         let mut pending_run = Some(self.clone());
@@ -100,7 +100,8 @@ impl JobRun {
             };
             STARTING.sync_scope(RefCell::new(Some(run)), || {
                 let polled = call.as_mut().poll(context);
-                // Keep the run for the next poll if it was not taken: a wrapper may delay the call.
+                // If no `JobCall` took the run, keep it for the next poll: a wrapper may delay the
+                // call.
                 pending_run = STARTING.with(RefCell::take);
                 polled
             })
@@ -169,7 +170,7 @@ impl JobRun {
 /// four traits below that fits the type.
 pub struct Shown<'a, R>(pub &'a R);
 
-/// For a `Result` whose error has `Display`.
+/// Converts a `Result` whose error implements `Display`.
 pub trait ShownByDisplay {
     /// Converts the output.
     ///
@@ -185,7 +186,7 @@ impl<T, E: Display> ShownByDisplay for &&&Shown<'_, Result<T, E>> {
     }
 }
 
-/// For a `Result` whose error has `Debug`.
+/// Converts a `Result` whose error implements `Debug`.
 pub trait ShownByDebug {
     /// Converts the output.
     ///
@@ -201,7 +202,7 @@ impl<T, E: Debug> ShownByDebug for &&Shown<'_, Result<T, E>> {
     }
 }
 
-/// For every `Result`.
+/// Converts any `Result`, using the type name of its error as the text.
 pub trait ShownByType {
     /// Converts the output.
     ///

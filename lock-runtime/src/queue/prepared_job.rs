@@ -71,7 +71,7 @@ impl PreparedJob {
     }
 }
 
-// Not derived: the arguments may be secret.
+// `Debug` is implemented by hand to omit the arguments, which may be secret.
 impl fmt::Debug for PreparedJob {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PreparedJob")

@@ -74,7 +74,8 @@ impl JobStoreClient {
     /// Retries `request` until there is a reply, a permanent failure, or a timeout. The request
     /// must be idempotent.
     ///
-    /// `read` converts the reply. With a server backend, it runs even if this future is dropped.
+    /// `read` converts the reply. With a server backend, `read` runs even if this future is
+    /// dropped.
     pub(super) async fn request<T, R, Q>(
         &self,
         timeout: Duration,
@@ -114,7 +115,7 @@ impl JobStoreClient {
         Q: StoreRequest<T>,
     {
         let retrying = self.retry_request(timeout, request, |reply| reply);
-        // A shutdown waits for this token.
+        // Hold this token until the request has ended, so that a shutdown waits for the request.
         let unfinished = self.context.releases.token();
         let retrying = async move {
             read(retrying.await);

@@ -11,7 +11,7 @@ use super::{DEFAULT_LIMIT, Shield, shield};
 /// Wraps each request of a tower service in a [`shield`]. If the client disconnects, a handler that
 /// holds a lock keeps running until it has released the lock. Requires the `tower` feature.
 ///
-/// Add it before a timeout layer, so that the timeout is outside the shield:
+/// Add this layer before a timeout layer, so that the timeout is outside the shield:
 ///
 /// ```
 /// use axum::{Router, routing::post};

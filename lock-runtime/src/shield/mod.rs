@@ -82,14 +82,14 @@ pub fn shield<F: Future + Send + 'static>(future: F) -> Shield<F> {
 /// The future returned by [`shield`].
 #[must_use = "futures do nothing unless you `.await` or poll them"]
 pub struct Shield<F: Future + Send + 'static> {
-    /// Boxed, because it may move into a task after it was polled. `None` after it completes or
-    /// panics.
+    /// The future is boxed, because it may move into a task after it was polled. This is `None`
+    /// once the future has completed or panicked.
     future: Option<Pin<Box<F>>>,
     limit: Duration,
     /// Set by the first poll.
     scope: Option<Arc<Scope>>,
-    /// Saved because the shield may be dropped on another thread or outside the span. Set when the
-    /// future first yields during work under a lock.
+    /// The caller's context is saved when the future first yields during work under a lock, because
+    /// the shield may later be dropped on another thread or outside the span.
     caller: Option<Caller>,
 }
 

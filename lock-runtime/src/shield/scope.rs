@@ -1,4 +1,5 @@
-//! Counts what a shielded future must finish: its leases, and its calls whose bodies have begun.
+//! Counts the work that keeps a shielded future running: the leases that it holds, and its calls
+//! whose bodies have begun.
 
 use std::iter::successors;
 use std::sync::Arc;
@@ -79,8 +80,8 @@ impl Drop for ShieldToken {
     }
 }
 
-/// Returns true if an enclosing shield was dropped and has no work left. Do not start a new call
-/// then: it would keep the shield's future alive.
+/// Returns true if an enclosing shield was dropped and has no work left. In that case, do not start
+/// a new call, because the call would keep the shield's future alive.
 pub(crate) fn is_finished() -> bool {
     let is_finished = |scope: &Scope| scope.is_detached.load(Ordering::Acquire) && scope.is_idle();
     CURRENT

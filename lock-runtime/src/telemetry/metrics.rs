@@ -14,7 +14,7 @@ use std::time::Duration;
 use crate::error::{LockError, LostReason};
 use crate::options::{CallSite, OnConflict};
 
-/// How a lease ended, unless it was lost.
+/// The way in which a lease ended, if it was not lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HoldEnd {
     /// The body has ended, or the guard was dropped.
@@ -25,7 +25,7 @@ pub(crate) enum HoldEnd {
 }
 
 impl HoldEnd {
-    /// Classifies a handle that is dropped before its body has finished.
+    /// Returns `Panicked` or `Cancelled` for a handle that is dropped before its body has finished.
     pub(crate) fn of_drop() -> Self {
         if std::thread::panicking() {
             Self::Panicked
@@ -42,7 +42,7 @@ pub(crate) struct LockMetrics {
     series: &'static recorded::Series,
 }
 
-/// Measures one hold, from the grant to the release.
+/// Measures how long a lock is held, from the grant to the release.
 pub(crate) struct HoldMetrics {
     #[cfg(feature = "metrics")]
     hold: recorded::Hold,
@@ -175,7 +175,7 @@ mod recorded {
     }
 
     impl Series {
-        /// Returns the metric keys for `lock`. They are leaked, once per lock name.
+        /// Returns the metric keys for `lock`. They are built once per lock name and never freed.
         fn of(lock: &'static str) -> &'static Self {
             static ALL: RwLock<Option<HashMap<&'static str, &'static Series>>> = RwLock::new(None);
             let known = ALL.read().unwrap_or_else(PoisonError::into_inner);

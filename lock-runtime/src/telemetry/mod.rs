@@ -23,7 +23,8 @@ use crate::key::Key;
 
 /// Emits the span and the events of one lease.
 pub(crate) struct Telemetry {
-    /// `None` if the process has no subscriber. Boxed to keep leases small in that common case.
+    /// `None` if the process has no subscriber. The value is boxed to keep leases small in that
+    /// common case.
     subscriber: Option<Box<CallerSubscriber>>,
 }
 
@@ -93,7 +94,8 @@ impl Telemetry {
         self.subscriber.as_ref().map(|subscriber| subscriber.span.clone())
     }
 
-    /// Closes the span: the lease was released or lost. `held` returns how long it was held.
+    /// Closes the span after the lease was released or lost. `held` returns how long the lease was
+    /// held.
     pub(crate) fn released(&self, key: &Key, held: impl FnOnce() -> Duration, lost: Option<LostReason>) {
         self.emit(|subscriber| {
             let outcome = if lost.is_some() { "lost" } else { "released" };
@@ -219,7 +221,8 @@ pub(crate) enum ShownKey<'a> {
 
 impl fmt::Display for ShownKey<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        /// Seeded randomly in each process, so that a key cannot be recovered by hashing guesses.
+        /// The hasher is seeded randomly in each process, so that a key cannot be recovered by
+        /// hashing guesses.
         static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
         match self {
             Self::Key(key) => key.fmt(f),

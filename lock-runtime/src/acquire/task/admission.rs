@@ -21,7 +21,7 @@ use crate::options::{Caller, LockMode};
 /// The delay before the first renewal of a grant that arrived as a notification. A body that
 /// finishes sooner needs no renewal.
 const FIRST_RENEWAL_DELAY: Duration = Duration::from_millis(50);
-/// The maximum number of additional waiters to request the lock for after a grant. All these
+/// After a grant, the task requests the lock for at most this many additional waiters. All these
 /// requests must get a reply within one timeout.
 const MAX_BATCH: u32 = 1_000;
 
@@ -29,9 +29,9 @@ const MAX_BATCH: u32 = 1_000;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Grant {
     ByReply,
-    /// Granted by another holder's release, with a short ttl.
+    /// Another holder's release granted the lock, with a short ttl.
     ByMessage,
-    /// Granted in a reply, while requests for other waiters are in flight.
+    /// The grant arrived in a reply, while requests for other waiters were in flight.
     InBatch,
 }
 
@@ -105,8 +105,9 @@ impl Acquisition<'_> {
         self.claim.claim.value.mode == LockMode::Shared
     }
 
-    /// Returns the waiter that may receive the claim's lease. For a shared lock, only the reader
-    /// that the claim was created for may, because a later one could overtake a waiting writer.
+    /// Returns the waiter that may receive the claim's lease. A shared lock may go only to the
+    /// reader for which the claim was created, because a later reader could overtake a waiting
+    /// writer.
     fn receiver(&self) -> Option<Arc<Waiter>> {
         self.task.with_queue(|queue| {
             if self.is_shared() {

@@ -36,8 +36,8 @@ use crate::backend::BackendFuture;
 
 /// The longest delay between two attempts, unless the first delay is longer.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// The minimum number of attempts for a job whose workers get killed. It overrides a lower
-/// `attempts`, because a kill may come after [`JobStore::start`] but before the body runs.
+/// A job whose workers get killed has at least this many attempts, even if `attempts` is lower. A
+/// worker may be killed after [`JobStore::start`] but before the body runs.
 pub(crate) const MAX_WORKER_DEATHS: u32 = 3;
 /// A job dies after this many stalls, which are job leases that expire before [`JobStore::start`].
 /// Stalls do not count as attempts, so without this limit a job whose arguments abort the process
@@ -76,7 +76,8 @@ pub(crate) enum EnqueueReply {
 
 #[derive(Debug, Clone)]
 pub(crate) struct LeaseJobsRequest {
-    /// One new job lease token per job wanted. A retry with the same tokens gets the same jobs.
+    /// One new job lease token for each job that the worker wants. A retry with the same tokens
+    /// gets the same jobs.
     pub(crate) tokens: Vec<Uuid>,
     /// A lease expires after this time, unless it is extended.
     pub(crate) lease: Duration,
@@ -111,8 +112,8 @@ pub(crate) struct LeasedJobs {
     pub(crate) leased: Vec<LeasedJob>,
     /// Jobs that are not due yet and wait for their lock, selected by [`LookAhead`].
     pub(crate) upcoming: Vec<UpcomingJob>,
-    /// The jobs that this request made dead letters, because their worker stopped during the last
-    /// attempt or no worker could run them.
+    /// The jobs that this request turned into dead letters, because their worker stopped during the
+    /// last attempt or no worker could run them.
     pub(crate) dead: Vec<Uuid>,
     /// Unsupported jobs that the worker has not checked yet, sorted by position.
     pub(crate) unsupported: Vec<UnsupportedJob>,
@@ -192,8 +193,9 @@ pub(crate) enum SettleReply {
     Settled,
     /// The job is dead, because that was its last attempt.
     Exhausted,
-    /// The worker no longer holds the job lease, or the job has ended. Nothing changes, except that
-    /// [`JobResult::Postponed`] restores an attempt lost to the lease's expiry.
+    /// The worker no longer holds the job lease, or the job has ended. Nothing changes, with one
+    /// exception: if the expiry of the lease cost the job an attempt, [`JobResult::Postponed`]
+    /// gives that attempt back.
     NotLeased,
 }
 
@@ -341,8 +343,8 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// another job to lease.
     ///
     /// If the job ends or dies, and the next job of its group waits for the lock, that job can be
-    /// leased at once. Its due time moves to at least its delay from now, so the worker sees it as
-    /// early and tries the lock without waiting.
+    /// leased at once. Its due time is postponed to at least `delay` from now. The worker therefore
+    /// sees that the job is not due yet, and tries the lock without waiting.
     fn settle<'a>(
         &'a self,
         id: Uuid,

@@ -44,7 +44,7 @@ struct LockTableState {
 /// A lock that is held, or for which a process waits.
 #[derive(Default)]
 struct Lock {
-    /// In acquisition order. Only shared locks and semaphores have more than one.
+    /// The holders, in acquisition order. Only shared locks and semaphores have more than one.
     holders: Vec<LockHolder>,
     /// The wait queue, sorted by when each call began.
     waiting: Vec<WaitEntry>,
@@ -67,8 +67,8 @@ struct WaitEntry {
     passes: u32,
 }
 
-/// How often a waiter can be overtaken. With zero, a cancelled waiter's leftover entry would block
-/// a free lock.
+/// How often a waiter can be overtaken. If this were zero, a cancelled waiter's leftover entry
+/// would block a free lock.
 const MAX_PASSES: u32 = 3;
 
 const LOCKS_PER_PAGE: usize = 500;
@@ -318,7 +318,7 @@ impl LockTable {
 }
 
 impl LockTableState {
-    /// Removes the expired holders of the lock `name` and returns it, or `None` if it is free.
+    /// Removes the expired holders of the lock `name`. Returns the lock, or `None` if it is free.
     fn held_lock(&mut self, name: &str, now: BootInstant) -> Option<&mut Lock> {
         let lock = self.locks.get_mut(name)?;
         lock.holders.retain(|holder| holder.expires > now);
@@ -482,8 +482,8 @@ impl Lock {
         })
     }
 
-    /// Returns the oldest holder, and the time until an expiry could admit the claim with token
-    /// `value`.
+    /// Returns the oldest holder, and the time until the expiry of a holder could let the claim
+    /// with token `value` acquire the lock.
     fn in_the_way_of(&self, value: &OwnerToken, now: BootInstant) -> Option<StoredLock> {
         let oldest = self.stored(now)?;
         let shares = |holder: &&LockHolder| holder.value.mode.is_compatible(value.mode);

@@ -5,8 +5,8 @@ use url::{ParseError, Url};
 use crate::backend::invalid;
 use crate::error::LockError;
 
-/// Detects an unescaped `/`, `?` or `#` in the user or password. A URL parser would treat it as the
-/// end of the host, and blame the port, the path or the query.
+/// Detects an unescaped `/`, `?` or `#` in the user or password. A URL parser would treat that
+/// character as the end of the host, and report an invalid port, path or query.
 pub(crate) fn check_login(url: &str) -> Result<(), LockError> {
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     let (authority, after) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));

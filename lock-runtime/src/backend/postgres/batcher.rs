@@ -32,10 +32,10 @@ use crate::background::runtime::{Deadline, RuntimeRef};
 /// Limits the advisory locks of a batch, one per lock name. By default the server has room for 64
 /// per connection (`max_locks_per_transaction`).
 const MAX_BATCH_NAMES: usize = 64;
-/// The batch size limit. The rest of a burst for one lock stays in the [`Backlog`], where requests
-/// for other locks can overtake it.
+/// The maximum number of requests in a batch. Further requests for the same lock stay in the
+/// [`Backlog`], where requests for other locks can overtake them.
 const MAX_BATCH_REQUESTS: usize = 128;
-/// A batch is closed once it exceeds this size, so that it runs in milliseconds.
+/// No more requests are added to a batch that exceeds this size, so that it runs in milliseconds.
 const MAX_BATCH_BYTES: usize = 64 * 1024;
 /// A connection gets at least this long to reply before it counts as dead, even if a request has a
 /// shorter timeout.
@@ -44,8 +44,8 @@ const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_millis(250);
 const FAR_AWAY: Duration = Duration::from_millis(8);
 /// When pipelining, send at most this many non-full batches per network round trip.
 const STATEMENTS_PER_ROUND_TRIP: u32 = 12;
-/// The maximum number of non-full batches sent while the server executes one. More would only queue
-/// up there.
+/// The maximum number of non-full batches to send in the time that the server needs to run one.
+/// Additional batches would only wait on the server.
 const STATEMENTS_PER_SERVER_TIME: u32 = 4;
 const MAX_PIPELINED: usize = 16;
 
@@ -148,8 +148,8 @@ struct Queued {
     /// `None` if the request bypasses the overload [`Backlog`], because it finishes work that has
     /// already started.
     sheddable: Option<Sheddable>,
-    /// Decides the race between sending and withdrawing the request. The batcher sets it to send,
-    /// and the caller sets it on timeout or cancellation.
+    /// Decides whether the request is sent or withdrawn: whoever sets this flag first wins. The
+    /// batcher sets it before sending, and the caller sets it on timeout or cancellation.
     is_taken: Arc<AtomicBool>,
     reply: oneshot::Sender<BackendResult<Value>>,
 }
@@ -423,8 +423,8 @@ impl<'a> Statements<'a> {
         })
     }
 
-    /// Returns when the connection counts as stalled and when the last request times out, or `None`
-    /// if no statement is running.
+    /// Returns two times: when the connection counts as stalled, and when all running requests will
+    /// have timed out. Returns `None` if no statement is running.
     fn timeouts(&self) -> Option<(Instant, Instant)> {
         let longest = |batch: &[Queued]| {
             batch

@@ -1,5 +1,5 @@
-//! One connection to the primary. Behind a pooler it keeps no state on the server, so it works in
-//! transaction mode.
+//! One connection to the primary. Behind a connection pooler it keeps no state on the server, so it
+//! works with the pooler's transaction mode.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -155,8 +155,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns true if the server is still running a request from the connection `stalled`, so the
-    /// connection is not dead. Behind a pooler, any client's request in this database counts.
+    /// Returns true if the server is still running a request from the connection `stalled`, which
+    /// means that `stalled` is not dead. Behind a pooler, any client's request in this database
+    /// counts.
     pub(super) async fn is_server_slow(&self, stalled: &Self) -> BackendResult<bool> {
         let process = (!stalled.is_pooled).then_some(stalled.process);
         let row = self
@@ -204,9 +205,9 @@ impl Connection {
         }
     }
 
-    /// Cancels `statements` running statements and closes the connection. A server process that is
-    /// waiting for a standby does not notice a closed connection, so our retries would otherwise
-    /// exhaust `max_connections`.
+    /// Cancels the given number of running statements, and closes the connection. Without the
+    /// cancellation, our retries would exhaust `max_connections`, because a server process that is
+    /// waiting for a standby does not notice a closed connection.
     pub(super) fn abandon(self, statements: usize) {
         tokio::spawn(timeout(REPLY_TIMEOUT, async move {
             for _ in 0..statements {

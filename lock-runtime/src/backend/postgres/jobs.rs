@@ -56,8 +56,8 @@ impl PostgresJobStore {
         Box::pin(self.database.reports.request(Encoded::new(&request, &[]), timeout))
     }
 
-    /// Sends a request that modifies jobs. These all use the same advisory lock name, so the server
-    /// serializes them.
+    /// Sends a request that modifies jobs. All such requests of a namespace take the same advisory
+    /// lock, so the server runs them one at a time.
     fn change<T: DeserializeOwned + 'static>(&self, mut request: Value, timeout: Duration) -> Reply<T> {
         self.database.sweep_if_due();
         request["names"] = json!([self.channel]);

@@ -37,7 +37,8 @@ pub(super) async fn run(connector: Arc<Connector>, direct: Option<Vec<Endpoint>>
     }
 }
 
-/// Retries until it is listening. Returns `None` behind a pooler.
+/// Opens a connection and runs `LISTEN`, retrying until that succeeds. Returns `None` behind a
+/// pooler.
 async fn connect(connector: &Connector, direct: Option<&[Endpoint]>) -> Option<Connection> {
     let mut delays = JitteredBackoff::new(RECONNECT_BACKOFF.0, RECONNECT_BACKOFF.1);
     // Warn only about `notifications_url`. If the main URL fails, the other connections report it.

@@ -12,7 +12,7 @@ use crate::holder::{HeldLock, StoredLock, WaitingProcess};
 use crate::key::Key;
 use crate::options::LockMode;
 
-/// A request to the server, which takes an advisory lock for each of its `names`.
+/// A request to the server. The server takes an advisory lock for each of the request's `names`.
 #[derive(Serialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub(super) enum Request<'a> {
@@ -95,7 +95,8 @@ impl<'a> Acquire<'a> {
 pub(super) struct Release<'a> {
     pub(super) names: [&'a str; 1],
     pub(super) token: Uuid,
-    /// How long to keep the lock after the release. `None` only caches the result.
+    /// How long the lock stays held after the release. With `None`, the request caches the result
+    /// and does not release the lock.
     pub(super) keep_ms: Option<u64>,
     pub(super) namespace: &'a str,
     #[serde(flatten)]
@@ -139,8 +140,8 @@ pub(super) enum AcquireReply {
 impl AcquireReply {
     pub(super) fn into_acquired(self, claim: &Claim, request: &AcquireRequest) -> Option<Acquired> {
         match self {
-            // Disable hand-offs by granting only one fencing token: a tie could not tell the
-            // holders before and after a hand-off apart.
+            // Grant only one fencing token, which disables hand-offs. A tie could not distinguish
+            // the holder before a hand-off from the holder after it.
             Self::Granted {
                 fence, free_permits, ..
             } => Some(Acquired::Granted {

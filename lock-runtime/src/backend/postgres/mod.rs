@@ -44,7 +44,7 @@ use crate::cached_result::NewResult;
 use crate::error::LockError;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
-/// Leases due within this time are renewed together, with one disk flush.
+/// Leases whose renewals are due within this time are renewed together, with one disk flush.
 const RENEWAL_WINDOW: Duration = Duration::from_millis(500);
 /// The delay before retrying a renewal whose row was locked, usually by the release of the same
 /// lease.
@@ -345,8 +345,8 @@ impl Backend for PostgresBackend {
                 if let Some(part) = error::wrong_part(&failure) {
                     return invalid(part, failure.reason);
                 }
-                // Append the SQL only here, because it is too long to include in every call's
-                // error.
+                // Append the schema's SQL only to this connection error, because the SQL is too
+                // long to include in the error of every call.
                 if failure.reason.starts_with(schema::NOT_INSTALLED) {
                     failure.reason = format!("{0}\n\n{1}\n-- {0}", failure.reason, schema::SCHEMA);
                 }

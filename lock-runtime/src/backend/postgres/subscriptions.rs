@@ -17,8 +17,8 @@ use crate::mutex::Mutex;
 /// How often waiters poll to keep their positions (`position_ttl` in `locks.sql`), and how often
 /// workers poll for jobs enqueued in an application's transaction.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The minimum poll interval per watched lock. Without a `LISTEN` connection, a worker polls for
-/// the release of up to 1,000 locks.
+/// Each watched lock adds this much to a worker's poll interval, which is at least `POLL_INTERVAL`.
+/// Without a `LISTEN` connection, a worker polls for the release of up to 1,000 locks.
 const POLL_INTERVAL_PER_WATCH: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
@@ -110,7 +110,8 @@ struct PollingSubscription {
     /// connection is listening.
     watch: Option<Arc<Subscriptions>>,
     background: RuntimeRef,
-    /// Stored here, so that cancelling a wait does not restart the timer.
+    /// When the next poll is due. It is stored here, so that cancelling a wait does not restart the
+    /// timer.
     next_poll: Option<BootInstant>,
 }
 

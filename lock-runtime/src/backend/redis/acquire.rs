@@ -26,8 +26,8 @@ use crate::holder::is_shared;
 use crate::key::Key;
 use crate::options::LockMode;
 
-/// When a release only reserves the lock, the waiter must send its own acquire. These are the
-/// minimum and maximum time that it gets.
+/// The minimum and maximum time for which a release reserves the lock for a waiter. The waiter must
+/// send its own acquire within that time.
 const RESERVATION: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(3));
 /// A claim with more keys is not merged with other claims, because a long script blocks every other
 /// client of the server.
@@ -122,9 +122,9 @@ impl RedisBackend {
         unsplit(connection.run_script(script, deadline).await)
     }
 
-    /// Returns the connection for plain commands, or `None` if a script must be used: with
-    /// `min_replicas`, or if the cluster node is unreachable (running the script finds the lock's
-    /// current node).
+    /// Returns the connection for plain commands, or `None` if a script must be used. A script is
+    /// needed if `min_replicas` is set, or if the cluster node is unreachable, because running a
+    /// script finds the lock's current node.
     pub(super) async fn connection(&self, name: &str, deadline: &Deadline) -> BackendResult<Option<Connection>> {
         if self.0.min_replicas > 0 {
             return Ok(None);
@@ -183,7 +183,8 @@ impl RedisBackend {
             self.0.waiter_hints.insert(name);
         }
         if is_shared(&holder) {
-            // Look up the oldest current holder: the one named in the value may have released.
+            // Look up the oldest current holder, because the holder in the lock's value may have
+            // released it.
             let oldest = Box::pin(self.read_lock(name, None, deadline)).await?;
             return Ok(Some(Acquired::Busy(oldest.map(|held| held.lock))));
         }
@@ -215,8 +216,8 @@ impl RedisBackend {
         let reply = match topology.run_unsplit(name, &script, confirmation, deadline).await? {
             Some(reply) => reply,
             // The slot is migrating, and the lock and the fencing token stream are on different
-            // nodes. Acquire first and draw the token afterwards, so that a later holder gets a
-            // larger one.
+            // nodes. Acquire first and generate the fencing token afterwards, so that a later
+            // holder gets a larger one.
             None => {
                 let script = ACQUIRE.keys(1).arg(name).arg(options);
                 topology.run(name, &script, confirmation, deadline).await?
@@ -240,8 +241,8 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Option<Acquired>> {
-        // With `min_replicas`, ask the holder's release to only reserve the lock for this waiter.
-        // It must not grant the lock, because it cannot wait for replicas.
+        // With `min_replicas`, ask the holder's release to reserve the lock for this waiter instead
+        // of granting it. A grant must wait for replicas, which the release cannot do.
         let (keep, granted_fences) = match self.0.min_replicas {
             0 => (queue.grant_ttl, queue.fences),
             _ => (reservation(queue), 0),
@@ -298,8 +299,8 @@ impl RedisBackend {
         }
     }
 
-    /// Appends the fields of a wait queue entry. `keep` is the lock's ttl once a release has
-    /// granted it to this waiter or reserved it.
+    /// Appends the fields of a wait queue entry. `keep` is the ttl that the lock gets when a
+    /// release grants it to this waiter or reserves it for this waiter.
     fn with_waiter(&self, script: ScriptCall, queue: QueueRequest, keep: Duration) -> ScriptCall {
         let channel = self.0.subscriptions.granted_channel();
         script.arg((
@@ -311,7 +312,7 @@ impl RedisBackend {
         ))
     }
 
-    /// Returns the replication that acquiring this single-lock claim requires, or `None` if
+    /// Returns how replicas must confirm the acquire of this single-lock claim, or `None` if
     /// `min_replicas` is 0.
     fn confirmation(&self, claim: &Claim) -> Option<ReplicaConfirmation> {
         (self.0.min_replicas > 0).then(|| {
@@ -332,7 +333,8 @@ impl RedisBackend {
     pub(super) async fn move_fences_above(&self, name: &str, fence: Fence, deadline: &Deadline) -> BackendResult<()> {
         let id = format!("{}-{}", fence.get() / 1_000, fence.get() % 1_000);
         let script = RAISE_STREAM.keys(1).arg((self.names().fences(name), id));
-        // Send the source: it is short, and saves the round trip of a NOSCRIPT retry.
+        // Send the script's source instead of its hash. It is short, and this avoids a retry after
+        // NOSCRIPT.
         let script = script.always_with_source();
         self.0.topology.run(name, &script, None, deadline).await.map(drop)
     }

@@ -31,7 +31,8 @@ const MAX_VALUE_BYTES: u32 = 1_024;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long the record of a forced release outlives the lock's ttl.
 const FORCED_RELEASE_GRACE: Duration = Duration::from_secs(60);
-/// Replaces the owner token in the record of a forced release if the lock has several holders.
+/// If a force-released lock had several holders, the record of the release has this in place of an
+/// owner token.
 const ALL_HOLDERS: &str = "*";
 
 struct Scan {
@@ -77,8 +78,8 @@ impl Admin for RedisBackend {
                 return Ok(false);
             };
             if let Some(only) = only {
-                // Compare `only` with the oldest holder's token, which is the one that operators
-                // see. `value` may name another holder.
+                // Compare `only` with the oldest holder's owner token, because operators see that
+                // token. `value` may name another holder.
                 let shown = self.read_lock(name, None, &deadline).await?;
                 if shown.is_none_or(|held| token_of(&held.lock.value) != only) {
                     return Ok(false);

@@ -20,7 +20,7 @@ pub(super) struct KeyNames<'a> {
 }
 
 impl<'a> KeyNames<'a> {
-    /// The names for helper keys that belong to no lock.
+    /// Creates a `KeyNames` for naming helper keys that do not belong to a particular lock.
     pub(super) fn new(namespace: &'a str) -> Self {
         Self {
             namespace,
@@ -60,8 +60,8 @@ impl<'a> KeyNames<'a> {
         self.beside_lock("result:{", lock)
     }
 
-    /// The key that stores when `lock` will next be left free briefly, so that polling clients can
-    /// get it.
+    /// The key that stores the time of the next pause in which `lock` is left free for polling
+    /// clients.
     pub(super) fn next_gap(self, lock: &str) -> String {
         self.beside_lock("gap:{", lock)
     }
@@ -82,7 +82,8 @@ impl<'a> KeyNames<'a> {
         [self.namespace, RESERVED_PREFIX, "free:", self.without_namespace(lock)].concat()
     }
 
-    /// A unique channel for one manager, on which the server announces grants to it.
+    /// Returns a new, unique channel name. The server announces one manager's grants on that
+    /// channel.
     pub(super) fn granted_channel(self) -> String {
         format!("{}:{}", self.name("granted"), Uuid::new_v4())
     }

@@ -108,8 +108,9 @@ impl RedisBackend {
         })
     }
 
-    /// Shortens the lock's ttl to that of its last holder, once the slot has moved. Retries a
-    /// script in the background, because separate commands could undo a concurrent renewal.
+    /// Once the slot has moved, shortens the lock's ttl so that it expires with its last holder.
+    /// This needs a script, because separate commands could undo a concurrent renewal. The script
+    /// is retried in the background.
     fn shorten_after_move(&self, claim: &Claim, remaining: Duration) {
         let (backend, name, mut nobody) = (self.clone(), claim.name().to_owned(), claim.value.clone());
         nobody.token = Uuid::nil();

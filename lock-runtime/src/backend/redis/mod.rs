@@ -1,7 +1,7 @@
 //! Locks on Redis: a single server, a master discovered through Sentinel, or a cluster.
 //!
-//! A lock is a string key with a ttl. Its value holds the claim's owner token, which every change
-//! compares first, so requests are safe to retry.
+//! A lock is a string key with a ttl. Its value holds the claim's owner token. Every request checks
+//! that token before it changes the lock, so requests are safe to retry.
 //!
 //! Without waiters, an acquire is a SET and a release is a conditional delete. Under load, these
 //! are sent in batches (`client/batch.rs`). Scripts handle everything else: unexpected replies,
@@ -79,7 +79,8 @@ struct RedisShared {
     namespace: String,
     topology: Arc<Topology>,
     subscriptions: Arc<Subscriptions>,
-    /// Counts the events that may lose locks: reconnections, failovers and slot migrations.
+    /// Counts the events in which the server may lose locks: reconnections, failovers and slot
+    /// migrations.
     data_loss_epoch: Arc<watch::Sender<u64>>,
     /// How many replicas must confirm a new lease.
     min_replicas: usize,
@@ -329,8 +330,8 @@ impl Backend for RedisBackend {
                 if self.0.min_replicas == 0 {
                     return granted;
                 }
-                // With `min_replicas`, every release is published. Subscribe to those too, for
-                // waiters whose Redis user may not access the wait queue.
+                // With `min_replicas`, every release is published. Also subscribe to these
+                // messages, because the waiter's Redis user may lack permission for the wait queue.
                 let released = AnyOf::each_lock(claim, |part| Box::new(self.subscribe_release(part.name())));
                 Box::new(AnyOf(vec![granted, released]))
             }

@@ -1,4 +1,4 @@
-//! Discovers the namespaces on a server from their fencing token keys, which every acquire uses.
+//! Discovers the namespaces on a server by their fencing token keys. Every acquire uses such a key.
 
 use std::sync::Arc;
 

@@ -52,8 +52,8 @@ impl RedisBackend {
         if let Some(reply) = reply.transpose() {
             return reply::renewed(reply, claims.len());
         }
-        // The keys are in several slots, or a migrating slot has already moved some of them. Renew
-        // each lease separately.
+        // Renew each lease separately, because the keys are in several slots, or a slot migration
+        // has already moved some of them.
         let one_by_one = claims.iter().map(|lease @ (claim, ttl)| async move {
             if claim.value.mode != LockMode::Exclusive {
                 return vec![self.renew_in_steps(claim, *ttl, deadline).await];

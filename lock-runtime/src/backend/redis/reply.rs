@@ -10,7 +10,7 @@ use crate::backend::{Acquired, BackendResult, Fences, Notification, Released, Re
 use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
 
-/// What a waiter appends to the value of a lock (`lua/lib/mark.lua`).
+/// The suffix that a waiter appends to the value of a lock (`lua/lib/mark.lua`).
 const MARK: &[u8] = b"\t-waited";
 
 pub(super) fn without_mark(value: &[u8]) -> &[u8] {
@@ -61,7 +61,7 @@ pub(super) fn fence(reply: &Value) -> BackendResult<Fence> {
     fence.map(Fence::from).ok_or_else(|| unexpected(reply))
 }
 
-/// Parses a message to a waiter into its owner token and the notification.
+/// Parses a pub/sub message for a waiter. Returns the waiter's owner token and the notification.
 pub(super) fn grant_message(message: &[u8]) -> Option<(Uuid, Notification)> {
     let (fence, rest) = str::from_utf8(message).ok()?.split_once(' ')?;
     let (request_number, claim) = rest.split_once(' ')?;
@@ -176,7 +176,8 @@ pub(super) fn stored(reply: &Value) -> BackendResult<Option<StoredLock>> {
     }
 }
 
-/// Converts a lock's value and PTTL. Other clients may store invalid UTF-8.
+/// Builds a `StoredLock` from a lock's value and PTTL. The conversion is lossy, because other
+/// clients may store invalid UTF-8.
 fn stored_lock(value: &[u8], pttl: i64) -> StoredLock {
     StoredLock {
         value: String::from_utf8_lossy(without_mark(value)).into_owned(),

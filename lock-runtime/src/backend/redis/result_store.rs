@@ -62,8 +62,8 @@ impl RedisBackend {
                 .arg((&result.record, millis(result.ttl), u8::from(claim.is_contended)));
             match topology.run_unsplit(name, &script, None, deadline).await {
                 Ok(Some(reply)) => return Ok(reply == Value::Int(1)),
-                // The slot is migrating, or the user lacks permission for the wait queue. Fall back
-                // to single-key requests.
+                // Fall back to single-key requests if the slot is migrating, or if the Redis user
+                // may not access the wait queue.
                 Ok(None) => {}
                 Err(failure) if is_forbidden(&failure) => {}
                 Err(failure) => return Err(failure),

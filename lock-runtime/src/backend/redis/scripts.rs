@@ -68,7 +68,7 @@ pub(super) fn merge_acquires(calls: &[&Cmd]) -> Cmd {
     merged.into_command()
 }
 
-/// The token and owner label of a claim, as an argument.
+/// Writes a claim's owner token and owner label as one command argument.
 pub(super) struct TokenArg<'a>(pub(super) &'a OwnerToken);
 
 impl ToRedisArgs for TokenArg<'_> {

@@ -27,15 +27,15 @@ use crate::background::join_all::join_all;
 use crate::background::runtime::Deadline;
 use crate::error::LockError;
 
-/// The timeout for INFO and TIME. If it expires, their checks are skipped.
+/// The timeout for INFO and TIME. If a reply takes longer, the checks that need it are skipped.
 const OPTIONAL_REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// Warn if the server's clock and ours differ by more. Leases do not depend on the server's clock,
-/// but fencing tokens after a failover do.
+/// A warning is logged if the server's clock differs from ours by more than this. Leases do not
+/// depend on the server's clock, but fencing tokens after a failover do.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(1);
 /// The oldest Redis version in which a script may write after calling TIME.
 const OLDEST_VERSION: u32 = 5;
-/// How many random keys are written to detect a sharding proxy. With two servers, the chance of
-/// missing it is about 1 in 30,000.
+/// How many random keys are written to detect a sharding proxy. A proxy in front of two servers
+/// goes undetected with a chance of about 1 in 30,000.
 const PROBES: usize = 16;
 /// The ttl of the test keys, in case the connection breaks before they are deleted.
 const PROBE_TTL_MS: u32 = 5_000;
@@ -82,7 +82,7 @@ impl CheckSettings {
 pub(super) struct HealthChecked {
     locator: Arc<dyn ServerLocator>,
     settings: CheckSettings,
-    /// The check sets this if the address is a sharding proxy. `None` for a cluster node.
+    /// The check sets this flag if the address is a sharding proxy. A cluster node has no flag.
     is_sharded: Option<Arc<AtomicBool>>,
     /// Makes the check run once, even for concurrent connections.
     checked: OnceCell<()>,
@@ -108,7 +108,8 @@ impl HealthChecked {
         // Detect a cluster behind a `redis://` URL: no node serves both the first and the last
         // slot, unless it is the only one.
         let slots = [0, SLOTS - 1].map(|slot| names.in_slot(slot));
-        // Test with a no-op renewal, because a user with minimal permissions cannot send PING.
+        // Test the keys with a renewal that changes nothing, because a Redis user with minimal
+        // permissions cannot send PING.
         let touch = |keys: &[String]| {
             let request = RENEW.keys(keys.len()).arg(keys).args(keys.iter().map(|_| "")).arg(1);
             send(connection, request.with_source())
@@ -159,8 +160,8 @@ impl HealthChecked {
                 );
             }
             Ok(_) => {}
-            // TIME is sent after INFO, so this detects a server that closes the connection on
-            // either.
+            // This also detects a server that closes the connection on INFO, because TIME is sent
+            // after INFO.
             Err(failure) if is_closed(&failure) => return Err(closes_connections(&server, failure)),
             Err(failure) => {
                 tracing::info!(
@@ -204,8 +205,8 @@ impl ServerLocator for HealthChecked {
 }
 
 /// Rejects a proxy that shards keys but routes a script by its first key without reporting
-/// CROSSSLOT (Envoy 1.40 with a ring hash). Scripts would treat the keys on other servers as
-/// missing.
+/// CROSSSLOT (Envoy 1.40 with a ring hash). Behind such a proxy, a script would treat the keys on
+/// other servers as missing.
 async fn check_scripts_reach_all_keys(
     server: &str,
     names: KeyNames<'_>,
@@ -243,8 +244,8 @@ fn is_closed(failure: &BackendError) -> bool {
     redis_error(failure).is_some_and(|error| error.code().is_none())
 }
 
-/// Adds a hint about twemproxy. The error stays transient, because the server may just be
-/// restarting.
+/// Adds a hint about twemproxy to the error for a closed connection. The error stays transient,
+/// because the server may just be restarting.
 fn closes_connections(server: &str, failure: BackendError) -> BackendError {
     BackendError {
         reason: format!(
@@ -300,7 +301,7 @@ fn check_server_info(server: &str, info: &ServerInfo) -> BackendResult<()> {
     // Reject a replica, unless it is a cluster node, which redirects requests. Valkey reports its
     // mode as `server_mode`.
     if info.get("role") == Some("slave") && info.get("redis_mode").or(info.get("server_mode")) != Some("cluster") {
-        // Transient, because it may become the master.
+        // The error is transient, because the replica may become the master.
         return Err(BackendError::transient(format!(
             "the Redis server at {server} is a replica; connect to the master, or name the sentinels: redis+sentinel://host:port,host:port/service"
         )));
@@ -338,7 +339,8 @@ fn parse_time(reply: &Value) -> Option<SystemTime> {
     let Value::Array(parts) = reply else { return None };
     let mut numbers = parts.iter().map(|part| text(part)?.parse::<u64>().ok());
     let (seconds, micros) = (numbers.next()??, numbers.next()??);
-    // The modulo is for Envoy, which reports microseconds since 1970 in the second field.
+    // The modulo is needed for Envoy, whose `micros` counts from 1970 instead of from the last full
+    // second.
     UNIX_EPOCH
         .checked_add(Duration::from_secs(seconds))?
         .checked_add(Duration::from_micros(micros % 1_000_000))

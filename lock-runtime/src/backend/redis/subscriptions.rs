@@ -30,8 +30,9 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 pub(super) struct Subscriptions {
     locator: Arc<dyn ServerLocator>,
     background: RuntimeRef,
-    /// The channel on which the server announces grants to this manager. It stays subscribed for a
-    /// while after the last waiter leaves, because another often follows soon.
+    /// The channel on which the server announces grants to this manager. The manager stays
+    /// subscribed for a while after the last waiter leaves, because another waiter often follows
+    /// soon.
     granted_channel: String,
     channels: Mutex<Channels>,
     /// Tells the connection task that `channels` has changed.
@@ -49,14 +50,14 @@ struct Channels {
 
 #[derive(Default)]
 struct Channel {
-    /// Notified on each message, and whenever the subscription changes, because a message may have
-    /// been lost.
+    /// Wakes the subscribers on each message. It also wakes them whenever the subscription changes,
+    /// because a message may have been lost.
     topic: Arc<Notifier>,
     is_confirmed: bool,
     subscribers: usize,
 }
 
-/// The last notification of one claim, until it is read.
+/// Holds a claim's latest notification until the waiter reads it.
 #[derive(Default)]
 struct Inbox {
     notification: Mutex<Option<Notification>>,
@@ -147,7 +148,7 @@ impl Subscriptions {
                 None => tracing::debug!("a grant arrived for a call that no longer waits"),
             }
         } else {
-            // Only an operator's change to jobs publishes a non-empty message.
+            // A message is empty unless it reports that an operator changed queued jobs.
             if !message.is_empty() {
                 tracing::info!(change = %String::from_utf8_lossy(message), "an operator changed queued jobs");
             }
@@ -155,8 +156,8 @@ impl Subscriptions {
         }
     }
 
-    /// Notifies all waiters, because messages may have been lost. They are notified again once
-    /// resubscribed.
+    /// Notifies all waiters, because messages may have been lost. The waiters are notified again
+    /// when the subscriptions are restored.
     fn disconnected(&self) {
         self.notify(|_, channel| std::mem::take(&mut channel.is_confirmed));
     }
@@ -246,7 +247,8 @@ async fn run(mut task_guard: TaskGuard) {
     }
 }
 
-/// Logs at debug level, because the Redis user may simply lack permission for channels.
+/// Logs that the subscription is unavailable. The level is only debug, because the Redis user may
+/// simply lack permission for channels.
 fn log_disconnected(reason: &str) {
     tracing::debug!(reason, "not subscribed to lock releases; waiters poll instead");
 }
@@ -255,8 +257,8 @@ async fn connect(locator: &dyn ServerLocator) -> BackendResult<PubSub> {
     locator.endpoint().await?.subscribe().await
 }
 
-/// How often to close the connection if it has no waiters. It is not closed at once, because
-/// another waiter often follows soon.
+/// How often to check whether the connection has no waiters and can be closed. It is not closed as
+/// soon as the last waiter leaves, because another often follows soon.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Receives messages until the connection breaks or there are no waiters.
@@ -314,7 +316,8 @@ async fn update_subscriptions(
     if added.is_empty() {
         return true;
     }
-    // Use one request, because incoming messages are not read while it is pending.
+    // Subscribe to all new channels in one request, because incoming messages are not read while a
+    // request is pending.
     match timeout(REPLY_TIMEOUT, sink.subscribe(&added)).await {
         Ok(Ok(())) => {
             for name in added {

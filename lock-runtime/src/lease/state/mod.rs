@@ -55,16 +55,17 @@ pub(crate) struct LeaseInner {
     granted_at: BootInstant,
     pub(crate) hand_offs: HandOffBudget,
     pub(crate) handles: AtomicU32,
-    /// A body has begun under this lease, or a guard was made for it.
+    /// True once a body has started under this lease, or a guard has been created for it.
     is_used: AtomicBool,
     /// User code never runs under this mutex.
     progress: Mutex<Progress>,
-    /// Set before the body of a call with `once` begins.
+    /// Holds the result until it is cached. A call with `once` sets this before its body starts.
     #[cfg(feature = "once")]
     pub(crate) result: OnceLock<Box<crate::cached_result::PendingResult>>,
     pub(crate) timer_key: OnceLock<TimerKey>,
     lost: Notify,
-    /// On a loss, wakes the body of the call that acquired the lease. Re-entrant calls use `lost`.
+    /// Wakes the body of the call that acquired the lease when the lease is lost. Re-entrant calls
+    /// wait on `lost` instead.
     pub(crate) body_waker: AtomicWaker,
 }
 
@@ -180,8 +181,8 @@ impl LeaseInner {
         self.state().loss()
     }
 
-    /// Returns why the lease was lost, if it was. Call this when a body finishes. If only one
-    /// handle is left, a later expiry no longer counts as a loss.
+    /// Records that a body has finished, and returns why the lease was lost, if it was. If the body
+    /// has the only handle, an expiry after this call does not count as a loss.
     pub(crate) fn finish(&self) -> Option<LostReason> {
         let now = self.clock.now();
         let mut progress = self.progress();
@@ -254,8 +255,9 @@ impl LeaseInner {
         Some(min_hold.saturating_sub(self.held_for())).filter(|rest| !rest.is_zero())
     }
 
-    /// Resolves when the lease is lost. Create this future, then check [`loss`](Self::loss), then
-    /// await it: it misses a loss from before its creation.
+    /// Returns a future that resolves when the lease is lost. The future misses a loss that
+    /// happened before it was created, so create it first, then check [`loss`](Self::loss), and
+    /// then await it.
     pub(crate) fn wait_lost(&self) -> tokio::sync::futures::Notified<'_> {
         self.lost.notified()
     }
@@ -304,8 +306,8 @@ impl LeaseInner {
         true
     }
 
-    /// Stops a shutdown from waiting for this lease. Call this only once the release is tracked in
-    /// `releases`, or a shutdown could find nothing to wait for and stop the background thread.
+    /// Stops a shutdown from waiting for this lease. Call this only after the release is tracked in
+    /// `releases`. Otherwise a shutdown could see no pending work and stop the background thread.
     pub(crate) fn release_started(&self) {
         let mut progress = self.progress();
         let tokens = (progress.held.take(), progress.unreleased.take(), progress.shield.take());
@@ -319,7 +321,7 @@ impl LeaseInner {
         match progress.state {
             LeaseState::Held if progress.is_renewing => progress.deadline.min(progress.max_end),
             LeaseState::Held => progress.next_renewal.min(progress.deadline).min(progress.max_end),
-            // An unreported loss is due immediately.
+            // The loss has not been reported yet, so the renewal task must handle it immediately.
             LeaseState::Lost(_) if progress.held.is_some() => BootInstant::from_nanos(0),
             LeaseState::Lost(_) | LeaseState::Ended => BootInstant::NEVER,
         }
@@ -358,8 +360,8 @@ pub(crate) struct HandOffBudget {
     pub(crate) left: u64,
     /// Hand-offs stop at this time, because other processes are waiting too.
     pub(crate) until: BootInstant,
-    /// `Some` if this lease was handed off to the last waiter. The token is cancelled once this
-    /// process has left the backend's wait queue.
+    /// A token that is cancelled once this process has left the backend's wait queue. It is `Some`
+    /// only if this lease was handed off to the process's last waiter.
     pub(crate) position_released: Option<CancellationToken>,
 }
 
@@ -381,8 +383,8 @@ pub(crate) fn deadline(sent: BootInstant, ttl: Duration) -> BootInstant {
     sent.plus_nanos(ttl.saturating_sub(ttl / 100 + GRAIN))
 }
 
-/// Returns the next renewal time. It is up to a tenth of the period early, so that leases granted
-/// together are not always renewed together.
+/// Returns the time of the next renewal. The time is moved earlier by up to a tenth of the renewal
+/// interval, so that leases granted together are not always renewed together.
 pub(crate) fn next_renewal(sent: BootInstant, options: &LeaseOptions) -> BootInstant {
     options.renew_every.map_or(BootInstant::NEVER, |period| {
         let period = nanos(period);
@@ -457,7 +459,8 @@ impl LeaseInner {
         match reply {
             Ok(Renewed::Extended) if is_held => {
                 margin = progress.deadline.since(now);
-                // The reply to a later renewal may have come first.
+                // Never move the deadline back: the reply to a later renewal may have arrived
+                // first.
                 progress.deadline = progress.deadline.max(deadline(sent, self.options.ttl));
                 progress.schedule_renewal(next_renewal(sent, &self.options));
                 renewed = true;
@@ -498,8 +501,8 @@ impl LeaseInner {
         progress.is_renewing = false;
     }
 
-    /// Returns the first renewal time after a hand-off: `now` if a renewal is in flight, because
-    /// the next holder will not see its reply.
+    /// Returns when the next holder must first renew the lease after a hand-off. That is `now` if a
+    /// renewal is in flight, because the next holder will not see its reply.
     pub(crate) fn next_renewal_after_hand_off(&self, now: BootInstant) -> BootInstant {
         let progress = self.progress();
         if progress.is_renewing {

@@ -23,8 +23,8 @@ use crate::error::{LockError, LostReason};
 use crate::manager::LockManager;
 use crate::mutex::Mutex;
 
-/// After another caller got a job's lock first, the worker waits a random time in this range before
-/// it watches the lock again.
+/// The range of the random delay before the worker watches a job's lock again, if another caller
+/// got that lock first.
 const RETRY_DELAY_MS: (u64, u64) = (20, 100);
 
 pub(super) struct WorkerContext {
@@ -98,13 +98,13 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
     work.instrument(run.clone()).await;
 }
 
-/// The maximum retry delay for a job that could not start because the backend was unavailable. No
-/// lock release wakes such a job, so it could otherwise wait for hours.
+/// The maximum retry delay for a job that could not start because the backend was unavailable. Such
+/// a job is not woken when a lock is released, so without this limit it could wait for hours.
 const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(2);
 
 struct AfterRun {
     result: JobResult,
-    /// The delay before the worker starts watching the job's lock. `None`: do not watch it.
+    /// The delay before the worker watches the job's lock, or `None` if it should not do so.
     watch_after: Option<Duration>,
 }
 
@@ -153,7 +153,8 @@ impl AfterRun {
         }
     }
 
-    /// Retries the job. After its last attempt, the job becomes a dead letter with `cause`.
+    /// Schedules a retry of the job. If this was its last attempt, the job becomes a dead letter
+    /// with `cause` instead.
     fn again(cause: FailureReason, job: &LeasedJob, error: &str) -> Self {
         Self::settled(JobResult::Retry {
             delay: with_jitter(retry_delay(job.delay, job.attempts_made)),
@@ -199,8 +200,8 @@ impl AfterRun {
                 reason: LostReason::Shutdown,
                 ..
             } => Self::settled(JobResult::HandedBack),
-            // Keep the job's scheduled time: it was woken early for a free lock, but another caller
-            // got the lock first.
+            // Keep the job's scheduled time. The job was woken early because its lock was free, but
+            // another caller got the lock first.
             LockError::Conflict { key, .. } if key.as_str() == job.group && !job.early.is_zero() => Self {
                 result: JobResult::HandedBack,
                 watch_after: Some(Duration::from_millis(fastrand::u64(RETRY_DELAY_MS.0..RETRY_DELAY_MS.1))),

@@ -21,8 +21,8 @@ const SUBSCRIBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a watch checks that its job is still waiting.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A worker's watches, one per waiting job. Only a lock's first job waits, so no lock is watched
-/// twice.
+/// The tasks that watch locks for a worker, one for each waiting job. Only the first job of each
+/// lock waits for it, so no lock is watched twice.
 #[derive(Clone)]
 pub(super) struct LockWatches(Arc<LockWatchesShared>);
 
@@ -43,8 +43,8 @@ impl LockWatches {
         }))
     }
 
-    /// Watches the lock of the job `id` after `delay`, unless there are too many watches. Must be
-    /// called in a tokio runtime.
+    /// Starts watching the lock of the job `id` after `delay`, unless the worker already watches
+    /// too many locks. Must be called in a tokio runtime.
     pub(super) fn watch(&self, id: Uuid, group: &str, delay: Duration) {
         {
             let mut tasks = self.0.tasks.lock();

@@ -98,8 +98,8 @@ impl Worker {
 
     /// Sets how long running bodies may continue after the worker was stopped. The default is 30 s.
     ///
-    /// Then the worker drops the bodies that still run, and other workers run their jobs again.
-    /// This uses up no attempt.
+    /// After that time, the worker drops the remaining bodies, and other workers run their jobs
+    /// again. This uses up no attempt.
     pub fn grace(mut self, grace: Duration) -> Self {
         self.grace = grace;
         self
@@ -180,7 +180,7 @@ async fn report_counts(manager: LockManager) {
         interval.tick().await;
         // Ignore errors: the worker's poll loop logs outages.
         if let Ok(counts) = manager.queue().counts().await {
-            // In the order of `metrics::QUEUE_STATES`.
+            // These counts must be in the order of `metrics::QUEUE_STATES`.
             let calls = [
                 counts.due,
                 counts.delayed,

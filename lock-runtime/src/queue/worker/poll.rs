@@ -28,8 +28,8 @@ use crate::background::runtime::boxed;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
 use crate::mutex::Mutex;
 
-/// The most jobs that one poll leases (also the Redis backend's limit). Small, because a poll
-/// blocks the server's other queue operations.
+/// The maximum number of jobs that one poll leases, which is also the Redis backend's limit. It is
+/// small, because a poll blocks the server's other queue operations.
 const JOBS_PER_POLL: usize = 100;
 /// Limits the concurrent polls while there is a backlog. An additional poll starts only once
 /// `concurrency / MAX_POLLS_IN_FLIGHT` slots are free.
@@ -37,8 +37,8 @@ const MAX_POLLS_IN_FLIGHT: usize = 16;
 /// The maximum number of locks that a worker watches. Jobs for other locks start at the time of
 /// their next attempt.
 const MAX_WATCHED_LOCKS: usize = 1_000;
-/// How many of the newest jobs to fetch after a notification, to watch their locks. A periodic
-/// fetch finds the rest.
+/// How many of the newest jobs the worker fetches after a notification, in order to watch their
+/// locks. A periodic fetch finds the other jobs.
 const NEWEST_WATCHED: usize = 32;
 const UNSUPPORTED_PER_POLL: usize = 100;
 /// The worker polls at least this often, because a notification may be lost.
@@ -62,7 +62,8 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
         watches: watches.clone(),
         reported_functions: Mutex::default(),
     });
-    // Declared after the values that the runs use, so that the runs are dropped first.
+    // `running` is declared after the values that its tasks use, so that the tasks are dropped
+    // first.
     let mut running = JoinSet::new();
     let mut stop = pin!(stop);
     let mut poller = Poller::new(&leases, &context, worker.concurrency);
@@ -98,7 +99,8 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
         }
     }
     leases.stop();
-    // Return the jobs leased by polls still in flight to the queue, by dropping the replies.
+    // Wait for the polls that are still in flight. Dropping their replies returns the jobs that
+    // they leased to the queue.
     while poller.next_reply().await.is_some() {}
     drop(end_watches);
     let grace = async {
@@ -149,18 +151,19 @@ struct Poller<'a> {
     next_without_room: Instant,
     /// No notification triggers a poll before this time.
     not_before: Instant,
-    /// Which jobs that are not due yet the next poll should list.
+    /// Selects which jobs the next poll should list among those that are not due yet.
     look_ahead: LookAhead,
-    /// When to next fetch the full list of jobs whose locks to watch. Repeated periodically,
-    /// because notifications can be lost and ended watches make room for new ones.
+    /// When the worker next fetches the full list of jobs whose locks it should watch. It does so
+    /// periodically, because notifications can be lost, and because watches that have ended make
+    /// room for new ones.
     next_survey: Instant,
     /// How far this worker has checked the backend's list of unsupported jobs.
     last_checked: u64,
     /// Jobs that were marked unsupported but that this worker can run, as (position, id). They are
     /// leased when slots are free.
     supported: VecDeque<(u64, Uuid)>,
-    /// Failed requests. Each is retried unchanged, so that the reply includes any jobs that the
-    /// failed try already leased.
+    /// The requests that failed. Each is retried unchanged, so that the reply includes any jobs
+    /// that the backend had already leased for the failed request.
     unanswered: VecDeque<LeaseJobsRequest>,
     retry_delays: Box<dyn Iterator<Item = Duration> + Send>,
     /// `Some` while polls fail, so that a reply to another request is not logged as the end of the
@@ -244,8 +247,8 @@ impl<'a> Poller<'a> {
         self.next_without_room = self.next;
         self.in_flight.push(Box::pin(async move {
             if is_repeated {
-                // Extend the job leases before retrying: the failed try may have leased jobs, which
-                // would otherwise go to other workers.
+                // Extend the job leases before retrying. The failed request may have leased jobs,
+                // which would otherwise go to other workers.
                 leases.extend_all().await;
             }
             let reply = lease_jobs(leases, request.clone()).await;
@@ -263,7 +266,7 @@ impl<'a> Poller<'a> {
                     .get_or_insert_with(|| FailureGuard::new(context, FailingOperation::Poll));
                 self.leases.client().record_failure(&failure);
                 self.leases.set_backlog(false);
-                // Advance the backoff only once for polls that fail together.
+                // If several polls fail together, advance the backoff only once.
                 if self.not_before <= Instant::now() {
                     self.not_before = Instant::now() + self.retry_delays.next().unwrap_or(MAX_POLL_INTERVAL);
                 }
@@ -319,8 +322,9 @@ impl<'a> Poller<'a> {
     fn request(&self, wanted: usize, worker: &str) -> LeaseJobsRequest {
         let supported: Vec<Uuid> = self.supported.iter().take(wanted).map(|(_, id)| *id).collect();
         let (last_checked, check_limit) = match self.supported.get(wanted) {
-            // Report this job as not yet checked, or the backend would count it as rejected. The
-            // worker supports it, but has no free slot.
+            // Report this job as not yet checked. The worker can run it, but has no free slot. If
+            // the job were reported as checked, the backend would assume that the worker cannot run
+            // it.
             Some((position, _)) => (position - 1, 0),
             None if wanted == 0 => (self.last_checked, 0),
             None => (self.last_checked, UNSUPPORTED_PER_POLL),

@@ -48,7 +48,7 @@ impl JobTable {
         reply
     }
 
-    /// Adds the unsupported jobs that the worker has not checked yet to the reply.
+    /// Extends the reply with the unsupported jobs that the worker has not checked yet.
     ///
     /// A job that stays unsupported for too long dies, but only after every worker has checked it,
     /// because a worker that can run it may have had no free slot.

@@ -47,8 +47,8 @@ pub(super) struct JobTable {
     pub(super) ended: HashMap<Uuid, FindReply>,
     pub(super) forget_queue: VecDeque<(u64, Uuid)>,
     pub(super) sequence: u64,
-    /// Collected during an operation and sent after the mutex is released, because wakers run
-    /// executor code.
+    /// These are collected during an operation. They are sent after the mutex is released, because
+    /// wakers run executor code.
     pub(super) notifications: Notifications,
 }
 
@@ -200,7 +200,8 @@ impl JobTable {
             return;
         }
         if job.for_lock {
-            // Postpone the due time: until then, finding the lock held costs the job no attempt.
+            // Postpone the due time, because a job that is not due yet loses no attempt if it finds
+            // the lock held.
             let before = (job.due, next);
             job.due = job.due.max(now.saturating_add(millis(job.delay)));
             let planned = (job.due, next);

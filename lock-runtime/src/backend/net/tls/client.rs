@@ -259,7 +259,7 @@ impl TrustedAuthorities {
 /// Checks a server's certificate, and that the server has its private key.
 #[derive(Debug)]
 struct Verifier {
-    /// `None`: every certificate is accepted.
+    /// If this is `None`, every certificate is accepted.
     trusted: Option<TrustedAuthorities>,
     provider: Arc<CryptoProvider>,
 }
@@ -277,9 +277,9 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         };
         match authorities.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
-            // Accept a self-signed certificate that is listed in `ca`, although webpki rejects it
-            // for being an authority. webpki has already checked the validity period, so check only
-            // the name.
+            // Accept a self-signed certificate that is listed in `ca`. webpki rejects it because it
+            // is an authority's certificate, but has already checked its validity period. So only
+            // the name is left to check.
             Err(Error::InvalidCertificate(CertificateError::Other(_))) if named.contains(end_entity) => {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
                 Ok(ServerCertVerified::assertion())

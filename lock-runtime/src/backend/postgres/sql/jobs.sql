@@ -41,8 +41,9 @@ BEGIN
   ON CONFLICT (name) DO UPDATE SET jobs = namespace.jobs + change;
 END $$;
 
--- Marks a group's oldest job as first, unless one already is. Returns true if it did. From `try_at`
--- on, a worker may try the job before it is due, without waiting for the lock.
+-- Marks a group's oldest job as first, unless the group already has a first job. Returns true if it
+-- marked one. Starting at `try_at`, a worker may try to run the job before it is due, but does not
+-- wait for the lock.
 CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, try_at timestamptz)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
@@ -134,8 +135,8 @@ BEGIN
     'worker', j.worker, 'cause', j.cause, 'error', j.error);
 END $$;
 
--- Ends expired job leases. Marks a job as dead if it has no attempts left, or no worker could run
--- it for too long. Returns the dead jobs.
+-- Ends expired job leases. Marks a job as dead if it has no attempts left, or if it has gone too
+-- long without a worker that supports it. Returns the dead jobs.
 CREATE OR REPLACE FUNCTION distributed_lock.expire_jobs(
   request jsonb, queue text, clock timestamptz)
 RETURNS uuid[] LANGUAGE plpgsql AS $$
@@ -312,7 +313,8 @@ BEGIN
   RETURN CASE result WHEN 'exhausted' THEN result ELSE 'settled' END;
 END $$;
 
--- Counts the jobs in a state whose `state_at` is in a range, up to `max_count` (NULL for no limit).
+-- Counts the jobs that have the state `wanted` and a `state_at` in the given range. Stops counting
+-- at `max_count` (NULL for no limit).
 CREATE OR REPLACE FUNCTION distributed_lock.count_state(
   queue text, wanted text, max_count bigint = NULL,
   after timestamptz = '-infinity', until timestamptz = 'infinity')
@@ -383,7 +385,7 @@ CREATE OR REPLACE FUNCTION distributed_lock.apply_to_jobs(request jsonb, clock t
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   queue text := request->>'namespace';
-  -- `j` is the requested job. `outcome` is set instead if it has ended.
+  -- `j` is the requested job. If that job has ended, `j` is NULL and `outcome` says how it ended.
   j distributed_lock.job;
   outcome text;
   total bigint := 0;
@@ -398,8 +400,8 @@ BEGIN
   CASE request->>'do'
   WHEN 'enqueue' THEN
     IF j.id IS NOT NULL OR outcome IS NOT NULL THEN
-      -- The job was already enqueued, but the standby may not have it yet. Write anyway, because
-      -- only a writing commit waits for the standby.
+      -- The job is already enqueued, but the standby may not have it yet. Write something anyway,
+      -- because a commit waits for the standby only if the transaction has written.
       PERFORM add_to_count(queue, 0);
       RETURN NULL;
     END IF;

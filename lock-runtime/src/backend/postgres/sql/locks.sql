@@ -25,8 +25,8 @@ AS $$ SELECT * FROM distributed_lock.waiter WHERE distributed_lock.is_of(name, n
   coalesce((SELECT h.number FROM distributed_lock.horizon h
     WHERE h.name = lock_name ORDER BY h.number DESC LIMIT 1), 0)) $$;
 
--- Advances a lock's horizon to its oldest live row. If it already had a horizon, returns the pid of
--- any session whose old snapshot blocks VACUUM.
+-- Advances a lock's horizon to its oldest live row. If the lock already had a horizon, returns the
+-- pid of a session whose old snapshot blocks VACUUM, if there is one.
 CREATE OR REPLACE FUNCTION distributed_lock.move_horizon(lock_name text, clock timestamptz)
 RETURNS integer LANGUAGE plpgsql AS $$
 DECLARE
@@ -87,9 +87,8 @@ BEGIN
   RETURN true;
 END $$;
 
--- Returns how long a waiter that stops polling keeps its position once the lock is available.
--- Waiters poll every 500 ms. Latency is added in whole seconds, so that the stored value rarely
--- changes.
+-- Returns how long a waiter keeps its position without polling once the lock is available. Waiters
+-- poll every 500 ms. Latency is added in whole seconds, so that the stored value rarely changes.
 CREATE OR REPLACE FUNCTION distributed_lock.position_ttl(request jsonb)
 RETURNS interval LANGUAGE sql IMMUTABLE
 AS $$ SELECT interval '1500 ms' + interval '1 s' * coalesce((request->'latency_ms')::bigint / 500,
@@ -165,7 +164,8 @@ BEGIN
   THEN
     RETURN NULL;
   END IF;
-  -- If only other waiters block the claim, start their ttl, so that dead ones expire.
+  -- If only other waiters block the claim, give them an expiry time, so that crashed waiters
+  -- expire.
   IF held.excludes IS NOT TRUE AND held.count < room THEN
     UPDATE waiter SET until = clock + ttl
     WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL;
@@ -209,8 +209,9 @@ CREATE OR REPLACE FUNCTION distributed_lock.is_slow_search(started timestamptz)
 RETURNS boolean LANGUAGE sql
 AS $$ SELECT clock_timestamp() > started + interval '300 us' $$;
 
--- Returns the next fencing token: the maximum of the sequence, the clock and `lowest`. Neither
--- source is enough alone: a failover can rewind the sequence, and the clock can be set back.
+-- Returns the next fencing token: the maximum of the sequence, the clock and `lowest`. Both the
+-- sequence and the clock are needed: a failover can rewind the sequence, and the clock can be set
+-- back.
 CREATE OR REPLACE FUNCTION distributed_lock.next_fence(lowest bigint)
 RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
@@ -302,7 +303,8 @@ BEGIN
   RETURN reply;
 END $$;
 
--- Returns the reply for a claim that does not hold this lock.
+-- Returns the reply for a claim that has lost this lock: 'taken' if it has a holder, else
+-- 'missing'.
 CREATE OR REPLACE FUNCTION distributed_lock.loss(lock_name text, clock timestamptz)
 RETURNS text LANGUAGE plpgsql AS $$
 BEGIN

@@ -34,9 +34,9 @@ RETURNS text LANGUAGE sql AS $$
 $$;
 
 -- A fast path of `run` for a batch that releases one lock, acquires it exclusively, or does both in
--- that order. The other parameters duplicate the contents of `batch`. It falls back to `run` if
--- there is a waiter, job, tie or other holder. It uses few expressions, because PL/pgSQL prepares
--- each one again in every transaction.
+-- that order. The other parameters duplicate the contents of `batch`. The procedure falls back to
+-- `run` if there is a waiter, job, tie or other holder. It uses as few expressions as it can,
+-- because PL/pgSQL prepares each one again in every transaction.
 CREATE OR REPLACE PROCEDURE distributed_lock.run_one_lock(
   INOUT batch text, lock_name text, released uuid, lock_namespace text, acquirer uuid,
   acquirer_value text, lease_ms bigint)

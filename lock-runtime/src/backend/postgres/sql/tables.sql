@@ -7,16 +7,16 @@ BEGIN
   IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'distributed_lock') THEN
     CREATE SCHEMA distributed_lock;
   END IF;
-  -- One row. A client works with this schema if its own version is between `oldest_client` and
-  -- `version`.
+  -- This table has one row. A client can use this schema if the client's version is between
+  -- `oldest_client` and `version`.
   CREATE TABLE IF NOT EXISTS distributed_lock.version (version integer PRIMARY KEY,
     oldest_client integer NOT NULL);
   IF EXISTS (SELECT FROM distributed_lock.version WHERE version > 6) THEN
     RAISE 'the schema distributed_lock is newer than this script; use the script of the newest lock-runtime';
   END IF;
 
-  -- Detect a first install by the missing sequence. An empty `version` table could also mean a
-  -- schema-only restore.
+  -- Treat a missing sequence as a first install. An empty `version` table would not prove that,
+  -- because a schema-only restore also leaves it empty.
   IF to_regclass('distributed_lock.fence') IS NULL THEN
     CREATE SEQUENCE distributed_lock.fence;
     CREATE SEQUENCE distributed_lock.job_position;

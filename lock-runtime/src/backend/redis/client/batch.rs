@@ -26,7 +26,7 @@ use crate::backend::backlog::{Backlog, Sheddable};
 /// client builds the next.
 const MAX_OPERATIONS: usize = 32;
 /// The limit on sheddable requests (acquires that may be dropped under overload) in flight. The
-/// rest wait in the [`Backlog`]. Allows 50,000 requests/s at an 80 ms round trip.
+/// rest wait in the [`Backlog`]. This limit allows 50,000 requests/s at an 80 ms round trip.
 const MAX_SHEDDABLE_IN_FLIGHT: usize = 4_096;
 /// After this many consecutive successful `SET NX` commands, batches omit the PTTL that follows
 /// each SET. That saves a fifth of the server's time, but the next conflict needs a second round
@@ -77,7 +77,7 @@ type ReplySender = oneshot::Sender<Result<Option<Replies>, RedisError>>;
 struct Request {
     operation: Operation,
     sheddable: Option<Sheddable>,
-    /// Receives `None` if the request was shed.
+    /// Receives `None` if the request was dropped because of overload.
     replies: ReplySender,
 }
 
@@ -116,7 +116,8 @@ impl Batcher {
     }
 
     /// Sends the operation with the next batch. Under overload, a `sheddable` operation may be
-    /// overtaken by later ones, or dropped unsent, which returns `None`.
+    /// overtaken by later ones, or dropped without being sent. If it is dropped, the result is
+    /// `None`.
     pub(crate) fn send(
         &self,
         operation: Operation,
@@ -412,8 +413,8 @@ impl Batch {
         add_merged(&mut commands, in_order.iter().map(|(call, merge)| (call, *merge)));
         let first_id = commands.len();
         // Generate the fencing tokens (XADD) after all SETs, so that each exceeds the previous
-        // holder's. Leave creating the stream to a script, which starts it above the ids of a
-        // deleted stream. For `kept`, see `redis/lua/lib/fences.lua`.
+        // holder's. Do not create a missing stream: a script does that, and starts it above the ids
+        // of the deleted stream. For `kept`, see `redis/lua/lib/fences.lua`.
         for stream in streams {
             let kept = if stream.ends_with('}') { "0" } else { "1" };
             commands.add_command(command((

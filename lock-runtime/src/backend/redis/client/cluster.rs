@@ -342,8 +342,8 @@ impl ClusterShared {
                 tracing::debug!(%address, "a node of the Redis Cluster has an address that cannot be used");
             }
         }
-        // Drop all nodes except the masters and the seeds (the nodes in the URL), which the next
-        // refresh needs.
+        // Drop all nodes except the masters and the seeds (the nodes in the URL). The next refresh
+        // needs the seeds.
         let seeds: Vec<String> = self.seeds.iter().map(Endpoint::address).collect();
         map.nodes.retain(|address, _| {
             seeds.iter().any(|seed| **seed == **address) || masters.iter().flatten().any(|master| master == address)

@@ -25,7 +25,8 @@ use crate::background::runtime::Deadline;
 /// Batching starts above this many requests in flight. With fewer, it gains nothing.
 const MAX_UNBATCHED: usize = 4;
 
-/// Cheap to clone. Requests arrive at the server in the order in which they were sent.
+/// A connection to a server. It is cheap to clone, and requests arrive in the order in which they
+/// were sent.
 #[derive(Clone)]
 pub(crate) struct Connection {
     pub(crate) state: Arc<ConnectionState>,
@@ -39,8 +40,8 @@ pub(crate) struct ConnectionState {
     batcher: Batcher,
     /// Can be upgraded only while the socket's I/O task runs.
     driver: Weak<()>,
-    /// The failover count when the connection was opened. If the count has grown since, the
-    /// connection points to an old master.
+    /// The failover count at the time when the connection was opened. If the count has grown since,
+    /// the connection points to an old master.
     pub(crate) failover_epoch: u64,
     pub(crate) opened_at: BootInstant,
     /// The pool, which replaces this connection when it is dead.
@@ -223,7 +224,8 @@ impl Connection {
         let _in_flight = InFlight::new(&state.in_flight);
         let (sent, progress) = (runtime.clock.now(), self.progress());
         let stalled_at = sent.plus(state.latency.stall_timeout(deadline.at().since(sent)));
-        // Not a `match`, which would keep the timeout's result alive and enlarge this future.
+        // Do not use `match` here: it would keep the timeout's result alive and enlarge this
+        // future.
         let reply = if let Ok(reply) = runtime.timeout_at(stalled_at.min(deadline.at()), reply.as_mut()).await {
             reply
         } else {
@@ -274,7 +276,7 @@ impl Connection {
     }
 
     /// Removes the connection from its pool. Set `same_server` if a reconnect would probably reach
-    /// the same server: the pool then keeps a recently opened connection.
+    /// the same server. In that case the pool keeps the connection if it was opened recently.
     fn discard(&self, same_server: bool) {
         if let Some(connections) = self.state.connections.upgrade() {
             connections.discard(self, same_server);

@@ -44,8 +44,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// A connection younger than this is not replaced when its server is unavailable, because a new
 /// connection would reach the same server.
 const MIN_CONNECTION_AGE: Duration = Duration::from_millis(250);
-/// The delay before reopening a failed or stalled connection on a caller's runtime, whose thread
-/// may be blocked.
+/// The delay before reopening a failed or stalled connection on a caller's runtime. That runtime's
+/// thread may be blocked.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Once this many runtimes are tracked, those without an open connection are removed, because they
 /// may have shut down.
@@ -80,11 +80,11 @@ pub(crate) struct ConnectionsShared {
 struct CallerRuntime {
     connection: Option<Connection>,
     was_connected: bool,
-    /// The number of requests left before this runtime gets its own connection. This avoids
-    /// connecting for a runtime that makes only one library call (up to four requests).
+    /// The number of requests left before this runtime gets its own connection. A runtime that
+    /// makes only one library call (up to four requests) thus opens no connection.
     first_requests: u8,
-    /// The first request after this time opens a connection. It is `NEVER` while a connection is
-    /// being opened, or if the runtime has no I/O driver.
+    /// The time after which the next request opens a connection. It is `NEVER` while a connection
+    /// is being opened, or if the runtime has no I/O driver.
     open_after: BootInstant,
 }
 
@@ -118,8 +118,9 @@ impl Connections {
         Self::new(locator, data_loss_epoch, self.0.background.clone(), false)
     }
 
-    /// Returns the current runtime's connection, or else the background connection. If that must be
-    /// opened first, waits only briefly, so that the caller can try another server.
+    /// Returns the current runtime's connection, or else the background connection. If neither is
+    /// open, this waits only briefly for the background connection, so that the caller can try
+    /// another server.
     ///
     /// Cancel safe: a connection that is being opened is kept for the next caller.
     pub(crate) async fn get(&self, deadline: &Deadline) -> BackendResult<Connection> {
@@ -151,7 +152,7 @@ impl Connections {
         let Some(runtime) = callers.get_mut(&caller.id()) else {
             if callers.len() >= SWEEP_THRESHOLD {
                 // Forget runtimes without an open connection, because tokio does not signal
-                // shutdowns. One that is still running is added again on its next request.
+                // shutdowns. A runtime that is still running is added again on its next request.
                 callers.retain(|_, runtime| runtime.connection.as_ref().is_some_and(Connection::is_open));
             }
             let runtime = CallerRuntime {
@@ -355,7 +356,8 @@ impl ConnectionsShared {
         checked.map_err(|_| OpenError::Failed)
     }
 
-    /// Runs the locator's server check and detects the native commands, in one round trip.
+    /// Verifies the server with `ServerLocator::check_server` and detects which optional commands
+    /// it supports, in one round trip.
     async fn check_server(
         self: &Arc<Self>,
         endpoint: &Endpoint,

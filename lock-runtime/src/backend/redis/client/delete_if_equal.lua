@@ -1,5 +1,6 @@
--- Deletes up to 32 keys, each only if it has the given value. For servers without such a command.
--- Returns a bit mask of the deleted keys. The lowest bit stands for the first key.
+-- Deletes up to 32 keys, each only if it has the given value. This script is for servers that have
+-- no conditional delete command. Returns a bit mask of the deleted keys. The lowest bit stands for
+-- the first key.
 local keys, values = KEYS, ARGV
 
 local deleted, bits = {}, 0

@@ -25,9 +25,9 @@ use crate::background::runtime::boxed;
 /// The timeout for opening a connection, including the handshake. An operation with a shorter
 /// timeout fails earlier, but the connection is still opened for the next operation.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The initial backoff before the credentials are fetched again after the server rejected them. It
-/// doubles on each retry. The server may switch to a new password shortly before `credentials`
-/// returns it.
+/// The initial backoff before retrying a rejected login with newly fetched credentials. It doubles
+/// on each retry. A retry can succeed because the server may switch to a new password shortly
+/// before `credentials` returns it.
 const CREDENTIALS_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A new connection for commands. It closes once all of these fields are dropped.
@@ -73,8 +73,8 @@ pub(crate) enum NamedBy {
 fn connection_config() -> AsyncConnectionConfig {
     AsyncConnectionConfig::new()
         .set_connection_timeout(None)
-        // Disable the response timeout: callers have their own, and it adds 3 % overhead
-        // (measured).
+        // Disable the response timeout, because it adds 3 % overhead (measured) and callers have
+        // their own timeouts.
         .set_response_timeout(None)
         // Use a large buffer: requests keep their send order only while it has room.
         .set_pipeline_buffer_size(1 << 16)
@@ -290,7 +290,8 @@ impl Endpoint {
         }
     }
 
-    /// Tells the user where to correct the address if the server is unreachable.
+    /// Returns a suffix for the error about an unreachable server. It tells the user where to
+    /// correct the address.
     fn origin(&self) -> &'static str {
         match (self.named_by, &self.address) {
             (NamedBy::Url, Address::Unix(_)) => " (path of the URL)",

@@ -167,8 +167,8 @@ fn unknown_command(error: &RedisError) -> &'static str {
     }
 }
 
-/// Decides whether a command that failed with an unknown error code was applied. A failed script
-/// was not. Any other error may come from a proxy, so the outcome is unknown.
+/// Decides whether a command that failed with an unknown error code was applied. A script that
+/// failed was not applied. Any other error may come from a proxy, so the outcome is unknown.
 fn applied_of_unknown(error: &RedisError) -> Applied {
     if error.code() == Some(SCRIPT_ERROR) || detail_contains(error, "script") {
         Applied::No

@@ -1,4 +1,4 @@
-//! Detects from the HELLO reply which native commands a server offers in place of scripts.
+//! Detects from the HELLO reply whether a server has the newer commands that can replace scripts.
 
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Value, cmd};

@@ -104,7 +104,7 @@ impl ReplicatedServer {
         } else {
             Ok(reply)
         };
-        // After a failure the connection is not reused, because a request may still be in flight on
+        // Do not reuse the connection after a failure, because a request may still be in flight on
         // it.
         if result.is_ok() {
             self.replica_waits.idle.lock().push(connections);
@@ -122,8 +122,8 @@ async fn run(
     if !with_asking {
         return connection.run_script(call, deadline).await;
     }
-    // Use EVAL, not EVALSHA: ASKING covers only the next command, so a NOSCRIPT retry would lack
-    // it.
+    // Use EVAL, not EVALSHA: ASKING covers only the next command, so a retry after NOSCRIPT would
+    // run without ASKING.
     let commands = Operation::Commands(vec![cmd("ASKING"), call.with_source()]);
     let reply = Box::pin(connection.run(commands, deadline)).await?.nth(1);
     reply.unwrap_or_else(|| Err(reply::unexpected(&Value::Nil).into()))

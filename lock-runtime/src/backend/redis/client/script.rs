@@ -23,8 +23,8 @@ pub(crate) struct ScriptCall {
     merge: Option<Merge>,
 }
 
-/// How the calls of one script in a batch are merged into a single call. The merged call's reply is
-/// an array with one element per original call.
+/// How a batch merges several calls of the same script into one call. The merged call's reply is an
+/// array with one element per original call.
 #[derive(Clone, Copy)]
 pub(crate) enum Merge {
     /// All calls are merged, and go to the front of the pipeline.

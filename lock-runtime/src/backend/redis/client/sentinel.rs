@@ -29,8 +29,8 @@ use crate::mutex::Mutex;
 
 /// How long to wait for the other sentinels after the first reply.
 const LATE_VOTE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to wait for the first sentinel's reply. Must be shorter than the timeout of `connect`,
-/// so that its error says that none replied.
+/// How long to wait for the first reply from any sentinel. It must be shorter than the timeout of
+/// `connect`, so that `connect` can report that no sentinel replied.
 const FIRST_VOTE_TIMEOUT: Duration = Duration::from_millis(3_500);
 /// The delay before resubscribing to a sentinel after a subscription breaks.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -140,8 +140,8 @@ fn without_login() -> RedisConnectionInfo {
 pub(crate) struct Sentinel {
     /// Uses the sentinel's own user and password, if any.
     pub(crate) with_own_login: Endpoint,
-    /// Uses the master's login. `None` if the sentinel has its own password, or the master has
-    /// none.
+    /// Uses the master's login. `None` if the sentinel has its own password, or if the master has
+    /// no password.
     pub(crate) with_master_login: Option<Endpoint>,
 }
 
@@ -254,7 +254,8 @@ fn to_failure(kind: BackendErrorKind, error: LockError) -> BackendError {
     }
 }
 
-/// Converts a failure to find the server's address into the operation's error.
+/// Converts a failure to find the server's address into the error for the operation that needed the
+/// connection.
 pub(crate) fn explain_missing_server(failure: BackendError) -> BackendError {
     let kind = failure.kind;
     if kind == BackendErrorKind::Permanent && failure.reason.contains("know no master") {

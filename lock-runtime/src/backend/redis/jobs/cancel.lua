@@ -1,5 +1,5 @@
--- Cancels a job. ARGV: id, 1 to block a later enqueue if the id is unknown. Returns 1 (cancelled),
--- 2 (running) or 0 (unknown).
+-- Cancels a job. ARGV: id, flag. If the flag is 1 and the id is unknown, a later enqueue of that id
+-- is ignored. Returns 1 (cancelled), 2 (running) or 0 (unknown).
 local id = ARGV[3]
 local record = read(id)
 if not record then

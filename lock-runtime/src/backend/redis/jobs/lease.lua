@@ -109,12 +109,12 @@ do
   lease_job(id)
 end
 
--- A job that stays unsupported for too long becomes a dead letter. Wait until every worker has
--- checked it, because one that supports it may have been at capacity.
+-- A job that stays unsupported for too long becomes a dead letter. First wait until every worker
+-- has checked the job, because a worker that can run it may have been at capacity.
 local unsupported = {}
 local oldest = redis.call('ZRANGE', UNSUPPORTED, 0, 0, 'WITHSCORES')[2]
 if oldest then
-  -- Call `remember` before ZADD, because it may remove this worker from WORKERS.
+  -- Call `remember` before ZADD, because `remember` may remove this worker from WORKERS.
   remember('w:' .. worker_id, WORKER_MEMORY)
   redis.call('ZADD', WORKERS, last_checked, worker_id)
   local over = (now_exactly - max_unsupported) * 1000

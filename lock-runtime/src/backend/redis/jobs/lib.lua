@@ -31,7 +31,7 @@ local CALLS, PAYLOADS, GROUPS, NEXTS, PENDING = KEYS[1], KEYS[2], KEYS[3], KEYS[
 local HEADS, RUNNING, LEASES, DEAD, ENDED = KEYS[6], KEYS[7], KEYS[8], KEYS[9], KEYS[10]
 local UNSUPPORTED, WORKERS = KEYS[11], KEYS[12]
 local CHANNEL, ENDED_MEMORY = ARGV[1], tonumber(ARGV[2])
--- How many ms an ended job lease's result is kept for retried requests.
+-- How many ms the result of a job lease is kept after the lease ends, to answer retried requests.
 local LEASE_MEMORY = 60000
 -- A reply stops growing once its payloads reach this size.
 local MAX_REPLY_BYTES = 8 * 1024 * 1024
@@ -133,7 +133,7 @@ local function wait(id, record, is_first)
 end
 
 -- Ends a job lease and stores its result under the token. A retried request then gets the same
--- reply, and a delayed one cannot lease another job with that token.
+-- reply, and a delayed request cannot lease another job with that token.
 local function end_lease(id, record, how)
   redis.call('ZREM', RUNNING, id)
   redis.call('HSET', LEASES, record.token, '=' .. how)

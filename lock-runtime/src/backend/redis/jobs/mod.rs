@@ -141,8 +141,8 @@ impl JobStore for RedisJobStore {
             let last_job = match self.servers.run_unsplit(calls, &script, None, &deadline).await? {
                 Some(reply) if reply::repair_status(&reply).is_some() => self.run(&script, deadline.left()).await?,
                 Some(reply) => reply,
-                // The slot is migrating, so the script cannot run. Read its one key directly, so
-                // that calls can still run if they need not be enqueued.
+                // The slot is migrating, so the script cannot run. It reads only one key, so read
+                // that key directly. Calls that need not be enqueued can then still run.
                 None => {
                     self.servers
                         .run_command(groups, redis::cmd("HGET").arg((groups, group)), &deadline)

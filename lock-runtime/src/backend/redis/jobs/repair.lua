@@ -3,8 +3,8 @@
 -- keys. A job that lost its record or its payload becomes a dead letter.
 --
 -- A script blocks the server, so each step visits only STEP entries. The operation that detects the
--- damage runs the first step, and a single client runs the rest: one step per concurrent caller
--- would block lock requests for seconds.
+-- damage runs the first step, and a single client runs the rest. If every concurrent caller ran a
+-- step, they would block lock requests for seconds.
 local STEP = 1000
 -- Another client takes over if the repairing client runs no step for this many ms.
 local TAKEOVER = 1000
@@ -50,8 +50,8 @@ end
 -- value, or member and score. `visit` must be idempotent, and may return the arguments for a
 -- follow-up call.
 local function phases(progress)
-  -- Returns a job's record. If it was evicted, creates a dead letter, kept small to avoid more
-  -- evictions.
+  -- Returns a job's record. If the record was evicted, creates a dead letter in its place. The dead
+  -- letter is small, to avoid more evictions.
   local function record_of(id)
     local record = read(id)
     if not record then

@@ -16,7 +16,7 @@ use crate::background::runtime::{BackgroundRuntime, Deadline};
 /// How many repair script calls are pipelined, to hide network latency. A lock request waits behind
 /// at most this many.
 const STEPS_PER_ROUND_TRIP: usize = 4;
-/// The timeout for repair script calls. Short, to leave callers time to reconnect.
+/// The timeout for repair script calls. It is short, so that callers have time left to reconnect.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to poll while another client is repairing.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -30,10 +30,10 @@ pub(super) enum RepairStatus {
     Busy,
 }
 
-/// One task runs the repair for all callers of a store, and continues after they time out.
+/// Runs the repair in one task for all callers of a store. The task continues after they time out.
 pub(super) struct Repair {
     /// Identifies this store to the server, which lets one client repair at a time. All repair
-    /// tasks of the store use it, so a new task can resume at once.
+    /// tasks of the store use this id, so a new task can resume at once.
     client: Uuid,
     /// Locked while the repair task runs. Holds the task's non-retryable error, if any.
     failure: Arc<Mutex<Option<BackendError>>>,

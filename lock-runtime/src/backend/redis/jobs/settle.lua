@@ -36,7 +36,7 @@ end
 local reply = 1
 local has_due
 if result == 'done' then
-  -- Finish the job even if another worker has leased it since.
+  -- Finish the job even if another worker has leased it in the meantime.
   has_due = finish(id, record, 'd:', record.token == token and 'done' or 'ended')
 elseif result == 'dead' then
   record.tried = record.tried + 1

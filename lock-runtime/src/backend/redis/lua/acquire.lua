@@ -1,6 +1,6 @@
--- Acquires an exclusive lock without waiting. `stream` is omitted while it is on another cluster
--- node. Returns the claim's first fencing token (-1 without a stream), or {0, pttl, value} if the
--- lock has another holder.
+-- Acquires an exclusive lock without waiting. The caller omits the fencing token stream (`stream`)
+-- while that key is on another cluster node. Returns the claim's first fencing token (-1 without a
+-- stream), or {0, pttl, value} if the lock has another holder.
 --
 -- On an error, all writes are undone. The error is caught and returned, because servers before 7.0
 -- would otherwise drop its code.

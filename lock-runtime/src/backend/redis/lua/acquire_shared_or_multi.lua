@@ -11,8 +11,8 @@
 -- Several non-waiting claims can be merged into one call. ARGV is then `merged`, followed by each
 -- claim's key count and arguments, and the reply is an array with a reply or error per claim.
 
--- Merged claims share the time and the fast path's fencing token. That is safe because they are for
--- different locks.
+-- Merged claims use the same server time and, on the fast path, the same fencing token. That is
+-- safe because they request different locks.
 local time, unused_fence
 
 -- Fast path: the locks have no holders and no waiters.
@@ -67,7 +67,7 @@ local function take_or_wait(keys, args, mode, now)
   local stream, permits = keys[2], mode and tonumber(mode)
   local value, ttl_ms, fences, waited_ms = unpack(args, 1, 4)
   -- Only a waiting claim has these arguments. They are followed by one release channel per lock,
-  -- for watchers outside the wait queue.
+  -- which notifies subscribers that are not in the wait queue.
   local waiter = args[5] and {
     keep_ms = args[5], valid_ms = args[6], channel = args[7], request_number = args[8],
     calls = args[9], fences = 0
@@ -83,8 +83,8 @@ local function take_or_wait(keys, args, mode, now)
   local is_repeated = waiter and waiter.request_number ~= '1'
   -- A claim that has not waited yet goes last, even if the server's clock was set back.
   local has_waited = waited_ms ~= '0' or is_repeated
-  -- When the claim started waiting for any of its locks. All wait queues order it by this time, so
-  -- that multi-lock claims cannot deadlock.
+  -- The time at which the claim started waiting for any of its locks. All wait queues sort claims
+  -- by this time, so that multi-lock claims cannot deadlock.
   local since = now - waited_ms
   for i = 1, is_repeated and #locks or 0 do
     local text = queues.own_position(locks[i])
@@ -92,8 +92,8 @@ local function take_or_wait(keys, args, mode, now)
   end
 
   -- Returns the lock's value, false if it is free, or an error table. If the lock became free
-  -- without a release, first grants it to the first waiter, unless that waiter must send its own
-  -- acquire.
+  -- without a release, this function grants it to the first waiter before returning, unless that
+  -- waiter must send its own acquire.
   local function read_lock(lock)
     local held = redis.pcall('GET', lock.name)
     if held and not (type(held) == 'string' and queues.is_reserved(held)) then
@@ -115,8 +115,8 @@ local function take_or_wait(keys, args, mode, now)
   end
 
   -- Returns true if this claim can acquire the lock now. Otherwise returns false, the waiter that
-  -- blocks it, and the wait queue entry to insert it before. Waiters ahead of the claim get the
-  -- lock first.
+  -- blocks the claim, and the entry that should follow the claim in the wait queue. Waiters ahead
+  -- of the claim get the lock first.
   local function can_take(lock)
     if not mode and queues.is_own(lock.held) then
       return true
@@ -190,10 +190,11 @@ local function take_or_wait(keys, args, mode, now)
     return refused
   end
   local free_permits = permits
-  -- `draw_fences` has written, so Redis accepts further writes even when out of memory.
+  -- `draw_fences` has already made a write, so Redis accepts further writes even when it is out of
+  -- memory.
   for _, lock in ipairs(locks) do
-    -- Write a new value if the lock has no holders: a release in migrating_holders.rs may be about
-    -- to delete it by its old value.
+    -- Write a new value if the lock has no holders, because a release in migrating_holders.rs may
+    -- be about to delete the lock if it still has the old value.
     local is_new = not mode or lock.has_holders == false
     if is_new then
       redis.call('DEL', lock.holders)

@@ -5,7 +5,8 @@
 -- {counter, time} if it was rejected, or {0, pttl, value} if the lock has another holder.
 --
 -- A proposal must exceed the counter. It must also be at most 10 ms ahead of the server's time, or
--- at most 1000 above the counter. This cap lets a lost counter restart from the clock.
+-- at most 1000 above the counter. Because of this limit, a server that loses its counter can
+-- restart it from the clock.
 --
 -- On an error, all writes are undone (see acquire.lua).
 local set = redis.pcall('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])

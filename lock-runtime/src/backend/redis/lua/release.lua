@@ -1,6 +1,6 @@
 -- Releases an exclusive lock and grants it to the first waiter, or removes the claim's wait queue
--- entry. `next_gap` is optional (see `open_gap_if_due`). `stay_ms` delays the release. `channel`
--- notifies watchers outside the wait queue.
+-- entry. `next_gap` is optional (see `open_gap_if_due`). `stay_ms` delays the release. Subscribers
+-- that are not in the wait queue are notified on `channel`.
 --
 -- Returns 1 (released), 0 (missing) or 2 (held by another claim).
 local name, stream, queue, next_gap = KEYS[1], KEYS[2], KEYS[3], KEYS[4]

@@ -17,7 +17,7 @@ if held == value and stay_ms == '0' and is_contended == '0' then
   return redis.call('DEL', name)
 end
 local lock, queues = {name = name, stream = stream, queue = queue}, wait_queues(value, server_ms())
--- Wake all waiting processes so that they read the result now, rather than one at a time under the
--- lock.
+-- Wake all waiting processes so that they read the result now. Otherwise each would have to acquire
+-- the lock in turn to read it.
 queues.notify_all(lock)
 return queues.release(lock, held, tonumber(stay_ms), channel)

@@ -1,5 +1,5 @@
--- Renews the locks in KEYS. ARGV: their values, then their ttls in ms, or one ttl for all. Returns
--- per lock 1 (extended), 0 (missing) or 2 (held by another claim).
+-- Renews the locks in KEYS. ARGV: their values, then their ttls in ms, or one ttl for all. For each
+-- lock, returns 1 (extended), 0 (missing) or 2 (held by another claim).
 --
 -- PEXPIRE works when the server is out of memory, and never creates a key. pcall keeps a key of the
 -- wrong type from failing the other renewals.

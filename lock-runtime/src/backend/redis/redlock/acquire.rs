@@ -95,7 +95,7 @@ impl QuorumServers {
             self.releases.tasks(),
         );
         let mut count = VoteCount::new(self.members.len(), self.quorum(), proposal);
-        // Once a majority has replied, the other servers have until `limit`.
+        // Once a majority has replied, wait for the other servers only until `limit`.
         let (mut replies, mut limit) = (0, None);
         let result = loop {
             let vote = match limit {
@@ -135,9 +135,9 @@ impl QuorumServers {
         Ok(Acquired::granted(Fences::one(fence)))
     }
 
-    /// Returns the claim's fencing token, and whether it is ready to use. If not, `raise_fence`
-    /// must store it first. That is also needed if the votes took longer than [`vote_timeout`]
-    /// (`!is_in_time`), because the claim may have lost its majority.
+    /// Returns the claim's fencing token, and whether it is ready to use. The token is ready if a
+    /// majority accepted `proposal` within [`vote_timeout`] (`is_in_time`); after that time, the
+    /// claim may have lost its majority. Otherwise `raise_fence` must store the token first.
     fn fence(&self, grants: &GrantedVotes, proposal: u64, is_in_time: bool) -> (Fence, bool) {
         self.observe_votes(grants);
         if grants.is_counted && is_in_time {
@@ -191,8 +191,8 @@ fn lock_lost() -> BackendError {
     BackendError::unknown("a server does not have the lock for this claim")
 }
 
-/// The error when no claim has a majority. The caller retries after a random delay, with a new
-/// owner token.
+/// Returns the error for a vote in which no claim won a majority. The caller retries after a random
+/// delay, with a new owner token.
 fn split_vote() -> BackendError {
     BackendError::new(
         BackendErrorKind::Split,

@@ -75,8 +75,8 @@ impl Admin for RedlockBackend {
     }
 }
 
-/// Merges the lock names that each server lists. Ends once every possible majority includes a
-/// server whose scan has finished, so no held lock is missed.
+/// Merges the lock names that each server lists. The stream ends once so many scans have finished
+/// that every majority includes one of them, so no held lock is missed.
 fn merged(
     servers: &QuorumServers,
     scans: Vec<BoxStream<'static, BackendResult<Vec<String>>>>,
@@ -124,7 +124,7 @@ impl AllNamespaces for RedlockBackend {
 }
 
 impl QuorumServers {
-    /// Returns the same servers for another namespace, sharing the connections.
+    /// Returns a copy that uses another namespace and shares the connections to the servers.
     #[cfg(feature = "cli-core")]
     fn in_namespace(&self, namespace: &str) -> Self {
         Self {
@@ -182,8 +182,8 @@ impl QuorumServers {
         Ok(held)
     }
 
-    /// Fills in each lock's waiting processes by counting its subscribers. Their owner labels are
-    /// unknown.
+    /// Fills in the processes that wait for each lock, by counting the lock's subscribers. The
+    /// owner labels of these processes are unknown.
     async fn add_waiting(&self, held: &mut [HeldLock]) {
         let names: Vec<&str> = held.iter().map(|held| &*held.name).collect();
         let members = self.members.iter();

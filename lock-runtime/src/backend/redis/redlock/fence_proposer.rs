@@ -50,8 +50,8 @@ impl FenceProposals {
         self.highest.fetch_max(counter, Ordering::Relaxed);
     }
 
-    /// Resets the time and the highest fencing token to the servers' values, after they rejected a
-    /// token as too high.
+    /// Resets the time and the highest fencing token to the values that the servers reported. This
+    /// is called after a server rejected a proposed token as too high.
     pub(super) fn reset(&self, time: u64, counter: u64) {
         self.time
             .store(time.saturating_sub(self.elapsed_micros()), Ordering::Relaxed);

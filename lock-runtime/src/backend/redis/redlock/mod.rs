@@ -143,7 +143,7 @@ impl RedlockBackend {
 }
 
 impl Backend for RedlockBackend {
-    /// No shared locks, cached results or jobs: Redlock servers cannot agree on them.
+    /// Offers no shared locks, cached results or jobs, because the servers cannot agree on them.
     fn capabilities(self: Arc<Self>, _namespace: &str) -> Capabilities {
         Capabilities {
             releases: self.0.releases.clone(),
@@ -158,7 +158,7 @@ impl Backend for RedlockBackend {
             if count.is_multiple_of(2) {
                 tracing::warn!(
                     servers = count,
-                    "an even number of Redlock servers adds no fault tolerance (4 tolerate one failure, as 3 do); use an odd number; use an odd number"
+                    "an even number of Redlock servers adds no fault tolerance (4 tolerate one failure, as 3 do); use an odd number"
                 );
             }
             let replies = join_all(self.0.members.iter().map(|member| member.check(timeout))).await;
@@ -229,7 +229,7 @@ impl Backend for RedlockBackend {
     }
 }
 
-/// Builds the error for an operation that too few servers replied to.
+/// Builds the error for an operation that got replies from too few servers.
 fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
     let reasons: Vec<&str> = failures.iter().map(|failure| &*failure.reason).collect();
     let kind = match failures.split_first() {

@@ -44,7 +44,8 @@ pub(super) struct VoteCount {
     counted: usize,
     grants: GrantedVotes,
     busy_votes: Vec<(Option<Duration>, Vec<u8>)>,
-    /// The number of servers that still store a claim that this manager has released.
+    /// The number of servers that refused the lock only because this manager's release of an
+    /// earlier claim has not reached them yet.
     released: usize,
     pub(super) failures: Vec<BackendError>,
 }
@@ -269,16 +270,16 @@ pub(super) fn held_by_majority(
     }
     let votes = holders.into_values().find(|votes| votes.len() >= quorum);
     Ok(votes.and_then(|mut votes| {
-        // The lock is held until fewer than `quorum` copies remain, so return the copy that expires
-        // at that point. One without a ttl sorts last.
+        // Return the copy whose expiry leaves fewer than `quorum` copies, because the lock is held
+        // until then. A copy without a ttl sorts last.
         votes.sort_by_key(|held| held.lock.remaining.unwrap_or(Duration::MAX));
         let over = votes.len() - quorum;
         votes.into_iter().nth(over)
     }))
 }
 
-/// Returns true if the outstanding replies cannot change who holds the lock. `missing` is their
-/// number, and `votes` has the copies of the lock received so far.
+/// Returns true if the outstanding replies cannot change who holds the lock. `missing` is the
+/// number of those replies, and `votes` has the copies of the lock received so far.
 pub(super) fn is_decided(votes: &[&HeldLock], missing: usize, quorum: usize) -> bool {
     let same = |value: &str| votes.iter().filter(|vote| vote.lock.value == value).count();
     let most = votes

@@ -87,7 +87,7 @@ struct ServerRelease {
     member: RedisBackend,
     claim: Claim,
     ttl: Duration,
-    /// `None` if the claim was already released.
+    /// The state of the claim's vote requests, or `None` if the claim was already released.
     pending_claim: Option<Arc<PendingClaim>>,
     wake: Wake,
     servers: Arc<QuorumServers>,

@@ -49,8 +49,8 @@ impl QuorumServers {
         Ok(results.collect())
     }
 
-    /// Retakes a held lock on `members`, the servers that lost it, so that another data loss does
-    /// not end the lease (redsync#149). `members` never includes a server that may not vote yet.
+    /// Acquires a held lock again on `members`, the servers that lost it, so that the lease
+    /// survives a data loss on another server (redsync#149). All of `members` are allowed to vote.
     fn restore_lost(&self, claim: &Claim, ttl: Duration, members: &[usize]) {
         // Propose no fencing token, because the claim already has one.
         let request = Arc::new(QuorumRequest::vote(claim, ttl, 0));

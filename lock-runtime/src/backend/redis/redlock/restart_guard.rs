@@ -45,7 +45,7 @@ pub(super) struct RestartGuard {
     run_ids: Mutex<Vec<Option<String>>>,
     /// For each server that may not vote: the time of its next check, and the reason.
     suspended: Mutex<Vec<Option<(Instant, String)>>>,
-    /// The ttl to assume when too few servers reply to determine the longest ttl.
+    /// The value to assume for the longest ttl in use, if too few servers report it.
     default_ttl: Duration,
     /// True if the manager acquires no locks, so that it never needs votes.
     is_operator: bool,
@@ -144,8 +144,8 @@ impl RestartGuard {
 struct ServerMemory {
     /// The server's time, in microseconds since 1970.
     time: u64,
-    /// True if the server has not restarted since it was allowed to vote: the stored run id is
-    /// still its own.
+    /// True if the stored run id is the server's current one, which means that the server has not
+    /// restarted since it was allowed to vote.
     has_valid_marker: bool,
     longest_ttl: Option<Duration>,
     fence: Option<u64>,
@@ -182,7 +182,7 @@ async fn read_memory(
     })
 }
 
-/// One run of a server process.
+/// The run id and uptime of a server process.
 struct ServerRun {
     run_id: String,
     up: Duration,

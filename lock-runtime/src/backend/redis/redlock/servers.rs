@@ -21,7 +21,7 @@ pub(super) struct QuorumServers {
     pub(super) members: Vec<RedisBackend>,
     /// Decides which servers may vote.
     pub(super) restart_guard: Arc<RestartGuard>,
-    /// Counts the reconnections of all servers.
+    /// Increases on each reconnection to any server, because that server may have lost data.
     pub(super) data_loss_epoch: Arc<watch::Sender<u64>>,
     pub(super) background: RuntimeRef,
     /// The claims that are being acquired or are held, by owner token.
@@ -46,8 +46,8 @@ impl QuorumServers {
         Arc::clone(self.claims.lock().entry(claim.value.token).or_insert_with(new))
     }
 
-    /// Adds a vote to the count. A `Busy` vote does not count as a conflict if this manager has
-    /// already released the claim that it names.
+    /// Adds a vote to the count. A `Busy` vote does not count as a conflict if the holder that it
+    /// reports is a claim that this manager has already released.
     pub(super) fn count_vote(&self, count: &mut VoteCount, vote: BackendResult<Vote>) {
         match &vote {
             Ok(Vote::Busy { holder, .. }) if self.releases.is_released(holder) => count.add_released(),

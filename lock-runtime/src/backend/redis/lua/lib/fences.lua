@@ -5,10 +5,10 @@
 -- A token is an id written as one number: the milliseconds since 1970, then three digits for the
 -- id's sequence number.
 
--- Draws `count` (at most 1000) new fencing tokens. Returns the first one, or nil and the error.
+-- Generates `count` (at most 1000) new fencing tokens. Returns the first one, or nil and the error.
 local function draw_fences(stream, count)
   -- Trim per-slot streams (names ending in '}') on every XADD. That is slower, but saves memory,
-  -- because there are many.
+  -- because there are many such streams.
   local kept = string.sub(stream, -1) == '}' and '0' or '1'
   local id = redis.pcall('XADD', stream, 'NOMKSTREAM', 'MAXLEN', '~', kept, '*', 'f', '')
   local ms, number, is_new

@@ -3,7 +3,7 @@
 -- The value of a non-exclusive claim ends with its mode: `shared`, or the number of semaphore
 -- permits. The lock key stores the first holder's value. A separate sorted set stores every
 -- holder's value, scored by its expiry time (ms since 1970). Ignore the set unless the lock's value
--- has a mode: it may be left over from a deleted lock.
+-- has a mode: the set may be left over from a deleted lock.
 
 local function server_ms()
   local time = redis.call('TIME')

@@ -19,8 +19,8 @@
 -- permission for it, or if another client uses its key.
 
 -- Returns the wait queue functions for the claim `value` at time `now`. Their `lock` argument is a
--- table of keys: {name, stream, queue, holders}. Fast paths do not call this, because it is as slow
--- as a Redis command.
+-- table of keys: {name, stream, queue, holders}. Fast paths avoid this call, because it takes as
+-- long as a Redis command.
 local function wait_queues(value, now)
   local queues = {}
   -- Limits the number of expired entries skipped per call, because the script blocks the server.
@@ -93,7 +93,8 @@ local function wait_queues(value, now)
     return text ~= nil
   end
 
-  -- Ensures that the wait queue lives for at least `ms`. Sets twice that, to save later writes.
+  -- Ensures that the wait queue lives for at least `ms`. A shorter ttl is raised to twice `ms`, to
+  -- save later writes.
   local function keep_queue(lock, ms)
     if redis.call('PTTL', lock.queue) < ms then
       redis.call('PEXPIRE', lock.queue, 2 * ms)
@@ -136,7 +137,7 @@ local function wait_queues(value, now)
     elseif behind then
       joined = redis.pcall('LINSERT', lock.queue, 'BEFORE', behind, text)
     end
-    -- Append if there is no entry to insert before, or LINSERT is forbidden.
+    -- Append the entry if it belongs at the end, or if the user lacks permission for LINSERT.
     if not own and type(joined) ~= 'number' then
       joined = redis.pcall('RPUSH', lock.queue, text)
     end
@@ -189,9 +190,10 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Grants or reserves the lock for the first waiter with a valid entry, and returns that waiter's
-  -- value. Notifies the first two waiters. If the first is this claim, only removes its entry. If
-  -- the first entry is a placeholder (`is_gap`), returns nil and its remaining ms.
+  -- Grants the lock to the first waiter with a valid entry, or reserves it for that waiter. Returns
+  -- that waiter's value. Notifies the first two waiters. If the first waiter is this claim, only
+  -- removes its entry. If the first entry is a placeholder (`is_gap`), returns nil and its
+  -- remaining ms.
   --
   -- LPOP or PEXPIRE must be the first write, so that a server that is out of memory accepts the
   -- later writes.
@@ -236,8 +238,8 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Passes a lock that has no holder to the next waiter, or else deletes the lock. `channel`
-  -- notifies watchers outside the wait queue.
+  -- Passes a lock that has no holder to the next waiter. If it cannot be passed on, deletes the
+  -- lock and announces that on `channel`, for subscribers that are not in the wait queue.
   function queues.pass_on(lock, channel)
     local next, gap_ms = queues.grant_next(lock)
     if is_own(next) then
@@ -254,7 +256,7 @@ local function wait_queues(value, now)
 
   -- Periodically keeps the lock free for a moment, by putting a placeholder entry first in the wait
   -- queue. Other libraries poll (redis-py every 100 ms) and would otherwise never get the lock. The
-  -- key `next_gap` stores the next time.
+  -- key `next_gap` stores when the next such pause is due.
   function queues.open_gap_if_due(lock, next_gap)
     local GAP_MS, PERIOD_MS = 110, 1600
     local due = tonumber(redis.pcall('GET', next_gap))
