@@ -30,7 +30,7 @@ pub fn threads(process: u32) -> usize {
 /// # Panics
 /// When there is no such process.
 #[must_use]
-pub fn stands_still(process: u32) -> bool {
+pub fn is_paused(process: u32) -> bool {
     threads::stopped(process)
 }
 
