@@ -435,9 +435,14 @@ fn set_key(private: &Private<'_>, key: &Key, call: &TokenStream) -> TokenStream 
     tokens
 }
 
-/// Output: `let __ttl: Duration = settings.ttl;` and
-/// `Call::set(&mut __call, CallOptions::ttl, __ttl);` for each duration that is an expression. For
-/// `once`, only the first statement: [`run_once`] uses the variable.
+/// Generates two statements for each duration that is given as an expression:
+///
+/// ```text
+/// let __ttl: Duration = settings.ttl;
+/// Call::set(&mut __call, CallOptions::ttl, __ttl);
+/// ```
+///
+/// `once` gets only the `let`, because [`run_once`] reads that variable.
 fn set_durations(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> TokenStream {
     let options = &plan.options;
     let wait = match &options.wait {

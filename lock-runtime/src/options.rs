@@ -62,8 +62,7 @@ pub(crate) enum LockMode {
     Exclusive,
     /// All other calls with this mode.
     Shared,
-    /// Other calls with `permits`. The value is the maximum number of concurrent holders, and is at
-    /// least 2.
+    /// Other calls with `permits`, as with a semaphore: at most this many (2 or more) at once.
     Permits(u32),
 }
 

@@ -41,7 +41,7 @@ const CALLER_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long the task delays its next request after a grant to this process, so that a short body
 /// can release the lock first.
 const SHORT_BODY: Duration = Duration::from_millis(2);
-/// The backend keeps a wait queue position for this long after the task's next poll is due.
+/// How late the task's next poll may be before the backend drops its place in the wait queue.
 const QUEUE_POSITION_GRACE: Duration = Duration::from_secs(1);
 
 /// Acquires the lock `name` repeatedly, until no waiter needs the backend. `changed` is notified

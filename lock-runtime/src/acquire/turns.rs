@@ -16,8 +16,8 @@ use crate::key::{Key, Keys};
 use crate::mutex::Mutex;
 use crate::options::LockMode;
 
-/// How long a reported holder is assumed to keep its lock: longer than the default poll interval of
-/// 500 ms.
+/// How long the holder named in the last reply is cached. This exceeds the default poll interval of
+/// 500 ms, so the next reply arrives before the entry expires.
 const REPLY_LIFETIME: Duration = Duration::from_millis(700);
 
 /// If the server's latency is at least this high, a task requests a lock as soon as this process

@@ -35,8 +35,8 @@ enum HandleKind {
     Released,
 }
 
-/// Hides the fields of [`ActiveLeases`] from the compiler. Otherwise it checks them for `Send` in
-/// each annotated function.
+/// [`ActiveLeases`] as a trait object, to save compile time. With the concrete type, the compiler
+/// checks all of its fields for `Send` in each annotated function.
 trait AnyActiveLeases: Send + Sync {
     fn release(self: Arc<Self>, lease: &Arc<LeaseInner>, end: HoldEnd) -> Option<PendingRelease>;
     fn store_result(&self, lease: &Arc<LeaseInner>) -> Option<PendingRelease>;

@@ -60,7 +60,7 @@ impl Payload {
         let arguments = match field(&payload, "arguments") {
             Some(arguments) => arguments,
             None if payload.contains_key("arguments") => {
-                return broken("the job's `arguments` have no names: they are not a JSON object");
+                return broken("the job's `arguments` must be a JSON object of parameter names and values");
             }
             None => Fields::new(),
         };
@@ -109,6 +109,7 @@ mod tests {
         assert!(reason(r#"{"function": "f"}"#).contains("no `version`"));
         assert!(reason(r#"{"version": 2, "function": "f"}"#).contains("version 2"));
         assert!(reason(r#"{"version": 1}"#).contains("no `function`"));
-        assert!(reason(r#"{"version": 1, "function": "f", "arguments": [1]}"#).contains("no names"));
+        let positional = r#"{"version": 1, "function": "f", "arguments": [1]}"#;
+        assert!(reason(positional).contains("`arguments` must be a JSON object"));
     }
 }

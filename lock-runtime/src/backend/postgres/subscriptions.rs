@@ -17,8 +17,8 @@ use crate::mutex::Mutex;
 /// How often waiters poll to keep their positions (`position_ttl` in `locks.sql`), and how often
 /// workers poll for jobs enqueued in an application's transaction.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Each watched lock adds this much to a worker's poll interval, which is at least `POLL_INTERVAL`.
-/// Without a `LISTEN` connection, a worker polls for the release of up to 1,000 locks.
+/// Without a `LISTEN` connection, a worker polls for the release of up to 1,000 locks. The interval
+/// is this value times the number of locks, but at least `POLL_INTERVAL`.
 const POLL_INTERVAL_PER_WATCH: Duration = Duration::from_millis(5);
 
 #[derive(Default)]

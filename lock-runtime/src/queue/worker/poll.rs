@@ -288,8 +288,7 @@ impl<'a> Poller<'a> {
         self.retry_delays = Box::new(doubling_delays());
         self.outage = None;
         self.leases.client().record_reply();
-        // If the poll leased as many jobs as it asked for, the reply omits the jobs that are not
-        // due yet. Request those again.
+        // A full reply has no list of upcoming jobs, so a later poll must ask for that list.
         let is_full = leased.len() == request.tokens.len();
         match request.upcoming {
             LookAhead::Soonest(_) if !is_full => self.next_survey = now + MAX_POLL_INTERVAL,
