@@ -103,7 +103,10 @@ async fn a_large_batch_has_the_effect_of_its_requests_one_by_one_and_reads_no_wh
             .unwrap();
         let mut replies = Vec::new();
         for batch in batches {
-            let apply = "SELECT regexp_replace(reply::text, '[0-9]{4,}', 'N', 'g') FROM jsonb_array_elements(distributed_lock.apply($1::text::jsonb)) reply";
+            // A grant has the field `old_snapshot` only if its search was slow, which depends on
+            // the machine's load.
+            let apply = r#"SELECT regexp_replace(regexp_replace(reply::text, ', "old_snapshot": \w+', ''), '[0-9]{4,}', 'N', 'g')
+                FROM jsonb_array_elements(distributed_lock.apply($1::text::jsonb)) reply"#;
             let rows = client.query(apply, &[&format!("[{batch}]")]).await.unwrap();
             replies.extend(rows.iter().map(|row| row.get::<_, String>(0)));
         }
