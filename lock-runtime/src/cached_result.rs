@@ -2,8 +2,11 @@
 //! of the function, and the call's fingerprint.
 //!
 //! ```json
-//! {"function":"shop::charge","fingerprint":"9f86d0…","value":{"receipt":7}}
+//! {"function":"shop::charge","fingerprint":"9f86d0…","ttl_ms":86400000,"value":{"receipt":7}}
 //! ```
+//!
+//! The record has no timestamp, because PostgreSQL compares the records of one call, and they must
+//! be equal. The CLI computes the time of the call from `ttl_ms` and the record's expiry.
 
 use std::time::Duration;
 
@@ -15,6 +18,7 @@ use crate::encoding::{EncodingError, Fields, ReadBack, field, object};
 use crate::error::LockError;
 use crate::key::Key;
 use crate::mutex::Mutex;
+use crate::telemetry::millis;
 
 /// The SHA-256 hash of the user's `fingerprint = …` value, in hexadecimal.
 #[derive(Debug, Clone)]
@@ -55,6 +59,9 @@ impl Function {
 pub(crate) struct ResultSpec {
     /// The annotated function, or `None` for a [`LockRequest`](crate::LockRequest).
     pub(crate) function: Option<Function>,
+    /// The name of the `LockRequest`, or `None` for an annotated function. It is only for
+    /// operators: unlike the function, it is never compared.
+    pub(crate) request: Option<&'static str>,
     pub(crate) fingerprint: Option<Fingerprint>,
     pub(crate) ttl: Duration,
     /// Checks that a value round-trips as the function's return type.
@@ -77,12 +84,14 @@ impl ResultSpec {
                 "qualified",
                 qualified.as_deref().filter(|qualified| Some(*qualified) != path),
             ),
+            ("request", self.request),
             ("fingerprint", self.fingerprint.as_ref().map(|hash| &*hash.0)),
             ("error", value.err()),
         ];
         let labels = labels
             .into_iter()
-            .filter_map(|(name, text)| Some((name, json!(text?).to_string())));
+            .filter_map(|(name, text)| Some((name, json!(text?).to_string())))
+            .chain([("ttl_ms", millis(self.ttl).to_string())]);
         object(labels.chain(value.ok().map(|value| ("value", value.to_string()))))
     }
 
@@ -169,4 +178,33 @@ impl PendingResult {
 pub(crate) struct NewResult {
     pub(crate) record: String,
     pub(crate) ttl: Duration,
+}
+
+/// A cached result, as the CLI shows it. Records of earlier versions lack some of the fields.
+#[cfg(feature = "cli-core")]
+pub(crate) struct CachedResult {
+    /// The path of the annotated function, or the name of the request.
+    pub(crate) function: Option<String>,
+    /// The time since the result was cached.
+    pub(crate) age: Option<Duration>,
+    /// The time until the result expires.
+    pub(crate) remaining: Duration,
+    /// The value as JSON, or the reason why it could not be stored.
+    pub(crate) value: Result<String, String>,
+}
+
+#[cfg(feature = "cli-core")]
+impl CachedResult {
+    pub(crate) fn new(record: &str, remaining: Duration) -> Self {
+        let fields: Fields = serde_json::from_str(record).unwrap_or_default();
+        let error = || field(&fields, "error").unwrap_or_else(|| "the record has an unknown format".to_owned());
+        Self {
+            function: ["qualified", "function", "request"]
+                .into_iter()
+                .find_map(|name| field(&fields, name)),
+            age: field(&fields, "ttl_ms").map(|ttl| Duration::from_millis(ttl).saturating_sub(remaining)),
+            remaining,
+            value: fields.get("value").map(ToString::to_string).ok_or_else(error),
+        }
+    }
 }

@@ -1,11 +1,14 @@
 //! `Holder`: who holds a lock, for operators and error texts.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use uuid::Uuid;
 
 use crate::fence::Fence;
 use crate::key::Key;
+use crate::options::LeaseOptions;
+use crate::telemetry::millis;
 
 /// A lock as the backend stores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,10 +54,53 @@ pub struct WaitingProcess {
     pub(crate) calls: u64,
 }
 
+/// The options that make a call hold its lock for a long time on purpose. Operators need them to
+/// tell such a lock from a stuck one.
+///
+/// The lock's value has them after the function, as in `shop::project [leader ttl_ms=30000]`. They
+/// are not a field of their own, because the Redis scripts recognize a lock's mode by the number of
+/// fields. A version that does not know them shows them as a part of the function.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct LongHold {
+    pub(crate) is_leader: bool,
+    pub(crate) hold_at_least: Option<Duration>,
+    pub(crate) ttl: Duration,
+}
+
+impl LongHold {
+    /// Returns the text that follows the function in the lock's value, or `None` for a plain call.
+    #[inline]
+    pub(crate) fn label(options: &LeaseOptions) -> Option<Arc<str>> {
+        (options.is_leader || options.hold_at_least.is_some()).then(|| {
+            let leader = if options.is_leader { "leader " } else { "" };
+            let hold_at_least = options
+                .hold_at_least
+                .map_or_else(String::new, |time| format!("hold_at_least_ms={} ", millis(time)));
+            format!(" [{leader}{hold_at_least}ttl_ms={}]", millis(options.ttl)).into()
+        })
+    }
+
+    /// Splits a stored field into the function and its label. Returns `None` if there is no label.
+    fn split(field: &str) -> Option<(&str, Self)> {
+        let (function, label) = field.strip_suffix(']')?.rsplit_once(" [")?;
+        let time = |name: &str| {
+            let number = label.split(' ').find_map(|word| word.strip_prefix(name))?;
+            number.parse().ok().map(Duration::from_millis)
+        };
+        let long_hold = Self {
+            is_leader: label.split(' ').any(|word| word == "leader"),
+            hold_at_least: time("hold_at_least_ms="),
+            ttl: time("ttl_ms=")?,
+        };
+        Some((function, long_hold))
+    }
+}
+
 struct ValueParts<'a> {
     token: &'a str,
     owner: &'a str,
     function: &'a str,
+    long_hold: LongHold,
     since: Option<SystemTime>,
 }
 
@@ -70,16 +116,19 @@ impl<'a> ValueParts<'a> {
                 token: value,
                 owner: "",
                 function: "",
+                long_hold: LongHold::default(),
                 since: None,
             };
         };
         let mut parts = label.split('\t');
         let (owner, function) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+        let (function, long_hold) = LongHold::split(function).unwrap_or((function, LongHold::default()));
         let millis = parts.next().and_then(|since| since.parse().ok());
         Self {
             token,
             owner,
             function,
+            long_hold,
             since: millis.and_then(|millis| UNIX_EPOCH.checked_add(Duration::from_millis(millis))),
         }
     }
@@ -164,6 +213,25 @@ impl Holder {
         self.parts().since
     }
 
+    /// Returns true if the holder is a leader, which keeps the lock for as long as it lives (see
+    /// [`LockRequest::lead`](crate::LockRequest::lead)).
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.long_hold().is_leader
+    }
+
+    /// The holder's [`hold_at_least`](crate::LockRequest::hold_at_least) option, in whole
+    /// milliseconds. For this long after the acquire, the lock stays held even if the call has
+    /// finished.
+    #[must_use]
+    pub fn hold_at_least(&self) -> Option<Duration> {
+        self.long_hold().hold_at_least
+    }
+
+    pub(crate) fn long_hold(&self) -> LongHold {
+        self.parts().long_hold
+    }
+
     /// The fencing token of the lease, if this manager holds the lock. `None` if another manager
     /// holds it, because fencing tokens are not stored with the lock.
     #[must_use]
@@ -244,6 +312,13 @@ impl WaitingProcess {
         ValueParts::of(&self.value).function
     }
 
+    /// Returns true if the longest-waiting call is a standby, which waits to become the
+    /// [leader](Holder::is_leader). Always false with Redlock.
+    #[must_use]
+    pub fn is_standby(&self) -> bool {
+        ValueParts::of(&self.value).long_hold.is_leader
+    }
+
     /// The number of waiting calls in the process.
     #[must_use]
     pub fn calls(&self) -> u64 {
@@ -253,7 +328,7 @@ impl WaitingProcess {
 
 /// Rounds a measured time down for display, because network latency makes more digits meaningless.
 pub(crate) fn whole_millis(time: Duration) -> Duration {
-    Duration::from_millis(crate::telemetry::millis(time))
+    Duration::from_millis(millis(time))
 }
 
 #[cfg(test)]

@@ -120,6 +120,7 @@ pub struct CallOptions {
     pub(crate) shared: bool,
     pub(crate) permits: Option<u32>,
     pub(crate) stopped_by: StoppedBy,
+    is_leader: bool,
 }
 
 /// These methods are `const`, so that the macro can build an attribute's options as a constant.
@@ -143,6 +144,7 @@ impl CallOptions {
             shared: false,
             permits: None,
             stopped_by: StoppedBy::Caller,
+            is_leader: false,
         }
     }
 
@@ -209,6 +211,7 @@ impl CallOptions {
     ///
     /// [`LockError::InvalidOption`] if the caller has set `wait` or `continue_when_lost`.
     pub(crate) fn lead(mut self, key: &Key) -> Result<Self, LockError> {
+        self.is_leader = true;
         self.stopped_by = StoppedBy::Library;
         let (option, reason) = match (self.wait, self.on_lost) {
             (Some(wait), _) if wait != MAX_DURATION => ("wait", "`lead` always waits without a limit; remove `wait`"),
@@ -314,6 +317,8 @@ pub(crate) struct LeaseOptions {
     pub(crate) renew_every: Option<Duration>,
     pub(crate) max_hold: Option<Duration>,
     pub(crate) hold_at_least: Option<Duration>,
+    /// True if the call takes part in a leader election (see [`CallOptions::lead`]).
+    pub(crate) is_leader: bool,
 }
 
 impl CallOptions {
@@ -426,6 +431,7 @@ impl ResolvedOptions {
                 renew_every,
                 max_hold: options.max_hold,
                 hold_at_least: options.hold_at_least,
+                is_leader: options.is_leader,
             },
             wait,
             backoff: options.backoff,

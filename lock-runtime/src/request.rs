@@ -353,6 +353,7 @@ impl LockRequest {
         let result_codec = result_codec::<Result<T, E>, T>();
         let spec = ResultSpec {
             function: None,
+            request: Some(options.site.function),
             fingerprint,
             ttl: result_ttl,
             read_back: result_codec.read_back,

@@ -13,7 +13,7 @@ use crate::backend::{
 use crate::background::clock::BootInstant;
 use crate::context::ManagerContext;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
-use crate::holder::{StoredLock, permits_of, whole_millis};
+use crate::holder::{LongHold, StoredLock, permits_of, whole_millis};
 use crate::key::{Key, Keys};
 use crate::lease::release;
 use crate::lease::state::{HandOffBudget, NewLease, deadline, next_renewal};
@@ -35,6 +35,7 @@ pub(crate) fn new_claim(context: &ManagerContext, keys: Keys, options: &Resolved
         token: Uuid::new_v4(),
         owner: context.owner.clone(),
         function: options.site.function,
+        long_hold: LongHold::label(&options.lease),
         since: wall_time(),
         mode: options.mode,
     };

@@ -27,7 +27,7 @@ use crate::background::backoff::JitteredBackoff;
 use crate::background::clock::BootInstant;
 use crate::background::runtime::RunToEnd;
 use crate::error::LockError;
-use crate::holder::StoredLock;
+use crate::holder::{LongHold, StoredLock};
 use crate::key::Key;
 use crate::lease::release;
 use crate::options::{Caller, LockMode};
@@ -159,6 +159,8 @@ struct TaskClaim<'a> {
     /// The backend stores a wait queue position or the lock for this claim.
     is_stored: bool,
     position_ttl: Duration,
+    /// The backend has granted the lock to this claim, but with a ttl that did not suit the waiter.
+    was_granted: bool,
     /// A waiter in this process has received the claim's lease.
     is_held_here: bool,
 }
@@ -176,6 +178,7 @@ impl<'a> TaskClaim<'a> {
             replied_at: acquirer.clock().now(),
             is_stored: false,
             position_ttl: Duration::ZERO,
+            was_granted: false,
             is_held_here: false,
         }
     }
@@ -295,6 +298,15 @@ impl<'a> Acquisition<'a> {
             && task.with_queue(|queue| queue.is_busy_at(now) && queue.waiters().all(|waiter| waiter.is_overdue()))
         {
             return task.refuse(&NotGranted::Busy(task.with_queue(|queue| queue.holder(now))));
+        }
+        // The waiter for which the claim was created may have left. The lock's value must describe
+        // the waiter that will get the lock, or operators could take a stuck call for a leader.
+        // The value must not change once the claim holds a lock, because Redis stores it.
+        if !self.claim.was_granted
+            && self.reservation.until().is_none()
+            && let Some(receiver) = self.receiver()
+        {
+            self.claim.claim.value.long_hold = LongHold::label(&receiver.options.lease);
         }
         let not_granted = match self.request(queue).await {
             Ok(granted) => return self.admit(granted).await,

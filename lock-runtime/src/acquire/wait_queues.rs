@@ -22,6 +22,7 @@ use crate::background::clock::BootInstant;
 use crate::context::ManagerContext;
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
+use crate::holder::LongHold;
 use crate::key::{Key, Keys};
 use crate::lease::active_leases::{ActiveLeases, HandOff};
 use crate::lease::state::{HandOffBudget, LeaseInner, NewLease, next_renewal};
@@ -149,7 +150,10 @@ impl HandOff for WaitQueues {
         // Hand off only to callers that started before the grant. If the server has since lost the
         // lock and granted it again, a later caller may have seen a larger fencing token.
         let was_there = |waiter: &Waiter| waiter.started().plus(HAND_OFF_PERIOD) <= until;
-        let can_use = |waiter: &Waiter| was_there(waiter) && is_enough_for(lease, waiter, now);
+        // A hand-off keeps the lock's value, which tells operators whether the holder is a leader
+        // or has `hold_at_least`.
+        let is_alike = |waiter: &Waiter| LongHold::label(&waiter.options.lease) == lease.claim.value.long_hold;
+        let can_use = |waiter: &Waiter| was_there(waiter) && is_alike(waiter) && is_enough_for(lease, waiter, now);
         let take = |queue: &mut WaitQueue| queue.take_for_hand_off(can_use);
         let taken = may_hand_off.then(|| self.with(&queue_name(&lease.claim.keys, lease.claim.value.mode), take));
         let Some((waiter, position_released, wake)) = taken.flatten() else {

@@ -61,6 +61,8 @@ pub(crate) struct OwnerToken {
     pub(crate) owner: Arc<str>,
     /// The function that wants the lock.
     pub(crate) function: &'static str,
+    /// See [`LongHold::label`](crate::holder::LongHold::label).
+    pub(crate) long_hold: Option<Arc<str>>,
     /// The time of the request, in Unix milliseconds.
     pub(crate) since: u64,
     /// The mode is part of the stored text, so that the Redis scripts can read it.
@@ -74,6 +76,7 @@ impl OwnerToken {
             token: Uuid::from_u128(token),
             owner: owner.into(),
             function: "shop::ship",
+            long_hold: None,
             since: 1_797_621_638_209,
             mode: LockMode::Exclusive,
         }
@@ -85,7 +88,7 @@ impl OwnerToken {
         self.with_parts(|parts| parts.concat())
     }
 
-    pub(crate) fn with_parts<T>(&self, take: impl FnOnce([&str; 8]) -> T) -> T {
+    pub(crate) fn with_parts<T>(&self, take: impl FnOnce([&str; 9]) -> T) -> T {
         let mut token = Uuid::encode_buffer();
         let token: &str = self.token.hyphenated().encode_lower(&mut token);
         let since = self.since.to_string();
@@ -98,6 +101,17 @@ impl OwnerToken {
                 &permits
             }
         };
-        take([token, " ", &self.owner, "\t", self.function, "\t", &since, mode])
+        let long_hold = self.long_hold.as_deref().unwrap_or_default();
+        take([
+            token,
+            " ",
+            &self.owner,
+            "\t",
+            self.function,
+            long_hold,
+            "\t",
+            &since,
+            mode,
+        ])
     }
 }

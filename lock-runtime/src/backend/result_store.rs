@@ -27,6 +27,13 @@ pub(crate) trait ResultStore: Send + Sync {
         self.load(name, timeout)
     }
 
+    /// Returns the time until the cached result for the lock `name` expires, or `None` if there is
+    /// no result. A store that the CLI cannot connect to need not implement it.
+    #[cfg(feature = "cli-core")]
+    fn remaining<'a>(&'a self, _name: &'a str, _timeout: Duration) -> BackendFuture<'a, Option<Duration>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
+
     /// Deletes the cached result for the lock `name`. Returns true if there was one.
     fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool>;
 }

@@ -90,6 +90,7 @@ impl<R> Call<R> {
                 inner_item: once.inner_item,
                 formerly: once.formerly,
             }),
+            request: None,
             fingerprint: once.fingerprint,
             ttl: once.ttl,
             read_back: result_codec.read_back,

@@ -1,10 +1,11 @@
-//! The `list`, `show` and `forget` commands.
+//! The `list` and `forget` commands.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::output::{Output, age, duration, printable};
+use super::output::{Output, age, duration, printable, timestamp};
+use super::status::{Status, is_standby};
 use super::target::Target;
 use super::{CliError, Outcome};
 use crate::holder::{HeldLock, Holder};
@@ -62,18 +63,24 @@ impl Held {
 
     pub(super) fn json(&self) -> Value {
         let holder = &self.holder;
-        let waiting = holder
-            .waiting()
-            .iter()
-            .map(|process| json!({"owner": process.owner(), "function": process.function(), "calls": process.calls()}));
+        let waiting = holder.waiting().iter().map(|process| {
+            json!({
+                "owner": process.owner(),
+                "function": process.function(),
+                "calls": process.calls(),
+                "standby": is_standby(holder, process),
+            })
+        });
         json!({
             "namespace": self.namespace,
             "key": holder.key().as_str(),
             "owner": holder.owner(),
             "function": holder.function(),
-            "since": holder.since().map(|since| humantime::format_rfc3339_millis(since).to_string()),
+            "since": holder.since().map(timestamp),
             "held_seconds": self.duration().map(|held| held.as_secs()),
             "remaining_seconds": remaining(holder).map(|remaining| remaining.as_secs()),
+            "status": Status::of(holder).name(),
+            "hold_at_least_seconds": holder.hold_at_least().map(|time| time.as_secs()),
             "shared_by": holder.shared_by(),
             "waiters": holder.waiters(),
             "waiting": waiting.collect::<Vec<_>>(),
@@ -82,12 +89,18 @@ impl Held {
 
     fn row(&self) -> [String; 7] {
         let holder = &self.holder;
+        let status = match Status::of(holder) {
+            Status::Held => "",
+            Status::Leader => " (leader)",
+            Status::LeaderNotRenewing => " (leader, not renewing)",
+            Status::HoldAtLeast => " (hold_at_least)",
+        };
         [
             printable(&self.namespace),
             printable(holder.key().as_str()),
             self.duration().map_or_else(|| "?".to_owned(), duration),
             owner_and_others(holder),
-            printable(holder.function()),
+            printable(holder.function()) + status,
             remaining(holder).map_or_else(|| "forever".to_owned(), duration),
             holder.waiters().to_string(),
         ]
@@ -157,48 +170,6 @@ pub(super) async fn list(
         eprintln!("no matching lock is held {target}");
     }
     listed.map(|()| Outcome::Done)
-}
-
-pub(super) async fn show(target: &Target, key: &str, output: &mut Output) -> Result<Outcome, CliError> {
-    let held = target.find(key).await?;
-    for held in &held {
-        print(std::slice::from_ref(held), output)?;
-        if output.json {
-            continue;
-        }
-        let holder = &held.holder;
-        output.end_table();
-        if let Some(since) = holder.since() {
-            output.line(&format!("  held since {}", humantime::format_rfc3339_seconds(since)))?;
-        }
-        if holder.shared_by() > 1 {
-            output.line(&format!(
-                "  {} calls hold it at the same time; this is the oldest",
-                holder.shared_by()
-            ))?;
-        }
-        for process in holder.waiting() {
-            let owner = match process.owner() {
-                "" => "a process",
-                owner => owner,
-            };
-            let function = match process.function() {
-                "" => String::new(),
-                function => format!(" in {}", printable(function)),
-            };
-            let calls = if process.calls() == 1 { "call" } else { "calls" };
-            output.line(&format!(
-                "  {}{function} waits with {} {calls}",
-                printable(owner),
-                process.calls()
-            ))?;
-        }
-    }
-    if held.is_empty() {
-        say_free(target, key);
-        return Ok(Outcome::Nothing);
-    }
-    Ok(Outcome::Done)
 }
 
 pub(super) async fn forget(target: &Target, key: &str, output: &mut Output) -> Result<Outcome, CliError> {

@@ -1,11 +1,15 @@
 //! The `distributed-lock` CLI for operators. It shows which locks are held, by whom, since when,
 //! and who waits.
 
+mod confirm;
 mod holders;
 mod output;
 mod queue;
 mod release;
 mod serve;
+mod server_name;
+mod show;
+mod status;
 mod target;
 mod watch;
 
@@ -25,7 +29,7 @@ use crate::queue::Ticket;
 const AFTER_HELP: &str = "\
 Exit codes:
   0  done
-  1  the lock is free, there is no such job or cached result, or you declined
+  1  there is no such lock, job or cached result, or you declined
   2  invalid arguments
   3  the server is unreachable or rejected the request
 
@@ -56,10 +60,13 @@ enum Command {
         #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
         older_than: Option<Duration>,
     },
-    /// Show one lock, and the processes that wait for it
+    /// Show one key: its holder and waiters, cached result, last periodic run, and jobs
     Show {
         /// The key, without the namespace
         key: String,
+        /// Also print the value of the cached result, which may contain personal data
+        #[arg(long)]
+        value: bool,
     },
     /// Show the longest-held locks, refreshed every second
     Watch {
@@ -80,7 +87,7 @@ enum Command {
         /// The key, without the namespace
         key: String,
     },
-    /// Count the jobs, and list the dead letters with their reasons
+    /// Count the jobs, and list the unfinished ones and the dead letters with their errors
     Queue {
         #[command(subcommand)]
         change: Option<QueueChange>,
@@ -119,6 +126,9 @@ enum QueueChange {
         /// Only those that died longer ago than this, such as 7days
         #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "0s")]
         older_than: Duration,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
     },
 }
 
@@ -173,7 +183,7 @@ async fn run(args: Args) -> Result<Outcome, CliError> {
     let mut output = Output::new(args.json);
     match args.command {
         Command::List { prefix, older_than } => holders::list(&target.await?, &prefix, older_than, &mut output).await,
-        Command::Show { key } => holders::show(&target.await?, &key, &mut output).await,
+        Command::Show { key, value } => show::run(&target.await?, &key, value, &mut output).await,
         Command::Watch { prefix } => watch::run(&target.await?, &prefix, &mut output).await,
         Command::Release { key, yes } => release::run(&target.await?, &key, yes, &mut output).await,
         Command::Forget { key } => holders::forget(&target.await?, &key, &mut output).await,

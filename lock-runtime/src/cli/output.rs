@@ -1,7 +1,7 @@
 //! The CLI's output: human-readable tables, or JSON for scripts.
 
 use std::io::{self, IsTerminal, Write};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::Value;
 
@@ -107,6 +107,22 @@ pub(super) fn printable(text: &str) -> String {
 /// Formats a duration in whole seconds, as in `3m 12s`.
 pub(super) fn duration(duration: Duration) -> String {
     humantime::format_duration(Duration::from_secs(duration.as_secs())).to_string()
+}
+
+/// Formats a time for JSON, as in `2026-12-22T03:00:00.000Z`.
+pub(super) fn timestamp(time: SystemTime) -> String {
+    humantime::format_rfc3339_millis(printable_time(time)).to_string()
+}
+
+/// Formats a time for people, as in `2026-12-22T03:00:00Z`.
+pub(super) fn date(time: SystemTime) -> String {
+    humantime::format_rfc3339_seconds(printable_time(time)).to_string()
+}
+
+/// Limits a stored time to the years 1970 to 9999, because humantime cannot format other years.
+fn printable_time(time: SystemTime) -> SystemTime {
+    const END_OF_9999: Duration = Duration::from_secs(253_402_300_799);
+    time.clamp(UNIX_EPOCH, UNIX_EPOCH + END_OF_9999)
 }
 
 /// Returns the elapsed time by the local clock, or zero if `since` is in the future.

@@ -1,21 +1,26 @@
 //! The `queue` command: jobs and dead letters.
 
 use std::cmp::Reverse;
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 
-use super::output::{Output, age, duration, printable};
+use super::output::{Output, age, duration, printable, timestamp};
 use super::target::Target;
-use super::{CliError, Outcome, QueueChange};
-use crate::backend::job_store::{Cancellation, QueueCounts};
+use super::{CliError, Outcome, QueueChange, confirm};
+use crate::backend::job_store::{Cancellation, DeadJobAction, JobCounts, JobState, QueueCounts};
 use crate::queue::Job;
 
 /// The maximum number of dead letters listed per namespace.
 const DEAD_LETTERS: u32 = 100;
+/// The maximum number of unfinished jobs listed per namespace and state. The limit is per state, so
+/// that the due jobs behind a failing job cannot push that job out of the list.
+const JOBS_PER_STATE: u32 = 100;
 
 pub(super) async fn show(target: &Target, output: &mut Output) -> Result<Outcome, CliError> {
     let (mut dead, mut has_calls) = (Vec::new(), false);
+    let (mut unfinished, mut unfinished_count) = (Vec::new(), 0);
     for name in target.namespaces().await? {
         let queue = target.in_namespace(&name)?.queue();
         let counts = queue.counts().await?;
@@ -39,23 +44,73 @@ pub(super) async fn show(target: &Target, output: &mut Output) -> Result<Outcome
                 &[counts_row(&name, &counts)],
             )?;
         }
+        for (state, count) in [
+            (JobState::Running, counts.running),
+            (JobState::Unsupported, counts.unsupported),
+            (JobState::Delayed, counts.delayed),
+            (JobState::Due, counts.due),
+        ] {
+            unfinished_count += count;
+            let jobs = queue.list(state, 0, JOBS_PER_STATE).await?;
+            unfinished.extend(jobs.into_iter().map(|job| (name.clone(), job)));
+        }
         let letters = queue.dead_letters(0, DEAD_LETTERS).await?;
         dead.extend(letters.into_iter().map(|call| (name.clone(), call)));
     }
+    // A job that changed its state between two requests was listed twice.
+    unfinished.sort_by_key(|(_, job)| (job.stored_at(), job.ticket().to_string()));
+    unfinished.dedup_by_key(|(_, job)| job.ticket());
     dead.sort_by_key(|(_, call)| Reverse(call.died_at()));
     if output.json {
+        for (namespace, job) in &unfinished {
+            output.object(&job_json(namespace, job))?;
+        }
         for (namespace, call) in &dead {
             output.object(&dead_letter_json(namespace, call))?;
         }
-    } else if !has_calls {
+    } else if has_calls {
+        let title = "Unfinished jobs, the oldest first";
+        print_jobs(title, unfinished.iter().map(|(_, job)| job), unfinished_count, output)?;
+        print_dead_letters(dead.iter().map(|(_, call)| call), output)?;
+    } else {
         eprintln!("there are no jobs {target}");
-    } else if !dead.is_empty() {
-        output.end_table();
-        output.line("\nDead letters, the latest first:")?;
-        let rows: Vec<_> = dead.iter().map(|(_, call)| dead_letter_row(call)).collect();
-        output.rows(["TICKET", "DEAD FOR", "FUNCTION", "KEY", "CAUSE", "ERROR"], &rows)?;
     }
     Ok(Outcome::Done)
+}
+
+/// Prints a table of unfinished jobs, if there are any. `count` includes those that are not listed.
+pub(super) fn print_jobs<'a>(
+    title: &str,
+    jobs: impl Iterator<Item = &'a Job>,
+    count: u64,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    let rows: Vec<_> = jobs.map(job_row).collect();
+    if rows.is_empty() {
+        return Ok(());
+    }
+    output.end_table();
+    output.line(&format!("\n{title}:"))?;
+    let titles = ["TICKET", "AGE", "STATE", "ATTEMPTS", "FUNCTION", "KEY", "LAST ERROR"];
+    output.rows(titles, &rows)?;
+    match count.saturating_sub(rows.len() as u64) {
+        0 => Ok(()),
+        more => Ok(output.line(&format!("and {more} more"))?),
+    }
+}
+
+/// Prints a table of dead letters, if there are any.
+pub(super) fn print_dead_letters<'a>(
+    calls: impl Iterator<Item = &'a Job>,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    let rows: Vec<_> = calls.map(dead_letter_row).collect();
+    if !rows.is_empty() {
+        output.end_table();
+        output.line("\nDead letters, the latest first:")?;
+        output.rows(["TICKET", "DEAD FOR", "FUNCTION", "KEY", "CAUSE", "ERROR"], &rows)?;
+    }
+    Ok(())
 }
 
 pub(super) async fn change(target: &Target, change: QueueChange, output: &mut Output) -> Result<Outcome, CliError> {
@@ -64,7 +119,15 @@ pub(super) async fn change(target: &Target, change: QueueChange, output: &mut Ou
         QueueChange::Retry { .. } => "retried",
         QueueChange::Cancel { .. } | QueueChange::Purge { .. } => "deleted",
     };
-    for name in target.namespaces().await? {
+    let namespaces = target.namespaces().await?;
+    let mut confirmed = None;
+    if let QueueChange::Purge { older_than, yes: false } = change {
+        confirmed = confirm_purge(target, &namespaces, older_than).await?;
+        if confirmed.is_none() {
+            return Ok(Outcome::Nothing);
+        }
+    }
+    for name in namespaces {
         let queue = target.in_namespace(&name)?.queue();
         let changed = match &change {
             QueueChange::Retry {
@@ -82,7 +145,10 @@ pub(super) async fn change(target: &Target, change: QueueChange, output: &mut Ou
                 }
                 Cancellation::NotFound => 0,
             },
-            QueueChange::Purge { older_than } => queue.purge(*older_than).await?,
+            QueueChange::Purge { older_than, .. } => match confirmed.as_ref().and_then(|times| times.get(&name)) {
+                Some(now) => queue.sweep_dead_at(*now, DeadJobAction::Forget, *older_than).await?,
+                None => queue.purge(*older_than).await?,
+            },
         };
         if changed > 0 {
             queue.announce(&format!("{changed} {done}")).await?;
@@ -91,6 +157,40 @@ pub(super) async fn change(target: &Target, change: QueueChange, output: &mut Ou
     }
     output.report(&json!({ "calls": count }), &format!("{count} {done}"))?;
     Ok(if count == 0 { Outcome::Nothing } else { Outcome::Done })
+}
+
+/// Asks whether to delete the dead letters. Returns `None` if the operator declines.
+///
+/// Otherwise returns the server's time at which each namespace was counted. The purge uses that
+/// time, so it spares a job that dies while the operator reads the question.
+async fn confirm_purge(
+    target: &Target,
+    namespaces: &BTreeSet<String>,
+    older_than: Duration,
+) -> Result<Option<BTreeMap<String, u64>>, CliError> {
+    confirm::require_terminal("delete the dead letters")?;
+    let (mut times, mut dead) = (BTreeMap::new(), Vec::new());
+    for name in namespaces {
+        let JobCounts { counts, now } = target.in_namespace(name)?.queue().timed_counts().await?;
+        times.insert(name.clone(), now);
+        if counts.dead > 0 {
+            dead.push(format!("{} in the namespace {name:?}", counts.dead));
+        }
+    }
+    let which = if older_than.is_zero() {
+        "all of them".to_owned()
+    } else {
+        format!(
+            "those that died more than {} ago",
+            humantime::format_duration(older_than)
+        )
+    };
+    let question = format!(
+        "Dead letters on {}: {}. A deleted one cannot be retried. Delete {which}?",
+        target.server,
+        dead.join(", ")
+    );
+    Ok((dead.is_empty() || confirm::ask(&question)?).then_some(times))
 }
 
 pub(super) fn is_empty(counts: &QueueCounts) -> bool {
@@ -127,10 +227,58 @@ fn counts_row(namespace: &str, counts: &QueueCounts) -> [String; 7] {
     ]
 }
 
+fn state_name(state: JobState) -> &'static str {
+    match state {
+        JobState::Due => "due",
+        JobState::Delayed => "delayed",
+        JobState::Running => "running",
+        JobState::Unsupported => "unsupported",
+        JobState::Dead => "dead",
+    }
+}
+
+pub(super) fn job_json(namespace: &str, job: &Job) -> Value {
+    json!({
+        "namespace": namespace,
+        "ticket": job.ticket().to_string(),
+        "state": state_name(job.state()),
+        "function": job.function(),
+        "key": job.key().as_str(),
+        "enqueued_at": timestamp(job.stored_at()),
+        "next_attempt_at": job.next_attempt_at().map(timestamp),
+        "worker": job.worker(),
+        "error": job.last_error(),
+        "attempts_made": job.attempts_made(),
+        "max_attempts": job.max_attempts(),
+    })
+}
+
+fn job_row(job: &Job) -> [String; 7] {
+    let name = state_name(job.state());
+    let state = match (job.state(), job.next_attempt_at(), job.worker()) {
+        (JobState::Delayed, Some(next), _) => {
+            let delay = next.duration_since(SystemTime::now()).unwrap_or_default();
+            format!("{name} for {}", duration(delay))
+        }
+        (_, _, Some(worker)) => format!("{name} on {}", printable(worker)),
+        _ => name.to_owned(),
+    };
+    [
+        job.ticket().to_string(),
+        duration(age(job.stored_at())),
+        state,
+        format!("{}/{}", job.attempts_made(), job.max_attempts()),
+        printable(job.function().unwrap_or("?")),
+        printable(job.key().as_str()),
+        printable(job.last_error().unwrap_or("-")),
+    ]
+}
+
 pub(super) fn dead_letter_json(namespace: &str, call: &Job) -> Value {
     json!({
         "namespace": namespace,
         "ticket": call.ticket().to_string(),
+        "state": state_name(call.state()),
         "dead_seconds": dead_for(call).as_secs(),
         "function": call.function(),
         "key": call.key().as_str(),

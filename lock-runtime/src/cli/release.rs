@@ -1,11 +1,9 @@
 //! The `release` command: force-releases a lock.
 
-use std::io::{self, IsTerminal, Write};
-
 use super::holders::{Held, owner_and_others, say_free};
 use super::output::{Output, duration};
 use super::target::Target;
-use super::{CliError, Outcome};
+use super::{CliError, Outcome, confirm};
 
 pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Output) -> Result<Outcome, CliError> {
     let held = match &target.find(key).await?[..] {
@@ -52,22 +50,14 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Outp
 }
 
 fn is_wanted(held: &Held) -> Result<bool, CliError> {
-    if !io::stdin().is_terminal() {
-        return Err(CliError::Usage(
-            "cannot ask for confirmation, because stdin is not a terminal; pass `--yes` to release the lock".to_owned(),
-        ));
-    }
+    confirm::require_terminal("release the lock")?;
     let holder = &held.holder;
     let owner = owner_and_others(holder);
     let since = held
         .duration()
         .map_or_else(String::new, |held| format!(" for {}", duration(held)));
-    eprint!(
-        "{owner} holds {:?}{since}, and may be writing now. Force-release the lock? [y/N] ",
+    Ok(confirm::ask(&format!(
+        "{owner} holds {:?}{since}, and may be writing now. Force-release the lock?",
         holder.key().as_str()
-    );
-    io::stderr().flush()?;
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+    ))?)
 }

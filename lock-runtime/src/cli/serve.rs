@@ -187,6 +187,8 @@ impl Site {
             dead_letters.extend(letters.iter().map(|call| dead_letter_json(name, call)));
         }
         Ok(json!({
+            "server": self.target.server,
+            "namespace": self.target.named,
             "allow_changes": self.allow_changes,
             "lock_count": count,
             "locks": locks.iter().map(|held| self.shown(held)).collect::<Vec<_>>(),

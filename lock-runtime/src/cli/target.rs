@@ -7,12 +7,12 @@ use std::{env, fmt};
 use clap::Args;
 use futures_util::stream::TryStreamExt;
 
-use super::CliError;
 use super::holders::Held;
+use super::{CliError, server_name};
 use crate::backend::{AllNamespaces, BackendError, Search};
 use crate::context::host;
 use crate::error::LockError;
-use crate::key::RESERVED_PREFIX;
+use crate::key::{Key, RESERVED_PREFIX};
 use crate::manager::LockManager;
 
 const DEFAULT_NAMESPACE: &str = "lock:";
@@ -34,9 +34,10 @@ pub(super) struct TargetArgs {
 /// The server that a command works on, and the namespace if the operator specified one.
 #[derive(Debug)]
 pub(super) struct Target {
-    url: String,
+    /// The server's URL, without credentials.
+    pub(super) server: String,
     /// The namespace that the operator specified. `None` means all namespaces.
-    named: Option<String>,
+    pub(super) named: Option<String>,
     /// The manager for the specified namespace, or for the default one.
     first: LockManager,
 }
@@ -45,7 +46,7 @@ impl TargetArgs {
     /// Connects to the server given by the arguments or the environment. Empty variables count as
     /// unset.
     pub(super) async fn connect(self) -> Result<Target, CliError> {
-        let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
+        let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
         let Some(url) = self.url.or_else(|| variable("LOCK_URL")) else {
             return Err(CliError::Usage(
                 "no server specified; pass `--url redis://127.0.0.1:6379`, or set LOCK_URL".to_owned(),
@@ -64,7 +65,8 @@ impl TargetArgs {
             // After a force-release, the former holder logs this label.
             .owner(format!("{}@{}", user(), host()));
         let first = manager.operator().connect().await?;
-        let target = Target { url, named, first };
+        let server = server_name::of(&url, variable);
+        let target = Target { server, named, first };
         target.check_namespace().await?;
         Ok(target)
     }
@@ -174,6 +176,22 @@ impl Target {
     /// Returns the holders of `key`, at most one per namespace. The key may include the namespace
     /// prefix, as it does in Redis.
     pub(super) async fn find(&self, key: &str) -> Result<Vec<Held>, CliError> {
+        let (mut found, mut failure) = (Vec::new(), None);
+        for candidate in self.candidates(key).await? {
+            match self.holder(&candidate).await {
+                Ok(held) => found.extend(held),
+                Err(error) if candidate.is_used => failure = Some(error),
+                Err(_) => {}
+            }
+        }
+        match failure {
+            Some(error) if found.is_empty() => Err(error.into()),
+            Some(_) | None => Ok(found),
+        }
+    }
+
+    /// Returns the locks that `key` may mean. The key may include the namespace prefix.
+    pub(super) async fn candidates(&self, key: &str) -> Result<Vec<Candidate>, CliError> {
         let used = self.namespaces().await?;
         let namespaces = match self.named {
             Some(_) => used.clone(),
@@ -181,25 +199,35 @@ impl Target {
         };
         let with_namespace = namespaces.iter().map(|namespace| [namespace, key].concat());
         let names: BTreeSet<String> = with_namespace.chain([key.to_owned()]).collect();
-        let (mut found, mut failure) = (Vec::new(), None);
+        let mut candidates = Vec::new();
         for name in names {
-            let Some(namespace) = namespace_of(&name, &namespaces) else {
-                continue;
-            };
-            match self.in_namespace(namespace)?.inspect(&name[namespace.len()..]).await {
-                Ok(holder) => found.extend(holder.map(|holder| Held::new(namespace, holder))),
-                Err(error) if used.contains(namespace) => failure = Some(error),
-                // Ignore an error in the default namespace: the scan did not find it, and the user
-                // may lack access.
-                Err(_) => {}
+            if let Some(namespace) = namespace_of(&name, &namespaces) {
+                candidates.push(Candidate {
+                    locks: self.in_namespace(namespace)?,
+                    namespace: namespace.to_owned(),
+                    key: Key::from(&name[namespace.len()..]),
+                    is_used: used.contains(namespace),
+                });
             }
         }
-        found.retain(|held| held.is_lock(self.named.is_some()));
-        match failure {
-            Some(error) if found.is_empty() => Err(error.into()),
-            Some(_) | None => Ok(found),
-        }
+        Ok(candidates)
     }
+
+    pub(super) async fn holder(&self, candidate: &Candidate) -> Result<Option<Held>, LockError> {
+        let holder = candidate.locks.inspect(&candidate.key).await?;
+        let held = holder.map(|holder| Held::new(&candidate.namespace, holder));
+        Ok(held.filter(|held| held.is_lock(self.named.is_some())))
+    }
+}
+
+/// A lock that the operator's key may mean.
+pub(super) struct Candidate {
+    pub(super) locks: LockManager,
+    pub(super) namespace: String,
+    pub(super) key: Key,
+    /// False for the default namespace if the scan did not find it. Errors in that namespace are
+    /// ignored, because the user may lack access to it.
+    pub(super) is_used: bool,
 }
 
 struct AllLocks<'a, V> {
@@ -258,11 +286,7 @@ fn namespace_of<'a>(name: &str, namespaces: &'a BTreeSet<String>) -> Option<&'a 
 /// Describes the server and namespace for use in a message, without credentials.
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (scheme, rest) = self.url.split_once("://").unwrap_or(("", &self.url));
-        // Drop the query, which may contain the Sentinel password.
-        let rest = rest.split('?').next().unwrap_or_default();
-        let address = rest.rsplit_once('@').map_or(rest, |(_, address)| address);
-        write!(f, "on {scheme}://{address}")?;
+        write!(f, "on {}", self.server)?;
         match &self.named {
             Some(namespace) => write!(f, " in the namespace {namespace:?}"),
             None => Ok(()),

@@ -13,6 +13,8 @@ use crate::acquire::first_request_limits::Permit;
 use crate::backend::{REPLY_TIMEOUT, if_transient};
 use crate::background::retry::retry;
 use crate::background::runtime::{BackgroundRuntime, Deadline};
+#[cfg(feature = "cli-core")]
+use crate::cached_result::CachedResult;
 use crate::cached_result::{PendingResult, ResultSpec};
 use crate::encoding::{EncodingError, ReadBack};
 use crate::error::{LockError, LostReason};
@@ -68,6 +70,20 @@ impl LockManager {
         let results = self.0.context.capabilities.results(&key)?;
         self.request(key, async |name| results.forget(name, INSPECT_TIMEOUT).await)
             .await
+    }
+
+    /// Reads the cached result for `key`, for the CLI.
+    #[cfg(feature = "cli-core")]
+    pub(crate) async fn cached_result(&self, key: Key) -> Result<Option<CachedResult>, LockError> {
+        let results = self.0.context.capabilities.results(&key)?;
+        self.request(key, async |name| {
+            let Some(remaining) = results.remaining(name, INSPECT_TIMEOUT).await? else {
+                return Ok(None);
+            };
+            let record = results.load_after_acquire(name, INSPECT_TIMEOUT).await?;
+            Ok(record.map(|record| CachedResult::new(&record, remaining)))
+        })
+        .await
     }
 
     /// Returns the cached result, or runs `body` under the lock. The inner error means that the

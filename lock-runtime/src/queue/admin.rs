@@ -10,7 +10,7 @@ use super::Ticket;
 use super::job::{FailureReason, Job, JobOutcome};
 use super::store_client::{CALLER_TIMEOUT, JobStoreClient, StoreRequest};
 use crate::backend::SubscribeTo;
-use crate::backend::job_store::{Cancellation, DeadJobAction, FindReply, JobState, QueueCounts};
+use crate::backend::job_store::{Cancellation, DeadJobAction, FindReply, JobCounts, JobState, QueueCounts};
 use crate::error::LockError;
 use crate::manager::LockManager;
 
@@ -66,7 +66,7 @@ impl Queue {
     ///
     /// See [`Queue`].
     pub async fn counts(&self) -> Result<QueueCounts, LockError> {
-        Ok(self.request(|store, timeout| store.count(timeout)).await?.counts)
+        Ok(self.timed_counts().await?.counts)
     }
 
     /// Returns one page of the jobs in `state`. The first `offset` jobs are skipped.
@@ -206,12 +206,33 @@ impl Queue {
             .await
     }
 
+    /// Returns the first `limit` unfinished jobs for the lock `key`, in the order in which they
+    /// run, and the number of all unfinished jobs for it.
+    #[cfg(feature = "cli-core")]
+    pub(crate) async fn unfinished(&self, key: &str, limit: u32) -> Result<(Vec<Job>, u64), LockError> {
+        let key = key.to_owned();
+        let page = self
+            .request(move |store, timeout| store.list_group(key.clone(), limit, timeout))
+            .await?;
+        Ok((page.jobs.into_iter().map(Job::new).collect(), page.count))
+    }
+
     async fn sweep_dead(&self, action: DeadJobAction, age: Duration) -> Result<u64, LockError> {
-        let counts = self.request(|store, timeout| store.count(timeout)).await?;
+        self.sweep_dead_at(self.timed_counts().await?.now, action, age).await
+    }
+
+    /// Returns the counts, together with the time on the store's clock.
+    pub(crate) async fn timed_counts(&self) -> Result<JobCounts, LockError> {
+        self.request(|store, timeout| store.count(timeout)).await
+    }
+
+    /// Applies `action` to the dead letters that had at least this `age` at the time `now`, in Unix
+    /// milliseconds on the store's clock.
+    pub(crate) async fn sweep_dead_at(&self, now: u64, action: DeadJobAction, age: Duration) -> Result<u64, LockError> {
         let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         // Sweep only jobs that died by `until`, so that a retried job that dies again is not
         // retried twice.
-        let Some(until) = counts.now.checked_sub(age) else {
+        let Some(until) = now.checked_sub(age) else {
             return Ok(0);
         };
         let mut all = 0;

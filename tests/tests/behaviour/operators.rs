@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_runtime::LostReason;
-use lock_tests::{Fixture, each_backend};
+use lock_tests::{Fixture, each_backend, eventually, spawn};
 
 use crate::support::{SOON, held, ms, soon};
 
@@ -37,6 +37,65 @@ async fn inspect_returns_the_holder_and_its_remaining_time() {
             assert!(holder.remaining() <= ttl, "{holder:?}");
             assert!(holder.remaining() + SOON > ttl, "{holder:?}");
         }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn inspect_tells_a_leader_its_standby_and_hold_at_least() {
+    each_backend(async |fixture: Fixture| {
+        let inspect = async |key: &str| fixture.manager().inspect(key).await.unwrap();
+        let replicas = [fixture.manager(), fixture.another_manager()].map(|manager| {
+            spawn(
+                manager
+                    .lock("leader")
+                    .name("project")
+                    .lead(|_| std::future::pending::<()>()),
+            )
+        });
+        eventually("one leads, and the other is a standby", SOON, async || {
+            inspect("leader").await.is_some_and(|holder| {
+                let standbys = holder
+                    .waiting()
+                    .iter()
+                    .map(|process| (process.is_standby(), process.function()));
+                holder.is_leader() && holder.function() == "project" && standbys.eq([(true, "project")])
+            })
+        })
+        .await;
+        replicas.iter().for_each(tokio::task::JoinHandle::abort);
+
+        let request = fixture.manager().lock("job").name("a [b]").shared();
+        request.hold_at_least(SOON * 100).run(async {}).await.unwrap();
+        let holder = inspect("job").await.unwrap();
+        assert_eq!(
+            (holder.is_leader(), holder.hold_at_least(), holder.function()),
+            (false, Some(SOON * 100), "a [b]")
+        );
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_call_that_takes_the_place_of_a_standby_is_not_shown_as_a_leader() {
+    each_backend(async |fixture: Fixture| {
+        let (one, two) = (fixture.manager(), fixture.another_manager());
+        let until_waiting = async |calls: u64| {
+            eventually("the calls wait", SOON, async || {
+                one.inspect("job").await.unwrap().unwrap().waiters() == calls
+            })
+            .await;
+        };
+        let guard = one.lock("job").acquire().await.unwrap();
+        let standby = spawn(two.lock("job").lead(|_| std::future::pending::<()>()));
+        until_waiting(1).await;
+        let plain = spawn(two.lock("job").wait_forever().acquire());
+        until_waiting(2).await;
+        standby.abort();
+        until_waiting(1).await;
+        guard.release().await.unwrap();
+        let _guard = plain.await.unwrap().unwrap();
+        assert!(!one.inspect("job").await.unwrap().unwrap().is_leader());
     })
     .await;
 }

@@ -336,7 +336,7 @@ async fn release_says_who_loses_the_lock_and_asks_first() {
     assert_eq!(refused.code, 2, "{refused:?}");
     assert!(refused.errors.contains("--yes"), "{refused:?}");
     for (answer, code) in [("n", 1), ("y", 0)] {
-        let asked = Asked::to_release_the_job(&server);
+        let asked = Asked::by(&server.url(), "release job");
         assert!(
             asked.question.contains("web-1 holds \"job\" for "),
             "{}",
@@ -363,14 +363,14 @@ async fn release_spares_a_holder_that_came_after_the_question() {
     let server = RedisServer::start();
     let locks = LockManager::connect(server.url()).await.unwrap();
     let shown = locks.lock("job").acquire().await.unwrap();
-    let asked = Asked::to_release_the_job(&server);
+    let asked = Asked::by(&server.url(), "release job");
     shown.release().await.unwrap();
     let _next = locks.lock("job").acquire().await.unwrap();
     assert_eq!(asked.answer("y"), 1);
     assert!(locks.inspect("job").await.unwrap().is_some());
 }
 
-/// `release job`, which waits for the answer in a terminal.
+/// A command that waits for the answer in a terminal.
 struct Asked {
     program: Owned,
     question: String,
@@ -379,8 +379,8 @@ struct Asked {
 }
 
 impl Asked {
-    fn to_release_the_job(server: &RedisServer) -> Self {
-        let mut program = in_terminal(&server.url(), "release job");
+    fn by(url: &str, arguments: &str) -> Self {
+        let mut program = in_terminal(url, arguments);
         let mut output = BufReader::new(program.child().stdout.take().unwrap());
         let mut question = String::new();
         while !question.ends_with("[y/N] ") {
@@ -463,8 +463,9 @@ async fn queue_counts_and_changes_jobs() {
     for (arguments, codes, dead) in [
         (&["queue", "retry", &ticket][..], [0, 1], 2),
         (&["queue", "cancel", &tickets[1].to_string()], [0, 1], 1),
-        (&["queue", "purge", "--older-than", "1h"], [1, 1], 1),
-        (&["queue", "purge"], [0, 1], 0),
+        (&["queue", "purge", "--older-than", "1h", "--yes"], [1, 1], 1),
+        (&["queue", "purge"], [2, 2], 1),
+        (&["queue", "purge", "--yes"], [0, 1], 0),
     ] {
         for code in codes {
             assert_eq!(run(&url, arguments).code, code, "{arguments:?}");
@@ -472,6 +473,26 @@ async fn queue_counts_and_changes_jobs() {
         assert_eq!(locks.queue().counts().await.unwrap().dead, dead, "{arguments:?}");
     }
     assert_eq!(locks.queue().counts().await.unwrap().due, 1, "the first one runs again");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn purge_asks_first_and_spares_a_job_that_died_after_the_question() {
+    let (server, database) = (RedisServer::start(), TestDatabase::new());
+    for url in [server.url(), database.url()] {
+        let locks = LockManager::connect(&url).await.unwrap();
+        let old = dead_letter(&locks, 1).await;
+        let asked = Asked::by(&url, "queue purge");
+        let question = &asked.question;
+        assert!(question.contains(": 1 in the namespace \"lock:\""), "{question}");
+        assert_eq!(asked.answer("n"), 1);
+        assert!(locks.queue().get(old).await.unwrap().is_some());
+
+        let asked = Asked::by(&url, "queue purge");
+        let new = dead_letter(&locks, 2).await;
+        assert_eq!(asked.answer("y"), 0);
+        assert!(locks.queue().get(old).await.unwrap().is_none());
+        assert!(locks.queue().get(new).await.unwrap().is_some());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,4 +11,5 @@ mod browser;
 mod cli;
 mod metrics;
 mod page;
+mod show;
 mod support;

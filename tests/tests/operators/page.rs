@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use fantoccini::{Client, Locator};
 use lock_runtime::{LockManager, LostReason};
+use lock_test_postgres::TestDatabase;
 use lock_tests::process::Piped;
 use lock_tests::{RedisServer, eventually, spawn, within};
 use serde_json::Value;
 
 use crate::browser::Browser;
-use crate::support::{SOON, dead_letter, program, web_1};
+use crate::support::{SOON, dead_letter, lead, program, web_1};
 
 /// The page for this server.
 struct Served {
@@ -20,8 +21,12 @@ struct Served {
 }
 
 fn serve(server: &RedisServer, more: &[&str]) -> Served {
+    serve_url(&server.url(), more)
+}
+
+fn serve_url(url: &str, more: &[&str]) -> Served {
     let arguments = [&["serve", "--port", "0"], more].concat();
-    let mut program = Piped::spawn(program(&server.url(), &arguments));
+    let mut program = Piped::spawn(program(url, &arguments));
     Served {
         url: program.line(),
         _program: program,
@@ -94,6 +99,89 @@ async fn the_page_shows_waiters_counts_and_dead_letters_and_has_no_button() {
         let (status, answer) = post(&served, path, "content-type: application/json\r\n", body);
         assert!(status == 403 && answer.contains("--allow-changes"), "{status} {answer}");
     }
+}
+
+/// Waits until the item of the lock `key` contains `what`. Returns its text, and its text in red.
+async fn until_item_shows(page: &Client, key: &str, what: &str) -> (String, String) {
+    let script = "const item = [...document.querySelectorAll('#locks li')].find(item => item.firstChild.textContent === arguments[0]);
+        return [item?.innerText ?? '', [...item?.querySelectorAll('.alarm') ?? []].map(part => part.textContent).join('')]";
+    let mut item = <(String, String)>::default();
+    eventually(&format!("{key} shows {what}"), SOON, async || {
+        item = serde_json::from_value(page.execute(script, vec![key.into()]).await.unwrap()).unwrap();
+        item.0.contains(what)
+    })
+    .await;
+    item
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_page_names_its_server_and_tells_healthy_locks_from_a_stuck_one() {
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let (server, database) = (RedisServer::start(), TestDatabase::new());
+    server.cli(&["ACL", "SETUSER", "operator", "on", ">secret", "+@all", "~*", "&*"]);
+    let browser = Browser::start(1000, 800, "light").await;
+    let page = &browser.client;
+    for url in [
+        server.url_with("operator:secret@", ""),
+        database.url().replace("shop@", "shop:secret@"),
+    ] {
+        let connect = async |owner: &str| LockManager::builder().url(&url).owner(owner).connect().await.unwrap();
+        let (one, two) = (connect("web-1").await, connect("web-2").await);
+        let served = serve_url(&url, &["--allow-changes"]);
+        page.goto(&served.url).await.unwrap();
+        let (login, address) = url.split_once("secret@").unwrap();
+        let name = format!("{}://{address}", login.split_once("://").unwrap().0);
+        until_shown(page, &name).await;
+        assert!(page.title().await.unwrap().contains(&name));
+        let (_, state) = ask(
+            &served,
+            "GET /state HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n",
+        );
+        assert!(state.contains(&name) && !state.contains("secret"), "{state}");
+
+        let leader = lead(one.lock("projector"));
+        until_item_shows(page, "projector", "Healthy leader · no standby").await;
+        let standby = lead(two.lock("projector"));
+        one.lock("hourly").hold_at_least(HOUR).run(async {}).await.unwrap();
+        let _stuck = one.lock("order:1").ttl(HOUR).acquire().await.unwrap();
+        let waiting = spawn(two.lock("order:1").wait_forever().acquire());
+
+        let (_, red) = until_item_shows(page, "projector", "Healthy leader · 1 standby: web-2").await;
+        assert_eq!(red, "");
+        let (_, red) = until_item_shows(page, "hourly", "Kept by hold_at_least (1 h)").await;
+        assert_eq!(red, "");
+        let (item, red) = until_item_shows(page, "order:1", "1 waiting").await;
+        assert_eq!(red, "1 waiting: web-2 (1)");
+        assert!(
+            item.contains("59 m") && item.contains("remaining, unless renewed"),
+            "{item}"
+        );
+
+        let button = Locator::XPath("//li[contains(., 'projector')]//button");
+        page.find(button).await.unwrap().click().await.unwrap();
+        let question = page.get_alert_text().await.unwrap();
+        assert!(
+            question.contains(&name) && question.contains("healthy leader"),
+            "{question}"
+        );
+        page.dismiss_alert().await.unwrap();
+        waiting.abort();
+        standby.abort();
+        leader.abort();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_page_warns_of_a_leader_that_has_stopped_renewing() {
+    let server = RedisServer::start();
+    // What a leader with a ttl of one day leaves behind, 23 hours after it was killed.
+    let value = "00000000-0000-4000-8000-000000000000 web-1\tproject [leader ttl_ms=86400000]\t1000";
+    server.cli(&["SET", "lock:projector", value, "PX", "3600000"]);
+    let (served, browser) = (serve(&server, &[]), Browser::start(1000, 800, "light").await);
+    let page = &browser.client;
+    page.goto(&served.url).await.unwrap();
+    let (_, red) = until_item_shows(page, "projector", "web-1 in project ·").await;
+    assert_eq!(red, "The leader has stopped renewing its lease · no standby");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,11 +1,12 @@
-//! Shared helpers: the `distributed-lock` CLI, and dead letters.
+//! Shared helpers: the `distributed-lock` CLI, leaders, and dead letters.
 
 use std::error::Error;
 use std::process::Command;
 use std::time::Duration;
 
-use lock_runtime::{JobState, LockManager, Outcome, Ticket, distributed_lock};
+use lock_runtime::{JobState, LockError, LockManager, LockRequest, Outcome, Ticket, distributed_lock};
 use lock_tests::{RedisServer, eventually, process, spawn, within};
+use tokio::task::JoinHandle;
 
 /// The longest that something may take, on a machine with other work.
 pub(crate) const SOON: Duration = Duration::from_secs(20);
@@ -51,6 +52,11 @@ pub(crate) fn run(url: &str, arguments: &[&str]) -> Said {
         output: String::from_utf8(output.stdout).unwrap(),
         errors: String::from_utf8(output.stderr).unwrap(),
     }
+}
+
+/// Leads, or waits as a standby, until the task is aborted.
+pub(crate) fn lead(request: LockRequest) -> JoinHandle<Result<(), LockError>> {
+    spawn(request.lead(|_| std::future::pending()))
 }
 
 #[distributed_lock(key = "mail:<id>", on_conflict = "queue", attempts = 1, delay = "10ms", manager = locks)]

@@ -108,7 +108,7 @@ impl Acquisition<'_> {
     /// Returns the waiter that may receive the claim's lease. A shared lock may go only to the
     /// reader for which the claim was created, because a later reader could overtake a waiting
     /// writer.
-    fn receiver(&self) -> Option<Arc<Waiter>> {
+    pub(super) fn receiver(&self) -> Option<Arc<Waiter>> {
         self.task.with_queue(|queue| {
             if self.is_shared() {
                 return queue
@@ -129,7 +129,7 @@ impl Acquisition<'_> {
             // longer ttl is unsafe: a renewal would shorten it on the server, while the holder
             // trusts the old deadline.
             if self.claim.ttl != options.ttl || (how == Grant::ByMessage && options.renew_every.is_none()) {
-                self.claim.ttl = options.ttl;
+                (self.claim.ttl, self.claim.was_granted) = (options.ttl, true);
                 return Continue(());
             }
             if self.task.grant_to(&waiter, &self.claim.claim, granted, how) {

@@ -125,6 +125,7 @@ async fn a_waiter_that_cannot_use_the_rest_of_a_lease_gets_one_of_its_own() {
         [options(), options().never_renew()],
         [options(), options().ttl(Duration::from_secs(7))],
         [least, options()],
+        [options(), least],
     ] {
         let steps = fence_steps(&LockManager::in_memory(), &[first, second], ms(5)).await;
         assert!(steps[0] > 1, "{steps:?}");

@@ -270,6 +270,15 @@ pub(crate) struct JobRecord {
     pub(crate) error: Option<String>,
 }
 
+/// The first jobs of a group.
+#[cfg(feature = "cli-core")]
+#[derive(Debug, Default)]
+pub(crate) struct GroupPage {
+    pub(crate) jobs: Vec<JobRecord>,
+    /// The number of jobs in the whole group.
+    pub(crate) count: u64,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum FindReply {
     Job(Box<JobRecord>),
@@ -369,6 +378,15 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Returns the jobs in `state`, earliest first (dead jobs: latest first). The page can be
     /// shorter than `limit` if the payloads are large.
     fn list(&self, state: JobState, offset: u64, limit: u32, timeout: Duration) -> BackendFuture<'_, Vec<JobRecord>>;
+
+    /// Returns the first `limit` jobs of `group`, in the order in which they run. A store that the
+    /// CLI cannot connect to need not implement it.
+    ///
+    /// A long group may take several requests, and `timeout` applies to each.
+    #[cfg(feature = "cli-core")]
+    fn list_group(&self, _group: String, _limit: u32, _timeout: Duration) -> BackendFuture<'_, GroupPage> {
+        Box::pin(std::future::ready(Ok(GroupPage::default())))
+    }
 
     fn find(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, FindReply>;
 

@@ -15,6 +15,8 @@ use super::batcher::reply;
 use super::error::unreadable_reply;
 use super::json::millis;
 use crate::backend::BackendFuture;
+#[cfg(feature = "cli-core")]
+use crate::backend::job_store::GroupPage;
 use crate::backend::job_store::{
     Cancellation, DeadJobAction, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState, JobStore,
     LeaseJobsRequest, LeasedJob, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_STALLS, MAX_WORKER_DEATHS, NewJob,
@@ -206,6 +208,15 @@ impl JobStore for PostgresJobStore {
         });
         read(self.query(request, timeout), |jobs: Vec<Job>| {
             jobs.into_iter().map(Job::into_record).collect()
+        })
+    }
+
+    #[cfg(feature = "cli-core")]
+    fn list_group(&self, group: String, limit: u32, timeout: Duration) -> Reply<GroupPage> {
+        let request = json!({"do": "list_group", "key": group, "limit": limit});
+        read(self.query(request, timeout), |(count, jobs): (u64, Vec<Job>)| {
+            let jobs = jobs.into_iter().map(Job::into_record).collect::<Option<_>>()?;
+            Some(GroupPage { jobs, count })
         })
     }
 

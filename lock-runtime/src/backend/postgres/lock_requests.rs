@@ -42,6 +42,10 @@ pub(super) enum Request<'a> {
         kind: &'a str,
         key: &'a str,
     },
+    #[cfg(feature = "cli-core")]
+    ResultRemaining {
+        key: &'a str,
+    },
     Forget {
         names: [&'a str; 1],
     },

@@ -498,6 +498,12 @@ impl ResultStore for PostgresBackend {
         self.send(Request::Recall { kind: "result", key }, timeout, None)
     }
 
+    #[cfg(feature = "cli-core")]
+    fn remaining<'a>(&'a self, key: &'a str, timeout: Duration) -> BackendFuture<'a, Option<Duration>> {
+        let remaining = self.send(Request::ResultRemaining { key }, timeout, None);
+        Box::pin(remaining.map_ok(|ms: Option<u64>| ms.map(Duration::from_millis)))
+    }
+
     fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
         self.send(Request::Forget { names: [name] }, timeout, Some((name, timeout)))
     }

@@ -19,7 +19,7 @@ pub const SCHEMA: &str = concat!(
 );
 
 /// The version that `sql/tables.sql` stores.
-const VERSION: i32 = 6;
+const VERSION: i32 = 7;
 
 /// The start of the error message for a role that cannot install [`SCHEMA`] itself.
 pub(super) const NOT_INSTALLED: &str = "the schema `distributed_lock` is missing or too old";

@@ -35,6 +35,19 @@ impl ResultStore for RedisBackend {
         })
     }
 
+    #[cfg(feature = "cli-core")]
+    fn remaining<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<Duration>> {
+        Box::pin(async move {
+            let pttl = command(("PTTL", self.names().result(name)));
+            match self.run_beside_lock(name, &pttl, timeout).await? {
+                Value::Int(-2) => Ok(None),
+                // The reply is -1 if somebody has removed the key's ttl.
+                Value::Int(ms) => Ok(Some(u64::try_from(ms).map_or(Duration::MAX, Duration::from_millis))),
+                other => Err(reply::unexpected(&other)),
+            }
+        })
+    }
+
     fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
         Box::pin(async move {
             let mut command = cmd("DEL");

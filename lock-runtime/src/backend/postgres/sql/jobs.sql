@@ -381,6 +381,17 @@ BEGIN
   RETURN to_jsonb(page);
 END $$;
 
+-- Returns the number of jobs in a group, and its first jobs in the order in which they run. The
+-- payloads are included, because they name the function.
+CREATE OR REPLACE FUNCTION distributed_lock.list_group(
+  of_group text, max_count bigint, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN jsonb_build_array((SELECT count(*) FROM job WHERE job_group = of_group),
+    ARRAY(SELECT describe_job(j, clock) FROM job j WHERE job_group = of_group
+      ORDER BY is_first DESC, position LIMIT max_count));
+END $$;
+
 CREATE OR REPLACE FUNCTION distributed_lock.apply_to_jobs(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
@@ -432,6 +443,9 @@ BEGIN
   WHEN 'announce' THEN PERFORM notify('jobs ' || queue, left(request->>'change', 1000));
   WHEN 'count' THEN RETURN count_jobs(queue, clock);
   WHEN 'list_jobs' THEN RETURN list_jobs(request, queue, clock);
+  WHEN 'list_group' THEN
+    RETURN list_group(group_name(queue, queue || (request->>'key')), (request->'limit')::bigint,
+      clock);
   WHEN 'find' THEN
     RETURN CASE WHEN j.id IS NULL THEN to_jsonb(outcome) ELSE describe_job(j, clock) END;
   WHEN 'cancel', 'withdraw' THEN

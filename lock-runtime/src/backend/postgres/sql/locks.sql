@@ -504,6 +504,14 @@ BEGIN
   RETURN 'true';
 END $$;
 
+-- Returns how many ms a cached result has left, or NULL if there is none.
+CREATE OR REPLACE FUNCTION distributed_lock.result_remaining(lock_name text, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN (SELECT to_jsonb(to_ms(until - clock)) FROM memo
+    WHERE kind = 'result' AND key = lock_name AND until > clock);
+END $$;
+
 CREATE OR REPLACE FUNCTION distributed_lock.forget(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN

@@ -198,6 +198,7 @@ BEGIN
       must_flush := must_flush OR request->'keep_ms' <> '0';
     WHEN 'inspect' THEN reply := inspect(request->'names'->>0, clock);
     WHEN 'list' THEN reply := list(request, clock);
+    WHEN 'result_remaining' THEN reply := result_remaining(request->>'key', clock);
     WHEN 'register' THEN reply := register(request);
     WHEN 'sweep' THEN reply := sweep(clock);
     ELSE

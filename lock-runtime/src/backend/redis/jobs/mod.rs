@@ -9,6 +9,8 @@ mod scripts;
 #[cfg(test)]
 pub(super) mod tests;
 
+#[cfg(feature = "cli-core")]
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +22,8 @@ use self::scripts::{
     CANCEL, COUNT, ENQUEUE, EXTEND, FIND, HAS_UNFINISHED, LEASE, LIST, MAKE_DUE, REPAIR, RETRY, SETTLE, START,
     SWEEP_DEAD,
 };
+#[cfg(feature = "cli-core")]
+use crate::backend::job_store::GroupPage;
 use crate::backend::job_store::{
     Cancellation, DeadJobAction, ENDED_JOB_MEMORY, EnqueueReply, FindReply, JobCounts, JobRecord, JobResult, JobState,
     JobStore, LeaseJobsRequest, LeasedJobs, LookAhead, MAX_RETRY_DELAY, MAX_STALLS, MAX_WORKER_DEATHS, NewJob,
@@ -248,6 +252,20 @@ impl JobStore for RedisJobStore {
         let range = (offset.min(MAX_COUNT), limit.min(MAX_LISTED));
         let script = self.call(&LIST).arg(reply::state_name(state)).arg(range);
         Box::pin(self.request("list", script, timeout, move |reply| reply::listed(reply, state)))
+    }
+
+    #[cfg(feature = "cli-core")]
+    fn list_group(&self, group: String, limit: u32, timeout: Duration) -> BackendFuture<'_, GroupPage> {
+        Box::pin(async move {
+            let mut cursor = (String::new(), 0);
+            loop {
+                let script = self.call(&scripts::LIST_GROUP).arg((&group, limit)).arg(cursor);
+                match self.request("list_group", script, timeout, reply::group).await? {
+                    ControlFlow::Continue(next) => cursor = next,
+                    ControlFlow::Break(page) => return Ok(page),
+                }
+            }
+        })
     }
 
     fn find(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, FindReply> {

@@ -1,11 +1,15 @@
 //! Parses the replies of the scripts. `None` means that the reply is unexpected.
 
+#[cfg(feature = "cli-core")]
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use redis::Value;
 use uuid::Uuid;
 
 use super::repair::RepairStatus;
+#[cfg(feature = "cli-core")]
+use crate::backend::job_store::GroupPage;
 use crate::backend::job_store::{
     Cancellation, EnqueueReply, FindReply, JobCounts, JobRecord, JobState, LeasedJob, LeasedJobs, QueueCounts,
     SettleReply, UnsupportedJob, UpcomingJob,
@@ -134,14 +138,33 @@ pub(super) fn found(reply: &Value, id: Uuid) -> Option<FindReply> {
         Value::Int(0) => Some(FindReply::Nothing),
         Value::Int(1) => Some(FindReply::Done),
         Value::Int(2) => Some(FindReply::Cancelled),
-        _ => match array(reply)? {
-            [state, at, text, payload] => {
-                let state = self::state(&self::text(state)?)?;
-                Some(FindReply::Job(Box::new(record(id, state, at, text, payload)?)))
-            }
-            _ => None,
-        },
+        _ => Some(FindReply::Job(Box::new(described(reply, id)?))),
     }
+}
+
+/// Parses the jobs of a group, or the cursor and the count for the next call of the script.
+#[cfg(feature = "cli-core")]
+pub(super) fn group(reply: &Value) -> Option<ControlFlow<GroupPage, (String, u64)>> {
+    let [count, rest] = array(reply)? else {
+        return None;
+    };
+    let count = number(count)?;
+    if let Some(cursor) = text(rest) {
+        return Some(ControlFlow::Continue((cursor, count)));
+    }
+    let jobs = list(rest, |job| match array(job)? {
+        [id, job] => described(job, uuid(id)?),
+        _ => None,
+    })?;
+    Some(ControlFlow::Break(GroupPage { jobs, count }))
+}
+
+/// Parses the result of `describe.lua`.
+fn described(reply: &Value, id: Uuid) -> Option<JobRecord> {
+    let [state, at, text, payload] = array(reply)? else {
+        return None;
+    };
+    record(id, self::state(&self::text(state)?)?, at, text, payload)
 }
 
 pub(super) fn cancelled(reply: &Value) -> Option<Cancellation> {

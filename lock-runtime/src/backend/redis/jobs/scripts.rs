@@ -4,8 +4,8 @@ use crate::backend::redis::client::script::LuaScript;
 
 macro_rules! script {
     // Runs `$file` only if the queue needs no repair.
-    ($file:literal) => {
-        script!(@whole "local damage = repair() if damage then return damage end\n", include_str!($file))
+    ($($file:literal),+) => {
+        script!(@whole "local damage = repair() if damage then return damage end\n", $(include_str!($file)),+)
     };
     (@whole $($part:expr),+) => {
         LuaScript::new(concat!(include_str!("lib.lua"), include_str!("repair.lua"), $($part),+))
@@ -23,7 +23,9 @@ pub(super) static SETTLE: LuaScript = script!("settle.lua");
 pub(super) static MAKE_DUE: LuaScript = script!("make_due.lua");
 pub(super) static COUNT: LuaScript = script!("count.lua");
 pub(super) static LIST: LuaScript = script!("list.lua");
-pub(super) static FIND: LuaScript = script!("find.lua");
+#[cfg(feature = "cli-core")]
+pub(super) static LIST_GROUP: LuaScript = script!("describe.lua", "list_group.lua");
+pub(super) static FIND: LuaScript = script!("describe.lua", "find.lua");
 pub(super) static CANCEL: LuaScript = script!("cancel.lua");
 pub(super) static RETRY: LuaScript = script!("retry.lua");
 pub(super) static SWEEP_DEAD: LuaScript = script!("retry_or_delete_dead.lua");

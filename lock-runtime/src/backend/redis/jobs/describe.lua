@@ -1,0 +1,16 @@
+-- Returns {state, time, record, payload} for a job. `text` is its record.
+local function describe(id, text)
+  local record = cjson.decode(text)
+  local state, at = 'delayed', record.due
+  if record.token then
+    state, at = 'running', tonumber(redis.call('ZSCORE', RUNNING, id))
+  elseif record.cause then
+    state, at = 'dead', tonumber(redis.call('ZSCORE', DEAD, id))
+  elseif record.unsupported then
+    state, at = 'unsupported', redis.call('ZSCORE', UNSUPPORTED, id) / 1000
+  elseif record.due <= now then
+    state = 'due'
+  end
+  return {state, at, text, redis.call('HGET', PAYLOADS, id) or ''}
+end
+

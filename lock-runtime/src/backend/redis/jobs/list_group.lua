@@ -1,0 +1,35 @@
+-- Lists the first jobs of a group. ARGV: group, limit, cursor, count.
+--
+-- GROUPS names only the last job of a group, so this script walks back from there to the first job,
+-- and counts the jobs on the way. A script blocks the server, so one call walks at most MAX_WALKED
+-- jobs, and then returns {count, cursor}. The client passes both to the next call.
+--
+-- At the first job, returns {count, jobs}. Each job is {id, the result of `describe`}.
+local group, limit, id, count = ARGV[3], tonumber(ARGV[4]), ARGV[5], tonumber(ARGV[6])
+local MAX_WALKED = 2000
+
+local record = read(id)
+-- Start at the last job if this is the first call, or if the cursor's job has left the group.
+if not record or record.cause then
+  id, count = redis.call('HGET', GROUPS, group), 1
+  if not id then
+    return {0, {}}
+  end
+  record = read(id)
+end
+local max_count = count + MAX_WALKED
+while record.previous do
+  if count == max_count then
+    return {count, id}
+  end
+  id, count = record.previous, count + 1
+  record = read(id)
+end
+local jobs, bytes = {}, 0
+while id and #jobs < limit and bytes < MAX_REPLY_BYTES do
+  local job = describe(id, redis.call('HGET', CALLS, id))
+  jobs[#jobs + 1] = {id, job}
+  bytes = bytes + #job[4]
+  id = redis.call('HGET', NEXTS, id)
+end
+return {count, jobs}

@@ -1,0 +1,24 @@
+//! Asks the operator before a change that cannot be undone.
+
+use std::io::{self, IsTerminal, Write};
+
+use super::CliError;
+
+/// Fails if nobody can answer a question. `action` is what `--yes` would do.
+pub(super) fn require_terminal(action: &str) -> Result<(), CliError> {
+    if io::stdin().is_terminal() {
+        return Ok(());
+    }
+    Err(CliError::Usage(format!(
+        "cannot ask for confirmation, because stdin is not a terminal; pass `--yes` to {action}"
+    )))
+}
+
+/// Returns true if the operator answers `question` with yes.
+pub(super) fn ask(question: &str) -> io::Result<bool> {
+    eprint!("{question} [y/N] ");
+    io::stderr().flush()?;
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+}

@@ -1,0 +1,90 @@
+//! Names the server of a URL for messages and for the web page, without any credentials.
+
+/// The query parameters that say which server and database a URL means. All others are left out,
+/// because they may be secret.
+const ADDRESS_PARAMETERS: [&str; 5] = ["host", "hostaddr", "port", "dbname", "db"];
+
+/// Returns `url` without its user, its password and most of its query. The URL must be one that the
+/// CLI has connected to. `variable` reads the environment, which completes a PostgreSQL URL.
+pub(super) fn of(url: &str, variable: impl Fn(&str) -> Option<String>) -> String {
+    let Some((scheme, mut rest)) = url.split_once("://") else {
+        return "the server".to_owned();
+    };
+    let is_postgres = scheme.to_ascii_lowercase().starts_with("postgres");
+    // libpq ends the password at the first `@`, so its passwords may contain `?` and `#`.
+    if is_postgres
+        && let Some((login, after)) = rest.split_once('@')
+        && !login.contains('/')
+    {
+        rest = after;
+    }
+    let (address, query) = rest.split_once(['?', '#']).unwrap_or((rest, ""));
+    let (authority, path) = address.split_at(address.find('/').unwrap_or(address.len()));
+    let hosts = authority.rsplit('@').next().unwrap_or_default();
+    let mut parameters: Vec<(&str, String)> = query
+        .split('&')
+        .filter_map(|parameter| parameter.split_once('='))
+        .filter(|(name, _)| ADDRESS_PARAMETERS.contains(name))
+        .map(|(name, value)| (name, value.to_owned()))
+        .collect();
+    for (name, variable_name, is_in_address) in [
+        ("host", "PGHOST", !hosts.is_empty()),
+        ("port", "PGPORT", hosts.contains(':')),
+        ("dbname", "PGDATABASE", path.len() > 1),
+    ] {
+        if is_postgres && !is_in_address && parameters.iter().all(|(other, _)| *other != name) {
+            parameters.extend(variable(variable_name).map(|value| (name, value)));
+        }
+    }
+    let query: Vec<_> = parameters
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    let separator = if query.is_empty() { "" } else { "?" };
+    format!("{scheme}://{hosts}{path}{separator}{}", query.join("&"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_has_the_address_and_no_credentials() {
+        for (url, name) in [
+            ("redis://ann:secret@a:1/2", "redis://a:1/2"),
+            ("redis://:sec@ret@a", "redis://a"),
+            ("redlock://:secret@a:1,b:2,c:3", "redlock://a:1,b:2,c:3"),
+            (
+                "redis+sentinel://a/main?sentinel_password=sec@ret",
+                "redis+sentinel://a/main",
+            ),
+            (
+                "unix:///run/redis@1.sock?pass=secret&db=2",
+                "unix:///run/redis@1.sock?db=2",
+            ),
+            ("postgres://ann:sec?r#et@a/shop", "postgres://a/shop"),
+            (
+                "postgres://ann@a/shop?password=sec@ret&sslpassword=secret",
+                "postgres://a/shop",
+            ),
+            (
+                "postgres:///shop?password=secret&host=/run",
+                "postgres:///shop?host=/run",
+            ),
+            ("host=a password=secret", "the server"),
+        ] {
+            assert_eq!(of(url, |_| None), name);
+        }
+    }
+
+    #[test]
+    fn the_environment_completes_only_a_postgres_url() {
+        let name = |url| of(url, |variable| Some(variable.to_owned()));
+        assert_eq!(
+            name("postgres://"),
+            "postgres://?host=PGHOST&port=PGPORT&dbname=PGDATABASE"
+        );
+        assert_eq!(name("postgres://a:1?dbname=shop"), "postgres://a:1?dbname=shop");
+        assert_eq!(name("redis://a"), "redis://a");
+    }
+}

@@ -1,0 +1,249 @@
+//! The `show` command: everything that the server knows about one key.
+
+use std::time::SystemTime;
+
+use serde_json::{Value, json};
+
+use super::holders::{Held, print, say_free};
+use super::output::{Output, date, duration, printable, timestamp};
+use super::queue::{dead_letter_json, job_json, print_dead_letters, print_jobs};
+use super::status::{Status, is_standby};
+use super::target::{Candidate, Target};
+use super::{CliError, Outcome};
+use crate::cached_result::CachedResult;
+use crate::encoding::object;
+use crate::error::LockError;
+use crate::queue::Job;
+
+/// The maximum number of unfinished jobs, and of dead letters, listed for a key.
+const JOBS: u32 = 20;
+/// Dead letters have no index by key, so `show` searches only this many of the latest ones.
+const SEARCHED_DEAD_LETTERS: u32 = 1_000;
+
+/// What one namespace has for the key.
+struct Report {
+    candidate: Candidate,
+    held: Option<Held>,
+    result: Option<CachedResult>,
+    /// The first unfinished jobs, in the order in which they run.
+    jobs: Vec<Job>,
+    /// The number of all unfinished jobs.
+    job_count: u64,
+    dead_letters: Vec<Job>,
+}
+
+/// The parts of a report that could not be read, and their errors.
+type Failures = Vec<(&'static str, LockError)>;
+
+pub(super) async fn run(
+    target: &Target,
+    key: &str,
+    with_value: bool,
+    output: &mut Output,
+) -> Result<Outcome, CliError> {
+    let (mut is_found, mut failures) = (false, Failures::new());
+    for candidate in target.candidates(key).await? {
+        let (report, failed) = Report::read(target, candidate).await;
+        if report.candidate.is_used {
+            failures.extend(failed);
+        }
+        if report.is_empty() {
+            continue;
+        }
+        if output.json {
+            output.line(&report.json(with_value))?;
+        } else {
+            if is_found {
+                output.line("")?;
+            }
+            report.print(with_value, output)?;
+        }
+        is_found = true;
+    }
+    if is_found {
+        // A Redis user may have the permissions for locks but not those for jobs.
+        for (part, error) in failures {
+            eprintln!("distributed-lock: could not read the {part}: {error}");
+        }
+        return Ok(Outcome::Done);
+    }
+    if let Some((_, error)) = failures.into_iter().next() {
+        return Err(error.into());
+    }
+    say_free(target, key);
+    Ok(Outcome::Nothing)
+}
+
+/// Returns the part that was read, or an empty one. Adds an error to `failures`, unless the backend
+/// cannot have such a part.
+fn or_empty<T: Default>(read: Result<T, LockError>, part: &'static str, failures: &mut Failures) -> T {
+    read.unwrap_or_else(|error| {
+        if !matches!(error, LockError::Unsupported { .. }) {
+            failures.push((part, error));
+        }
+        T::default()
+    })
+}
+
+impl Report {
+    async fn read(target: &Target, candidate: Candidate) -> (Self, Failures) {
+        let Candidate { locks, key, .. } = &candidate;
+        let queue = locks.queue();
+        let (held, result, jobs, dead_letters) = tokio::join!(
+            target.holder(&candidate),
+            locks.cached_result(key.clone()),
+            queue.unfinished(key.as_str(), JOBS),
+            queue.dead_letters(0, SEARCHED_DEAD_LETTERS),
+        );
+        let mut failures = Failures::new();
+        let held = or_empty(held, "lock", &mut failures);
+        let result = or_empty(result, "cached result", &mut failures);
+        let (jobs, job_count) = or_empty(jobs, "jobs", &mut failures);
+        let mut dead_letters = or_empty(dead_letters, "dead letters", &mut failures);
+        dead_letters.retain(|job| job.key().as_str() == key.as_str());
+        dead_letters.truncate(JOBS as usize);
+        let report = Self {
+            candidate,
+            held,
+            result,
+            jobs,
+            job_count,
+            dead_letters,
+        };
+        (report, failures)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.held.is_none() && self.result.is_none() && self.jobs.is_empty() && self.dead_letters.is_empty()
+    }
+
+    /// Returns one JSON object. If the lock is held, the object has all the fields of `list`.
+    fn json(&self, with_value: bool) -> String {
+        let Candidate { namespace, key, .. } = &self.candidate;
+        let not_held = || json!({"namespace": namespace, "key": key.as_str(), "status": "not_held"});
+        let mut fields = self.held.as_ref().map_or_else(not_held, Held::json);
+        fields["jobs"] = self.jobs.iter().map(|job| job_json(namespace, job)).collect();
+        fields["job_count"] = self.job_count.into();
+        let dead_letters = self.dead_letters.iter();
+        fields["dead_letters"] = dead_letters.map(|job| dead_letter_json(namespace, job)).collect();
+        let result = self.result.as_ref().map(|result| result_json(result, with_value));
+        with_raw_field(&fields, "result", result.as_deref().unwrap_or("null"))
+    }
+
+    fn print(&self, with_value: bool, output: &mut Output) -> Result<(), CliError> {
+        let Candidate { namespace, key, .. } = &self.candidate;
+        output.end_table();
+        match &self.held {
+            Some(held) => print_holder(held, output)?,
+            None => output.line(&format!(
+                "nobody holds {:?} in the namespace {namespace:?}",
+                key.as_str()
+            ))?,
+        }
+        if let Some(result) = &self.result {
+            print_result(result, with_value, output)?;
+        }
+        let title = "Unfinished jobs, in the order in which they run";
+        print_jobs(title, self.jobs.iter(), self.job_count, output)?;
+        print_dead_letters(self.dead_letters.iter(), output)
+    }
+}
+
+fn print_holder(held: &Held, output: &mut Output) -> Result<(), CliError> {
+    print(std::slice::from_ref(held), output)?;
+    let holder = &held.holder;
+    if let Some(since) = holder.since() {
+        output.line(&format!("  held since {}", date(since)))?;
+    }
+    match Status::of(holder) {
+        Status::Held => {}
+        Status::Leader => output.line("  the holder is a leader, which keeps the lock for as long as it lives")?,
+        Status::LeaderNotRenewing => {
+            output.line("  the leader has stopped renewing its lease; a standby can take over when it expires")?;
+        }
+        Status::HoldAtLeast => output.line(&format!(
+            "  `hold_at_least` keeps the lock for {} after the acquire, even if the call has finished",
+            humantime::format_duration(holder.hold_at_least().unwrap_or_default())
+        ))?,
+    }
+    if holder.shared_by() > 1 {
+        output.line(&format!(
+            "  {} calls hold it at the same time; this is the oldest",
+            holder.shared_by()
+        ))?;
+    }
+    for process in holder.waiting() {
+        let owner = match process.owner() {
+            "" => "a process".to_owned(),
+            owner => printable(owner),
+        };
+        let function = match process.function() {
+            "" => String::new(),
+            function => format!(" in {}", printable(function)),
+        };
+        let waits = match process.calls() {
+            _ if is_standby(holder, process) => "is a standby".to_owned(),
+            1 => "waits with 1 call".to_owned(),
+            calls => format!("waits with {calls} calls"),
+        };
+        output.line(&format!("  {owner}{function} {waits}"))?;
+    }
+    Ok(())
+}
+
+/// Returns when a result was cached and when it expires, by the local clock.
+fn result_times(result: &CachedResult) -> (Option<SystemTime>, Option<SystemTime>) {
+    let now = SystemTime::now();
+    (
+        result.age.and_then(|age| now.checked_sub(age)),
+        now.checked_add(result.remaining),
+    )
+}
+
+fn print_result(result: &CachedResult, with_value: bool, output: &Output) -> Result<(), CliError> {
+    let function = result
+        .function
+        .as_deref()
+        .map_or_else(|| "a call".to_owned(), printable);
+    output.line(&format!("\nCached result of {function}:"))?;
+    let (cached_at, expires_at) = result_times(result);
+    if let Some((cached_at, age)) = cached_at.zip(result.age) {
+        output.line(&format!("  cached at {} ({} ago)", date(cached_at), duration(age)))?;
+    }
+    if let Some(expires_at) = expires_at {
+        let remaining = duration(result.remaining);
+        output.line(&format!("  kept until {} ({remaining} from now)", date(expires_at)))?;
+    }
+    Ok(output.line(&match (&result.value, with_value) {
+        (Ok(value), true) => format!("  value: {}", printable(value)),
+        (Ok(_), false) => "  pass `--value` to see the value".to_owned(),
+        (Err(error), true) => format!("  the value could not be stored: {}", printable(error)),
+        // The error may quote the value.
+        (Err(_), false) => "  the value could not be stored; pass `--value` to see why".to_owned(),
+    })?)
+}
+
+fn result_json(result: &CachedResult, with_value: bool) -> String {
+    let (cached_at, expires_at) = result_times(result);
+    let fields = json!({
+        "function": result.function,
+        "cached_at": cached_at.map(timestamp),
+        "expires_at": expires_at.map(timestamp),
+        "remaining_seconds": expires_at.map(|_| result.remaining.as_secs()),
+        "has_value": result.value.is_ok(),
+    });
+    match &result.value {
+        _ if !with_value => fields.to_string(),
+        // JSON has line breaks only between its tokens, so a space can replace them.
+        Ok(value) => with_raw_field(&fields, "value", &value.replace(['\r', '\n'], " ")),
+        Err(error) => with_raw_field(&fields, "error", &json!(error).to_string()),
+    }
+}
+
+/// Writes the object `fields` with one more field, whose value `raw` is already JSON. Parsing `raw`
+/// into a [`Value`] would round large integers.
+fn with_raw_field(fields: &Value, name: &str, raw: &str) -> String {
+    let fields = fields.as_object().into_iter().flatten();
+    let fields = fields.map(|(name, value)| (name.as_str(), value.to_string()));
+    object(fields.chain([(name, raw.to_owned())]))
+}

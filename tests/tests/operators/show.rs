@@ -1,0 +1,220 @@
+//! `distributed-lock show` and `queue`: whether something has run, and why a key is stuck.
+
+use std::error::Error;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use lock_runtime::{LockError, LockManager, Outcome, Ticket, distributed_lock};
+use lock_tests::{Fixture, RedisServer, Topology, each_topology, eventually, eventually_blocking, spawn, within};
+use serde_json::{Value, json};
+
+use crate::support::{SOON, dead_letter, lead, run, web_1};
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+#[distributed_lock(key = "charge:<id>", once = "24h", manager = locks)]
+async fn charge(locks: &LockManager, id: u32) -> Result<(String, u128), LockError> {
+    Ok((format!("receipt {id}"), u128::MAX))
+}
+
+#[distributed_lock(key = "mail:<id>", on_conflict = "queue", attempts = 5, delay = "1h", manager = locks)]
+async fn remind(#[state] locks: &LockManager, id: u32) -> Result<Outcome<()>, Box<dyn Error + Send + Sync>> {
+    Err(format!("the mailbox {id} is full").into())
+}
+
+async fn enqueue(locks: &LockManager, id: u32) -> Ticket {
+    let Ok(Outcome::Queued(ticket)) = remind(locks, id).await else {
+        panic!("the lock is taken, or an earlier job is unfinished");
+    };
+    ticket
+}
+
+/// Enqueues a job that fails once, and then holds up its key for an hour.
+async fn failing_job(locks: &LockManager, id: u32) -> Ticket {
+    let guard = locks.lock(format!("mail:{id}")).acquire().await.unwrap();
+    let ticket = enqueue(locks, id).await;
+    guard.release().await.unwrap();
+    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+    let worker = spawn(locks.worker().state(locks.clone()).run_until(stopped));
+    eventually("the first attempt has failed", SOON, async || {
+        locks.queue().get(ticket).await.unwrap().unwrap().attempts_made() == 1
+    })
+    .await;
+    drop(stop);
+    within(SOON, "the worker's end", worker).await.unwrap().unwrap();
+    ticket
+}
+
+/// The only object that `show --json` prints.
+fn shown(url: &str, key: &str) -> Value {
+    let said = run(url, &["show", key, "--json"]);
+    assert_eq!((said.code, &*said.errors), (0, ""), "{said:?}");
+    serde_json::from_str(&said.output).unwrap()
+}
+
+/// Seconds from `earlier` to `later`, which are less than two days apart.
+fn seconds_between(earlier: &Value, later: &Value) -> u64 {
+    let parts = |time: &Value| {
+        let (day, time) = time.as_str().unwrap().split_once('T').unwrap();
+        let fields = time[..8].split(':').map(|field| field.parse::<u64>().unwrap());
+        (day.to_owned(), fields.fold(0, |sum, field| sum * 60 + field))
+    };
+    let ((first_day, first), (second_day, second)) = (parts(earlier), parts(later));
+    second + u64::from(second_day > first_day) * DAY.as_secs() - first
+}
+
+async fn a_cached_result_is_shown_and_its_value_only_on_request(fixture: &Fixture) {
+    let (url, locks) = (fixture.url(), fixture.manager());
+    charge(locks, 7).await.unwrap();
+    let said = run(url, &["show", "charge:7"]);
+    assert_eq!((said.code, &*said.errors), (0, ""), "{said:?}");
+    assert_eq!(said.line("Cached"), "Cached result of operators::show::charge:");
+    assert!(said.line("cached at").ends_with("s ago)"), "{said:?}");
+    assert!(said.line("kept until").contains("(23h 5"), "{said:?}");
+    let object = shown(url, "charge:7");
+    let result = &object["result"];
+    assert_eq!(object["status"], "not_held");
+    assert_eq!(result["function"], "operators::show::charge");
+    assert_eq!(
+        seconds_between(&result["cached_at"], &result["expires_at"]),
+        DAY.as_secs()
+    );
+    assert!(!format!("{said:?} {object}").contains("receipt"), "{said:?} {object}");
+    for arguments in [
+        &["show", "charge:7", "--value"][..],
+        &["show", "charge:7", "--value", "--json"],
+    ] {
+        let said = run(url, arguments);
+        assert!(
+            said.output.contains(&format!("[\"receipt 7\",{}]", u128::MAX)),
+            "{said:?}"
+        );
+    }
+    locks.forget("charge:7").await.unwrap();
+    assert_eq!(run(url, &["show", "charge:7"]).code, 1);
+
+    let request = locks.lock("nightly").name("report");
+    request.run_once(DAY, async { Ok::<_, ()>(1) }).await.unwrap().unwrap();
+    assert_eq!(shown(url, "nightly")["result"]["function"], "report");
+}
+
+async fn the_jobs_that_hold_up_a_key_are_shown(fixture: &Fixture) {
+    let (url, locks) = (fixture.url(), fixture.manager());
+    let dead = dead_letter(locks, 7).await.to_string();
+    let first = failing_job(locks, 7).await.to_string();
+    let second = enqueue(locks, 7).await.to_string();
+    let guard = locks.lock("mail:8").acquire().await.unwrap();
+    let other = enqueue(locks, 8).await.to_string();
+    guard.release().await.unwrap();
+    for arguments in [&["show", "mail:7"][..], &["queue"]] {
+        let said = run(url, arguments);
+        assert_eq!((said.code, &*said.errors), (0, ""), "{said:?}");
+        let line = said.line(&first);
+        assert!(line.contains(" delayed for "), "{line}");
+        assert!(
+            line.ends_with(" 1/5 operators::show::remind mail:7 the mailbox 7 is full"),
+            "{line}"
+        );
+        assert!(said.line(&second).contains(" 0/5 "), "{said:?}");
+        assert!(said.line(&dead).ends_with("the mail server refuses 7"), "{said:?}");
+        assert_eq!(said.output.contains(&other), arguments == ["queue"], "{said:?}");
+    }
+    let object = shown(url, "mail:7");
+    let job = &object["jobs"][0];
+    assert_eq!(
+        json!([job["ticket"], job["state"], job["attempts_made"], job["error"]]),
+        json!([first, "delayed", 1, "the mailbox 7 is full"])
+    );
+    assert_eq!(object["jobs"][1]["ticket"], second);
+    assert_eq!(object["job_count"], 2);
+    assert_eq!(object["dead_letters"][0]["ticket"], dead);
+    let listed = run(url, &["queue", "--json"]);
+    assert_eq!(&serde_json::from_str::<Value>(&listed.line(&first)).unwrap(), job);
+}
+
+async fn a_leader_and_hold_at_least_are_told_from_a_plain_lock(fixture: &Fixture) {
+    let (url, locks) = (fixture.url(), fixture.manager());
+    let leader = lead(locks.lock("projector").name("project"));
+    eventually("it leads", SOON, async || {
+        locks.inspect("projector").await.unwrap().is_some()
+    })
+    .await;
+    let standby = lead(fixture.another_manager().lock("projector"));
+    eventually_blocking("the standby is shown", SOON, || {
+        run(url, &["show", "projector"]).output.contains(" is a standby\n")
+    });
+    let object = shown(url, "projector");
+    assert_eq!(
+        json!([object["status"], object["function"]]),
+        json!(["leader", "project"])
+    );
+    assert!(run(url, &["list"]).line("projector").contains(" project (leader) "));
+    standby.abort();
+    leader.abort();
+
+    let guard = locks.lock("hourly").hold_at_least(DAY).acquire().await.unwrap();
+    assert_eq!(shown(url, "hourly")["status"], "held", "its call still runs");
+    guard.release().await.unwrap();
+    assert_eq!(shown(url, "hourly")["status"], "hold_at_least");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn show_explains_a_key_on_every_topology() {
+    each_topology(Duration::ZERO, async |fixture| {
+        a_leader_and_hold_at_least_are_told_from_a_plain_lock(&fixture).await;
+        if fixture.name() != Topology::Redlock.name() {
+            a_cached_result_is_shown_and_its_value_only_on_request(&fixture).await;
+            the_jobs_that_hold_up_a_key_are_shown(&fixture).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_failing_job_is_shown_first_however_many_wait_behind_it() {
+    // More than the Redis script walks in one call.
+    const BEHIND: usize = 2_100;
+    for fixture in [Fixture::redis().await, Fixture::postgres().await] {
+        let (url, locks) = (fixture.url(), fixture.manager());
+        let first = failing_job(locks, 7).await.to_string();
+        for _ in 0..BEHIND / 100 {
+            try_join_all((0..100).map(|_| remind(locks, 7))).await.unwrap();
+        }
+        let object = shown(url, "mail:7");
+        assert_eq!(object["jobs"][0]["ticket"], first);
+        assert_eq!(object["job_count"], BEHIND + 1);
+        assert_eq!(run(url, &["show", "mail:7"]).line("more"), "and 2081 more");
+        assert_eq!(run(url, &["queue"]).line("more"), "and 2001 more");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_result_of_an_earlier_version_is_shown_without_the_time_of_its_call() {
+    let server = RedisServer::start();
+    charge(&web_1(&server).await, 7).await.unwrap();
+    let name = server.cli(&["KEYS", "*result*"]);
+    let record = r#"{"function":"shop::charge","value":7}"#;
+    server.cli(&["SET", name.trim(), record, "PX", "3600000"]);
+    let result = &shown(&server.url(), "charge:7")["result"];
+    assert_eq!(
+        json!([result["function"], result["cached_at"]]),
+        json!(["shop::charge", null])
+    );
+    assert!(result["expires_at"].is_string(), "{result}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_whose_jobs_cannot_be_read_is_not_called_free() {
+    let server = RedisServer::start();
+    let locks = web_1(&server).await;
+    failing_job(&locks, 7).await;
+    server.cli(&[
+        "ACL", "SETUSER", "operator", "on", ">secret", "+@all", "-hget", "~*", "&*",
+    ]);
+    let url = server.url_with("operator:secret@", "");
+    assert_eq!(run(&url, &["show", "mail:7"]).code, 3);
+    let _guard = locks.lock("mail:7").acquire().await.unwrap();
+    let said = run(&url, &["show", "mail:7"]);
+    assert!(said.code == 0 && said.output.contains("web-1"), "{said:?}");
+    assert!(said.errors.contains("could not read the jobs"), "{said:?}");
+}
