@@ -73,7 +73,7 @@ pub enum LockError {
     /// The call specifies no manager, and none is installed. Call
     /// [`install`](crate::LockManager::install) at application startup.
     #[error(
-        "no lock manager{}: call `LockManager::connect(url).await?.install()?` at application startup, or write `manager = …` in the attribute",
+        "no lock manager{}: call `LockManager::connect(url).await?.install()?` at application startup, or write `manager = …` in the attribute; in a test, write `let _guard = manager.set_default();`",
         for_key(.key.as_ref())
     )]
     #[non_exhaustive]

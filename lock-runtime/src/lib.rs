@@ -51,6 +51,7 @@ mod call;
 #[doc(hidden)]
 pub mod cli;
 mod context;
+mod election;
 #[cfg(feature = "once")]
 mod encoding;
 mod error;
@@ -78,6 +79,7 @@ mod telemetry;
 pub use backend::net::tls::Tls;
 pub use builder::LockManagerBuilder;
 pub use call::return_type::Skipped;
+pub use election::campaign::Leadership;
 pub use error::{LockError, LostReason};
 pub use fence::Fence;
 pub use guard::LockGuard;
@@ -108,6 +110,7 @@ pub use lease::reentrancy::current;
 pub use lock_macros::distributed_lock;
 pub use manager::LockManager;
 pub use manager::holder_stream::Holders;
+pub use manager::thread_default::DefaultGuard;
 #[cfg(feature = "queue")]
 pub use queue::{
     Cancellation, FailureReason, InvalidTicket, Job, JobOutcome, JobState, Outcome, Queue, QueueCounts, Queued, Ticket,

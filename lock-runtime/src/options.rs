@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::error::LockError;
-use crate::key::Key;
+use crate::key::{Key, Keys};
 use crate::telemetry::metrics::LockMetrics;
 
 /// The shortest ttl. With a shorter one, a single slow reply would end the lease.
@@ -51,7 +51,7 @@ pub(crate) enum OnLost {
 pub(crate) enum StoppedBy {
     /// The caller, by dropping the call. That is usually an accident, so it logs a warning.
     Caller,
-    /// Leader election (`lead`) or a worker, both of which drop bodies by design.
+    /// Leader election, a periodic job or a worker, all of which drop bodies by design.
     Library,
 }
 
@@ -211,14 +211,51 @@ impl CallOptions {
     pub(crate) fn lead(mut self, key: &Key) -> Result<Self, LockError> {
         self.stopped_by = StoppedBy::Library;
         let (option, reason) = match (self.wait, self.on_lost) {
-            (Some(wait), _) if wait != MAX_DURATION => ("wait", "`lead` always waits without a limit; remove `wait`"),
+            (Some(wait), _) if wait != MAX_DURATION => {
+                ("wait", "leader election always waits without a limit; remove `wait`")
+            }
             (_, OnLost::Continue) => (
                 "continue_when_lost",
-                "`lead` always drops the work when the lease is lost, because another replica takes over; remove `continue_when_lost`",
+                "a leader always steps down when its lease is lost, because another replica takes over; remove `continue_when_lost`",
             ),
             (_, OnLost::Abort) => return Ok(self.wait_forever()),
         };
         Err(LockError::invalid_option(Some(key), option, reason))
+    }
+
+    /// Adapts the options for a periodic job: the call waits for the backend, but not for a holder.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidOption`] for an option that contradicts the schedule.
+    pub(crate) fn periodic(mut self, keys: &Keys) -> Result<Self, LockError> {
+        let one_at_a_time = "runs of a periodic job never overlap";
+        let has_wait = self.wait.is_some_and(|wait| wait != MAX_DURATION);
+        let contradictions = [
+            ("lock_all", keys.are_several(), "a periodic job has a single key"),
+            ("wait", has_wait, "`every` always waits without a limit"),
+            (
+                "hold_at_least",
+                self.hold_at_least.is_some(),
+                "`every` already runs each tick only once",
+            ),
+            ("continue_when_lost", self.on_lost == OnLost::Continue, one_at_a_time),
+            ("reentrant", self.reentrant, one_at_a_time),
+            ("shared", self.shared, one_at_a_time),
+            ("permits", self.permits > Some(1), one_at_a_time),
+        ];
+        if let Some((option, _, reason)) = contradictions.into_iter().find(|(_, is_set, _)| *is_set) {
+            let reason = format!("{reason}; remove `{option}`");
+            return Err(LockError::invalid_option(Some(keys.first()), option, reason));
+        }
+        (self.on_conflict, self.stopped_by) = (OnConflict::Skip, StoppedBy::Library);
+        Ok(self)
+    }
+
+    /// Makes the call wait without a limit, whatever its conflict policy was.
+    pub(crate) const fn waiting_forever(mut self) -> Self {
+        self.on_conflict = OnConflict::Retry;
+        self.wait_forever()
     }
 
     #[must_use]

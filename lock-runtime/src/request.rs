@@ -2,29 +2,20 @@
 
 use std::future::Future;
 use std::panic::Location;
+#[cfg(feature = "once")]
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
-use tokio::task::unconstrained;
-
-use crate::background::backoff::JitteredBackoff;
 #[cfg(feature = "once")]
 use crate::cached_result::{Fingerprint, ResultSpec, fingerprint};
 #[cfg(feature = "once")]
 use crate::call::once::result_codec;
-use crate::context::outage_log::LogThrottle;
 use crate::error::LockError;
 use crate::guard::LockGuard;
 use crate::key::{Key, Keys};
-use crate::lease::{Lease, run};
+use crate::lease::run;
 use crate::manager::LockManager;
-use crate::options::{CallOptions, Caller};
-use crate::telemetry;
-
-/// The range of the delay before `lead` retries, if its login was refused or a permission is
-/// missing.
-const REFUSED_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+use crate::options::CallOptions;
 
 /// A request for one lock ([`LockManager::lock`]) or several ([`LockManager::lock_all`]). It has
 /// the same options as the attribute.
@@ -209,7 +200,7 @@ impl LockRequest {
     }
 
     /// Splits the request into its parts. Fails if it has a fingerprint, which needs `run_once`.
-    fn without_result(self) -> Result<(LockManager, Keys, CallOptions), LockError> {
+    pub(crate) fn without_result(self) -> Result<(LockManager, Keys, CallOptions), LockError> {
         #[cfg(feature = "once")]
         if self.fingerprint.is_some() {
             return Err(LockError::invalid_option(
@@ -363,79 +354,5 @@ impl LockRequest {
             .run_once(key, &options, (spec, result_codec), &mut handle, pin!(body))
             .await;
         run::end(handle, outcome?).await
-    }
-
-    /// Leader election: runs `work` on one replica at a time. Use it for long-running work, such as
-    /// a projection, a scheduler, or a loop that polls a feed.
-    ///
-    /// Waits without a limit until this replica holds the lock, even while the backend is
-    /// unavailable or refuses logins, and then calls `work`. If the lease is lost, `lead` drops the
-    /// future of `work`, waits for the lock again, and calls `work` with a new lease and a larger
-    /// fencing token. When `work` finishes, `lead` returns its output, and another replica becomes
-    /// the leader.
-    ///
-    /// ```
-    /// # async fn project(_lease: &lock_runtime::Lease) {}
-    /// # async fn example(locks: lock_runtime::LockManager) {
-    /// let leading = tokio::spawn(async move {
-    ///     let leads = locks.lock("projector").lead(|lease| async move {
-    ///         loop {
-    ///             project(&lease).await; // one step; `lease.fence()` protects what it writes
-    ///         }
-    ///     });
-    ///     leads.await
-    /// });
-    /// # leading.abort();
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// - [`LockError::ShutDown`] as soon as [`LockManager::shutdown`] begins. A leader gets no
-    ///   grace period, because its work may never finish. The future of `work` is dropped, and the
-    ///   next replica takes over immediately.
-    /// - [`LockError::InvalidOption`] with [`wait`](Self::wait) or
-    ///   [`continue_when_lost`](Self::continue_when_lost), which have no meaning here.
-    /// - Any error of [`acquire`](Self::acquire) that waiting cannot fix, which is returned
-    ///   immediately.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, first the future of `work` is dropped, then the lock is released.
-    pub async fn lead<F: Future>(self, mut work: impl FnMut(Lease) -> F) -> Result<F::Output, LockError> {
-        let (manager, keys, options) = self.without_result()?;
-        let options = options.lead(keys.first())?;
-        let shutdown = pin!(unconstrained(manager.0.context.closed_to(Caller::Outside)));
-        let leading = pin!(async {
-            let mut refusals = LogThrottle::default();
-            let mut delays = JitteredBackoff::new(REFUSED_BACKOFF.0, REFUSED_BACKOFF.1);
-            loop {
-                let handle = match manager.acquire(keys.clone(), &options).await {
-                    Ok(handle) => handle,
-                    // The login was refused, or a permission is missing. Keep retrying, so that
-                    // this replica recovers without a restart once that is fixed.
-                    Err(LockError::Unavailable { reason, .. }) => {
-                        let (context, background) = (&manager.0.context, manager.0.background(keys.first())?);
-                        if refusals.is_due(background.clock.now()) {
-                            telemetry::campaign_refused(keys.first(), context.redact_keys, &reason);
-                        }
-                        background.sleep(delays.next()).await;
-                        continue;
-                    }
-                    Err(error) => return Err(error),
-                };
-                let lease = handle.lease().clone();
-                match run::run(handle, options.on_lost, async { work(lease).await }).await {
-                    Err(LockError::Lost { .. }) => {}
-                    ended => return ended,
-                }
-            }
-        });
-        match select(shutdown, leading).await {
-            Either::Left(_) => Err(LockError::ShutDown {
-                key: Some(keys.first().clone()),
-            }),
-            Either::Right((ended, _)) => ended,
-        }
     }
 }

@@ -162,6 +162,7 @@ impl<'a> Attempt<'a> {
                 self.timeout = self.timeout.saturating_mul(2);
             }
             self.record_failure(claim.key(), sent, &failure);
+            self.acquirer.breaker.record_failure(sent, now, &failure);
             NotGranted::Failed(failure)
         })?;
         (self.failing, self.latency) = (None, now.since(sent));
@@ -169,6 +170,7 @@ impl<'a> Attempt<'a> {
             self.busy_key = holder.as_ref().map(|holder| holder.key_index);
             self.compare_permits(claim, holder.as_ref());
         }
+        self.acquirer.breaker.record_reply(now);
         context.backend_replied(now, &Telemetry::DISABLED);
         match reply {
             Acquired::Granted { fences, free_permits } => {

@@ -2,6 +2,7 @@
 //! wait times out.
 
 pub(crate) mod attempt;
+mod circuit_breaker;
 pub(crate) mod first_request_limits;
 mod multi_key;
 mod reservation;
@@ -18,6 +19,7 @@ use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::acquire::attempt::{Attempt, NotGranted, new_claim};
+use crate::acquire::circuit_breaker::CircuitBreaker;
 use crate::acquire::first_request_limits::{Limit, Permit};
 use crate::acquire::wait_entry::{REPLY_GRACE, WaitEntry};
 use crate::acquire::wait_queues::WaitQueues;
@@ -50,6 +52,7 @@ pub(crate) type PendingAcquire = BoxFuture<'static, Result<LeaseHandle, LockErro
 pub(crate) struct Acquirer {
     pub(crate) active_leases: Arc<ActiveLeases>,
     pub(crate) waiters: Arc<WaitQueues>,
+    breaker: Arc<CircuitBreaker>,
 }
 
 impl Acquirer {
@@ -60,6 +63,7 @@ impl Acquirer {
         Self {
             active_leases: Arc::new(ActiveLeases::new(context, background, next_holder)),
             waiters,
+            breaker: Arc::default(),
         }
     }
 
@@ -75,6 +79,15 @@ impl Acquirer {
         &self.active_leases.background
     }
 
+    /// Fails a call that does not wait for the backend, if the [circuit breaker](circuit_breaker) is
+    /// open.
+    pub(crate) fn admit(&self, key: &Key, wait: WaitLimits) -> Result<(), LockError> {
+        match wait.backend {
+            None => self.breaker.admit(&self.active_leases, key),
+            Some(_) => Ok(()),
+        }
+    }
+
     /// Acquires all locks of `keys`, or none. The keys must already include the namespace.
     ///
     /// Cancel safe: after a drop, whatever it has locked is released in the background.
@@ -85,6 +98,7 @@ impl Acquirer {
                 key: Some(keys.first().clone()),
             });
         }
+        self.admit(keys.first(), options.wait)?;
         let telemetry = || Telemetry::capture(context.redact_keys);
         let started = self.clock().now().minus(options.delay);
         // An exclusive multi-key call that may wait skips its first request if one of its keys is
@@ -138,7 +152,12 @@ impl Acquirer {
                 position.wait().await
             }
             (NotGranted::Busy(holder) | NotGranted::Queued(holder), _) => Err(LockError::held_by(keys, waited, holder)),
-            (NotGranted::Failed(failure), _) => Err(failure.into_lock_error(key)),
+            (NotGranted::Failed(failure), _) => {
+                if options.wait.backend.is_none() {
+                    self.breaker.record_failed_call(&self.active_leases);
+                }
+                Err(failure.into_lock_error(key))
+            }
             (NotGranted::ShutDown, _) => Err(LockError::ShutDown { key: Some(key.clone()) }),
         }
     }

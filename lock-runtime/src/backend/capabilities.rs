@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Admin;
 #[cfg(feature = "once")]
 use super::ResultStore;
 #[cfg(feature = "queue")]
 use super::job_store::JobStore;
 use super::release_retries::ReleaseRetries;
+use super::{Admin, ScheduleStore};
 use crate::error::LockError;
 use crate::key::Key;
 
@@ -22,6 +22,7 @@ pub(crate) struct Capabilities {
     pub(crate) results: Option<Arc<dyn ResultStore>>,
     #[cfg(feature = "queue")]
     pub(crate) jobs: Option<Arc<dyn JobStore>>,
+    pub(crate) schedules: Option<Arc<dyn ScheduleStore>>,
     /// A lock can have several holders.
     pub(crate) has_shared_holders: bool,
     /// Locks and jobs can be used in the application's database transactions.
@@ -59,6 +60,10 @@ impl Capabilities {
     #[cfg(feature = "queue")]
     pub(crate) fn jobs(&self, key: Option<&Key>) -> Result<&Arc<dyn JobStore>, LockError> {
         require(self.jobs.as_ref(), key, "`on_conflict = \"queue\"`", ALL_BUT_REDLOCK)
+    }
+
+    pub(crate) fn schedules(&self, key: &Key) -> Result<&Arc<dyn ScheduleStore>, LockError> {
+        require(self.schedules.as_ref(), Some(key), "`every`", ALL_BUT_REDLOCK)
     }
 
     pub(crate) fn require_shared_holders(&self, key: &Key) -> Result<(), LockError> {

@@ -25,6 +25,7 @@ pub(crate) mod redis;
 pub(crate) mod release_retries;
 #[cfg(feature = "once")]
 mod result_store;
+mod schedule_store;
 pub(crate) mod settings;
 mod subscription;
 pub(crate) mod url;
@@ -46,6 +47,7 @@ pub(crate) use self::error::{
 };
 #[cfg(feature = "once")]
 pub(crate) use self::result_store::ResultStore;
+pub(crate) use self::schedule_store::{LastSuccess, NewSuccess, ScheduleStatus, ScheduleStore};
 pub(crate) use self::subscription::{AnyOf, Notification, SubscribeTo, Subscription};
 use crate::background::runtime::{Deadline, RuntimeRef};
 use crate::error::LockError;

@@ -387,7 +387,7 @@ impl<R> Call<R> {
 /// Returns the key and the call's manager, falling back to the installed manager.
 fn find_manager(key: Template, manager: Option<Arc<dyn AnyManager>>) -> Result<(Key, LockManager), LockError> {
     let key = key.key();
-    match manager.map(AnyManager::manager).or_else(LockManager::installed) {
+    match manager.map(AnyManager::manager).or_else(LockManager::current) {
         Some(manager) => Ok((key, manager)),
         None => Err(key.check().err().unwrap_or(LockError::NoManager { key: Some(key) })),
     }

@@ -5,6 +5,7 @@ pub(crate) mod holder_stream;
 pub(crate) mod mock_backend;
 #[cfg(feature = "once")]
 pub(crate) mod run_once;
+pub(crate) mod thread_default;
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -146,6 +147,14 @@ impl LockManager {
     /// after 5 s at most. [`LockError::ShutDown`] after a shutdown.
     pub fn holders(&self, prefix: impl Into<String>) -> Holders {
         Holders::new(self.clone(), prefix.into())
+    }
+
+    /// Returns the last success of the periodic job with this key.
+    #[cfg(feature = "cli-core")]
+    pub(crate) async fn last_success(&self, key: Key) -> Result<Option<crate::backend::LastSuccess>, LockError> {
+        let schedules = self.0.context.capabilities.schedules(&key)?;
+        let status = self.request(key, async |name| schedules.status(name, INSPECT_TIMEOUT).await);
+        Ok(status.await?.last)
     }
 
     fn own_fence(&self, token: Uuid) -> Option<Fence> {

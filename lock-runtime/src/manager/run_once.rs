@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
+use futures_util::future::{OptionFuture, try_join};
 use serde_json::value::RawValue;
 use tokio::task::unconstrained;
 
@@ -58,7 +58,8 @@ impl From<LockError> for NotAcquired {
 
 impl LockManager {
     /// Removes the cached result for `key`, so that the next call with `once` runs its body.
-    /// Returns true if a result was cached.
+    /// If `key` belongs to a [periodic job](crate::LockRequest::every), removes its last success,
+    /// so that the current tick runs again. Returns true if something was removed.
     ///
     /// # Errors
     ///
@@ -66,8 +67,17 @@ impl LockManager {
     pub async fn forget(&self, key: impl Into<Key>) -> Result<bool, LockError> {
         let key = key.into();
         let results = self.0.context.capabilities.results(&key)?;
-        self.request(key, async |name| results.forget(name, INSPECT_TIMEOUT).await)
-            .await
+        let schedules = self.0.context.capabilities.schedules(&key)?;
+        self.request(key, async |name| {
+            let (result, success) = (
+                results.forget(name, INSPECT_TIMEOUT),
+                schedules.forget(name, INSPECT_TIMEOUT),
+            );
+            try_join(result, success)
+                .await
+                .map(|(result, success)| result || success)
+        })
+        .await
     }
 
     /// Returns the cached result, or runs `body` under the lock. The inner error means that the
@@ -147,6 +157,7 @@ impl LockManager {
         let wait = self.0.context.resolve_options(options, key)?.wait;
         let (context, mut named) = (&self.0.context, key.clone());
         context.add_namespace(&mut named)?;
+        self.0.acquirer(key)?.admit(key, wait)?;
         let (permit, mut delay) = self.permit_to_read(&named, wait).await?;
         let waiter = context.result_waiters.subscribe(named.name());
         if context.is_closed_to(Caller::InBody) {

@@ -163,7 +163,7 @@ impl<R> JobCall<R> {
     /// Returns the key if it has unfinished jobs. The call must then be enqueued behind them, even
     /// if the lock is free.
     fn key_with_unfinished_jobs(&self) -> impl Future<Output = Result<Option<Key>, LockError>> + use<R> {
-        let manager = self.manager.clone().or_else(LockManager::installed);
+        let manager = self.manager.clone().or_else(LockManager::current);
         let (key, options) = (self.inner.requested_key().cloned(), self.inner.options());
         async move {
             match manager.zip(key) {
@@ -193,7 +193,7 @@ impl<R> JobCall<R> {
             let ticket = prepared_job::finish(self.prepare(arguments));
             return BodyOutcome::Refused((self.returns.queued)(ticket));
         }
-        let manager = self.manager.take().or_else(LockManager::installed);
+        let manager = self.manager.take().or_else(LockManager::current);
         let stored = match (manager, self.taken.take()) {
             (Some(manager), Some(key)) => {
                 Box::pin(enqueue::enqueue(&manager, key, self.function, self.delay, arguments)).await

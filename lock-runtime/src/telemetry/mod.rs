@@ -194,8 +194,20 @@ pub(crate) fn conflict(error: &LockError, redact: bool) {
     }
 }
 
-pub(crate) fn campaign_refused(key: &Key, redact: bool, reason: &str) {
-    warn!(key = %shown(key, redact), reason, "the lock backend refuses requests from this replica, so it cannot become the leader; retrying");
+pub(crate) fn candidate_refused(key: &Key, redact: bool, reason: &str) {
+    warn!(key = %shown(key, redact), reason, "requests to the lock backend fail, so this replica cannot become the leader or run the periodic job; retrying");
+}
+
+pub(crate) fn periodic_run_failed(key: &Key, redact: bool, tick_ms: u64, error: &str) {
+    warn!(key = %shown(key, redact), tick_ms, error, "a run of a periodic job failed; it is retried until the next tick is due");
+}
+
+pub(crate) fn success_not_recorded(key: &Key, redact: bool, tick_ms: u64, reason: &str) {
+    warn!(key = %shown(key, redact), tick_ms, reason, "could not record the success of a periodic job, so another replica may repeat the run; retrying");
+}
+
+pub(crate) fn success_in_future(key: &Key, redact: bool, ahead_ms: u64) {
+    warn!(key = %shown(key, redact), ahead_ms, "the server's clock went back, so a periodic job pauses until the clock passes its last success; `distributed-lock forget` ends the pause");
 }
 
 pub(crate) fn permits_differ(key: &Key, redact: bool, permits: u32, others: u32) {

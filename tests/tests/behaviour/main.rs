@@ -12,6 +12,7 @@
 )]
 
 mod cached_results;
+mod campaign;
 mod cancellation;
 mod compensation;
 mod conflicts;
@@ -35,6 +36,7 @@ mod once;
 mod operators;
 mod order;
 mod paused_clock;
+mod periodic;
 mod policies;
 mod properties;
 mod redis_layout;
@@ -49,6 +51,7 @@ mod shutdown_nested;
 mod subscribers;
 mod support;
 mod templates;
+mod thread_default;
 mod tracing;
 mod urls;
 mod validity;

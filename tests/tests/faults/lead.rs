@@ -1,13 +1,14 @@
-//! `lead` while the server is unavailable.
+//! Leaders and periodic jobs while the server is unavailable.
 
+use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
 use lock_runtime::LockManager;
-use lock_tests::{RedisServer, spawn, within};
+use lock_tests::{Fixture, Proxy, RedisServer, Topology, eventually, spawn, within};
 use tokio::sync::mpsc::unbounded_channel;
 
-use crate::support::LATE;
+use crate::support::{LATE, behind_proxy, redis};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_comes_back_after_each_outage() {
@@ -45,4 +46,87 @@ async fn a_standby_keeps_campaigning_while_logins_are_refused() {
     lock_tests::eventually("a warning", LATE, async || !traces.events(is_warning).is_empty()).await;
     server.cli(&["ACL", "SETUSER", "app", "on"]);
     assert_eq!(within(LATE, "a leader", leading).await.unwrap().unwrap(), "led");
+}
+
+#[tokio::test]
+async fn a_leader_that_is_cut_off_steps_down_before_the_next_one_leads() {
+    for topology in [Topology::Redis, Topology::Postgres] {
+        let fixture = Fixture::remote(topology, Duration::ZERO).await;
+        let port = fixture.proxies()[0].port();
+        let replica = async || {
+            let proxy = Proxy::with_rtt(port, Duration::from_millis(40));
+            let url = fixture
+                .url()
+                .replace(&format!(":{port}"), &format!(":{}", proxy.port()));
+            let locks = LockManager::connect(&url).await.unwrap();
+            (
+                proxy,
+                locks.lock("controller").ttl(Duration::from_secs(2)).campaign().unwrap(),
+            )
+        };
+        let replicas = [replica().await, replica().await];
+        // Reads the old leader last, so that a correct change of the leader cannot look like two.
+        let leads_alone = async |new: usize| {
+            let leads = replicas[new].1.is_leader();
+            assert!(!(leads && replicas[1 - new].1.is_leader()), "two leaders");
+            leads
+        };
+        for old in [0, 1, 0] {
+            replicas[1 - old].0.freeze();
+            eventually("a leader", LATE, async || leads_alone(old).await).await;
+            replicas[1 - old].0.thaw();
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_success_is_recorded_after_an_outage_and_its_run_is_not_repeated() {
+    let (server, proxy, locks) = behind_proxy().await;
+    let mut runs = 0;
+    let job = locks.lock("sweep").every(Duration::from_secs(1_000_000_000), |_| {
+        runs += 1;
+        proxy.refuse(true);
+        proxy.cut();
+        async { Ok::<_, Infallible>(()) }
+    });
+    let (ended, ()) = tokio::join!(job, async {
+        eventually("retries", LATE, async || proxy.refused() > 3).await;
+        proxy.refuse(false);
+        let is_recorded = || server.keys().iter().any(|key| key.contains(":success:"));
+        eventually("the record", LATE, async || {
+            is_recorded() && !server.exists("lock:sweep")
+        })
+        .await;
+        locks.shutdown(LATE).await;
+    });
+    ended.unwrap();
+    assert_eq!(runs, 1);
+}
+
+#[tokio::test]
+async fn no_tick_runs_before_a_recorded_one_and_a_warning_says_why() {
+    let ((server, locks), traces) = (redis().await, lock_tests::traces::Traces::of_process());
+    let (began, mut runs) = unbounded_channel();
+    let job = |period| {
+        let began = began.clone();
+        spawn(
+            locks
+                .lock("clock")
+                .every(period, move |tick| std::future::ready(began.send(tick))),
+        )
+    };
+    let first = job(Duration::from_secs(1_000_000_000));
+    within(LATE, "a run", runs.recv()).await;
+    let record = || server.keys().into_iter().find(|key| key.contains(":success:"));
+    eventually("the record", LATE, async || record().is_some()).await;
+    first.abort();
+    // This is the record that a server leaves whose clock was far ahead.
+    server.cli(&["SET", &record().unwrap(), "9000000000000 9000000000000 100 host:1"]);
+    let second = job(Duration::from_millis(100));
+    let is_warning = |event: &lock_tests::traces::Traced| event.fields.say("the server's clock went back");
+    eventually("a warning", LATE, async || !traces.events(is_warning).is_empty()).await;
+    assert!(runs.is_empty());
+    assert!(locks.forget("clock").await.unwrap());
+    within(LATE, "a run", runs.recv()).await;
+    second.abort();
 }

@@ -16,6 +16,7 @@ mod cancelled;
 mod connect;
 mod credentials;
 mod dropped;
+mod fail_fast;
 mod fences;
 mod flapping;
 mod harness;

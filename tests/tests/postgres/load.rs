@@ -239,3 +239,22 @@ async fn a_backlog_is_counted_without_reading_it() {
     );
     assert!((1..15_000).contains(&visited.parse().unwrap()), "{visited}");
 }
+
+#[tokio::test]
+async fn no_connection_outlives_the_guard_of_a_default_manager() {
+    #[lock_runtime::distributed_lock(key = "order", on_conflict = "retry")]
+    async fn ship() -> Result<(), lock_runtime::LockError> {
+        tokio::task::yield_now().await;
+        Ok(())
+    }
+
+    let database = TestDatabase::new();
+    let guard = connect(&database.url()).await.set_default();
+    for shipped in join_all((0..3).map(|_| ship())).await {
+        shipped.unwrap();
+    }
+    drop(guard);
+    let connections = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'distributed-lock'";
+    // Blocks the runtime, because a test's runtime need not run again after the test.
+    lock_tests::eventually_blocking("no connections", SOON, || database.sql(connections) == "0");
+}

@@ -11,3 +11,4 @@ mod duplicate_path;
 mod exclusion;
 mod exits;
 mod interop;
+mod periodic;

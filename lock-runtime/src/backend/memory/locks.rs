@@ -10,7 +10,10 @@ use uuid::Uuid;
 #[cfg(feature = "queue")]
 use super::jobs::NamespaceJobs;
 use crate::backend::notifier::{Notifier, NotifierSubscription};
-use crate::backend::{AcquireRequest, Acquired, AfterRelease, Claim, Fences, OwnerToken, Released, Renewed};
+use crate::backend::{
+    AcquireRequest, Acquired, AfterRelease, Claim, Fences, LastSuccess, NewSuccess, OwnerToken, Released, Renewed,
+    ScheduleStatus,
+};
 use crate::background::clock::{BootInstant, Clock};
 use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
@@ -35,6 +38,8 @@ struct LockTableState {
     /// The cached results and their expiry times.
     #[cfg(feature = "once")]
     results: HashMap<String, (String, BootInstant)>,
+    /// The last success of each periodic job.
+    successes: HashMap<String, LastSuccess>,
     /// The owner tokens of recently force-released locks, and who released them.
     released_by_force: VecDeque<(Uuid, String)>,
     /// Unused entries are removed when `locks` or `topics` reaches this size.
@@ -98,13 +103,16 @@ fn micros(duration: Duration) -> u64 {
 }
 
 impl FenceCounter {
+    fn unix_micros(&self, now: BootInstant) -> u64 {
+        let (wall, moment) = self.origin;
+        // A paused clock may be before `origin`.
+        (wall + micros(now.since(moment))).saturating_sub(micros(moment.since(now)))
+    }
+
     /// Reserves `count` fencing tokens. The first is the time in microseconds, or the last token
     /// plus one if that is larger.
     fn next(&mut self, now: BootInstant, count: u64) -> Fences {
-        let (wall, moment) = self.origin;
-        // A paused clock may be before `origin`.
-        let time = (wall + micros(now.since(moment))).saturating_sub(micros(moment.since(now)));
-        let first = time.max(self.last + 1);
+        let first = self.unix_micros(now).max(self.last + 1);
         self.last = first + count - 1;
         Fences {
             first: Fence::from(first),
@@ -299,6 +307,36 @@ impl LockTable {
     #[cfg(feature = "once")]
     pub(super) fn forget(&self, name: &str, now: BootInstant) -> bool {
         self.state().results.remove(name).is_some_and(|(_, until)| until > now)
+    }
+
+    pub(super) fn schedule_status(&self, name: &str, now: BootInstant) -> ScheduleStatus {
+        let state = self.state();
+        ScheduleStatus {
+            now_ms: state.fences.unix_micros(now) / 1_000,
+            last: state.successes.get(name).cloned(),
+        }
+    }
+
+    pub(super) fn record_success(&self, name: &str, success: &NewSuccess, now: BootInstant) {
+        let mut state = self.state();
+        if state
+            .successes
+            .get(name)
+            .is_none_or(|last| last.tick_ms < success.tick_ms)
+        {
+            let last = LastSuccess {
+                tick_ms: success.tick_ms,
+                finished_ms: state.fences.unix_micros(now) / 1_000,
+                period_ms: success.period_ms,
+                owner: success.owner.clone(),
+            };
+            state.successes.insert(name.to_owned(), last);
+        }
+    }
+
+    #[cfg(feature = "once")]
+    pub(super) fn forget_success(&self, name: &str) -> bool {
+        self.state().successes.remove(name).is_some()
     }
 
     /// Subscribes to the release of a lock, or to a job channel.

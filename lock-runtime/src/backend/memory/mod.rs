@@ -15,7 +15,8 @@ use futures_util::stream::{self, BoxStream};
 use self::locks::LockTable;
 use crate::backend::{
     AcquireRequest, Acquired, Admin, AfterRelease, AnyOf, Backend, BackendFuture, BackendResult, BoxFuture,
-    Capabilities, Claim, HeldLock, Released, Renewed, SubscribeTo, Subscription,
+    Capabilities, Claim, HeldLock, NewSuccess, Released, Renewed, ScheduleStatus, ScheduleStore, SubscribeTo,
+    Subscription,
 };
 use crate::background::clock::Clock;
 use crate::mutex::Mutex;
@@ -99,6 +100,7 @@ impl Backend for MemoryBackend {
             jobs: Some(Arc::new(jobs::MemoryJobStore::new(Arc::clone(&self.store), namespace))),
             #[cfg(feature = "once")]
             results: Some(Arc::clone(&self) as _),
+            schedules: Some(Arc::clone(&self) as _),
             admin: Some(self),
             has_shared_holders: true,
             ..Capabilities::default()
@@ -198,6 +200,22 @@ impl crate::backend::ResultStore for MemoryBackend {
 
     fn forget<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, bool> {
         ready(Ok(self.store.forget(name, Clock::for_caller().now())))
+    }
+}
+
+impl ScheduleStore for MemoryBackend {
+    fn status<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, ScheduleStatus> {
+        ready(Ok(self.store.schedule_status(name, Clock::for_caller().now())))
+    }
+
+    fn record<'a>(&'a self, name: &'a str, success: &'a NewSuccess, _timeout: Duration) -> BackendFuture<'a, ()> {
+        self.store.record_success(name, success, Clock::for_caller().now());
+        ready(Ok(()))
+    }
+
+    #[cfg(feature = "once")]
+    fn forget<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, bool> {
+        ready(Ok(self.store.forget_success(name)))
     }
 }
 

@@ -55,7 +55,10 @@ impl From<Request<'_>> for Encoded {
         let names = match &request {
             Request::Acquire(acquire) => &acquire.names[..],
             Request::Release(release) | Request::ReleaseWithResult(release) => &release.names,
-            Request::Inspect { names } | Request::ForceRelease { names, .. } | Request::Forget { names } => names,
+            Request::Inspect { names }
+            | Request::ForceRelease { names, .. }
+            | Request::Forget { names, .. }
+            | Request::RecordSuccess { names, .. } => names,
             _ => &[],
         };
         let mut encoded = Self::new(&request, names);

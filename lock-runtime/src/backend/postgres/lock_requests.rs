@@ -43,7 +43,18 @@ pub(super) enum Request<'a> {
         key: &'a str,
     },
     Forget {
+        kind: &'a str,
         names: [&'a str; 1],
+    },
+    ScheduleStatus {
+        name: &'a str,
+    },
+    RecordSuccess {
+        names: [&'a str; 1],
+        tick_ms: u64,
+        period_ms: u64,
+        owner: &'a str,
+        retention_ms: u64,
     },
     Sweep,
 }

@@ -33,8 +33,8 @@ use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
     AcquireRequest, Acquired, Admin, AfterRelease, Backend, BackendError, BackendFuture, BackendResult, BoxFuture,
-    Capabilities, Claim, HeldLock, REPLY_TIMEOUT, Released, Renewed, ResultStore, SubscribeTo, Subscription, invalid,
-    runtime_ended,
+    Capabilities, Claim, HeldLock, LastSuccess, NewSuccess, REPLY_TIMEOUT, Released, Renewed, ResultStore,
+    ScheduleStatus, ScheduleStore, SubscribeTo, Subscription, invalid, runtime_ended,
 };
 #[cfg(feature = "cli-core")]
 use crate::backend::{AllNamespaces, Search, SearchPage};
@@ -331,6 +331,7 @@ impl Backend for PostgresBackend {
             ))),
             results: Some(Arc::clone(&self) as _),
             releases: self.database.releases.clone(),
+            schedules: Some(Arc::clone(&self) as _),
             admin: Some(self),
             has_shared_holders: true,
             has_transactions: true,
@@ -499,7 +500,46 @@ impl ResultStore for PostgresBackend {
     }
 
     fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
-        self.send(Request::Forget { names: [name] }, timeout, Some((name, timeout)))
+        self.send(
+            Request::Forget {
+                kind: "result",
+                names: [name],
+            },
+            timeout,
+            Some((name, timeout)),
+        )
+    }
+}
+
+impl ScheduleStore for PostgresBackend {
+    fn status<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, ScheduleStatus> {
+        let status = self.send(Request::ScheduleStatus { name }, timeout, None);
+        Box::pin(status.map_ok(|(now_ms, record): (u64, Option<String>)| ScheduleStatus {
+            now_ms,
+            last: record.as_deref().and_then(LastSuccess::parse),
+        }))
+    }
+
+    fn record<'a>(&'a self, name: &'a str, success: &'a NewSuccess, timeout: Duration) -> BackendFuture<'a, ()> {
+        let request = Request::RecordSuccess {
+            names: [name],
+            tick_ms: success.tick_ms,
+            period_ms: success.period_ms,
+            owner: &success.owner,
+            retention_ms: success.retention_ms,
+        };
+        Box::pin(self.send::<IgnoredAny>(request, timeout, None).map_ok(drop))
+    }
+
+    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
+        self.send(
+            Request::Forget {
+                kind: "success",
+                names: [name],
+            },
+            timeout,
+            Some((name, timeout)),
+        )
     }
 }
 

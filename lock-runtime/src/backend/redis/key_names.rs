@@ -60,6 +60,11 @@ impl<'a> KeyNames<'a> {
         self.beside_lock("result:{", lock)
     }
 
+    /// The last success of the periodic job that uses `lock`.
+    pub(super) fn last_success(self, lock: &str) -> String {
+        self.beside_lock("success:{", lock)
+    }
+
     /// The key that stores the time of the next pause in which `lock` is left free for polling
     /// clients.
     pub(super) fn next_gap(self, lock: &str) -> String {

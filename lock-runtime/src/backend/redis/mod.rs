@@ -30,6 +30,7 @@ mod renew;
 mod reply;
 #[cfg(feature = "once")]
 mod result_store;
+mod schedule_store;
 mod scripts;
 mod server_check;
 mod subscriptions;
@@ -261,6 +262,7 @@ impl Backend for RedisBackend {
             #[cfg(feature = "once")]
             results: Some(Arc::clone(&self) as _),
             releases: self.0.releases.clone(),
+            schedules: Some(Arc::clone(&self) as _),
             admin: Some(self),
             has_shared_holders: true,
             ..Capabilities::default()

@@ -6,7 +6,7 @@ use redis::Value;
 use uuid::Uuid;
 
 pub(super) use super::client::reply::{text, unexpected};
-use crate::backend::{Acquired, BackendResult, Fences, Notification, Released, Renewed};
+use crate::backend::{Acquired, BackendResult, Fences, LastSuccess, Notification, Released, Renewed, ScheduleStatus};
 use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
 
@@ -194,6 +194,16 @@ pub(super) fn raw_value(reply: &Value) -> BackendResult<Option<&[u8]>> {
             Some(Value::BulkString(value)) => Ok(Some(without_mark(value))),
             _ => Err(unexpected(reply)),
         },
+        _ => Err(unexpected(reply)),
+    }
+}
+
+pub(super) fn schedule_status(reply: &Value) -> BackendResult<ScheduleStatus> {
+    match reply.as_sequence() {
+        Some([Value::Int(now_ms), record]) => Ok(ScheduleStatus {
+            now_ms: u64::try_from(*now_ms).map_err(|_| unexpected(reply))?,
+            last: text(record).as_deref().and_then(LastSuccess::parse),
+        }),
         _ => Err(unexpected(reply)),
     }
 }

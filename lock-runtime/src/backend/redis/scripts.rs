@@ -33,6 +33,9 @@ pub(super) static RELEASE_HOLDER: LuaScript = script!(with_wait_queues, "release
 pub(super) static RAISE_STREAM: LuaScript = script!("raise_fence_stream.lua");
 pub(super) static RENEW_HOLDERS: LuaScript = script!("lib/holders.lua", "renew_holders.lua");
 pub(super) static DELETE_PROBES: LuaScript = script!("delete_probes.lua");
+// For periodic jobs.
+pub(super) static SCHEDULE_STATUS: LuaScript = script!("schedule_status.lua");
+pub(super) static RECORD_SUCCESS: LuaScript = script!("record_success.lua");
 // For use during slot migration.
 pub(super) static SET_HOLDER_EXPIRY: LuaScript = script!("set_holder_expiry.lua");
 pub(super) static EXTEND_SHARED: LuaScript = script!("lib/holders.lua", "extend_shared.lua");

@@ -11,6 +11,7 @@
 mod contend;
 mod exit;
 mod lock;
+mod periodic;
 mod queue;
 
 use std::process::ExitCode;
@@ -27,8 +28,9 @@ fn main() -> ExitCode {
         ["contend", ref arguments @ ..] => contend::run(arguments),
         ["exit", ref arguments @ ..] => exit::run(arguments),
         ["lock", ref arguments @ ..] => lock::run(arguments),
+        ["periodic", ref arguments @ ..] => periodic::run(arguments),
         ["queue", ref arguments @ ..] => queue::run(arguments),
-        _ => panic!("usage: contend | distributed-lock | exit | lock | queue, and its arguments"),
+        _ => panic!("usage: contend | distributed-lock | exit | lock | periodic | queue, and its arguments"),
     }
     ExitCode::SUCCESS
 }

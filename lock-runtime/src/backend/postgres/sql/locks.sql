@@ -504,11 +504,28 @@ BEGIN
   RETURN 'true';
 END $$;
 
+-- Records a success of a periodic job, unless the same or a later tick is already recorded.
+CREATE OR REPLACE FUNCTION distributed_lock.record_success(request jsonb, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  lock_name text := request->'names'->>0;
+BEGIN
+  IF split_part(get_memo('success', lock_name), ' ', 1)::bigint >= (request->'tick_ms')::bigint THEN
+    RETURN 'false';
+  END IF;
+  PERFORM set_memo('success', lock_name,
+    concat_ws(' ', request->>'tick_ms', epoch_us(clock) / 1000, request->>'period_ms',
+      request->>'owner'),
+    from_ms((request->'retention_ms')::bigint));
+  RETURN 'true';
+END $$;
+
 CREATE OR REPLACE FUNCTION distributed_lock.forget(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
   -- Skip an expired row, because the open transaction of a new call may have locked it.
-  DELETE FROM memo WHERE kind = 'result' AND key = request->'names'->>0 AND until > clock;
+  DELETE FROM memo
+  WHERE kind = coalesce(request->>'kind', 'result') AND key = request->'names'->>0 AND until > clock;
   RETURN to_jsonb(FOUND);
 END $$;
 

@@ -198,6 +198,8 @@ BEGIN
       must_flush := must_flush OR request->'keep_ms' <> '0';
     WHEN 'inspect' THEN reply := inspect(request->'names'->>0, clock);
     WHEN 'list' THEN reply := list(request, clock);
+    WHEN 'schedule_status' THEN
+      reply := jsonb_build_array(epoch_us(clock) / 1000, get_memo('success', request->>'name'));
     WHEN 'register' THEN reply := register(request);
     WHEN 'sweep' THEN reply := sweep(clock);
     ELSE
@@ -207,6 +209,7 @@ BEGIN
         WHEN 'force_release' THEN force_release(request, clock)
         WHEN 'release_with_result' THEN release_with_result(request, clock)
         WHEN 'recall' THEN to_jsonb(get_memo(request->>'kind', request->>'key'))
+        WHEN 'record_success' THEN record_success(request, clock)
         WHEN 'forget' THEN forget(request, clock)
         ELSE apply_to_jobs(request, clock)
       END;

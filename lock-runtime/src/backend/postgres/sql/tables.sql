@@ -54,7 +54,8 @@ BEGIN
       PRIMARY KEY (name, token)
     ) WITH (fillfactor = 50, vacuum_truncate = false);
 
-    -- Values that expire: cached results of `once`, who force-released a lock, and how a job ended.
+    -- Values that expire: cached results of `once`, the last success of a periodic job, who
+    -- force-released a lock, and how a job ended.
     CREATE TABLE distributed_lock.memo (
       kind text COLLATE "C",
       key text COLLATE "C",

@@ -1,0 +1,199 @@
+//! A circuit breaker: during an outage, calls that do not wait fail at once instead of after their
+//! timeout.
+//!
+//! The breaker opens when all acquires have failed for five seconds. While calls keep arriving, a
+//! background task probes the backend, and the first reply closes the breaker. When calls stop
+//! arriving, the probes stop too. The outage may then end unnoticed, so the breaker forgets it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use crate::acquire::NO_WAIT_TIMEOUT;
+use crate::backend::{
+    AcquireRequest, Acquired, AfterRelease, BackendError, BackendErrorKind, Claim, OwnerToken, REPLY_TIMEOUT,
+};
+use crate::background::clock::{BootInstant, Clock};
+use crate::context::ManagerContext;
+use crate::error::LockError;
+use crate::key::{Key, RESERVED_PREFIX};
+use crate::lease::active_leases::ActiveLeases;
+use crate::mutex::Mutex;
+use crate::options::{Caller, LockMode};
+
+const OPENS_AFTER: Duration = Duration::from_secs(5);
+/// Probes start before the breaker opens. In a cluster, they then find the nodes that still work,
+/// and the breaker stays closed.
+const PROBES_AFTER: Duration = Duration::from_secs(3);
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+const PROBE_TTL: Duration = Duration::from_secs(2);
+/// The probes stop when no call has arrived or ended for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Without probes, a failure shows for this long that the outage is not over.
+const MAX_FAILURE_AGE: Duration = Duration::from_millis(700);
+/// The time of the last reply is stored with this precision, so that few calls write it.
+const REPLY_PRECISION: Duration = Duration::from_millis(100);
+
+#[derive(Default)]
+pub(crate) struct CircuitBreaker {
+    /// True if `state` has an outage. Calls check this first, so that they need no mutex otherwise.
+    is_failing: AtomicBool,
+    /// When the backend last replied to an acquire, as the nanoseconds of a [`BootInstant`].
+    last_reply: AtomicU64,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    outage: Option<Outage>,
+    /// True while the task that sends the probes runs.
+    is_probing: bool,
+}
+
+/// A series of failed acquires without a reply in between.
+struct Outage {
+    since: BootInstant,
+    last_failure: BootInstant,
+    probes_until: BootInstant,
+    reason: String,
+}
+
+impl CircuitBreaker {
+    /// Records a reply of the backend, which closes the breaker.
+    pub(crate) fn record_reply(&self, now: BootInstant) {
+        if now.since(BootInstant::from_nanos(self.last_reply.load(Ordering::Relaxed))) > REPLY_PRECISION {
+            self.last_reply.store(now.as_nanos(), Ordering::Relaxed);
+        }
+        if self.is_failing.load(Ordering::Relaxed) {
+            self.close(&mut self.state.lock());
+        }
+    }
+
+    fn close(&self, state: &mut State) {
+        state.outage = None;
+        self.is_failing.store(false, Ordering::Relaxed);
+    }
+
+    /// Records that a request failed. `sent` is when the request began.
+    pub(crate) fn record_failure(&self, sent: BootInstant, now: BootInstant, failure: &BackendError) {
+        if !is_outage(failure) {
+            return;
+        }
+        let mut state = self.state.lock();
+        let continues = |outage: &Outage| sent <= outage.probes_until.max(outage.last_failure.plus(IDLE_TIMEOUT));
+        let last_reply = BootInstant::from_nanos(self.last_reply.load(Ordering::Relaxed)).plus(REPLY_PRECISION);
+        let (since, probes_until) = match state.outage.take().filter(continues) {
+            Some(outage) => (outage.since, outage.probes_until),
+            None => (sent.max(last_reply), sent),
+        };
+        state.outage = Some(Outage {
+            since,
+            last_failure: now,
+            probes_until,
+            reason: failure.reason.clone(),
+        });
+        self.is_failing.store(true, Ordering::Relaxed);
+    }
+
+    /// Admits a call that does not wait, or fails it if the breaker is open.
+    pub(crate) fn admit(self: &Arc<Self>, leases: &ActiveLeases, key: &Key) -> Result<(), LockError> {
+        if !self.is_failing.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let (mut state, now) = (self.state.lock(), leases.background.clock.now());
+        let is_current = |outage: &&Outage| now <= outage.probes_until.max(outage.last_failure.plus(MAX_FAILURE_AGE));
+        let Some(outage) = state.outage.as_ref().filter(is_current) else {
+            self.close(&mut state);
+            return Ok(());
+        };
+        if now.since(outage.since) < OPENS_AFTER {
+            // This call may take its whole timeout, and that time does not count as idle.
+            self.probe_until(&mut state, leases, now.plus(NO_WAIT_TIMEOUT));
+            return Ok(());
+        }
+        let reason = format!(
+            "requests have been failing for {} s, so this one was not sent; the last failure: {}",
+            now.since(outage.since).as_secs(),
+            outage.reason
+        );
+        self.probe_until(&mut state, leases, now.plus(IDLE_TIMEOUT));
+        Err(LockError::backend(Some(key.clone()), reason, None))
+    }
+
+    /// Records that a call that does not wait has failed. Its caller may soon make the next one.
+    pub(crate) fn record_failed_call(self: &Arc<Self>, leases: &ActiveLeases) {
+        let until = leases.background.clock.now().plus(IDLE_TIMEOUT);
+        self.probe_until(&mut self.state.lock(), leases, until);
+    }
+
+    fn probe_until(self: &Arc<Self>, state: &mut State, leases: &ActiveLeases, until: BootInstant) {
+        let Some(outage) = &mut state.outage else {
+            return;
+        };
+        outage.probes_until = outage.probes_until.max(until);
+        if !std::mem::replace(&mut state.is_probing, true) {
+            // The task does not own the runtime, so it does not keep a dropped manager alive.
+            let probes = Arc::clone(self).send_probes(Arc::clone(&leases.context), leases.background.clock);
+            leases.background.spawn(probes);
+        }
+    }
+
+    async fn send_probes(self: Arc<Self>, context: Arc<ManagerContext>, clock: Clock) {
+        while let Some(since) = self.outage_to_probe(clock.now()) {
+            if clock.now().since(since) >= PROBES_AFTER && !context.is_closed_to(Caller::Outside) {
+                // Each probe is a task, because an earlier probe may hang on a dead connection.
+                let probe = Arc::clone(&self).probe(Arc::clone(&context), clock);
+                tokio::spawn(crate::background::runtime::boxed(probe));
+            }
+            clock.sleep_until(clock.now().plus(PROBE_INTERVAL)).await;
+        }
+    }
+
+    /// Returns the start of the outage, or `None` if the probes must stop.
+    fn outage_to_probe(&self, now: BootInstant) -> Option<BootInstant> {
+        let mut state = self.state.lock();
+        let outage = state.outage.as_ref().filter(|outage| now <= outage.probes_until);
+        let since = outage.map(|outage| outage.since);
+        state.is_probing = since.is_some();
+        since
+    }
+
+    /// Acquires and releases a lock that nobody else uses. A read would not do as a probe, because
+    /// a server can serve reads while it refuses writes.
+    async fn probe(self: Arc<Self>, context: Arc<ManagerContext>, clock: Clock) {
+        let token = Uuid::new_v4();
+        let mut key = Key::from(format!("{RESERVED_PREFIX}probe:{token}"));
+        key.set_namespace(&context.namespace);
+        let claim = Claim {
+            keys: key.into(),
+            value: OwnerToken {
+                token,
+                owner: Arc::clone(&context.owner),
+                function: "probe",
+                since: super::attempt::wall_time(),
+                mode: LockMode::Exclusive,
+            },
+            is_contended: false,
+        };
+        let request = AcquireRequest::new(PROBE_TTL);
+        let reply = context.backend.acquire(&claim, &request, REPLY_TIMEOUT).await;
+        if !reply.as_ref().is_err_and(is_outage) {
+            self.record_reply(clock.now());
+        }
+        if let Ok(Acquired::Granted { .. }) = reply {
+            // A failed release is retried in the background.
+            drop(context.backend.release(&claim, AfterRelease::Nothing, PROBE_TTL).await);
+        }
+    }
+}
+
+/// Returns true for the failures that make a call slow. Calls do not retry the other failures, or
+/// they concern only one key.
+fn is_outage(failure: &BackendError) -> bool {
+    matches!(
+        failure.kind,
+        BackendErrorKind::Transient | BackendErrorKind::Unconfirmed
+    )
+}

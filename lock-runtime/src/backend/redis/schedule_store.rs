@@ -1,0 +1,45 @@
+//! Stores the last success of a periodic job, in one extra key per lock.
+
+use std::time::Duration;
+
+use redis::Value;
+
+use super::scripts::{RECORD_SUCCESS, SCHEDULE_STATUS};
+use super::{RedisBackend, reply};
+use crate::backend::{BackendFuture, NewSuccess, ScheduleStatus, ScheduleStore};
+
+impl ScheduleStore for RedisBackend {
+    fn status<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, ScheduleStatus> {
+        Box::pin(async move {
+            let script = SCHEDULE_STATUS.keys(1).arg(self.names().last_success(name));
+            let reply: Value = self
+                .0
+                .topology
+                .run(name, &script, None, &self.deadline(timeout)?)
+                .await?;
+            reply::schedule_status(&reply)
+        })
+    }
+
+    fn record<'a>(&'a self, name: &'a str, success: &'a NewSuccess, timeout: Duration) -> BackendFuture<'a, ()> {
+        Box::pin(async move {
+            let script = RECORD_SUCCESS.keys(1).arg(self.names().last_success(name)).arg((
+                success.tick_ms,
+                success.period_ms,
+                &success.owner,
+                success.retention_ms,
+            ));
+            let deadline = self.deadline(timeout)?;
+            self.0.topology.run(name, &script, None, &deadline).await.map(drop)
+        })
+    }
+
+    #[cfg(feature = "once")]
+    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
+        Box::pin(async move {
+            let mut command = redis::cmd("DEL");
+            command.arg(self.names().last_success(name));
+            Ok(self.run_beside_lock(name, &command, timeout).await? == Value::Int(1))
+        })
+    }
+}

@@ -1,0 +1,250 @@
+//! `campaign` and [`Leadership`]: leader election for code that asks "am I the leader?".
+
+use std::fmt;
+use std::sync::Arc;
+
+use futures_util::future::OptionFuture;
+use tokio::sync::Notify;
+use tokio::task::unconstrained;
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
+use tracing::instrument::WithSubscriber;
+
+use super::candidate::{Candidate, until_shutdown};
+use crate::context::ManagerContext;
+use crate::error::LockError;
+use crate::fence::Fence;
+use crate::lease::Lease;
+use crate::lease::handle::LeaseHandle;
+use crate::lease::release::PendingRelease;
+use crate::lease::run::wait_released;
+use crate::mutex::Mutex;
+use crate::options::{CallOptions, Caller};
+use crate::request::LockRequest;
+
+impl LockRequest {
+    /// Leader election: campaigns for the lock in the background, and returns at once. Use it if
+    /// several parts of a service need to know whether this replica is the leader. To run a single
+    /// future on the leader, use [`lead`](Self::lead).
+    ///
+    /// The campaign waits without a limit, also while the backend is unavailable, and starts again
+    /// after the lease is lost. It ends with [`Leadership::resign`], when the last clone of the
+    /// [`Leadership`] is dropped, or with a shutdown.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), lock_runtime::LockError> {
+    /// # let locks = lock_runtime::LockManager::in_memory();
+    /// let leadership = locks.lock("controller").campaign()?;
+    /// while !leadership.changed().await {}
+    /// assert!(leadership.is_leader());
+    /// leadership.resign().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`LockError::InvalidOption`] with [`wait`](Self::wait) or
+    ///   [`continue_when_lost`](Self::continue_when_lost), which have no meaning here.
+    /// - [`LockError::InvalidKey`], [`LockError::InvalidOption`], [`LockError::Unsupported`] and
+    ///   [`LockError::ShutDown`], as for [`acquire`](Self::acquire).
+    ///
+    /// Later errors of the backend are logged as warnings, and the campaign retries.
+    pub fn campaign(self) -> Result<Leadership, LockError> {
+        let (manager, keys, options) = self.without_result()?;
+        let options = options.lead(keys.first())?;
+        let candidate = Candidate::new(manager, keys, &options)?;
+        if candidate.context().is_closed_to(Caller::Outside) {
+            let key = Some(candidate.key().clone());
+            return Err(LockError::ShutDown { key });
+        }
+        let campaign = Arc::new(Campaign {
+            context: Arc::clone(candidate.context()),
+            handle: Mutex::new(None),
+            changed: Notify::new(),
+            resigned: CancellationToken::new(),
+        });
+        let background = Arc::clone(&candidate.background);
+        let task = Arc::clone(&campaign).run(candidate, options);
+        background.spawn(task.in_current_span().with_current_subscriber());
+        Ok(Leadership {
+            campaign: Arc::new(ResignOnDrop(campaign)),
+            seen: Mutex::new(None),
+        })
+    }
+}
+
+/// Tells whether this replica is the leader. [`LockRequest::campaign`] returns it.
+///
+/// Cheap to clone, and `Send + Sync`. All clones share one campaign, which ends when the last clone
+/// is dropped. The lock is then released in the background, as for a
+/// [`LockGuard`](crate::LockGuard).
+///
+/// When [`LockManager::shutdown`](crate::LockManager::shutdown) begins, this replica stops being
+/// the leader, but keeps the lock so that it can clean up before the next leader starts. Call
+/// [`resign`](Self::resign) after the cleanup. Otherwise the shutdown takes its whole grace period.
+#[must_use = "the campaign ends when its last `Leadership` is dropped"]
+pub struct Leadership {
+    campaign: Arc<ResignOnDrop>,
+    /// The fencing token at the time when `changed` last returned, or `None` if this replica was
+    /// not the leader then.
+    seen: Mutex<Option<Fence>>,
+}
+
+impl Leadership {
+    /// Returns true if this replica is the leader now. Sends no request.
+    ///
+    /// The result is false from the lease's local deadline on, even if the backend does not reply
+    /// or this process was paused. It can change a moment later, so protect writes with the
+    /// [fencing token](Lease::fence).
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.lease().is_some()
+    }
+
+    /// Returns the leader's lease, or `None` if this replica is not the leader.
+    #[must_use]
+    pub fn lease(&self) -> Option<Lease> {
+        self.campaign.0.lease()
+    }
+
+    /// Waits until this replica becomes the leader or stops being the leader. Returns the new value
+    /// of [`is_leader`](Self::is_leader).
+    ///
+    /// As with [`tokio::sync::watch`], each clone remembers what this method last returned, so a
+    /// change between two calls is not missed. If the lease was lost and acquired again in between,
+    /// the method returns `true` twice in a row, and [`lease`](Self::lease) has a larger fencing
+    /// token.
+    ///
+    /// After a resignation or a shutdown has been reported, nothing changes any more, and the
+    /// future never completes.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: a change is only marked as seen when the method returns.
+    pub async fn changed(&self) -> bool {
+        let (campaign, seen) = (&self.campaign.0, *self.seen.lock());
+        loop {
+            // Create this future before reading the lease, so that it sees every later change.
+            let notified = campaign.changed.notified();
+            let lease = campaign.lease();
+            let fence = lease.as_ref().map(Lease::fence);
+            if fence != seen {
+                *self.seen.lock() = fence;
+                return fence.is_some();
+            }
+            let ended = lease
+                .as_ref()
+                .map(|lease| until_shutdown(&campaign.context, lease.lost()));
+            unconstrained(async {
+                tokio::select! {
+                    () = notified => {}
+                    Some(_) = OptionFuture::from(ended) => {}
+                }
+            })
+            .await;
+        }
+    }
+
+    /// Ends the campaign for all clones. If this replica holds the lock, releases it and waits for
+    /// the backend's reply, so that another replica takes over at once. To become a candidate
+    /// again, call [`campaign`](LockRequest::campaign) again.
+    ///
+    /// A release that fails is retried in the background until the ttl expires.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: after the first poll, the release continues in the background.
+    pub async fn resign(&self) {
+        if let Some(release) = self.campaign.0.resign() {
+            wait_released(release).await;
+        }
+    }
+}
+
+impl Clone for Leadership {
+    fn clone(&self) -> Self {
+        Self {
+            campaign: Arc::clone(&self.campaign),
+            seen: Mutex::new(*self.seen.lock()),
+        }
+    }
+}
+
+impl fmt::Debug for Leadership {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Leadership").field(&self.lease()).finish()
+    }
+}
+
+/// Counts only the clones of a [`Leadership`], and not the background task.
+struct ResignOnDrop(Arc<Campaign>);
+
+impl Drop for ResignOnDrop {
+    fn drop(&mut self) {
+        drop(self.0.resign());
+    }
+}
+
+/// The state that the background task shares with the clones of a [`Leadership`].
+struct Campaign {
+    context: Arc<ManagerContext>,
+    /// Holds the lock. The handle is here and not in the task, so that `resign` can release it
+    /// directly.
+    handle: Mutex<Option<LeaseHandle>>,
+    /// Notified when `handle` changes.
+    changed: Notify,
+    resigned: CancellationToken,
+}
+
+impl Campaign {
+    fn lease(&self) -> Option<Lease> {
+        let lease = self.handle.lock().as_ref()?.lease().clone();
+        (lease.is_held() && !self.context.is_closed_to(Caller::Outside)).then_some(lease)
+    }
+
+    fn resign(&self) -> Option<PendingRelease> {
+        self.resigned.cancel();
+        self.step_down()
+    }
+
+    /// Removes the handle before it releases the lock, so that `is_leader` is false before another
+    /// replica can take over.
+    fn step_down(&self) -> Option<PendingRelease> {
+        let mut handle = self.handle.lock().take()?;
+        self.changed.notify_waiters();
+        handle.release()
+    }
+
+    fn become_leader(&self, handle: LeaseHandle) {
+        handle.inner().mark_used();
+        let mut current = self.handle.lock();
+        // Check under the mutex, or a concurrent `resign` could miss the new handle.
+        if !self.resigned.is_cancelled() {
+            *current = Some(handle);
+        }
+        drop(current);
+        self.changed.notify_waiters();
+    }
+
+    /// Campaigns until a resignation or a shutdown. A shutdown leaves the handle in place, so the
+    /// lock stays held during the grace period.
+    async fn run(self: Arc<Self>, mut candidate: Candidate, options: CallOptions) {
+        let campaigning = async {
+            loop {
+                match candidate.acquire(&options).await {
+                    Ok(handle) => {
+                        let lease = handle.lease().clone();
+                        self.become_leader(handle);
+                        lease.lost().await;
+                        drop(self.step_down());
+                    }
+                    Err(LockError::ShutDown { .. }) => return,
+                    Err(error) => candidate.back_off(&error.to_string()).await,
+                }
+            }
+        };
+        until_shutdown(&self.context, self.resigned.run_until_cancelled(campaigning)).await;
+    }
+}

@@ -1,0 +1,82 @@
+//! [`Candidate`]: one replica's attempts to acquire a lock, for as long as the replica runs.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::unconstrained;
+
+use crate::background::backoff::JitteredBackoff;
+use crate::background::runtime::BackgroundRuntime;
+use crate::context::ManagerContext;
+use crate::context::outage_log::LogThrottle;
+use crate::error::LockError;
+use crate::key::{Key, Keys};
+use crate::lease::handle::LeaseHandle;
+use crate::manager::LockManager;
+use crate::options::{CallOptions, Caller};
+use crate::telemetry;
+
+/// The range of the delay before a retry, after the backend has refused a request.
+const REFUSED_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+
+pub(super) struct Candidate {
+    manager: LockManager,
+    pub(super) background: Arc<BackgroundRuntime>,
+    /// The keys without the namespace.
+    keys: Keys,
+    refusals: LogThrottle,
+    delays: JitteredBackoff,
+}
+
+impl Candidate {
+    /// Creates a candidate. Fails for an invalid key or option, so that the caller learns of the
+    /// mistake before any request is sent.
+    pub(super) fn new(manager: LockManager, keys: Keys, options: &CallOptions) -> Result<Self, LockError> {
+        keys.all().iter().try_for_each(Key::check)?;
+        manager.0.context.resolve_options(options, keys.first())?;
+        Ok(Self {
+            background: manager.0.background(keys.first())?,
+            manager,
+            keys,
+            refusals: LogThrottle::default(),
+            delays: JitteredBackoff::new(REFUSED_BACKOFF.0, REFUSED_BACKOFF.1),
+        })
+    }
+
+    pub(super) fn context(&self) -> &Arc<ManagerContext> {
+        &self.manager.0.context
+    }
+
+    pub(super) fn key(&self) -> &Key {
+        self.keys.first()
+    }
+
+    /// Acquires the lock. Keeps retrying if the login is refused or a permission is missing, so
+    /// that this replica recovers without a restart once that is fixed. Cancel safe.
+    pub(super) async fn acquire(&mut self, options: &CallOptions) -> Result<LeaseHandle, LockError> {
+        loop {
+            match self.manager.acquire(self.keys.clone(), options).await {
+                Err(LockError::Unavailable { reason, .. }) => self.back_off(&reason).await,
+                acquired => return acquired,
+            }
+        }
+    }
+
+    /// Logs a failed request with rate limiting, and waits before the next one.
+    pub(super) async fn back_off(&mut self, reason: &str) {
+        if self.refusals.is_due(self.background.clock.now()) {
+            telemetry::candidate_refused(self.key(), self.context().redact_keys, reason);
+        }
+        self.background.sleep(self.delays.next()).await;
+    }
+}
+
+/// Returns the output of `future`, or `None` as soon as a shutdown begins.
+pub(super) async fn until_shutdown<F: Future>(context: &ManagerContext, future: F) -> Option<F::Output> {
+    tokio::select! {
+        biased;
+        () = unconstrained(context.closed_to(Caller::Outside)) => None,
+        output = future => Some(output),
+    }
+}

@@ -1,0 +1,70 @@
+//! `lead`: leader election that runs a future on the leader.
+
+use std::future::Future;
+use std::sync::Arc;
+
+use super::candidate::{Candidate, until_shutdown};
+use crate::error::LockError;
+use crate::lease::{Lease, run};
+use crate::request::LockRequest;
+
+impl LockRequest {
+    /// Leader election: runs `work` on one replica at a time. Use it for long-running work, such as
+    /// a projection, a scheduler, or a loop that polls a feed.
+    ///
+    /// Waits without a limit until this replica holds the lock, even while the backend is
+    /// unavailable or refuses logins, and then calls `work`. If the lease is lost, `lead` drops the
+    /// future of `work`, waits for the lock again, and calls `work` with a new lease and a larger
+    /// fencing token. When `work` finishes, `lead` returns its output, and another replica becomes
+    /// the leader.
+    ///
+    /// Because `work` is dropped, its code after a loop does not run when the leadership ends. Do
+    /// not keep an "I am the leader" flag in `work`; [`campaign`](Self::campaign) provides one.
+    ///
+    /// ```
+    /// # async fn project(_lease: &lock_runtime::Lease) {}
+    /// # async fn example(locks: lock_runtime::LockManager) {
+    /// let leading = tokio::spawn(async move {
+    ///     let leads = locks.lock("projector").lead(|lease| async move {
+    ///         loop {
+    ///             project(&lease).await; // one step; `lease.fence()` protects what it writes
+    ///         }
+    ///     });
+    ///     leads.await
+    /// });
+    /// # leading.abort();
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`LockError::ShutDown`] as soon as [`shutdown`](crate::LockManager::shutdown) begins. A leader gets no
+    ///   grace period, because its work may never finish. The future of `work` is dropped, and the
+    ///   next replica takes over immediately.
+    /// - [`LockError::InvalidOption`] with [`wait`](Self::wait) or
+    ///   [`continue_when_lost`](Self::continue_when_lost), which have no meaning here.
+    /// - Any error of [`acquire`](Self::acquire) that waiting cannot fix, which is returned
+    ///   immediately.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, first the future of `work` is dropped, then the lock is released.
+    pub async fn lead<F: Future>(self, mut work: impl FnMut(Lease) -> F) -> Result<F::Output, LockError> {
+        let (manager, keys, options) = self.without_result()?;
+        let options = options.lead(keys.first())?;
+        let mut candidate = Candidate::new(manager, keys, &options)?;
+        let (context, key) = (Arc::clone(candidate.context()), candidate.key().clone());
+        let leading = async {
+            loop {
+                let handle = candidate.acquire(&options).await?;
+                let lease = handle.lease().clone();
+                match run::run(handle, options.on_lost, async { work(lease).await }).await {
+                    Err(LockError::Lost { .. }) => {}
+                    ended => return ended,
+                }
+            }
+        };
+        let ended = until_shutdown(&context, leading).await;
+        ended.unwrap_or(Err(LockError::ShutDown { key: Some(key) }))
+    }
+}

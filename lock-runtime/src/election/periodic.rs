@@ -1,0 +1,322 @@
+//! `every`: periodic jobs that succeed once per tick, on any one replica.
+//!
+//! The server stores the last tick that succeeded. Each replica sleeps until the next tick, and
+//! then tries the lock. The replica that gets the lock reads the record again, runs the job, and
+//! records the success before it releases the lock. The other replicas poll until they see that
+//! record, and take over if the lock becomes free without one.
+
+use std::fmt::Display;
+use std::future::{Future, poll_fn};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use tokio::task::unconstrained;
+
+use super::candidate::{Candidate, until_shutdown};
+use crate::backend::{BackendResult, NewSuccess, REPLY_TIMEOUT, ScheduleStatus, ScheduleStore, if_transient};
+use crate::background::clock::BootInstant;
+use crate::background::retry::retry;
+use crate::background::runtime::Deadline;
+use crate::context::outage_log::LogThrottle;
+use crate::error::{LockError, LostReason};
+use crate::key::Key;
+use crate::lease::handle::LeaseHandle;
+use crate::lease::run::{self, run_while_held};
+use crate::options::{CallOptions, Caller, MAX_DURATION, OnLost};
+use crate::request::LockRequest;
+use crate::telemetry::{self, millis};
+
+/// The limits of the interval at which a replica polls while another replica runs the job.
+const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
+/// How long a replica polls for the lock before it joins the wait queue. Polling comes first,
+/// because a killed waiter blocks the wait queue for longer than a short period. The wait queue
+/// prevents starvation if other calls keep the lock busy.
+const MAX_POLLING: Duration = Duration::from_secs(10);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// A sleeping replica reads the server's clock again after this long, because clocks drift.
+const MAX_SLEEP: Duration = Duration::from_secs(60);
+/// The server keeps the last success for two periods plus this long, so that operators can see when
+/// a job stopped.
+const RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+impl LockRequest {
+    /// Runs a periodic job: `job` succeeds once per `period`, on any one of the replicas that call
+    /// this method with the same key. Returns `Ok` when the manager shuts down.
+    ///
+    /// The argument of `job` is the *tick*, the time at which the run was due. Ticks are the
+    /// multiples of `period` since 1970 by the server's clock, so the replicas' clocks and start
+    /// times do not matter.
+    ///
+    /// ```
+    /// # async fn delete_expired(_: std::time::SystemTime) -> Result<(), std::io::Error> { Ok(()) }
+    /// # async fn example(locks: lock_runtime::LockManager) {
+    /// let minute = std::time::Duration::from_secs(60);
+    /// tokio::spawn(locks.lock("sweep").every(minute, |tick| delete_expired(tick)));
+    /// # }
+    /// ```
+    ///
+    /// - The current tick runs at the start, unless it has succeeded already. Older ticks are left
+    ///   out, and so are ticks that pass during a long run or an outage.
+    /// - Runs never overlap, and no tick runs after a later one has succeeded. A run holds the lock
+    ///   as the body of [`run`](Self::run) does, and is dropped if the lease is lost.
+    /// - After an `Err`, a panic, a lost lease or a crash, some replica retries with backoff until
+    ///   the next tick is due. Failures are logged as warnings.
+    /// - A crash after the end of a run, but before the success is recorded, repeats that run.
+    /// - A shutdown starts no new run, and gives the current run its grace period.
+    ///
+    /// A crashed run is noticed after one ttl, so choose a period of at least three times the ttl
+    /// if no tick may be left out. [`guide::periodic_jobs`](crate::guide::periodic_jobs) has more.
+    ///
+    /// # Errors
+    ///
+    /// These errors are returned before `job` is called. An outage is not an error.
+    ///
+    /// - [`LockError::InvalidOption`] if `period` is zero, over 100 years, or not a whole number of
+    ///   milliseconds. Also with several keys, and with [`wait`](Self::wait),
+    ///   [`shared`](Self::shared), [`permits`](Self::permits), [`reentrant`](Self::reentrant),
+    ///   [`hold_at_least`](Self::hold_at_least) or [`continue_when_lost`](Self::continue_when_lost).
+    /// - [`LockError::Unsupported`] with Redlock, which has no single clock.
+    /// - Any error of [`acquire`](Self::acquire) that waiting cannot fix.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, first the current run is dropped, then the lock is released. Once
+    /// a run has returned `Ok`, its success is recorded even if the future is dropped.
+    pub async fn every<F, E>(self, period: Duration, mut job: impl FnMut(SystemTime) -> F) -> Result<(), LockError>
+    where
+        F: Future<Output = Result<(), E>>,
+        E: Display,
+    {
+        let mut schedule = Schedule::new(self, period)?;
+        let context = Arc::clone(schedule.candidate.context());
+        loop {
+            let (handle, tick) = match until_shutdown(&context, schedule.next_run()).await {
+                None | Some(Err(LockError::ShutDown { .. })) => return Ok(()),
+                Some(next) => next?,
+            };
+            // Declared before the run, so that the run is dropped before the lock is released.
+            let mut handle = Some(handle);
+            // The outcome is kept here, so that a success counts even if the lease has just expired.
+            let mut outcome = None;
+            let lost = {
+                let body = pin!(async {
+                    let time = UNIX_EPOCH + Duration::from_millis(tick.ms);
+                    let attempt = async { job(time).await.map_err(|error| error.to_string()) };
+                    outcome = Some(catch_panic(attempt).await);
+                });
+                run_while_held(&mut handle, OnLost::Abort, body).await.err()
+            };
+            match outcome {
+                Some(Ok(())) => schedule.record(tick, handle).await,
+                Some(Err(error)) => schedule.back_off(tick, handle, lost, &error).await,
+                None => schedule.back_off(tick, handle, lost, "the lease was lost").await,
+            }
+        }
+    }
+}
+
+/// Turns a panic of `attempt` into an error. The panic hook has already printed it.
+async fn catch_panic(attempt: impl Future<Output = Result<(), String>>) -> Result<(), String> {
+    let mut attempt = pin!(attempt);
+    poll_fn(|context| {
+        catch_unwind(AssertUnwindSafe(|| attempt.as_mut().poll(context)))
+            .unwrap_or_else(|_| Poll::Ready(Err("the job panicked".to_owned())))
+    })
+    .await
+}
+
+/// A tick that is due and has not succeeded yet.
+#[derive(Clone, Copy)]
+struct Tick {
+    /// Milliseconds since 1970, by the server's clock.
+    ms: u64,
+    /// When this replica first saw that the tick was due.
+    noticed: BootInstant,
+    /// When the next tick is due.
+    ends: BootInstant,
+}
+
+enum Next {
+    Run(Tick),
+    Sleep(Duration),
+}
+
+/// One replica's view of a periodic job.
+struct Schedule {
+    candidate: Candidate,
+    options: CallOptions,
+    store: Arc<dyn ScheduleStore>,
+    /// The key with the namespace.
+    key: Key,
+    period: Duration,
+    /// The last tick that was due.
+    tick: Option<Tick>,
+    /// When this replica began to find the lock held. `None` if the last attempt got the lock, or
+    /// if no tick is due.
+    polling_since: Option<BootInstant>,
+    clock_warnings: LogThrottle,
+}
+
+impl Schedule {
+    fn new(request: LockRequest, period: Duration) -> Result<Self, LockError> {
+        let (manager, keys, options) = request.without_result()?;
+        let options = options.periodic(&keys)?;
+        if period.is_zero() || period > MAX_DURATION || period != Duration::from_millis(millis(period)) {
+            let reason = format!("{period:?} cannot be used; write whole milliseconds, from 1 ms to 100 years");
+            return Err(LockError::invalid_option(Some(keys.first()), "period", reason));
+        }
+        let candidate = Candidate::new(manager, keys, &options)?;
+        let mut key = candidate.key().clone();
+        candidate.context().add_namespace(&mut key)?;
+        Ok(Self {
+            store: Arc::clone(candidate.context().capabilities.schedules(&key)?),
+            candidate,
+            options,
+            key,
+            period,
+            tick: None,
+            polling_since: None,
+            clock_warnings: LogThrottle::default(),
+        })
+    }
+
+    fn now(&self) -> BootInstant {
+        self.candidate.background.clock.now()
+    }
+
+    fn poll_interval(&self) -> Duration {
+        (self.period / 20).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1)
+    }
+
+    /// Waits until a tick is due and this replica holds the lock. Cancel safe.
+    async fn next_run(&mut self) -> Result<(LeaseHandle, Tick), LockError> {
+        // After a shutdown every sleep returns at once, so the loop would never yield.
+        while !self.candidate.context().is_closed_to(Caller::Outside) {
+            match self.try_start().await {
+                Ok(Ok(run)) => return Ok(run),
+                Ok(Err(delay)) => self.candidate.background.sleep(delay).await,
+                Err(LockError::Unavailable { reason, .. }) => self.candidate.back_off(&reason).await,
+                Err(error) => return Err(error),
+            }
+        }
+        Err(LockError::ShutDown { key: None })
+    }
+
+    /// Acquires the lock if a tick is due. The inner error is the delay before the next attempt.
+    async fn try_start(&mut self) -> Result<Result<(LeaseHandle, Tick), Duration>, LockError> {
+        if let Next::Sleep(delay) = self.read().await? {
+            self.polling_since = None;
+            return Ok(Err(delay));
+        }
+        let now = self.now();
+        let options = match now.since(*self.polling_since.get_or_insert(now)) {
+            polled if polled < MAX_POLLING => self.options,
+            _ => self.options.waiting_forever(),
+        };
+        let mut handle = match self.candidate.acquire(&options).await {
+            Err(error) if error.is_conflict() => {
+                return Ok(Err(self.poll_interval().mul_f64(0.5 + fastrand::f64() / 2.0)));
+            }
+            acquired => acquired?,
+        };
+        self.polling_since = None;
+        // Read again under the lock, because the previous holder may have just succeeded.
+        let not_run = match self.read().await {
+            Ok(Next::Run(tick)) => return Ok(Ok((handle, tick))),
+            Ok(Next::Sleep(delay)) => Ok(Err(delay)),
+            Err(error) => Err(error),
+        };
+        drop(handle.release());
+        not_run
+    }
+
+    /// Asks the server whether a tick is due.
+    async fn read(&mut self) -> Result<Next, LockError> {
+        let deadline = Deadline::after(&self.candidate.background, REPLY_TIMEOUT);
+        let status = || self.store.status(self.key.name(), deadline.left());
+        let status = unconstrained(retry(&deadline, if_transient(), status)).await;
+        let ScheduleStatus { now_ms, last } = status.map_err(|failure| failure.into_lock_error(&self.key))?;
+        let (now, into_period) = (self.now(), now_ms % millis(self.period));
+        let (ms, left) = (now_ms - into_period, self.period - Duration::from_millis(into_period));
+        if let Some(last) = last.filter(|last| last.tick_ms >= ms) {
+            if last.tick_ms > now_ms && self.clock_warnings.is_due(now) {
+                let redact = self.candidate.context().redact_keys;
+                telemetry::success_in_future(&self.key, redact, last.tick_ms - now_ms);
+            }
+            return Ok(Next::Sleep(left.min(MAX_SLEEP)));
+        }
+        let noticed = self.tick.filter(|tick| tick.ms == ms).map_or(now, |tick| tick.noticed);
+        let ends = now.plus(left);
+        Ok(Next::Run(*self.tick.insert(Tick { ms, noticed, ends })))
+    }
+
+    /// Records the success, and then releases the lock. Retries until a shutdown, so that this
+    /// replica never repeats a run that has succeeded.
+    async fn record(&mut self, tick: Tick, mut handle: Option<LeaseHandle>) {
+        let context = Arc::clone(self.candidate.context());
+        let ttl = self.options.ttl.unwrap_or(context.default_ttl);
+        for attempt in 0_u64.. {
+            let success = NewSuccess {
+                tick_ms: tick.ms,
+                period_ms: millis(self.period),
+                owner: context.owner.to_string(),
+                retention_ms: millis(self.period * 2 + RETENTION),
+            };
+            let deadline = Deadline::after(&self.candidate.background, ttl.max(REPLY_TIMEOUT));
+            let recording = store_success(
+                Arc::clone(&self.store),
+                self.key.clone(),
+                success,
+                deadline,
+                handle.take(),
+            );
+            // Spawned, so that dropping the caller does not lose the success. The task is only
+            // cancelled at the end of a shutdown.
+            let Ok(Err(failure)) = unconstrained(self.candidate.background.spawn(recording)).await else {
+                return;
+            };
+            if attempt == 0 {
+                telemetry::success_not_recorded(&self.key, context.redact_keys, tick.ms, &failure.reason);
+            }
+            let delay = self.candidate.back_off(&failure.reason);
+            if until_shutdown(&context, delay).await.is_none() {
+                return;
+            }
+        }
+    }
+
+    /// Logs a failed run, and waits before the retry. The lock stays held during that delay, so the
+    /// backoff applies to all replicas.
+    async fn back_off(&mut self, tick: Tick, handle: Option<LeaseHandle>, lost: Option<LostReason>, error: &str) {
+        let (context, background) = (self.candidate.context(), &self.candidate.background);
+        let (now, poll_interval) = (self.now(), self.poll_interval());
+        // The delay grows with the time since the tick was due. This gives all replicas about the
+        // same exponential backoff, without a shared counter.
+        let delay = (now.since(tick.noticed) / 2).clamp(poll_interval, MAX_RETRY_DELAY);
+        telemetry::periodic_run_failed(&self.key, context.redact_keys, tick.ms, error);
+        let sleep = |delay: Duration| until_shutdown(context, background.sleep(delay.min(tick.ends.since(self.now()))));
+        if lost.is_none() {
+            sleep(delay).await;
+        }
+        drop(run::end(handle, lost.map_or(Ok(()), Err)).await);
+        // Let the other replicas go first, in case the job fails only on this one.
+        sleep(if lost.is_none() { poll_interval } else { delay }).await;
+    }
+}
+
+/// Retries the record until `deadline`, and then releases the lock of `handle`.
+async fn store_success(
+    store: Arc<dyn ScheduleStore>,
+    key: Key,
+    success: NewSuccess,
+    deadline: Deadline,
+    handle: Option<LeaseHandle>,
+) -> BackendResult<()> {
+    let record = || store.record(key.name(), &success, deadline.left().min(REPLY_TIMEOUT));
+    let recorded = retry(&deadline, if_transient(), record).await;
+    drop(run::end(handle, Ok(())).await);
+    recorded
+}

@@ -1,0 +1,26 @@
+//! A replica of a periodic job: `URL TTL PERIOD LOG`, with times in milliseconds. It appends
+//! `begin TICK PID` and `end TICK PID` to the file `LOG`, where `TICK` counts periods.
+
+use std::fs::File;
+use std::io::Write as _;
+use std::time::{Duration, UNIX_EPOCH};
+
+use lock_runtime::LockManager;
+
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn run(arguments: &[&str]) {
+    let [url, ttl, period, log] = *arguments else {
+        panic!("usage: URL TTL PERIOD LOG");
+    };
+    let [ttl, period] = [ttl, period].map(|text| Duration::from_millis(text.parse().unwrap()));
+    let log = File::options().append(true).open(log).unwrap();
+    let locks = LockManager::connect(url).await.unwrap();
+    let job = locks.lock("sweep").ttl(ttl).every(period, async |tick| {
+        let tick = tick.duration_since(UNIX_EPOCH).unwrap().as_millis() / period.as_millis();
+        let say = |what| (&log).write_all(format!("{what} {tick} {}\n", std::process::id()).as_bytes());
+        say("begin")?;
+        tokio::time::sleep(ttl / 10).await;
+        say("end")
+    });
+    job.await.unwrap();
+}

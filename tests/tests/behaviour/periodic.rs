@@ -1,0 +1,257 @@
+//! Periodic jobs with `every`.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use lock_runtime::{LockError, LockManager, LockRequest, current};
+use lock_tests::{Fixture, each_backend, each_topology, eventually, spawn};
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use crate::support::{Count, Gate, SOON, free_soon, held, ms, soon};
+
+const MINUTE: Duration = Duration::from_secs(60);
+/// A period whose current tick lasts from 2009 to 2049.
+const LONG: Duration = Duration::from_secs(40 * 365 * 24 * 60 * 60);
+
+/// The ticks that have succeeded, in order, as multiples of the period.
+#[derive(Clone, Default)]
+struct Successes(Arc<Mutex<Vec<u128>>>);
+
+impl Successes {
+    /// Starts a replica whose runs take `run_time`.
+    fn replica(&self, locks: &LockManager, period: Duration, run_time: Duration) -> JoinHandle<Result<(), LockError>> {
+        let successes = self.clone();
+        spawn(locks.lock("sweep").every(period, move |tick| {
+            let successes = successes.clone();
+            async move {
+                let since = tick.duration_since(UNIX_EPOCH).unwrap().as_nanos();
+                assert_eq!(since % period.as_nanos(), 0);
+                sleep(run_time).await;
+                successes.0.lock().unwrap().push(since / period.as_nanos());
+                Ok::<_, Infallible>(())
+            }
+        }))
+    }
+
+    fn ticks(&self) -> Vec<u128> {
+        self.0.lock().unwrap().clone()
+    }
+
+    fn steps(&self) -> Vec<u128> {
+        self.ticks().windows(2).map(|pair| pair[1] - pair[0]).collect()
+    }
+}
+
+async fn succeed(_: SystemTime) -> Result<(), Infallible> {
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_tick_succeeds_once_whenever_the_replicas_start_and_stop() {
+    let (locks, successes) = (LockManager::in_memory(), Successes::default());
+    let mut replicas = Vec::new();
+    for _ in 0..3 {
+        replicas.push(successes.replica(&locks, MINUTE, ms(9_000)));
+        sleep(ms(22_000)).await;
+    }
+    for _ in 0..100 {
+        replicas.remove(0).abort();
+        replicas.push(successes.replica(&locks, MINUTE, ms(9_000)));
+        sleep(MINUTE + ms(7_000)).await;
+    }
+    assert!(successes.ticks().len() > 110);
+    assert!(successes.steps().iter().all(|step| *step == 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn ticks_that_pass_during_a_long_run_are_left_out() {
+    let (locks, successes) = (LockManager::in_memory(), Successes::default());
+    let _replicas = [(); 2].map(|()| successes.replica(&locks, MINUTE, MINUTE * 3));
+    sleep(MINUTE * 31).await;
+    assert_eq!(successes.ticks().len(), 10);
+    assert!(successes.steps().iter().all(|step| (3..=4).contains(step)));
+}
+
+#[tokio::test]
+async fn far_from_the_server_no_tick_is_doubled_or_reordered() {
+    each_topology(ms(40), async |fixture| {
+        let (period, successes) = (ms(100), Successes::default());
+        let replicas = [fixture.manager(), fixture.another_manager(), fixture.manager()];
+        let [first, _, _] = replicas.map(|locks| successes.replica(locks, period, ms(1)));
+        if fixture.name() == "redlock" {
+            let refused = soon("an error", first).await.unwrap();
+            return assert!(matches!(refused, Err(LockError::Unsupported { .. })), "{refused:?}");
+        }
+        eventually("five ticks", SOON * 4, async || successes.ticks().len() >= 5).await;
+        assert!(successes.ticks().is_sorted_by(|one, next| one < next));
+        for locks in replicas {
+            locks.shutdown(SOON).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_current_tick_runs_at_the_start_unless_it_has_succeeded() {
+    each_backend(async |fixture: Fixture| {
+        let (locks, successes) = (fixture.manager(), Successes::default());
+        // The future is dropped as soon as its run has returned, before the success is recorded.
+        let gate = Gate::default();
+        let first = locks.lock("sweep").every(LONG, |tick| {
+            gate.entered_and_open();
+            succeed(tick)
+        });
+        tokio::select! {
+            ended = first => panic!("{ended:?}"),
+            () = gate.entered() => {}
+        }
+        free_soon(locks, "sweep").await;
+
+        // Another job of the same manager shows that the second replica had time to run.
+        let (other, runs) = (fixture.another_manager(), Count::default());
+        let second = successes.replica(other, LONG, Duration::ZERO);
+        let count = runs.clone();
+        let clock = spawn(other.lock("other").every(ms(10), move |tick| {
+            count.add();
+            succeed(tick)
+        }));
+        eventually("the other job runs", SOON, async || runs.get() >= 3).await;
+        assert_eq!(successes.ticks(), []);
+        second.abort();
+        clock.abort();
+
+        assert!(locks.forget("sweep").await.unwrap());
+        let third = successes.replica(other, LONG, Duration::ZERO);
+        eventually("the tick runs again", SOON, async || successes.ticks() == [1]).await;
+        third.abort();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_run_is_retried_after_an_error_a_panic_and_a_lost_lease() {
+    each_backend(async |fixture: Fixture| {
+        let (locks, runs, gate) = (fixture.manager().clone(), Count::default(), Gate::default());
+        let job = locks.lock("sweep").renew_every(ms(50)).every(LONG, async |_| {
+            runs.add();
+            match runs.get() {
+                1 => Err("no space left"),
+                2 => panic!("this run panics because the test wants it to"),
+                3 => {
+                    assert!(locks.force_release("sweep").await.unwrap());
+                    pending().await
+                }
+                _ => {
+                    assert!(current().unwrap().is_held());
+                    gate.entered_and_open();
+                    Ok(())
+                }
+            }
+        });
+        let (ended, ()) = tokio::join!(job, async {
+            eventually("three failures", SOON * 2, async || runs.get() >= 3).await;
+            gate.entered().await;
+            locks.shutdown(SOON).await;
+        });
+        ended.unwrap();
+        assert_eq!(runs.get(), 4);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backoff_applies_to_all_replicas_together() {
+    let (locks, runs) = (LockManager::in_memory(), Count::default());
+    for _ in 0..20 {
+        let runs = runs.clone();
+        spawn(locks.lock("sweep").every(LONG, move |_| {
+            runs.add();
+            async { Err("no space left") }
+        }));
+    }
+    sleep(MINUTE).await;
+    assert!((8..20).contains(&runs.get()), "{}", runs.get());
+    let before = runs.get();
+    sleep(MINUTE * 10).await;
+    assert!((9..15).contains(&(runs.get() - before)), "{}", runs.get());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_whose_runs_always_fail_does_not_keep_the_job() {
+    let (locks, successes) = (LockManager::in_memory(), Successes::default());
+    spawn(locks.lock("sweep").every(MINUTE, async |_| Err("a broken replica")));
+    sleep(ms(1)).await;
+    successes.replica(&locks, MINUTE, ms(1));
+    sleep(MINUTE * 20).await;
+    assert!(successes.ticks().len() >= 19);
+    assert!(successes.steps().iter().all(|step| *step == 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_is_not_starved_by_other_calls_for_its_lock() {
+    let (locks, successes) = (LockManager::in_memory(), Successes::default());
+    for locks in vec![locks.clone(); 3] {
+        spawn(async move { while locks.lock("sweep").run(sleep(ms(500))).await.is_ok() {} });
+    }
+    sleep(ms(1)).await;
+    successes.replica(&locks, MINUTE, ms(1));
+    sleep(MINUTE * 5).await;
+    assert!(successes.ticks().len() >= 4, "{:?}", successes.ticks());
+}
+
+#[tokio::test]
+async fn a_shutdown_lets_the_current_run_finish_and_records_it() {
+    each_backend(async |fixture: Fixture| {
+        let (locks, gate) = (fixture.manager(), Gate::default());
+        let job = locks.lock("sweep").every(LONG, async |tick| {
+            gate.pass().await;
+            succeed(tick).await
+        });
+        let (ended, ()) = tokio::join!(job, async {
+            gate.entered().await;
+            tokio::join!(locks.shutdown(SOON * 100), async {
+                assert!(held(fixture.another_manager(), "sweep").await);
+                gate.open();
+            });
+        });
+        ended.unwrap();
+        assert!(fixture.another_manager().forget("sweep").await.unwrap());
+        let late = locks
+            .lock("sweep")
+            .every(LONG, async |_| -> Result<(), Infallible> { panic!("a run") });
+        soon("a call after the shutdown", late).await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_bad_period_or_option_is_named_before_any_run() {
+    let locks = LockManager::in_memory();
+    let sweep = || locks.lock("sweep");
+    let cases: [(LockRequest, Duration, &str); 12] = [
+        (sweep(), Duration::ZERO, "period"),
+        (sweep(), Duration::from_micros(1_500), "period"),
+        (sweep(), Duration::MAX, "period"),
+        (sweep().ttl(ms(1)), MINUTE, "ttl"),
+        (sweep().wait(MINUTE), MINUTE, "wait"),
+        (sweep().shared(), MINUTE, "shared"),
+        (sweep().permits(2), MINUTE, "permits"),
+        (sweep().reentrant(), MINUTE, "reentrant"),
+        (sweep().hold_at_least(MINUTE), MINUTE, "hold_at_least"),
+        (sweep().continue_when_lost(), MINUTE, "continue_when_lost"),
+        (sweep().fingerprint("a"), MINUTE, "fingerprint"),
+        (locks.lock_all(["a", "b"]), MINUTE, "lock_all"),
+    ];
+    for (request, period, named) in cases {
+        let error = soon(named, request.every(period, succeed)).await.unwrap_err();
+        assert!(
+            matches!(error, LockError::InvalidOption { option, .. } if option == named),
+            "{error}"
+        );
+    }
+    let error = soon("an empty key", locks.lock("").every(MINUTE, succeed)).await;
+    assert!(matches!(error, Err(LockError::InvalidKey { .. })));
+}

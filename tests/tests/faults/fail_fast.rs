@@ -1,0 +1,127 @@
+//! During a long outage, calls that do not wait fail at once.
+
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use lock_runtime::{LockError, LockManager};
+use lock_tests::{ClusterGroup, Fixture, Proxy, Topology, eventually, within};
+use tokio::time::sleep;
+
+use crate::support::*;
+
+async fn try_lock(locks: &LockManager, key: &str) -> Result<(), LockError> {
+    let guard = locks.lock(key).try_acquire().await?;
+    guard.expect("nobody holds it").release().await
+}
+
+/// Returns true if a call fails in its first poll.
+fn fails_fast(locks: &LockManager) -> bool {
+    let ended = locks.lock("first poll").try_acquire().now_or_never();
+    ended.is_some_and(|ended| ended.is_err_and(|error| error.is_unavailable()))
+}
+
+/// Makes one call after another, until a call fails without a request.
+async fn until_open(locks: &LockManager, key: &str) {
+    let began = Instant::now();
+    within(LATE * 2, "a call that is not sent", async {
+        let call = async || locks.lock(key).try_acquire().await.unwrap_err().to_string();
+        while !call().await.contains("so this one was not sent") {}
+    })
+    .await;
+    assert!(began.elapsed() >= ANSWER);
+}
+
+fn refuse(proxy: &Proxy, refuse: bool) {
+    proxy.refuse(refuse);
+    proxy.cut();
+}
+
+fn freeze(proxy: &Proxy, freeze: bool) {
+    if freeze { proxy.freeze() } else { proxy.thaw() }
+}
+
+async fn outage(topology: Topology, set_outage: fn(&Proxy, bool)) {
+    let fixture = Fixture::remote(topology, Duration::from_millis(40)).await;
+    let locks = fixture.manager();
+    let set_outage = |is_down| fixture.proxies().iter().for_each(|proxy| set_outage(proxy, is_down));
+    set_outage(true);
+    until_open(locks, "cache").await;
+    assert!(fails_fast(locks), "{topology:?}");
+    if topology != Topology::Redlock {
+        let once = locks
+            .lock("a")
+            .wait(Duration::ZERO)
+            .run_once(LONG, async { Ok::<_, ()>(()) });
+        assert!(once.now_or_never().unwrap().unwrap_err().is_unavailable());
+    }
+    // A call that may wait is still sent, and gets its lock after the outage.
+    let (waiting, ()) = tokio::join!(locks.lock("waits").wait(LATE).acquire(), async { set_outage(false) });
+    waiting.unwrap().release().await.unwrap();
+    try_lock(locks, "after").await.unwrap();
+}
+
+#[tokio::test]
+async fn after_five_seconds_of_refused_connections_calls_fail_without_a_request() {
+    join_all(
+        [
+            Topology::Redis,
+            Topology::Cluster,
+            Topology::Redlock,
+            Topology::Postgres,
+        ]
+        .map(|at| outage(at, refuse)),
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn after_five_seconds_without_a_reply_calls_fail_without_a_request() {
+    join_all([Topology::Redis, Topology::Postgres].map(|at| outage(at, freeze))).await;
+}
+
+#[tokio::test]
+async fn a_probe_ends_the_failures_only_when_the_server_accepts_writes_again() {
+    let (server, locks) = redis().await;
+    read_only(&server);
+    until_open(&locks, "cache").await;
+    for _ in 0..20 {
+        assert!(fails_fast(&locks));
+        sleep(Duration::from_millis(50)).await;
+    }
+    server.cli(&["REPLICAOF", "NO", "ONE"]);
+    eventually("calls work again", ANSWER, async || {
+        try_lock(&locks, "cache").await.is_ok()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn probes_stop_when_calls_stop_and_the_next_call_is_sent() {
+    let (_server, proxy, locks) = behind_proxy().await;
+    refuse(&proxy, true);
+    until_open(&locks, "cache").await;
+    eventually("no more connections", LATE, async || {
+        let before = proxy.refused();
+        sleep(Duration::from_secs(2)).await;
+        proxy.refused() == before
+    })
+    .await;
+    refuse(&proxy, false);
+    let keys: Vec<_> = (0..100).map(|key| key.to_string()).collect();
+    for call in join_all(keys.iter().map(|key| locks.lock(key.as_str()).try_acquire())).await {
+        call.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn one_dead_node_does_not_fail_the_calls_for_the_other_nodes() {
+    let cluster = ClusterGroup::behind_proxies();
+    let locks = LockManager::connect(&cluster.url()).await.unwrap();
+    let [dead, alive] = [0, 1].map(|node| cluster.key_on(node, "lock:").replace("lock:", ""));
+    refuse(cluster.proxy(0), true);
+    for _ in 0..2 {
+        assert!(try_lock(&locks, &dead).await.unwrap_err().is_unavailable());
+    }
+    try_lock(&locks, &alive).await.unwrap();
+}

@@ -1,0 +1,102 @@
+//! Three processes run one periodic job, and one of them is killed in each tick.
+//!
+//! `LOCK_TESTS_TICKS=300` makes the run longer, with a shorter period. If `LOCK_TESTS_FAKETIME` is
+//! the path of `libfaketime.so.1`, the clocks of the processes are an hour apart.
+
+use std::collections::HashMap;
+use std::env;
+use std::time::Duration;
+
+use lock_tests::process::{self, Owned};
+use lock_tests::{Fixture, Topology, eventually_blocking};
+
+/// One line of the log that the processes share.
+#[derive(Debug, Clone, Copy)]
+struct Line {
+    is_end: bool,
+    tick: u64,
+    pid: u32,
+}
+
+async fn kill_a_replica_in_each_tick(topology: Topology) {
+    let (ticks, ttl_ms) = env::var("LOCK_TESTS_TICKS").map_or((2, 3_000), |ticks| (ticks.parse().unwrap(), 1_000));
+    let fixture = Fixture::remote(topology, Duration::from_millis(40)).await;
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let start = |replica: usize| {
+        let mut command = process::command(env!("CARGO_BIN_EXE_test-child"));
+        command.args([
+            "periodic",
+            fixture.url(),
+            &ttl_ms.to_string(),
+            &(3 * ttl_ms).to_string(),
+        ]);
+        command.arg(log.path());
+        if let Some(library) = env::var_os("LOCK_TESTS_FAKETIME") {
+            let offset = ["-3599", "+0", "+3601"][replica];
+            command
+                .env("LD_PRELOAD", library)
+                .env("FAKETIME", offset)
+                .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+        }
+        Owned::spawn(command)
+    };
+    let lines = || -> Vec<Line> {
+        let text = std::fs::read_to_string(log.path()).unwrap();
+        let whole_lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+        let parse = |line: &str| {
+            let words: Vec<_> = line.split_whitespace().collect();
+            Line {
+                is_end: words[0] == "end",
+                tick: words[1].parse().unwrap(),
+                pid: words[2].parse().unwrap(),
+            }
+        };
+        whole_lines.map(parse).collect()
+    };
+    let wait_for = |is_end: bool, tick: u64| {
+        let find = || {
+            lines()
+                .into_iter()
+                .find(|line| line.is_end == is_end && line.tick >= tick)
+        };
+        eventually_blocking("the next line", Duration::from_secs(60), || find().is_some());
+        find().unwrap()
+    };
+
+    let mut replicas = [0, 1, 2].map(start);
+    // The first run may begin late in its tick, so the kills begin two ticks later.
+    let first = wait_for(true, 0).tick + 2;
+    let mut killed = HashMap::new();
+    for tick in first..first + ticks {
+        // Kill the running replica during its run, after its run, or kill another replica.
+        let running = wait_for(tick % 3 == 1, tick).pid;
+        let is_victim = |replica: &Owned| (replica.id() == running) == (tick % 3 != 2);
+        let victim = replicas.iter().position(is_victim).unwrap();
+        killed.insert(tick, replicas[victim].id());
+        replicas[victim].kill();
+        replicas[victim] = start(victim);
+    }
+    wait_for(true, first + ticks);
+
+    let lines = lines();
+    assert!(lines.is_sorted_by_key(|line| line.tick), "{lines:?}");
+    for tick in first..first + ticks {
+        let ends: Vec<_> = lines.iter().filter(|line| line.is_end && line.tick == tick).collect();
+        let is_once = match ends[..] {
+            [_] => true,
+            [earlier, _] => earlier.pid == killed[&tick],
+            _ => false,
+        };
+        assert!(is_once, "tick {tick}: {ends:?}");
+    }
+}
+
+#[tokio::test]
+async fn each_tick_succeeds_once_on_redis() {
+    kill_a_replica_in_each_tick(Topology::Redis).await;
+}
+
+#[tokio::test]
+async fn each_tick_succeeds_once_on_postgres() {
+    kill_a_replica_in_each_tick(Topology::Postgres).await;
+}
