@@ -63,13 +63,13 @@ pub(crate) struct Args {
     pub(crate) krate: Option<Given<Path>>,
     /// The names of all options in source order, including options with an invalid value.
     pub(crate) written: Vec<Ident>,
-    /// All variables in the values of the options.
+    /// All variables that appear in the options' values.
     pub(crate) variables: Vec<Ident>,
 }
 
 /// An option with a correct value.
 pub(crate) struct Given<T> {
-    /// The tokens of the value, for the span of errors.
+    /// The tokens of the value. Errors point at them.
     pub(crate) at: TokenStream,
     pub(crate) value: T,
 }
@@ -220,8 +220,7 @@ fn set(args: &mut Args, name: &Ident, value: &Value, errors: &mut Errors) {
     }
 }
 
-/// Parses the option `key`: one key, or a list of keys. An error in a list is reported at its
-/// element.
+/// Parses the option `key`: one key, or a list. An error in a list points at the invalid element.
 fn keys(name: &Ident, value: &Value, errors: &mut Errors) -> Vec<Key> {
     let mut key = |value: &Value| given(name, value, option_value::key, errors).map(|given| given.value);
     match value {

@@ -48,9 +48,8 @@ pub(crate) fn is_rewritten(sig: &Signature) -> bool {
 
 /// Returns the statements of the boxed async block, or `None` if the function has another form.
 ///
-/// `#[async_trait]` has replaced each pattern in the signature by a name, and destructures it in
-/// the block. This function restores the patterns in `params`, so that the key can use the names
-/// that they bind.
+/// `#[async_trait]` has replaced each parameter pattern by a name, and moved the pattern into the
+/// block. This function restores the patterns in `params`, so that the key can use their variables.
 pub(crate) fn unwrap(sig: &Signature, statements: TokenStream, params: &mut [Param]) -> Option<Body> {
     let output = boxed_output(sig)?;
     let (box_pin, argument) = split_last_group(statements, Delimiter::Parenthesis)?;

@@ -1,4 +1,4 @@
-//! Finds references in types, and returns the owned type to write instead.
+//! Finds references in types, and suggests owned types to replace them.
 
 use proc_macro2::TokenStream;
 use quote::ToTokens;
@@ -58,7 +58,7 @@ pub(crate) fn ungrouped(ty: &Type) -> &Type {
     }
 }
 
-/// Returns the owned type to write instead of a reference to `ty`: `String` for `str`.
+/// Returns the owned type that can replace `&ty`, such as `String` for `&str`.
 pub(crate) fn owned(ty: &Type) -> String {
     match ty {
         Type::Path(path) if path.path.is_ident("str") => "String".to_owned(),

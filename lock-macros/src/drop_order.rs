@@ -1,5 +1,4 @@
-//! Ensures that all parameters are dropped before the lock is released, by rewriting the signature,
-//! the block around the body, and the body.
+//! Rewrites the function so that all its parameters are dropped before the lock is released.
 
 use crate::item::Item;
 use crate::params::{Param, ParamKind};
@@ -73,7 +72,7 @@ fn is_lint_level(attr: &Attribute) -> bool {
         .any(|level| attr.path().is_ident(level))
 }
 
-/// Returns true for built-in and tool attributes. Any other attribute may be a macro that reads the
+/// Returns true for built-in and tool attributes. Any other may be a macro that reads the
 /// signature.
 pub(crate) fn is_inert(attr: &Attribute) -> bool {
     const INERT: [&str; 15] = [

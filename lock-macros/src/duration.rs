@@ -10,7 +10,7 @@ pub(crate) const MIN_TTL: Duration = Duration::from_millis(100);
 
 const EXAMPLES: &str = "write for example \"250ms\", \"10s\" or \"1m 30s\"";
 
-/// Parses a duration above zero and of at most 100 years. Returns an error message otherwise.
+/// Parses a duration, which must be above zero and at most 100 years. The error is a message.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text).map_err(|error| explain(text, &error))?;
     if duration.is_zero() {

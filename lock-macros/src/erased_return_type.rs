@@ -1,4 +1,4 @@
-//! Converts the return type to a form that is allowed inside a body.
+//! Converts the return type to a form that can be written inside the function's body.
 
 use crate::item::Item;
 use syn::visit_mut::{self, VisitMut};

@@ -250,9 +250,9 @@ fn body_future(private: &Private<'_>, item: &Item) -> TokenStream {
         quote_spanned!(span=> if false { return #private::never::<#ty>(); })
     });
     let captures = drop_order::capture_parameters(item);
-    // The block gets the span of the function's braces for two reasons: the span's edition decides
-    // when the temporaries of the tail expression are dropped, and the compiler reports a missing
-    // return value at this span.
+    // Give the block the span of the function's braces. The compiler reports a missing return value
+    // at this span. The span's edition also decides when the temporaries of the tail expression are
+    // dropped.
     let mut block = Group::new(Delimiter::Brace, item.body.statements.clone());
     block.set_span(item.braces.span());
     quote_spanned! {mixed_site()=>
@@ -338,8 +338,8 @@ fn set_manager(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> Option
 
 /// Output: `call::<Ret>(&const { CallOptions::retry().site(..) })`
 ///
-/// `Ret` appears only once, so that a return type that does not suit `on_conflict` causes a single
-/// compile error.
+/// `Ret` appears only once, so that the compiler reports only one error if the `on_conflict` policy
+/// needs a different return type.
 fn new_call(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let options = call_options(private, plan, item);
     if plan.error.is_some() {
@@ -403,8 +403,8 @@ fn set_keys(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> TokenStre
     tokens
 }
 
-/// Output: `Call::part(&mut __call, "order:", &id);` for each value and the text before it, and
-/// `Call::text(&mut __call, ":x");` for the text after the last value.
+/// Output: `Call::part(&mut __call, "order:", &id);` for each placeholder and the text before it,
+/// and `Call::text(&mut __call, ":x");` for the text after the last placeholder.
 fn set_key(private: &Private<'_>, key: &Key, call: &TokenStream) -> TokenStream {
     let (span, parts) = match key {
         Key::Expression(expr) => {

@@ -279,7 +279,8 @@ pub(crate) fn expression(name: &Ident, value: &Value) -> Result<Expr, String> {
 
 pub(crate) fn bytes(name: &Ident, value: &Value) -> Result<Expr, String> {
     match value {
-        // Reject literals: they are not templates here, so all calls would get the same value.
+        // Reject a literal, because all calls would get the same value. Only keys have
+        // placeholders.
         Value::Expr(Expr::Lit(_)) | Value::Flag(_) => Err(format!(
             "`{name}` needs an expression that uses the parameters and implements `AsRef<[u8]>`, for example `{name} = amount.to_be_bytes()`"
         )),

@@ -40,7 +40,7 @@ pub(crate) enum ParamKind {
     },
 }
 
-/// How a parameter is passed, which decides how it is copied for the compensation.
+/// How a parameter is passed. This decides how it is copied for the `compensate` expression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Passing {
     /// `&T` and `&self`: the reference is copied
@@ -139,8 +139,9 @@ fn pattern(pat: &Pat, passing: Passing, hidden: Ident, used: &[Ident], has_other
     let complete = match passing {
         // Keep the pattern: drop order is irrelevant for a borrowed value.
         Passing::Shared | Passing::Exclusive => Some((pat.clone(), Vec::new())),
-        // Destructure in the body, since no other macro needs the names. In the signature, a
-        // pattern cannot move fields out of a `Drop` type, so the value would outlive the lock.
+        // Destructure in the body, since no other macro needs the names. A pattern in the signature
+        // cannot move fields out of a `Drop` type, so such a value would be dropped after the
+        // release.
         Passing::Owned if !has_other_macros => None,
         Passing::Owned => patterns::complete(pat, &hidden),
     };

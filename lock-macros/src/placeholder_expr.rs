@@ -58,8 +58,8 @@ fn value(placeholder: &Placeholder, span: Span, params: &[Param]) -> Result<Toke
 /// Returns the parameter's name, located at the template literal so that errors point there.
 ///
 /// The name keeps the parameter's hygiene, so a template in a `macro_rules!` macro can use a
-/// parameter from the macro's caller. If both the macro and its caller declare this name, the
-/// literal's hygiene is used, so the template refers to its own author's parameter.
+/// parameter from the macro's caller. If both the macro and its caller declare this name, the name
+/// gets the literal's hygiene. It then means the parameter of whichever wrote the template.
 fn at_literal<'a>(binding: &Ident, literal: Span, bindings: impl Iterator<Item = &'a Ident>) -> Ident {
     let same_name_count = bindings
         .filter(|other| params::plain(other) == params::plain(binding))
@@ -93,8 +93,8 @@ pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident])
             .iter()
             .flat_map(Param::bindings)
             .any(|binding| params::plain(binding) == written.root);
-        // Never accept `{self.id}` as a hash tag. Nor accept `{id}` in a key without placeholders,
-        // because all calls would share that key.
+        // `{self.id}` never counts as a Redis Cluster hash tag. Neither does `{id}` in a key
+        // without placeholders, because all calls would share that key.
         let is_hash_tag = written.accesses.is_empty()
             && !roots.is_empty()
             && used.iter().any(|name| params::plain(name) == written.root);

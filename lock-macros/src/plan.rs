@@ -1,4 +1,4 @@
-//! The checked options: the input of `expand`.
+//! The validated options, from which `expand` generates the code.
 
 use crate::option_value::{OnLost, Permits, Policy, Renew, Time, Wait};
 use proc_macro2::{Span, TokenStream};
@@ -13,11 +13,11 @@ pub(crate) struct Plan {
     /// Never empty.
     pub(crate) keys: Vec<Key>,
     pub(crate) manager: Option<Expr>,
-    /// The `error` option. Without it, errors are converted with `From`.
+    /// The user's function that converts a `LockError` (`error = …`). The default is `From`.
     pub(crate) error: Option<Expr>,
     pub(crate) compensation: Option<Compensation>,
     pub(crate) once: Option<OncePlan>,
-    /// `Some` with `on_conflict = "queue"`.
+    /// Set only if `on_conflict` is `"queue"`.
     pub(crate) queue: Option<QueuePlan>,
 }
 
@@ -70,7 +70,7 @@ pub(crate) struct OncePlan {
 
 /// The options for jobs.
 pub(crate) struct QueuePlan {
-    /// The span of `"queue"`, for errors about the requirements of this policy.
+    /// The span of `"queue"`. Errors point there if the function cannot run as a job.
     pub(crate) policy_span: Span,
     pub(crate) delay: Time,
     pub(crate) attempts: u32,
@@ -79,7 +79,7 @@ pub(crate) struct QueuePlan {
     pub(crate) arguments: Vec<Argument>,
 }
 
-/// The source of an argument when a worker runs a job.
+/// Where a worker gets an argument when it runs a job.
 pub(crate) enum Argument {
     /// `#[state]`: the worker's value of this type.
     State(Box<Type>),
@@ -87,7 +87,7 @@ pub(crate) enum Argument {
     Stored(Box<Stored>),
 }
 
-/// A parameter whose value is stored.
+/// A parameter whose value is stored in the job.
 pub(crate) struct Stored {
     pub(crate) name: Ident,
     pub(crate) ty: Type,

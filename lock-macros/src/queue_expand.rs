@@ -68,8 +68,8 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
 
 /// Output: `.formerly(&["shop::send"])`
 ///
-/// Uses the span of the first path, so that the compile error for listing the function's current
-/// path points at `formerly`.
+/// The output has the span of the first path. If the user lists the function's current path, the
+/// compile error then points at `formerly`.
 fn former_paths(queue: &QueuePlan) -> Option<TokenStream> {
     let paths = &queue.formerly;
     let span = located(paths.first()?);
@@ -152,9 +152,9 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
             };
         }
     });
-    // The call goes through a macro for two reasons: a parameter with the same name cannot shadow
-    // the function, and if the function does not exist, the compiler's error shows the macro's
-    // name, which explains the cause.
+    // Call the function through a macro, so that a parameter with the same name cannot shadow it.
+    // Also, if the function is not found, the compiler's error shows the macro's name, which
+    // explains the cause.
     let policy_span = queue.policy_span.resolved_at(mixed_site());
     let mut function = item.sig.ident.clone();
     function.set_span(policy_span);

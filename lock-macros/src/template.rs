@@ -1,7 +1,7 @@
 //! Key templates: literal text with placeholders `<parameter.field.0.method()>`.
 
 /// Two placeholders must have one of these characters between them. The runtime percent-encodes
-/// them inside values, so that different values never produce the same key.
+/// these characters inside values, so that different values never produce the same key.
 const SEPARATORS: [char; 4] = [':', '/', '|', '#'];
 
 /// The maximum length of a key in bytes, after encoding.

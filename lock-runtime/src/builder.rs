@@ -192,9 +192,9 @@ impl LockManagerBuilder {
     /// Default: true.
     ///
     /// Each waiter gets a new fencing token, while the owner token in the backend stays the same. A
-    /// lease is handed off for up to 100 ms after the backend granted it, and only to as many
-    /// callers as were waiting at that time (at most 63). Redlock and PostgreSQL do not support
-    /// hand-offs.
+    /// lease can be handed off only in the first 100 ms after the backend granted it. The number of
+    /// hand-offs is limited to the number of callers that were waiting at the grant, and to 63.
+    /// Redlock and PostgreSQL do not support hand-offs.
     ///
     /// Set this to false if each caller needs its own owner token, or if processes must get the
     /// lock in order of arrival.
@@ -271,13 +271,15 @@ impl LockManagerBuilder {
 
     /// Sets the prefix of every key and channel in the backend. Default: `lock:`.
     ///
-    /// Processes contend for the same lock if they use the same namespace and the same key. Split
-    /// namespace and key the same way everywhere. `"shop:"` with `"order:1"` is the same lock as
-    /// `""` with `"shop:order:1"`, but their fencing tokens are not comparable, and a release under
-    /// one namespace does not wake the waiters under the other.
+    /// Processes contend for the same lock if they use the same namespace and the same key. All of
+    /// them should agree on where the namespace ends and the key begins. For example, namespace
+    /// `"shop:"` with key `"order:1"` is the same lock as namespace `""` with key `"shop:order:1"`.
+    /// But the two get fencing tokens that are not comparable, and a release under one namespace
+    /// does not wake the waiters under the other.
     ///
     /// The empty namespace is allowed. Use it to share locks with clients that follow the lock
-    /// pattern in the Redis documentation. A hash tag must be complete, as in `{shop}:`.
+    /// pattern in the Redis documentation. If the namespace contains `{`, it must contain a
+    /// complete Redis Cluster hash tag, as in `{shop}:`.
     pub fn namespace(mut self, namespace: impl Into<String>) -> Self {
         self.settings.namespace = namespace.into();
         self
@@ -295,9 +297,9 @@ impl LockManagerBuilder {
     /// Sets how long a lease lives without renewal, for calls that set no `ttl`. Default: 30 s. At
     /// least 100 ms.
     ///
-    /// With Redlock, a server that has lost its data grants no locks until the longest ttl in use
-    /// has elapsed. If that ttl cannot be learned from the other servers, the pause lasts at least
-    /// `default_ttl`.
+    /// This setting also affects Redlock, where a server that has lost its data grants no locks
+    /// until the longest ttl in use has elapsed. If the other servers cannot report that ttl, the
+    /// server grants no locks for at least `default_ttl`.
     pub fn default_ttl(mut self, ttl: Duration) -> Self {
         self.settings.default_ttl = ttl;
         self
@@ -305,9 +307,9 @@ impl LockManagerBuilder {
 
     /// Sets how long a call without its own `wait` waits for a held lock or an unavailable backend.
     ///
-    /// By default, a call waits 10 s for the backend. For the lock, it waits 10 s or its `ttl` + 5
-    /// s, whichever is longer. So if a holder with the same `ttl` was killed, its lease expires
-    /// during the wait. Calls with `on_conflict = "skip"` wait for the backend only.
+    /// By default, a call waits 10 s for an unavailable backend. For a held lock, it waits 10 s or
+    /// `ttl + 5 s`, whichever is longer. That is long enough for the lease of a crashed holder with
+    /// the same `ttl` to expire. Calls with `on_conflict = "skip"` wait for the backend only.
     pub fn default_wait(mut self, wait: Duration) -> Self {
         self.default_wait = Some(wait);
         self

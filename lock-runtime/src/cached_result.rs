@@ -57,7 +57,8 @@ pub(crate) struct ResultSpec {
     pub(crate) function: Option<Function>,
     pub(crate) fingerprint: Option<Fingerprint>,
     pub(crate) ttl: Duration,
-    /// Checks that a value round-trips as the function's return type.
+    /// Decodes a value as the function's return type, to check that the value survives a round
+    /// trip.
     #[cfg_attr(
         not(feature = "postgres"),
         expect(dead_code, reason = "only `Tie::with_result` reads it")
@@ -66,8 +67,9 @@ pub(crate) struct ResultSpec {
 }
 
 impl ResultSpec {
-    /// Builds the JSON to cache after a successful call. If the value could not be serialized, the
-    /// JSON contains the error instead, so later calls fail rather than run the body again.
+    /// Builds the JSON to cache after a successful call. If the returned value could not be
+    /// serialized, the JSON contains the serialization error instead. Later calls then fail rather
+    /// than run the body again.
     pub(crate) fn record(&self, value: Result<&RawValue, &str>) -> String {
         let path = self.function.map(|function| function.path);
         let qualified = self.function.map(|function| function.qualified_path());

@@ -246,9 +246,9 @@ impl LockError {
         Self::backend(None, reason, None)
     }
 
-    /// Creates an [`Unavailable`](Self::Unavailable) whose error chain shows the text of `source`
-    /// only once. If `reason` repeats that text in parentheses, the repetition is removed. If it
-    /// repeats the text anywhere else, `source` is dropped.
+    /// Creates an [`Unavailable`](Self::Unavailable), and makes sure that the error chain does not
+    /// show the message of `source` twice. If `reason` contains that message in parentheses, it is
+    /// removed from `reason`. If `reason` contains it in any other form, `source` is dropped.
     pub(crate) fn backend(
         key: Option<Key>,
         reason: impl Into<String>,
@@ -304,8 +304,8 @@ impl LockError {
         }
     }
 
-    /// Creates a `Conflict` that names the held key, or the first of `keys` if it is not known
-    /// which one is held.
+    /// Creates a `Conflict` for the key that another caller holds. If that key is unknown, the
+    /// error names the first of `keys`.
     pub(crate) fn held_by(keys: &Keys, waited: Duration, holder: Option<StoredLock>) -> Self {
         let key = holder
             .as_ref()

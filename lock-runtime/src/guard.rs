@@ -84,7 +84,8 @@ impl LockGuard {
 impl Drop for LockGuard {
     fn drop(&mut self) {
         if !std::thread::panicking() {
-            // Release explicitly, because a dropped handle is counted as a cancellation.
+            // Release explicitly. Merely dropping the handle would record the release as a
+            // cancellation.
             drop(self.handle.release());
         }
     }

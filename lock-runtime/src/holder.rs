@@ -25,7 +25,8 @@ pub(crate) struct StoredLock {
 pub(crate) struct HeldLock {
     /// The lock's full name, including the namespace.
     pub(crate) name: String,
-    /// The stored value and remaining time of the lock's oldest holder.
+    /// The lock's stored value and remaining time. With several holders, they are those of the
+    /// oldest.
     pub(crate) lock: StoredLock,
     /// The number of concurrent holders, at least 1.
     pub(crate) holders: u64,
@@ -119,8 +120,8 @@ impl Holder {
         }
     }
 
-    /// Builds a `Holder` from the backend's reply. `own_fence` returns the fencing token if this
-    /// manager holds the lock.
+    /// Builds a `Holder` from the backend's reply. `own_fence` looks up the fencing token for an
+    /// owner token, and finds it only if this manager holds the lock.
     pub(crate) fn new(key: Key, held: HeldLock, own_fence: impl FnOnce(Uuid) -> Option<Fence>) -> Self {
         let token = Uuid::try_parse(token_of(&held.lock.value));
         Self {
@@ -251,7 +252,8 @@ impl WaitingProcess {
     }
 }
 
-/// Rounds a measured time down for display, because network latency makes more digits meaningless.
+/// Rounds a measured time down to whole milliseconds for display. Network latency makes more digits
+/// meaningless.
 pub(crate) fn whole_millis(time: Duration) -> Duration {
     Duration::from_millis(crate::telemetry::millis(time))
 }

@@ -291,7 +291,8 @@ pub(crate) fn encode_into(text: &mut String, value: &(impl Display + ?Sized)) {
     let _ = write!(Encoder(text), "{value}");
 }
 
-/// Encodes a value while `Display` writes it, without a copy.
+/// A writer that percent-encodes the output of `Display` directly into a string, without a
+/// temporary copy.
 struct Encoder<'a>(&'a mut String);
 
 impl Write for Encoder<'_> {

@@ -15,8 +15,8 @@ const MIN_RENEW: Duration = Duration::from_millis(1);
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(100 * 31_557_600);
 pub(crate) const DEFAULT_TTL: Duration = Duration::from_secs(30);
 pub(crate) const DEFAULT_WAIT: Duration = Duration::from_secs(10);
-/// By default, a call waits at least this much longer than the ttl, because the lock of a killed
-/// holder stays held for one ttl.
+/// The default wait exceeds the ttl by at least this much, because the lock of a killed holder
+/// stays held for one ttl.
 const DEFAULT_WAIT_AFTER_TTL: Duration = Duration::from_secs(5);
 /// The shortest and the longest delay between two attempts, unless the call sets a backoff.
 const DEFAULT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
@@ -24,10 +24,10 @@ const DEFAULT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Durati
 /// Whether a call is made from inside a locked body. A shutdown treats the two cases differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Caller {
-    /// Not nested in a body. Refused as soon as a shutdown begins.
+    /// The call is not nested in a body. It is refused as soon as a shutdown begins.
     Outside,
-    /// Nested in a running body, which may need this lock to finish. Refused only when the
-    /// shutdown's grace period has ended.
+    /// The call is nested in a running body, which may need this lock to finish. The call is
+    /// refused only after the shutdown's grace period.
     InBody,
 }
 
@@ -62,12 +62,14 @@ pub(crate) enum LockMode {
     Exclusive,
     /// All other calls with this mode.
     Shared,
-    /// Other calls with `permits`, as with a semaphore: at most this many (2 or more) at once.
+    /// Other calls with `permits`. As with a semaphore, at most this many (2 or more) hold the lock
+    /// at once.
     Permits(u32),
 }
 
 impl LockMode {
-    /// Returns true if a call with this mode can join `holders` existing compatible holders.
+    /// Returns true if a call with this mode can acquire a lock that already has `holders`
+    /// compatible holders.
     pub(crate) fn allows(self, holders: usize) -> bool {
         match self {
             Self::Exclusive => holders == 0,
@@ -166,8 +168,8 @@ impl CallOptions {
         Self::new(OnConflict::Queue)
     }
 
-    /// Sets the call site. `name` is the key template; if it is empty (the key is an expression),
-    /// `function` is used.
+    /// Sets the call site. `name` is the key template. If the key is an expression, `name` is
+    /// empty, and `function` is used in its place.
     #[must_use]
     pub const fn site(mut self, name: &'static str, function: &'static str) -> Self {
         let name = if name.is_empty() { function } else { name };
@@ -287,8 +289,8 @@ pub(crate) struct ResolvedOptions {
     pub(crate) caller: Caller,
     /// True if the call has `once`: it stops waiting when another call caches a result.
     pub(crate) awaits_result: bool,
-    /// How much of its `wait` the call has already spent waiting for a permit from a concurrency
-    /// limit.
+    /// The part of its `wait` that the call has already used up, because a concurrency limit
+    /// delayed it.
     pub(crate) delay: Duration,
 }
 
@@ -305,8 +307,8 @@ pub(crate) struct WaitLimits {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LeaseOptions {
     pub(crate) metrics: LockMetrics,
-    /// The function that holds the lease now. After a hand-off, the claim still names the function
-    /// that first acquired it.
+    /// The function that holds the lease now. The claim is not updated by a hand-off, so it names
+    /// the function that first acquired the lock.
     pub(crate) function: &'static str,
     pub(crate) stopped_by: StoppedBy,
     pub(crate) ttl: Duration,
@@ -437,8 +439,8 @@ impl ResolvedOptions {
     }
 }
 
-/// Rounds down, because servers count whole milliseconds: the local deadline must not be later than
-/// the server's.
+/// Rounds down to whole milliseconds, which is the unit that servers use. Otherwise the local
+/// deadline could be later than the server's.
 fn round_down_to_millis(duration: Duration) -> Duration {
     Duration::new(duration.as_secs(), duration.subsec_millis() * 1_000_000)
 }

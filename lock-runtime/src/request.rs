@@ -22,8 +22,8 @@ use crate::manager::LockManager;
 use crate::options::{CallOptions, Caller};
 use crate::telemetry;
 
-/// The range of the delay before `lead` retries, if its login was refused or a permission is
-/// missing.
+/// The minimum and maximum delay before `lead` retries after a refused login or a missing
+/// permission.
 const REFUSED_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
 /// A request for one lock ([`LockManager::lock`]) or several ([`LockManager::lock_all`]). It has
@@ -126,8 +126,8 @@ impl LockRequest {
         self
     }
 
-    /// Sets the range of the random delay after which a waiting request retries, unless a
-    /// notification wakes it earlier. Default: 20 ms to 500 ms.
+    /// Sets the range of the random delay between the attempts of a waiting request. A notification
+    /// can wake the request earlier. Default: 20 ms to 500 ms.
     pub fn backoff(mut self, min: Duration, max: Duration) -> Self {
         self.options = self.options.backoff(min, max);
         self
@@ -180,8 +180,9 @@ impl LockRequest {
     }
 
     /// Uses the lock as a semaphore: up to `permits` requests can hold it at the same time. While
-    /// they do, a request without this option cannot acquire the lock. Each request applies its own
-    /// limit, so two versions of an application may use different numbers. Default: 1.
+    /// they do, a request without this option cannot acquire the lock. Each request compares the
+    /// number of holders with its own `permits`, so two versions of an application may use
+    /// different numbers. Default: 1.
     ///
     /// Cannot be combined with [`shared`](Self::shared), and is not supported with Redlock.
     pub fn permits(mut self, permits: u32) -> Self {
@@ -286,9 +287,9 @@ impl LockRequest {
     /// The key or the [`fingerprint`](Self::fingerprint) must cover everything that the result
     /// depends on. The first `Ok` is cached for `result_ttl`, counted from the end of the call.
     /// After an `Err`, a panic, a lost lease or a crash, nothing is cached, and the next call runs
-    /// its body. If a call is already waiting, it starts immediately. The lock is held until the
-    /// result is stored. If storing does not succeed within one ttl, a warning is logged, and the
-    /// next call runs its body again. [`LockManager::forget`] removes a cached result.
+    /// its body. If that next call is already waiting, it starts immediately. The lock is held
+    /// until the result is stored. If storing does not succeed within one ttl, a warning is logged,
+    /// and the next call runs its body again. [`LockManager::forget`] removes a cached result.
     ///
     /// Requires the feature `once`. Not supported with Redlock.
     ///

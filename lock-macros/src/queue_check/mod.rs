@@ -313,9 +313,9 @@ fn no_opaque() -> String {
     format!("with {QUEUE}, a job cannot store the type of an `impl Trait` parameter: write a concrete type")
 }
 
-/// Returns the paths in `formerly` (`crate_name::module::function`) and reports invalid ones.
-/// Listing the function's current path is also an error, but the generated code checks that,
-/// because the macro does not know the module.
+/// Returns the paths in `formerly` (`crate_name::module::function`) and reports invalid ones. The
+/// function's current path is not allowed either. That check is in the generated code, because the
+/// macro does not know the module.
 pub(crate) fn former_paths(args: &Args, errors: &mut Errors) -> Vec<LitStr> {
     let paths = args
         .formerly
@@ -347,7 +347,7 @@ fn is_name(text: &str) -> bool {
     Ident::parse_any.parse_str(text).is_ok_and(|name| name == text)
 }
 
-/// Reports an alias that is the name or an alias of another parameter.
+/// Reports a `#[serde(alias)]` that another parameter already uses as its name or alias.
 fn check_names(arguments: &[Argument], errors: &mut Errors) {
     let stored = || {
         arguments.iter().filter_map(|argument| match argument {

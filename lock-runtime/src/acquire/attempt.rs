@@ -23,8 +23,8 @@ use crate::telemetry::Telemetry;
 /// Failures count as an outage only once they last this long, because servers and proxies routinely
 /// close idle connections.
 const SHORTEST_OUTAGE: Duration = Duration::from_millis(500);
-/// A single request that fails after this long counts as an outage. Replacing a dead connection
-/// takes less time.
+/// A single failed request counts as an outage if it took at least this long. Replacing a dead
+/// connection takes less time.
 const LONG_SILENCE: Duration = Duration::from_secs(2);
 
 /// Creates a claim for a new lease. The owner token comes from the operating system's random number
@@ -96,7 +96,8 @@ pub(crate) struct Attempt<'a> {
     /// locks them. Empty without a reservation.
     pub(crate) reserves: Vec<usize>,
     pub(crate) latency: Duration,
-    /// The upper limit for a request's timeout. It doubles whenever a request reaches it.
+    /// The upper limit for a request's timeout. It doubles whenever a request fails after this
+    /// long.
     timeout: Duration,
     /// When the current series of failures began. `None` if the last request did not fail.
     failing: Option<(BootInstant, FailureGuard)>,

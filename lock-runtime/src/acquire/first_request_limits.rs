@@ -1,5 +1,5 @@
-//! Limits how many calls send their first request at the same time. It applies to `once` calls and
-//! to the readers of one lock, because they do not queue behind each other before that request.
+//! Limits how many calls send their first request at the same time. The limit applies to `once`
+//! calls and to the readers of one lock, because these calls do not join a wait queue first.
 //!
 //! Without a limit, a burst would build many requests that the backend then rejects as overload,
 //! which slows down other requests. A call waits here before it builds its request.
@@ -31,7 +31,7 @@ const STUCK_AFTER: Duration = Duration::from_millis(500);
 
 pub(crate) struct Limit {
     capacity: usize,
-    /// To let all waiting calls through, this semaphore is closed, which wakes them, and replaced.
+    /// To let all waiting calls through, `watch` replaces this semaphore and closes the old one.
     permits: Mutex<Arc<Semaphore>>,
     /// Counts the calls that have waited for a permit and got it.
     passed: AtomicU64,
@@ -67,8 +67,8 @@ impl Limit {
     }
 
     /// Waits for a permit, and fails with an overload error if none is available by `until`.
-    /// Returns `None` if no call has got a permit for [`STUCK_AFTER`]; this call then continues
-    /// without one.
+    /// Returns `None` if no call has received a permit for [`STUCK_AFTER`]. The caller then
+    /// continues without one.
     pub(super) async fn pass(
         self: Arc<Self>,
         background: &BackgroundRuntime,
@@ -109,8 +109,8 @@ impl Limit {
 #[derive(Default)]
 pub(crate) struct FirstRequestLimits {
     readers: Mutex<HashMap<String, Weak<Limit>>>,
-    /// Limits how many `once` calls do their first read of the cached result at once. No call holds
-    /// a permit while it waits for a lock.
+    /// Limits how many `once` calls check for a cached result at the same time. It covers only a
+    /// call's first read, so no call holds a permit while it waits for a lock.
     #[cfg(feature = "once")]
     result_reads: std::sync::OnceLock<Arc<Limit>>,
 }

@@ -36,16 +36,16 @@ use crate::telemetry::Telemetry;
 
 /// The total time for all requests of a call without `wait`. Such a call must return within 5 s.
 const NO_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
-/// A call stops waiting for a permit in `wait_for_entry` this long before its deadline. About a
-/// thousand calls are ahead of it, so it is unlikely to get the lock in time.
+/// `wait_for_entry` stops waiting for a permit this long before the call's deadline. About a
+/// thousand calls are ahead of such a call, so it is unlikely to get the lock in time.
 const MIN_TASK_WAIT: Duration = Duration::from_millis(100);
 pub(crate) const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
 /// An acquire in progress. Dropping it releases its locks in the background.
 pub(crate) type PendingAcquire = BoxFuture<'static, Result<LeaseHandle, LockError>>;
 
-/// Acquires locks. A manager has one for the real clock, and one for each test runtime with a
-/// paused clock.
+/// Acquires locks. A manager has one `Acquirer` for the real clock, and one for each test runtime
+/// with a paused clock.
 #[derive(Clone)]
 pub(crate) struct Acquirer {
     pub(crate) active_leases: Arc<ActiveLeases>,
@@ -87,9 +87,9 @@ impl Acquirer {
         }
         let telemetry = || Telemetry::capture(context.redact_keys);
         let started = self.clock().now().minus(options.delay);
-        // An exclusive multi-key call that may wait skips its first request if one of its keys is
-        // known to be held. That request would only delay the next call in line. Calls in other
-        // modes still send it, because they may be able to share the lock.
+        // Skip the first request if one of the keys is known to be held, because it would only
+        // delay the next call in line. This applies only to exclusive multi-key calls that may
+        // wait. Calls in other modes may be able to share the lock.
         let may_skip =
             keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
         let (_permit, entered) = if may_skip {
@@ -228,8 +228,8 @@ impl Acquirer {
                     return LeaseHandle::start(&self.active_leases, lease, options.lease, options.caller, telemetry)
                         .ok_or(NotGranted::ShutDown);
                 }
-                // An earlier claim is still being released. Treat it as a holder, so that this call
-                // queues behind it.
+                // The lock is held by an abandoned claim of this process, whose release is in
+                // flight. Treat that claim as a holder, so that this call waits for the release.
                 Err(NotGranted::Failed(failure))
                     if failure.kind == BackendErrorKind::Releasing && options.wait.holder > Some(Duration::ZERO) =>
                 {
@@ -267,8 +267,8 @@ impl Acquirer {
     }
 }
 
-/// Returns true if a retry cannot change this reply. Even a call that does not wait for a holder
-/// retries an unavailable backend, because a restart or failover is brief.
+/// Returns true if the request should not be retried. An unavailable backend is retried even if the
+/// call does not wait for a holder, because a restart or failover is brief.
 fn is_final(not_granted: &NotGranted, options: &ResolvedOptions) -> bool {
     match not_granted {
         NotGranted::Busy(_) | NotGranted::Queued(_) | NotGranted::ShutDown => true,

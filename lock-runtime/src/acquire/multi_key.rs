@@ -30,7 +30,7 @@ impl Drop for Taken<'_> {
     }
 }
 
-/// Acquires all locks of `claim`, or none. Sends one request per step: a group of locks that the
+/// Acquires all locks of `claim`, or none. Sends one request for each group of locks that the
 /// backend can grant atomically. `busy_key` is the index of the key that blocked the previous
 /// attempt. `reserves` is the key order of a [reservation](super::reservation), or empty.
 ///
@@ -48,7 +48,7 @@ pub(super) async fn acquire(
     if let Some(queue) = request.queue.filter(|_| !reserves.is_empty()) {
         let parts = claim.parts();
         let steps = reserves.iter().filter_map(|index| parts.get(*index)).cloned().collect();
-        // Reserved locks get a short ttl, because the process may die. Each request renews them.
+        // Give reserved locks a short ttl, in case the process dies. Each request renews them.
         let ttl = request.ttl.min(queue.position_ttl);
         let reply = in_steps(
             acquirer,
@@ -76,17 +76,17 @@ pub(super) async fn acquire(
     in_steps(acquirer, claim, whole, (steps, Refusal::KeepsNone), busy_key, timeout).await
 }
 
-/// Which of its locks a claim keeps when it must wait for another one.
+/// Decides which locks a claim keeps while it waits for another lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Refusal {
     KeepsNone,
     KeepsEarlier,
 }
 
-/// Acquires `steps` (groups of locks, one request each) in two rounds of parallel requests. Round
-/// one ends with the step that contains `busy_key`, or else with the first step. Round two follows
-/// only if all of round one is granted. So competing claims wait at their first common key, instead
-/// of each taking some keys.
+/// Acquires `steps` (groups of locks, one request each) in two rounds of parallel requests. The
+/// first round covers the groups up to the one with `busy_key`, or only the first group if there is
+/// no such key. The second round requests the rest, and runs only if the first round succeeds. So
+/// competing claims wait at their first common key, instead of each taking some keys.
 async fn in_steps(
     acquirer: &Acquirer,
     claim: &Claim,
@@ -153,8 +153,8 @@ async fn in_steps(
         if is_confirmed {
             taken.steps.clear();
         } else if is_queued {
-            // Fail, so that the retry uses a new claim. If it reused this claim, the unconfirmed
-            // release could arrive late and end its lease.
+            // Return an error, so that the retry uses a new claim. If the retry reused this claim,
+            // the unconfirmed release could arrive late and end the new lease.
             return Err(BackendError::transient(
                 "the server has not confirmed the release of a partly acquired set of locks",
             ));
@@ -205,8 +205,8 @@ fn worst_refusal(replies: &[BackendResult<Acquired>]) -> Option<usize> {
     ranked.min().map(|(_, index)| index)
 }
 
-/// Converts the reply for some of a claim's locks (`step`) into one for the whole claim, by
-/// translating the key index.
+/// Converts the reply for a subset of a claim's locks (`step`) into a reply for the whole claim.
+/// Only the index of the held key changes.
 fn for_claim(mut reply: Acquired, step: &Claim, claim: &Claim) -> Acquired {
     if let Acquired::Busy(Some(holder)) | Acquired::Queued(Some(holder)) = &mut reply {
         let busy = step.keys.all().get(holder.key_index);

@@ -1,9 +1,9 @@
-//! Keeps a call for several locks from starving.
+//! Keeps a multi-key call from starving.
 //!
-//! A multi-key call waits for one lock at a time and holds none in the meantime. If all its locks
-//! are contended, another one may be held each time the call's turn comes. So when the call is
-//! blocked by a lock that it has already waited for, it starts a reservation: it acquires the locks
-//! in a fixed order, and keeps the ones it has while it waits for the next.
+//! Such a call waits for one lock at a time and holds none in the meantime. If all its locks are
+//! contended, it may find another one held whenever the awaited lock becomes free. So when a lock
+//! blocks the call for the second time, the call starts a reservation: it acquires the locks in a
+//! fixed order, and keeps the ones it has while it waits for the next.
 //!
 //! A reservation expires, to break deadlocks: the holder of the awaited lock may need a reserved
 //! lock in a nested call. The next reservation lasts longer and starts with the lock that blocked
@@ -14,20 +14,20 @@ use std::time::Duration;
 use crate::background::clock::BootInstant;
 use crate::key::Keys;
 
-/// The length of the first reservation, without the time for its requests.
+/// How long the first reservation lasts. An allowance for the server's latency is added.
 const FIRST_LENGTH: Duration = Duration::from_millis(400);
 
 /// The reservation state of one multi-key call. Keys are stored as indices into the call's key
 /// list.
 #[derive(Default)]
 pub(super) struct Reservation {
-    /// The keys that have blocked the call since the last reservation, ending with the one that
-    /// blocks it now.
+    /// The keys that have blocked the call since the last reservation. The last entry is the key
+    /// that blocks it now.
     waited_for: Vec<usize>,
-    /// All keys, in the order of reserving. Empty before the first reservation.
+    /// All keys, in the order in which they are reserved. Empty before the first reservation.
     order: Vec<usize>,
     length: Duration,
-    /// `Some` during a reservation.
+    /// When the current reservation expires. `None` if there is none.
     until: Option<BootInstant>,
     extensions: usize,
 }

@@ -35,8 +35,8 @@ use crate::options::{Caller, LockMode};
 /// The initial ttl of a lock that a release passes to the next waiting process. The ttl is short in
 /// case that process has died. The server's latency is added to this value.
 const GRANT_TTL: Duration = Duration::from_millis(1_500);
-/// How long a slow caller may hold up the other waiters, while it sends its own requests or picks
-/// up a cached result.
+/// How long the task waits for a caller to finish its own requests or to pick up a cached result.
+/// The limit keeps a slow caller from blocking the other waiters.
 const CALLER_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long the task delays its next request after a grant to this process, so that a short body
 /// can release the lock first.
@@ -44,8 +44,8 @@ const SHORT_BODY: Duration = Duration::from_millis(2);
 /// How late the task's next poll may be before the backend drops its place in the wait queue.
 const QUEUE_POSITION_GRACE: Duration = Duration::from_secs(1);
 
-/// Acquires the lock `name` repeatedly, until no waiter needs the backend. `changed` is notified
-/// when waiters join or leave.
+/// Acquires the lock `name` for one waiter after another, until none needs this task. `changed` is
+/// notified when waiters join or leave.
 pub(crate) async fn run(acquirer: Acquirer, name: String, changed: Arc<Notify>) {
     let task = AcquireTask {
         acquirer,
@@ -95,7 +95,7 @@ impl AcquireTask {
         self.acquirer.clock().now()
     }
 
-    /// Waits up to `time` for the waiters to change. Returns false on timeout.
+    /// Waits up to `time` for a change in the wait queue. Returns false on timeout.
     async fn wait_for_change(&self, time: Duration) -> bool {
         tokio::select! {
             biased;
@@ -154,7 +154,7 @@ struct TaskClaim<'a> {
     ttl: Duration,
     subscription: Box<dyn Subscription>,
     requests: u64,
-    /// When the last request that got a reply was sent.
+    /// The send time of the most recent request that got a reply.
     replied_at: BootInstant,
     /// The backend stores a wait queue position or the lock for this claim.
     is_stored: bool,
@@ -167,7 +167,7 @@ impl<'a> TaskClaim<'a> {
     fn new(acquirer: &'a Acquirer, waiter: &Waiter, ttl: Duration) -> Self {
         let claim = new_claim(acquirer.context(), waiter.keys.clone(), &waiter.options, true);
         Self {
-            // Subscribed before the first request, so that no release after it is missed.
+            // Subscribe before the first request, so that the task misses no later release.
             subscription: acquirer.context().backend.subscribe(SubscribeTo::Grant(&claim)),
             acquirer,
             claim,
@@ -183,8 +183,8 @@ impl<'a> TaskClaim<'a> {
     /// Releases the claim. The release completes even if the returned future is dropped. Returns
     /// `None` if the backend stores nothing for the claim.
     fn release(&mut self) -> Option<RunToEnd<()>> {
-        // Add `position_ttl`, because another holder's release may grant this claim the lock until
-        // its wait queue position expires.
+        // Retry the release for `position_ttl` longer: while the claim is in the server's wait
+        // queue, the server can still grant it the lock.
         let (acquirer, ttl) = (self.acquirer, self.ttl + self.position_ttl);
         let give_up = || release::give_up(acquirer.context(), acquirer.background(), self.claim.clone(), ttl);
         std::mem::take(&mut self.is_stored).then(give_up)
@@ -214,8 +214,8 @@ struct Acquisition<'a> {
 
 impl<'a> Acquisition<'a> {
     fn new(task: &'a AcquireTask, waiter: Arc<Waiter>) -> Self {
-        // Use `InBody` so that the task keeps sending requests during a shutdown's grace period.
-        // The shutdown itself fails the waiters that must stop.
+        // Pose as a call from inside a locked body, so that the task may keep sending requests
+        // during a shutdown's grace period. The shutdown itself fails the waiters that must stop.
         let mut attempt = Attempt::new(&task.acquirer, Caller::InBody);
         attempt.busy_key = waiter.busy_key.get().copied();
         Self {
@@ -266,14 +266,14 @@ impl<'a> Acquisition<'a> {
         let queue = match permission {
             Permission::Queue { calls_behind } => Some(self.queue_request(calls + calls_behind, check_delay)),
             Permission::TryOnce | Permission::Wait => {
-                // Give up any position in the backend's wait queue: it would block the task whose
-                // turn it is.
+                // Leave the backend's wait queue. Otherwise this claim would block the task that
+                // currently polls the lock.
                 self.replace_claim();
                 None
             }
         };
-        // Sleep until it is this task's turn. If a waiter has timed out, first find out which error
-        // it gets: a conflict or an outage.
+        // Sleep until it is this task's turn to poll. Do not sleep if a waiter has timed out: the
+        // task must first find out whether to report a conflict or an outage.
         if permission == Permission::Wait && !task.any(Waiter::is_overdue) {
             task.wait_for_change(self.waiter.options.backoff.1.max(CALLER_TIMEOUT))
                 .await;
@@ -379,7 +379,7 @@ impl<'a> Acquisition<'a> {
             Err(NotGranted::Failed(failure)) => {
                 task.with_queue(|queue| queue.record_missing_reply(sent, &failure.reason));
                 // Let the next task poll the lock. That task may use another server. If it uses the
-                // same one, it needs to see the failure for itself.
+                // same server, its own request must fail before it can report the outage.
                 self.turn = None;
             }
             Ok(_) | Err(NotGranted::ShutDown) => {}
@@ -428,8 +428,8 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// Waits until a notification arrives, the holder's ttl or a reservation expires, the next poll
-    /// is due, or the waiters change.
+    /// Waits until the next request is due. The wait ends early on a notification, on a change in
+    /// the wait queue, or when the holder's ttl or this call's reservation expires.
     async fn wait_before_retry(&mut self, not_granted: &NotGranted, check_delay: Duration) -> Option<Notification> {
         let failure_delay = self.failures.next();
         let (delay, listens) = match not_granted {
@@ -481,13 +481,13 @@ impl<'a> Acquisition<'a> {
     #[cfg(feature = "once")]
     async fn load_result(&mut self) {
         let (task, context) = (self.task, self.task.acquirer.context());
-        // Skip this read if a waiter has timed out. That waiter has time for only one more request,
-        // and reads the result itself after a conflict.
+        // Skip this read if a waiter has timed out, because that waiter has time for only one more
+        // request. If it gets a conflict, it reads the result itself.
         if !task.any(|waiter| waiter.options.awaits_result) || task.any(Waiter::is_overdue) {
             return;
         }
         let read = context.result_waiters.begin_read();
-        // If this read fails, the first waiter reads the result under the lock.
+        // Ignore a failed read: the first waiter reads the result again once it holds the lock.
         let Some(results) = &context.capabilities.results else {
             return;
         };
@@ -499,7 +499,7 @@ impl<'a> Acquisition<'a> {
             // the lock.
             return context.result_waiters.publish(&task.name, read, &record);
         }
-        // Release the claim before the `once` calls return, because the server may have granted it
+        // Release the claim before the `once` calls return, because the claim may have been granted
         // the lock by now.
         if let Some(release) = self.claim.release() {
             release.await;

@@ -16,16 +16,16 @@ use crate::key::{Key, Keys};
 use crate::mutex::Mutex;
 use crate::options::LockMode;
 
-/// How long the holder named in the last reply is cached. This exceeds the default poll interval of
-/// 500 ms, so the next reply arrives before the entry expires.
+/// How long to remember the holder that the server last reported. This exceeds the default poll
+/// interval of 500 ms, so the next reply arrives before the entry expires.
 const REPLY_LIFETIME: Duration = Duration::from_millis(700);
 
 /// If the server's latency is at least this high, a task requests a lock as soon as this process
 /// releases it. At a lower latency, waiting for the notification is just as fast.
 const FAR_AWAY: Duration = Duration::from_millis(8);
 
-/// The maximum number of calls per contended key that get an acquire task; the rest wait for a
-/// permit. More tasks would overload the background thread, which also renews leases.
+/// At most this many calls get an acquire task for one contended key. The rest wait for a permit.
+/// More tasks would overload the background thread, which also renews leases.
 const MAX_CALLS_WITH_TASKS: usize = 1_024;
 
 /// A call's start time, and a sequence number that breaks ties.
@@ -36,14 +36,14 @@ pub(super) struct Turns {
     by_name: Mutex<HashMap<String, TurnQueue>>,
 }
 
-/// The tasks waiting for their turn to poll one lock. An older call does not displace the current
-/// task, which has a position in the server's wait queue.
+/// The tasks that wait for their turn to poll one lock. The polling task keeps its turn even if an
+/// older call arrives, because that task has a position in the server's wait queue.
 #[derive(Default)]
 struct TurnQueue {
     /// Wakes the task whose turn it is.
     current: Arc<Notify>,
     waiting: BTreeMap<Priority, WaitingTask>,
-    /// How many calls the tasks in `waiting` serve.
+    /// The total number of calls that the tasks in `waiting` serve.
     calls: u64,
     last_number: u64,
     /// The holder that the server last reported to one of the tasks, and when.
@@ -55,8 +55,8 @@ struct TurnQueue {
     entry: Entry,
 }
 
-/// Limits how many calls for this key may start an acquire task. Dropping it lifts the limit,
-/// because calls that have moved on to wait for other keys might never return their permits.
+/// Limits how many calls for this key may start an acquire task. Dropping it lifts the limit.
+/// Otherwise calls could be stuck, because the permit holders may now be waiting for other keys.
 struct Entry(Arc<Semaphore>);
 
 impl Entry {
@@ -82,14 +82,14 @@ impl Drop for Entry {
 struct WaitingTask {
     wake: Arc<Notify>,
     calls: u64,
-    /// The task may send one request out of turn.
+    /// The task may send one request although it is not its turn to poll.
     may_try: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Permission {
-    /// Join the backend's wait queue. The request also reports the calls waiting behind this task,
-    /// for operators.
+    /// Join the backend's wait queue. The request includes the number of calls that wait behind
+    /// this task, so that operators can see it.
     Queue {
         calls_behind: u64,
     },
@@ -105,15 +105,16 @@ pub(super) struct Turn<'a> {
     priority: Priority,
 }
 
-/// Returns the name under which tasks take turns to poll `key`. It includes the mode, so that a
-/// writer does not wait behind this process's readers, where later readers could overtake it.
+/// Returns the name under which tasks take turns to poll `key`. The name includes the mode, so that
+/// a writer never waits for this process's readers to poll. During such a wait, later readers could
+/// overtake the writer.
 pub(super) fn turn_name(key: &Key, mode: LockMode) -> String {
     format!("{}\n{mode:?}", key.name())
 }
 
 impl Turns {
-    /// Returns the recently reported holder of one of `keys`. Only covers keys that tasks of this
-    /// process take turns to poll.
+    /// Returns the holder of one of `keys`, if the server has reported it recently. Holders are
+    /// known only for keys that this process's tasks poll in turns.
     pub(super) fn known_holder(&self, keys: &Keys, mode: LockMode, now: BootInstant) -> Option<StoredLock> {
         let by_name = self.by_name.lock();
         if by_name.is_empty() {
@@ -131,8 +132,8 @@ impl Turns {
         })
     }
 
-    /// Returns the semaphore that limits how many calls start an acquire task, if tasks already
-    /// take turns to poll one of `keys`.
+    /// Returns the semaphore that limits how many calls start an acquire task. Returns `None`
+    /// unless tasks already take turns to poll one of `keys`.
     pub(super) fn entry(&self, keys: &Keys, mode: LockMode) -> Option<Arc<Semaphore>> {
         let by_name = self.by_name.lock();
         if by_name.is_empty() {

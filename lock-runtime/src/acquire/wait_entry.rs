@@ -161,8 +161,8 @@ impl<'a> WaitEntry<'a> {
 impl Drop for WaitEntry<'_> {
     fn drop(&mut self) {
         self.end_first_request();
-        // Leave the queue only if no result arrived: whoever sends a result also removes the
-        // waiter.
+        // Leave the queue only if the wait has no outcome yet. Whoever sends the outcome also
+        // removes the waiter.
         if let Some(outcome) = self.outcome.take() {
             self.wake(self.with_queue(|queue| queue.leave(&self.waiter)));
             drop(outcome);

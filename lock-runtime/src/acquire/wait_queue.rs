@@ -34,7 +34,8 @@ pub(super) struct WaitQueue {
     /// batch is in flight.
     batch_end: Option<BootInstant>,
     /// The maximum number of acquire requests in one batch. The server refuses readers that arrived
-    /// after a waiting writer, so with many writers, unlimited batches would take quadratic time.
+    /// after a waiting writer. Without a limit, they would all be requested again after each
+    /// writer, which takes quadratic time.
     batch_limit: Option<usize>,
     position_delay: Duration,
     busy_at: Option<BootInstant>,
@@ -45,8 +46,8 @@ pub(super) struct WaitQueue {
     missing_reply: Option<(BootInstant, String)>,
     /// Notifies the acquire task. `None` if no task is running.
     task: Option<Arc<Notify>>,
-    /// While this guard exists, the release of a handed-off lease does not return. It is set when a
-    /// hand-off empties this queue, and dropped once the task has left the backend's wait queue.
+    /// Delays the return from the release of a handed-off lease until the task has left the
+    /// backend's wait queue. The guard is set when a hand-off empties this queue.
     awaited_release: Option<DropGuard>,
 }
 
@@ -86,8 +87,8 @@ impl WaitQueue {
         self.waiters.is_empty() && self.task.is_none()
     }
 
-    /// Returns true if a new caller may send its own request. A semaphore allows one such request
-    /// per permit, because more would only be refused and delay the others.
+    /// Returns true if a new caller may send its own request. For a semaphore, at most one such
+    /// request per permit is in flight, because more would only be refused and delay the others.
     pub(super) fn may_try(&self, mode: LockMode) -> bool {
         let is_at_limit = matches!(mode, LockMode::Permits(permits) if self.first_requests >= permits);
         (self.has_room || self.is_idle()) && !is_at_limit
@@ -122,8 +123,8 @@ impl WaitQueue {
             self.first_tries = false;
         } else {
             let index = if waiter.is_plain() {
-                // `skip_first` removed this caller for being slow. It rejoins at the front, or
-                // second if the first waiter is sending its own requests.
+                // `skip_first` removed this caller for being slow. Put it back at the front, or in
+                // second place if the current first waiter is sending its own requests.
                 usize::from(self.first_tries)
             } else {
                 // The caller was never in the queue. Insert it by start time, because replies to
@@ -146,7 +147,7 @@ impl WaitQueue {
         };
         let was_trying = index == 0 && std::mem::take(&mut self.first_tries);
         self.waiters.remove(index);
-        // The task must end if no waiter needs it, or start serving the waiter that is now first.
+        // Wake the task if it must end, or if it must start serving the waiter that is now first.
         self.wake_if(was_trying || !self.needs_task())
     }
 
@@ -182,19 +183,19 @@ impl WaitQueue {
         }
     }
 
-    /// Takes the guard that keeps a holder's release from returning. The task drops it after
+    /// Takes the guard that keeps a holder's release from returning. The task drops the guard after
     /// leaving the backend's wait queue, or when a new waiter arrives.
     pub(super) fn take_awaited_release(&mut self) -> Option<DropGuard> {
         self.awaited_release.take()
     }
 
-    /// Records the end of `task`. Returns true if it ended before [`NextStep::End`].
+    /// Records that `task` has ended. Returns true if it ended early, without [`NextStep::End`].
     pub(super) fn task_ended(&mut self, task: &Arc<Notify>) -> bool {
         self.task.take_if(|current| Arc::ptr_eq(current, task)).is_some()
     }
 
     /// Removes the first waiter if it is still sending its own requests, so that a slow caller does
-    /// not block the others. It rejoins later.
+    /// not block the others. The removed waiter rejoins later.
     pub(super) fn skip_first(&mut self) -> Option<Arc<Waiter>> {
         std::mem::take(&mut self.first_tries).then(|| self.waiters.pop_front())?
     }
@@ -211,18 +212,18 @@ impl WaitQueue {
         batch
     }
 
-    /// Returns how much to subtract from `waited` when the task next joins the backend's wait
-    /// queue: zero, or the latency of the last batch's first refusal.
+    /// Returns how much to subtract from the waiting time that the task reports to the backend.
+    /// This is the latency of the first refused request in the last batch, or zero.
     ///
-    /// The server orders requests by arrival time minus `waited`, so a delayed batch of readers can
-    /// rank behind a slightly younger writer. The task must rank behind that writer too, or each of
-    /// its grants would admit only one call.
+    /// The server orders requests by arrival time minus waiting time. So if a batch of readers is
+    /// delayed, it can rank behind a writer that started slightly later. The task must rank behind
+    /// that writer too. Otherwise each of its grants would admit only one call.
     pub(super) fn position_delay(&self) -> Duration {
         self.position_delay
     }
 
-    /// Ends a batch of acquires and limits the next one's size. `admitted` counts the grants, and
-    /// `refused_after` is the latency of the first refusal.
+    /// Ends a batch of acquire requests and sets the size limit for the next batch. `admitted`
+    /// counts the grants, and `refused_after` is the latency of the first refused request.
     pub(super) fn end_batch(&mut self, admitted: usize, refused_after: Option<Duration>) {
         let is_limited = refused_after.is_some() || self.batch_limit == Some(admitted);
         self.batch_limit = is_limited.then(|| MIN_BATCH_LIMIT.max(2 * admitted));
@@ -250,7 +251,7 @@ impl WaitQueue {
         )
     }
 
-    /// Removes and returns the first waiter if `can_use` accepts it. If it was the only one, also
+    /// Removes and returns the first waiter if `can_use` accepts it. If no waiter is left, also
     /// returns a token that is cancelled once the task has left the backend's wait queue.
     pub(super) fn take_for_hand_off(
         &mut self,

@@ -1,10 +1,11 @@
 //! The callers in this process that wait for locks, with one FIFO wait queue per [`queue_name`].
 //!
-//! One [task](super::task) per key sends requests to the backend, and the first waiter gets each
+//! One [task](super::task) per queue sends requests to the backend, and the first waiter gets each
 //! grant. When that lease ends, it is handed off to the next waiter without a request. The backend
-//! still sees a single claim. The next lease gets the grant's next fencing token, the confirmed
-//! deadline, and the options of its own call. Hand-offs are limited to the waiters that were
-//! present at the grant, and to [`HAND_OFF_PERIOD`], because other processes are waiting too.
+//! still sees a single claim. The new lease has the grant's next fencing token and the options of
+//! its own call. It keeps the deadline that the server confirmed. Because other processes are
+//! waiting too, hand-offs stop after [`HAND_OFF_PERIOD`], and go only to waiters that were present
+//! at the grant.
 //!
 //! If the lock has room for more holders after a grant, the task sends a batch: one request for
 //! each waiter that fits, all in one write.
@@ -43,8 +44,8 @@ pub(crate) struct WaitQueues {
     pub(crate) limits: FirstRequestLimits,
 }
 
-/// Returns the name of a call's wait queue. Calls share a queue if they want the same locks in the
-/// same mode. Usually this is the lock name.
+/// Returns the name of a call's wait queue, which is usually the lock name. Calls share a queue if
+/// they want the same locks in the same mode.
 pub(crate) fn queue_name(keys: &Keys, mode: LockMode) -> Cow<'_, str> {
     let name = keys.first().name();
     if mode == LockMode::Exclusive && !keys.are_several() {
@@ -146,8 +147,8 @@ impl HandOff for WaitQueues {
             && now < until
             && lease.options.hold_at_least.is_none()
             && !lease.context.is_closed_to(Caller::Outside);
-        // Hand off only to callers that started before the grant. If the server has since lost the
-        // lock and granted it again, a later caller may have seen a larger fencing token.
+        // Hand off only to callers that started before the grant. The server may have lost the lock
+        // and granted it again since then, so a later caller may have seen a larger fencing token.
         let was_there = |waiter: &Waiter| waiter.started().plus(HAND_OFF_PERIOD) <= until;
         let can_use = |waiter: &Waiter| was_there(waiter) && is_enough_for(lease, waiter, now);
         let take = |queue: &mut WaitQueue| queue.take_for_hand_off(can_use);
@@ -190,9 +191,9 @@ pub(crate) fn hand_off_budget(granted_at: BootInstant, fences: u64, others: usiz
     }
 }
 
-/// Returns true if the waiter can use the rest of the lease. A waiter that never renews needs its
-/// full ttl, so it cannot use a remainder. The waiter and the lease must also have the same ttl, or
-/// a renewal could shorten the lease.
+/// Returns true if the waiter can take over the lease for its remaining time. A waiter that never
+/// renews cannot, because it needs its full ttl. The waiter and the lease must also have the same
+/// ttl. Otherwise a renewal could shorten the lease.
 fn is_enough_for(lease: &LeaseInner, waiter: &Waiter, now: BootInstant) -> bool {
     let min_remaining = (waiter.options.lease.ttl / 4).min(MIN_REMAINING_TTL);
     waiter.options.lease.ttl == lease.options.ttl

@@ -23,7 +23,7 @@ pub(crate) struct Waiter {
     /// See [`queue_name`]. `None` if it equals the lock name.
     queue_name: Option<String>,
     pub(crate) options: ResolvedOptions,
-    /// The index of the key that the caller's own request found held.
+    /// The index of the key that blocked the caller's own request.
     pub(crate) busy_key: OnceLock<usize>,
     telemetry: Telemetry,
     started: BootInstant,
@@ -35,8 +35,8 @@ pub(crate) struct Waiter {
 pub(crate) type Outcome = Result<LeaseHandle, LockError>;
 
 impl Waiter {
-    /// Creates a waiter and the receiver of its result. Dropping the receiver releases an unread
-    /// lease.
+    /// Creates a waiter and the receiver for its outcome. If the receiver is dropped while it
+    /// contains a lease, that lease is released.
     pub(crate) fn new(
         keys: Keys,
         options: ResolvedOptions,

@@ -15,9 +15,9 @@ pub(crate) trait Admin: Send + Sync {
     /// Reads the lock `name`. Returns `None` if it is free.
     fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<HeldLock>>;
 
-    /// Reads the locks whose names begin with `prefix`, in pages of any size. The time for a page
-    /// does not depend on the number of locks. A lock that is acquired or released meanwhile may be
-    /// missing.
+    /// Lists the locks whose names begin with `prefix`. Pages vary in size, and the time to read
+    /// one does not depend on the total number of locks. A lock that is acquired or released during
+    /// the listing may be missing.
     fn list(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>>;
 
     /// Releases the lock, whoever holds it, and notifies the waiters. Returns false if it was free.
@@ -51,7 +51,7 @@ pub(crate) enum Search {
 #[cfg(feature = "cli-core")]
 pub(crate) struct SearchPage {
     pub(crate) namespaces: Vec<String>,
-    /// Names that may be held locks. [`AllNamespaces::read`] returns those that are.
+    /// The names of locks that may be held. [`AllNamespaces::read`] returns only the held ones.
     pub(crate) names: Vec<String>,
 }
 

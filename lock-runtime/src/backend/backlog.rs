@@ -1,8 +1,8 @@
-//! Load shedding: a backlog for acquires whose connection has too many requests in flight.
+//! Load shedding: acquires wait here while their connection has too many requests in flight.
 //!
-//! Without it, every request of an overloaded client would reach the server just before its
-//! timeout, and would then need a release too. Keys are served round-robin, so a burst on one key
-//! does not delay the others.
+//! Without this backlog, every request of an overloaded client would reach the server just before
+//! its timeout, and would then need a release too. Keys are served round-robin, so a burst on one
+//! key does not delay the others.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{DefaultHasher, Hasher};
@@ -11,8 +11,8 @@ use super::{Applied, BackendError, BackendErrorKind};
 use crate::background::clock::{BootInstant, Clock};
 use crate::background::runtime::Deadline;
 
-/// No request is dropped while the backlog is shorter than this, because even an old one may then
-/// get its reply in time.
+/// No request is dropped while the backlog is shorter than this. With a short backlog, even an old
+/// request may get its reply in time.
 const MIN_SHED_LEN: usize = 256;
 
 #[derive(Clone, Copy)]
@@ -79,8 +79,8 @@ impl<T> Backlog<T> {
             if requests.is_empty() {
                 self.by_key.remove(&key_hash);
             } else if is_shed {
-                // Serve this key again, or its next request would also be too old by the time it is
-                // reached.
+                // Serve this key again right away. After a whole round through the other keys, its
+                // next request would be too old as well.
                 self.turns.push_front(key_hash);
             } else {
                 self.turns.push_back(key_hash);

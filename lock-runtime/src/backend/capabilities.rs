@@ -29,15 +29,15 @@ pub(crate) struct Capabilities {
     /// The backend wakes a local waiter just before it sends a release, so that the waiter's
     /// acquire goes in the same batch.
     pub(crate) acquires_with_release: bool,
-    /// Overrides how early a lease may be renewed.
+    /// Overrides how long before its scheduled time a renewal may be sent.
     pub(crate) long_renewal_window: Option<Duration>,
-    /// Retries failed releases in the background. A shutdown waits for these retries. The whole
-    /// backend also gets the manager's runtime through this field.
+    /// Retries failed releases in the background. A shutdown waits for these retries. The manager
+    /// also uses this field to give the backend its background runtime.
     pub(crate) releases: ReleaseRetries,
 }
 
 impl Capabilities {
-    /// Returns how early a lease may be renewed, so that renewals can be batched.
+    /// Returns how long before its scheduled time a renewal may be sent, to join a batch.
     pub(crate) fn renewal_window(&self) -> Duration {
         self.long_renewal_window.unwrap_or(RENEWAL_WINDOW)
     }

@@ -25,7 +25,7 @@ impl Claim {
         self.keys.first()
     }
 
-    /// The name of the first key in the backend: namespace and key.
+    /// Returns the first key's name in the backend, which includes the namespace.
     pub(crate) fn name(&self) -> &str {
         self.key().name()
     }

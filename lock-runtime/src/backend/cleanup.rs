@@ -24,7 +24,7 @@ pub(super) trait Server: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = BackendResult<Released>> + Send;
 
     /// Cancels an acquire. Returns `None` if `request` was never sent. Otherwise returns a function
-    /// that releases one lock, in such a way that the release reaches the server after `request`.
+    /// that releases one lock. Such a release always reaches the server after `request`.
     fn cancel(&self, request: Self::Request) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>>;
 }
 
@@ -38,7 +38,7 @@ pub(super) enum InFlight<R> {
     Lost,
 }
 
-/// Releases the claim in the background on drop, unless the acquire got a definite reply.
+/// Releases the claim in the background when dropped, unless the acquire's outcome is known.
 pub(super) struct AcquireGuard<'a, S: Server> {
     server: &'a S,
     claim: &'a Claim,

@@ -1,5 +1,5 @@
-//! The error of a backend operation: whether a retry can succeed, and whether the server has
-//! applied it.
+//! The error of a backend operation. It says whether a retry can succeed, and whether the server
+//! has applied the operation.
 
 use std::error::Error;
 use std::time::Duration;
@@ -105,8 +105,8 @@ pub(crate) enum Applied {
     Unknown,
 }
 
-/// Formats `error` as a suffix for a reason. An OS error goes in parentheses, so that
-/// [`LockError::backend`] removes it and shows it only as the source.
+/// Formats `error` for appending to a `reason`. An OS error is put in parentheses, so that
+/// [`LockError::backend`] can remove it from the message and show it only as the error's source.
 pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
     match error.downcast_ref().and_then(std::io::Error::raw_os_error) {
         Some(_) => format!(" ({error})"),

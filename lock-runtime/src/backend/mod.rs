@@ -64,11 +64,11 @@ pub(crate) enum Acquired {
     /// The claim holds the lock. `free_permits` is the number of semaphore permits still available,
     /// or 0 for other locks.
     Granted { fences: Fences, free_permits: u32 },
-    /// Another claim holds the lock (`None` if the backend did not say which). The next request
-    /// needs a new claim.
+    /// Another claim holds the lock. The field is `None` if the backend did not say which claim.
+    /// The caller must use a new claim for its next request.
     Busy(Option<StoredLock>),
-    /// Another claim holds the lock, and this claim is in the backend's wait queue. Reuse it for
-    /// the next request.
+    /// Another claim holds the lock, and this claim is in the backend's wait queue. The caller must
+    /// use the same claim for its next request.
     Queued(Option<StoredLock>),
 }
 
@@ -137,8 +137,9 @@ pub(crate) struct QueueRequest {
     pub(crate) fences: u64,
     /// How many calls of this process wait for the lock. Shown to operators.
     pub(crate) calls: u64,
-    /// The initial ttl if another holder's release grants the lock to this claim. It is short in
-    /// case this process has died. If zero, a release only notifies the claim.
+    /// The ttl that this claim starts with if a release grants it the lock. The ttl is short,
+    /// because this process may have died by then. If it is zero, a release only notifies the
+    /// claim.
     pub(crate) grant_ttl: Duration,
     /// How long the claim stays in the wait queue without another request.
     pub(crate) position_ttl: Duration,
@@ -214,8 +215,9 @@ pub(crate) trait Backend: Send + Sync + 'static {
         in_order(claim.parts().into_owned())
     }
 
-    /// Makes future fencing tokens of the lock `name` larger than `fence`. Used when a claim's
-    /// locks were granted with different tokens. Not needed if all locks share one counter.
+    /// Makes future fencing tokens of the lock `name` larger than `fence`. It is called when the
+    /// locks of one claim were granted with different tokens. A backend whose locks all share one
+    /// counter need not implement it.
     fn raise_fence<'a>(&'a self, _name: &'a str, _fence: Fence, _timeout: Duration) -> BackendFuture<'a, ()> {
         Box::pin(std::future::ready(Ok(())))
     }

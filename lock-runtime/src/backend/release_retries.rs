@@ -21,7 +21,8 @@ use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
 use crate::background::thread_exit;
 use crate::mutex::Mutex;
 
-/// How long a caller waits for the result of its release, unless the server is known to be slower.
+/// How long a caller waits for the result of its release. It waits longer if the server is known to
+/// be slow.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// How long to keep resending a confirmed release, in case a delayed acquire retakes the lock. TCP
@@ -120,8 +121,9 @@ impl ReleaseRetries {
         failure
     }
 
-    /// Releases a lock, with brief retries while the caller waits. An error includes how long the
-    /// lock must stay held, for [`release_later`](Self::release_later).
+    /// Releases a lock, with brief retries while the caller waits. On failure, also returns how
+    /// much longer the lock must stay held, which the caller passes to
+    /// [`release_later`](Self::release_later).
     pub(super) async fn release_now<F: Future<Output = BackendResult<Released>>>(
         &self,
         after: AfterRelease,

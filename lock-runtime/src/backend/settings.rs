@@ -16,14 +16,15 @@ pub(crate) struct BackendSettings {
     /// The ttl for locks that do not set their own.
     pub(crate) default_ttl: Duration,
     pub(crate) tls: Option<Tls>,
-    /// Created lazily from `tls`, because loading the system's certificates is slow.
+    /// The TLS client. It is created from `tls` on first use, because loading the system's
+    /// certificates is slow.
     pub(super) tls_client: Arc<OnceLock<TlsClient>>,
     pub(crate) credentials: Option<Credentials>,
     /// A direct PostgreSQL URL that bypasses the pooler.
     pub(crate) notifications_url: Option<String>,
     pub(crate) min_replicas: usize,
     /// Whether to leave a contended Redis lock free occasionally, so that clients that poll can
-    /// acquire it. With `None`, this is done only if the namespace is the empty string.
+    /// acquire it. `None` enables this only if the namespace is the empty string.
     pub(crate) turns_for_pollers: Option<bool>,
     /// True if the backend opens a connection on each runtime that acquires locks.
     pub(crate) runtime_connections: bool,

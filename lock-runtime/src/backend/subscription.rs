@@ -69,8 +69,8 @@ impl Subscription for AnyOf {
 pub(crate) enum Notification {
     /// Something may have changed: the waiter should send another request.
     Changed,
-    /// The claim was granted the lock for [`QueueRequest::grant_ttl`], counted from the grant. The
-    /// lock may have been released since.
+    /// The server granted the lock to the claim, with a ttl of [`QueueRequest::grant_ttl`] that
+    /// started at the grant. The lock may have been released since.
     Granted {
         fence: Fence,
         /// The [`QueueRequest::request_number`] of the claim's last request before the grant.

@@ -62,8 +62,8 @@ pub(crate) enum ClockSource {
 impl Clock {
     /// Returns tokio's clock if it is paused on the current runtime, and otherwise the real clock.
     ///
-    /// Tokio does not expose whether its clock is paused, so read it between two readings of the
-    /// real clock. If its time is outside that range, it is paused.
+    /// Tokio does not expose whether its clock is paused, so this reads it between two readings of
+    /// the real clock. If tokio's time is not between them, its clock is paused.
     pub(crate) fn for_caller() -> Self {
         let before = Instant::now();
         let tokio = tokio::time::Instant::now().into_std();
@@ -100,9 +100,9 @@ impl Clock {
 
     /// Waits until `moment` on this clock, with the timers of the current runtime.
     ///
-    /// Tokio's timers stop while the machine sleeps, but the lease clock does not. So the clock is
-    /// read again at least every two seconds (`Instant` does not count a suspend on Linux and
-    /// macOS, rust-lang/rust#79462).
+    /// Tokio's timers stop while the machine sleeps, but the lease clock does not. This method
+    /// therefore rereads the lease clock at least every two seconds. (`Instant` does not count a
+    /// suspend on Linux and macOS, rust-lang/rust#79462.)
     pub(crate) async fn sleep_until(self, moment: BootInstant) {
         const LONGEST: Duration = Duration::from_secs(2);
         if moment == BootInstant::NEVER {
@@ -122,7 +122,7 @@ impl Clock {
     }
 }
 
-/// The same moment on both clocks, to convert between them.
+/// One moment as both an `Instant` and a `BootInstant`, used to convert between the two.
 static ORIGIN: LazyLock<(Instant, BootInstant)> = LazyLock::new(|| (Instant::now(), real_now()));
 
 pub(crate) fn nanos(duration: Duration) -> u64 {

@@ -1,5 +1,5 @@
-//! Infrastructure for background work: a thread, its runtime, timers and clocks. It does not depend
-//! on leases.
+//! Infrastructure for background work: a thread, its runtime, timers and clocks. This module does
+//! not depend on leases.
 
 pub(crate) mod backoff;
 pub(crate) mod clock;

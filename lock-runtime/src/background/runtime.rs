@@ -1,7 +1,7 @@
 //! A tokio runtime for background work, and timers that work on every executor.
 //!
-//! Each manager has one on a dedicated thread. In tests with a paused clock, the in-process backend
-//! has one per test runtime.
+//! Each manager has such a runtime on a dedicated thread. In tests with a paused clock, the
+//! in-process backend uses each test's own runtime instead.
 
 use std::future::{Future, pending, poll_fn};
 use std::io;
@@ -20,8 +20,8 @@ use crate::background::thread::BackgroundThread;
 use crate::background::thread_exit;
 use crate::background::timer::{DriverGuard, Timer, TimerKey};
 
-// Aligned so that the `Arc`'s reference count, which every call changes, shares no cache line with
-// the fields.
+// Every call writes the reference count of the `Arc` around this struct. The alignment keeps that
+// count on a different cache line from the fields.
 #[repr(align(64))]
 pub(crate) struct BackgroundRuntime {
     pub(crate) clock: Clock,
@@ -249,8 +249,8 @@ impl Deadline {
 pub(crate) struct RuntimeRef(Arc<OnceLock<Weak<BackgroundRuntime>>>);
 
 impl RuntimeRef {
-    /// Sets the runtime on the first call, and ignores later calls. Only a manager in a simulation
-    /// has more than one runtime.
+    /// Sets the runtime on the first call, and ignores later calls. Only simulations give a manager
+    /// more than one runtime.
     pub(crate) fn set(&self, runtime: &Arc<BackgroundRuntime>) {
         self.0.get_or_init(|| Arc::downgrade(runtime));
     }

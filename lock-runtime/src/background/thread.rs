@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::background::thread_exit;
 
-/// Stops the thread when dropped, which happens once the last manager, guard, lease and running
-/// release are gone.
+/// Stops the background thread when dropped. That happens once no manager, guard, lease or
+/// unfinished release is left.
 pub(crate) struct BackgroundThread {
     stop: CancellationToken,
 }
@@ -48,8 +48,8 @@ impl BackgroundThread {
 }
 
 impl BackgroundThread {
-    /// Tells the thread to stop, even if tasks are still running. Does not join it, because the
-    /// last release may call this from that same thread.
+    /// Tells the thread to stop, even if tasks are still running. Does not join the thread, because
+    /// this method may run on that very thread when the last release ends.
     pub(crate) fn stop(&self) {
         self.stop.cancel();
     }

@@ -76,8 +76,8 @@ impl<T: Clone> Timer<T> {
         self.state.lock()
     }
 
-    /// Adds an entry with the value that `make` returns for its key. Returns the key, and true if
-    /// the caller must start a driver.
+    /// Adds an entry that is due at `at`. `make` receives the new entry's key and builds its value.
+    /// Returns the key, and true if the caller must start the task that drives this timer.
     #[must_use]
     pub(crate) fn insert(&self, at: BootInstant, make: impl FnOnce(TimerKey) -> T) -> (TimerKey, bool) {
         let mut state = self.state();
@@ -101,8 +101,8 @@ impl<T: Clone> Timer<T> {
         (key, !std::mem::replace(&mut state.has_driver, true))
     }
 
-    /// Reschedules entries, ignoring removed ones. The iterator runs under the mutex, so it cannot
-    /// overwrite a concurrent update with a stale time.
+    /// Reschedules entries, ignoring removed ones. `entries` is consumed while the mutex is held,
+    /// so a time that it computes cannot overwrite a newer one from a concurrent update.
     pub(crate) fn update(&self, entries: impl IntoIterator<Item = (TimerKey, BootInstant)>) {
         let mut state = self.state();
         for (key, at) in entries {

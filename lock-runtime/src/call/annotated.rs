@@ -143,8 +143,8 @@ impl<R> Call<R> {
         }
     }
 
-    /// Sets an option whose duration is computed at run time. `option` is the setter on
-    /// [`CallOptions`].
+    /// Sets an option to a duration that is computed at run time. `option` is the method of
+    /// [`CallOptions`] that sets it.
     pub fn set(&mut self, option: fn(CallOptions, Duration) -> CallOptions, value: Duration) {
         if let Some(rare) = self.rare() {
             rare.options = option(rare.options, value);
@@ -452,7 +452,7 @@ pub enum BodyOutcome<R> {
         /// Why it was lost.
         reason: LostReason,
     },
-    /// The body did not run; this is the output of the function.
+    /// The body did not run. The function returns this value instead.
     Refused(R),
 }
 

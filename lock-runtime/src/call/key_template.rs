@@ -1,5 +1,5 @@
-//! The types that the attribute's `key` and `manager` accept. Dedicated traits check them, so that
-//! a wrong type causes one clear error.
+//! The types that the attribute's options `key` and `manager` accept. Each option has its own
+//! trait, so that a value of the wrong type causes one clear compile error.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -112,8 +112,8 @@ impl<M: AsRef<LockManager> + ?Sized> ManagerRef for M {
     }
 }
 
-/// A manager as a trait object. It hides the manager's fields from the compiler, which would
-/// otherwise check them for auto traits such as `Send` in each annotated function.
+/// A manager as a trait object, to save compile time. With the concrete type, the compiler would
+/// check all of the manager's fields for auto traits such as `Send` in each annotated function.
 pub(crate) trait AnyManager: Send + Sync {
     fn manager(self: Arc<Self>) -> LockManager;
 }

@@ -108,8 +108,8 @@ pub trait Fallible: Sized {
     type Value;
     /// `E`
     type Error;
-    /// Casts `by` to a function that returns `Self`. The types are identical, but generic code
-    /// cannot prove that.
+    /// Converts `by`, which returns a `Result`, to a function that returns `Self`. The two types
+    /// are identical, but generic code cannot prove that.
     fn refused(by: fn(LockError) -> Result<Self::Value, Self::Error>) -> fn(LockError) -> Self;
     /// `Ok(value)`
     fn success(value: Self::Value) -> Self;
@@ -156,13 +156,13 @@ pub fn convert<E>(error: LockError, by: impl FnOnce(LockError) -> E) -> E {
     by(error)
 }
 
-/// Returns `Err(error)`. With a plain `Err(…)` in generated code, type errors would quote the
-/// source of `core` if `rust-src` is installed.
+/// Returns `Err(error)`. The generated code calls this instead of writing `Err(…)`, because a type
+/// error there would quote the source of `core` if `rust-src` is installed.
 pub fn failed<T, E>(error: E) -> Result<T, E> {
     Err(error)
 }
 
-/// Makes the output of a function whose body did not run.
+/// The functions that create the return value of an annotated function whose body did not run.
 ///
 /// The macro creates this struct in only one place, and gives that code the source span of the
 /// return type. So if that type cannot carry a `LockError`, the compiler reports a single error,

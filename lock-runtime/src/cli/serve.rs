@@ -160,7 +160,7 @@ impl Site {
         let shown = self.read().await.map_err(|error| format!("{error}\n"));
         let read_at = Instant::now();
         let pause = match &shown {
-            // Do not cache the result: a change made during the read may be missing from it.
+            // A user made a change during the read, so the data may be stale. Do not cache it.
             Ok(_) if changes != self.changes.load(Ordering::Relaxed) => Duration::ZERO,
             Ok(_) => MIN_INTERVAL.max((read_at - began) * 10),
             // Retry soon: a failed read put no load on the backend.
@@ -228,7 +228,7 @@ impl Site {
     }
 }
 
-/// Releases a lock, if it still has the holder that the page has shown.
+/// Force-releases a lock, but only if its holder is still the one that the page displayed.
 async fn release(State(site): State<Arc<Site>>, Json(shown): Json<Value>) -> Result<Response, Refusal> {
     let namespace = shown["namespace"].as_str().unwrap_or_default();
     let locks = site.change(namespace)?;

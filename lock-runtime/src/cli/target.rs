@@ -71,8 +71,9 @@ impl TargetArgs {
 }
 
 impl Target {
-    /// Rejects an unknown namespace that is a prefix of an existing one, such as `shop` for
-    /// `shop:`. The check scans all keys, so it runs only for names that end in a letter or digit.
+    /// Catches a mistyped namespace: fails if it does not exist but is a prefix of one that does,
+    /// such as `shop` for `shop:`. The check scans all keys, so it runs only for names that end in
+    /// a letter or digit.
     async fn check_namespace(&self) -> Result<(), CliError> {
         let named = self.named.as_deref();
         let Some(named) = named.filter(|name| name.ends_with(char::is_alphanumeric)) else {
@@ -114,10 +115,11 @@ impl Target {
     }
 
     /// Scans the server, and calls `visit` for each held lock whose key starts with `prefix`. The
-    /// calls begin while the scan is still running.
+    /// first locks are visited before the scan has finished.
     ///
-    /// Locks in a namespace that the scan discovers late are visited last. Exception: if `a:b:` is
-    /// discovered late and `a:` is already known, the locks of `a:b:` are reported under `a:`.
+    /// If a namespace is not found in the first `FIRST_KEYS` keys, its locks are visited last. But
+    /// if it is nested in a namespace that was found there, as `a:b:` is in `a:`, its locks are
+    /// reported under the outer namespace.
     pub(super) async fn visit_held(
         &self,
         prefix: &str,
@@ -189,8 +191,8 @@ impl Target {
             match self.in_namespace(namespace)?.inspect(&name[namespace.len()..]).await {
                 Ok(holder) => found.extend(holder.map(|holder| Held::new(namespace, holder))),
                 Err(error) if used.contains(namespace) => failure = Some(error),
-                // Ignore an error in the default namespace: the scan did not find it, and the user
-                // may lack access.
+                // Ignore the error. The scan did not find this namespace; it was tried only because
+                // it is the default, and the user may lack access to it.
                 Err(_) => {}
             }
         }

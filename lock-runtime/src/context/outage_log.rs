@@ -15,8 +15,8 @@ use crate::telemetry::{Telemetry, millis, shown};
 
 /// The initial and the maximum interval between two events about the same problem.
 const LOG_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
-/// If an outage begins soon after the previous one, rate limiting delays its first log event by at
-/// most this long.
+/// The longest time for which rate limiting may delay the first log event of an outage that begins
+/// soon after the previous one.
 const MAX_DELAY_AFTER_OUTAGE: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
@@ -153,8 +153,9 @@ impl Drop for FailureGuard {
     }
 }
 
-/// Rate-limits the events about a persistent problem, with growing intervals. Holds the earliest
-/// time of the next event and the current interval, or `None` before the first event.
+/// Rate-limits the log events about a persistent problem, with growing intervals. The field holds
+/// the earliest time of the next event and the current interval. It is `None` before the first
+/// event.
 #[derive(Debug, Default)]
 pub(crate) struct LogThrottle(Option<(BootInstant, Duration)>);
 

@@ -32,9 +32,9 @@ struct Found {
     read: Read,
 }
 
-/// The logical time at which a read of a cached result began, measured as the number of calls that
-/// had subscribed by then. Calls that subscribe later ignore that result, because `forget` may have
-/// deleted it in the meantime.
+/// Records when a read of a cached result began, as the number of calls that had subscribed by
+/// then. A call that subscribed later ignores what this read returns, because `forget` may have
+/// deleted the result before that call began.
 #[derive(Default, Clone, Copy, PartialEq, PartialOrd)]
 pub(crate) struct Read(u64);
 

@@ -48,9 +48,10 @@ pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> R
         Ok((found, text)) if found == expected => return Ok(text),
         json => json,
     };
-    // Accept a value that changed in the round trip, because some types always do, such as those
-    // with `skip_deserializing`. But reject it if it is now null, or if it has lost a part that
-    // JSON writes as `null`, such as `Some(None)` or NaN.
+    // The JSON round trip failed or changed the value. A change is acceptable, because some types
+    // always change, such as those with `skip_deserializing`. It is not acceptable if the whole
+    // value became null, or if it lost a part that JSON writes as `null`, such as `Some(None)` or
+    // NaN.
     let is_intact = |found: &Value| found.ambiguous_nulls() == expected.ambiguous_nulls() && !found.is_null();
     match (json, as_ron()) {
         (Ok((found, text)), Ok((same, _))) if found == same && is_intact(&found) => Ok(text),
@@ -73,8 +74,8 @@ pub(crate) fn decode<T: DeserializeOwned>(text: &str) -> Result<T, EncodingError
     Ok(serde_json::from_str(text)?)
 }
 
-/// Decodes `text` as `T`, and converts it to a sorted [`Value`] for comparison, so that stored
-/// types need not be `PartialEq`.
+/// Decodes `text` as `T`, and converts the result to a sorted [`Value`]. Callers compare these
+/// `Value`s, so `T` need not implement `PartialEq`.
 pub(crate) fn read_back<T: Serialize + DeserializeOwned>(text: &str) -> Result<Value, EncodingError> {
     Ok(to_value(&decode::<T>(text)?)?.sorted())
 }

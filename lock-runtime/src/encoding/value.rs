@@ -7,9 +7,9 @@ use serde::de::{self, Deserialize, Deserializer, IntoDeserializer, Visitor};
 use serde::{Serialize, Serializer};
 use serde_json::Error;
 
-/// JSON's data model, extended with the values that JSON cannot represent. As in JSON, a struct is
-/// a map, a variant is its name or a one-entry map, and a newtype is its content. Serde's tagged,
-/// untagged and flattened types can read only these forms.
+/// JSON's data model, extended with the values that JSON cannot represent. As in JSON, a struct
+/// becomes a map, an enum variant becomes its name or a one-entry map, and a newtype becomes its
+/// content. Serde can deserialize tagged, untagged and flattened types only from these forms.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Value {
     /// `()`, and a struct without fields.
@@ -198,8 +198,8 @@ impl<'de> Deserializer<'de> for Value {
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Result<V::Value, Error> {
-        // Special case for serde_json's `RawValue`: it asks for a newtype named `$…`, but expects
-        // the one-entry map that it wrote.
+        // Handle serde_json's `RawValue` specially. Its `Deserialize` asks for a newtype named
+        // `$…`, but expects the one-entry map that its `Serialize` wrote.
         if name.starts_with('$')
             && let Self::Map(entries) = &self
             && matches!(&entries[..], [(Self::String(field), _)] if field == name)

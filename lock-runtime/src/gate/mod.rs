@@ -86,7 +86,7 @@ impl Gate {
     }
 
     /// Forgets a resource that no longer exists. If the resource is recreated later, the gate
-    /// accepts stale fencing tokens for it.
+    /// starts afresh, so it may accept a fencing token that it would have rejected before.
     pub fn forget(&self, resource: &str) {
         self.seen.lock().remove(resource);
     }
@@ -111,6 +111,6 @@ pub const REDIS_SCRIPT: &str = include_str!("gate.lua");
 /// stale.
 ///
 /// The table needs a column `fence BIGINT NOT NULL DEFAULT 0`. If no row was changed, the token was
-/// stale or the row does not exist. The comparison is `<=`, because one holder may write more than
-/// once.
+/// stale or the row does not exist. A token equal to the stored one is accepted, because one holder
+/// may write more than once.
 pub const SQL: &str = include_str!("gate.sql");

@@ -25,7 +25,7 @@
 //!
 //! All examples run as tests; the sqlx and diesel-async ones run in `examples/accounts`.
 
-// The pages link to the public items by their names.
+// This import lets the guide's pages link to public items without a full path.
 use crate::*;
 
 #[doc = include_str!("attribute.md")]
@@ -85,8 +85,8 @@ pub mod choosing {}
 #[doc = include_str!("production.md")]
 pub mod production {}
 
-// The first definition of a link wins, so rustdoc embeds the image, while the Markdown file links
-// to `page.png`.
+// Embed the image for rustdoc. This definition of `[page]` comes first, so it overrides the one in
+// the Markdown file, which points to `page.png`.
 #[doc = concat!("[page]: data:image/png;base64,", include_str!("page.png.base64"))]
 #[doc = ""]
 #[doc = include_str!("operating.md")]

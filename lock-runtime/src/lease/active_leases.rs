@@ -58,8 +58,8 @@ impl ActiveLeases {
             let driver = renewal::run(Arc::clone(&self.timer), &self.background, &self.context);
             self.background.spawn(driver);
         }
-        // Check only after the insert whether the backend may have lost its data. Otherwise both
-        // this check and a concurrent `renew_all` could miss the lease.
+        // Renew at once if the backend may have lost its data. This check must come after the
+        // insert, or else both it and a concurrent `renew_all` could miss the lease.
         if self.timer.may_be_lost(lease) {
             lease.renew_now(self.background.clock.now());
             self.timer.update([lease]);

@@ -19,8 +19,9 @@ pub(crate) struct LeaseHandle {
     lease: Lease,
     active_leases: Arc<dyn AnyActiveLeases>,
     kind: HandleKind,
-    /// Keeps an enclosing shield running from the start of the body to the end of the call. That
-    /// includes the `compensate` function, which runs after the lease has ended.
+    /// If the call runs inside a `shield`, this token keeps the shielded future running from the
+    /// start of the body to the end of the call. That includes the `compensate` function, which
+    /// runs after the lease has ended.
     shield: Option<ShieldToken>,
 }
 
@@ -62,8 +63,8 @@ impl LeaseHandle {
         }
     }
 
-    /// Creates the lease for a grant and starts renewing it. If the manager is shutting down and no
-    /// longer accepts this kind of `caller`, releases the lease and returns `None`.
+    /// Creates the lease for a grant and starts renewing it. If a shutdown bars `caller` from
+    /// acquiring locks, this releases the lease and returns `None`.
     pub(crate) fn start(
         active_leases: &Arc<ActiveLeases>,
         grant: NewLease,
@@ -75,7 +76,8 @@ impl LeaseHandle {
         let lease = Arc::new(LeaseInner::new(grant, options, context, clock, telemetry));
         let handle = Self::new(Arc::clone(&lease), Arc::clone(active_leases));
         active_leases.watch(&lease);
-        // Check for a shutdown again: one that began before `watch` has missed this lease.
+        // Check again for a shutdown. If one began before the call to `watch`, it did not see this
+        // lease and will not end it.
         if lease.context.is_closed_to(caller) {
             lease.mark_lost(LostReason::Shutdown);
             return None;
@@ -117,8 +119,8 @@ impl LeaseHandle {
             return None;
         }
         let handles = &self.inner().handles;
-        // Skip the decrement if the count is 1: no other handle exists that could be cloned
-        // concurrently.
+        // A count of 1 needs no decrement: this is the only handle, so no other thread can clone
+        // one and raise the count.
         let is_last = handles.load(Ordering::Acquire) == 1 || handles.fetch_sub(1, Ordering::AcqRel) == 1;
         let lease = self.lease.clone_inner();
         if is_last {
@@ -152,7 +154,8 @@ impl Clone for LeaseHandle {
 impl Drop for LeaseHandle {
     fn drop(&mut self) {
         let is_cancelled = self.kind == HandleKind::Running && !std::thread::panicking();
-        // The caller was cancelled or the body panicked. The release continues in the background.
+        // If the handle is not released yet, the caller was cancelled or the body panicked. The
+        // release continues in the background.
         drop(self.release_after(HoldEnd::of_drop()));
         let lease = self.inner();
         let LeaseOptions {

@@ -1,5 +1,4 @@
-//! The public view of a held lock, or of several locks held together. [`state`] defines the states
-//! of a lease, [`renewal`] renews it, and [`release`] releases it.
+//! [`Lease`]: the public view of a held lock, or of several locks held together. The module [`state`] defines the states of a lease, [`renewal`] renews a lease, and [`release`] releases it.
 
 pub(crate) mod active_leases;
 pub(crate) mod handle;
@@ -26,8 +25,9 @@ use crate::lease::state::{LeaseInner, LeaseState};
 #[derive(Clone)]
 pub struct Lease(Arc<dyn AnyLease>);
 
-/// Hides the fields of [`LeaseInner`] from the compiler. Otherwise it checks them for `Send` and
-/// for drop order in each function that keeps a lease over an `await`.
+/// [`LeaseInner`] as a trait object, to save compile time. With the concrete type, the compiler
+/// would check all of its fields for `Send` and for drop order in each function that keeps a lease
+/// across an `await`.
 trait AnyLease: Send + Sync {
     fn inner(&self) -> &LeaseInner;
     fn into_inner(self: Arc<Self>) -> Arc<LeaseInner>;
@@ -118,7 +118,8 @@ impl Lease {
     pub async fn lost(&self) -> LostReason {
         loop {
             let lost = self.inner().wait_lost();
-            // `lost` must be created before this check, because it only sees later losses.
+            // Create the `lost` future before this check, because the future only sees losses that
+            // happen after its creation.
             if let Some(reason) = self.inner().loss() {
                 return reason;
             }

@@ -58,8 +58,8 @@ pub fn current() -> Option<Lease> {
 
 /// Moves `handle` into the list of held leases, calls `poll`, and moves the handle back.
 pub(crate) fn enter<T>(handle: &mut Option<LeaseHandle>, poll: impl FnOnce() -> T) -> T {
-    /// Moves the handle back even if `poll` panics, because the call must release the lock after
-    /// the body is dropped.
+    /// A guard that moves the handle back even if `poll` panics. The call needs the handle so that
+    /// it can release the lock after the body is dropped.
     struct LeaveBody<'a>(&'a mut Option<LeaseHandle>);
 
     impl Drop for LeaveBody<'_> {
@@ -85,13 +85,14 @@ pub(crate) fn enter<T>(handle: &mut Option<LeaseHandle>, poll: impl FnOnce() -> 
 pub(crate) enum SurroundingLease {
     /// The lease holds everything that the call wants, so the call can re-enter it.
     Covers(LeaseHandle),
-    /// The lease holds this lock, but the call needs more locks or exclusive access. Waiting for
-    /// them would deadlock the call with its enclosing body.
+    /// The lease holds this lock, but the call also needs other locks or exclusive access. If the
+    /// call waited, it would deadlock with its enclosing body.
     Overlaps(Key),
 }
 
-/// Finds the innermost enclosing lease that holds one of `keys`. Also returns [`Caller::InBody`] if
-/// there is any enclosing lease. Only this manager's leases count.
+/// Finds the innermost enclosing lease that holds one of `keys`, ignoring the leases of other
+/// managers. The second value is [`Caller::InBody`] if there is any enclosing lease, whatever its
+/// keys.
 pub(crate) fn find_held(
     context: &Arc<ManagerContext>,
     keys: &Keys,

@@ -19,7 +19,8 @@ const LONG_HOLD: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(crate) enum ReleaseOutcome {
-    /// The lock is free, or stays held for the rest of `hold_at_least`.
+    /// The release succeeded. The lock is now free, or stays held until `hold_at_least` has
+    /// elapsed.
     Released,
     /// The lease was already lost.
     Lost(LostReason),
@@ -72,7 +73,8 @@ pub(crate) fn start_with_result(
 ) -> Option<PendingRelease> {
     let pending = lease.result.get()?;
     let (result, released) = (pending.get()?, pending.released.clone().drop_guard());
-    // These tokens make a shutdown give this release the same grace period as a running body.
+    // While these tracker tokens exist, a shutdown waits for this release as long as it would for a
+    // running body.
     let tokens = [&lease.context.held_leases, &lease.context.releases].map(|tracker| tracker.token());
     let (releases, lease, owned) = (&lease.context.releases, Arc::clone(lease), Arc::clone(background));
     let release = async move {
@@ -148,8 +150,8 @@ async fn store_result(
     .await
 }
 
-/// Marks the claim as contended after a long hold, so that the first release request already checks
-/// for waiters.
+/// Returns the claim to send in the release request. If the lock was held for [`LONG_HOLD`] or
+/// longer, the claim is flagged as contended, so that the first request already checks for waiters.
 fn claim_to_release(lease: &LeaseInner) -> Cow<'_, Claim> {
     let mut claim = Cow::Borrowed(&lease.claim);
     if !claim.is_contended && lease.held_until_release() >= LONG_HOLD {
@@ -221,8 +223,8 @@ pub(crate) fn release_each<'a>(
     })
 }
 
-/// Logs who force-released the lock, if anyone did. Call this when the backend no longer has the
-/// claim's lease.
+/// Logs who force-released the lock, if anyone did. Call this after the backend has reported that
+/// the lease no longer holds the lock.
 pub(crate) fn explain_loss(lease: &Arc<LeaseInner>, background: &BackgroundRuntime) {
     let lease = Arc::clone(lease);
     background.spawn(async move {
@@ -257,8 +259,8 @@ pub(crate) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<Backgr
     drop(start(lease, background, Some(LostReason::Missing)));
 }
 
-/// Releases the lock or wait queue position of a claim that is no longer needed. If the future is
-/// dropped, the release continues in the background.
+/// Gives up a claim that is no longer needed: releases its lock, or removes it from the wait queue.
+/// If the future is dropped, the release continues in the background.
 pub(crate) fn give_up(
     context: &Arc<ManagerContext>,
     background: &Arc<BackgroundRuntime>,

@@ -96,8 +96,8 @@ async fn run_loop(renewals: Renewals) {
                 continue;
             }
             let timeout = renewals.retry_after(&lease, now);
-            // Schedule the expiry check only if the lease may expire during this renewal. All other
-            // leases are rescheduled when their batch ends.
+            // Reschedule the lease now only if it may expire during this renewal, so that the timer
+            // notices the expiry. All other leases are rescheduled when their batch ends.
             if lease.next_event() < now.plus(timeout * 2) {
                 timer.update([&lease]);
             }
@@ -228,7 +228,7 @@ fn apply_replies(
     }
 }
 
-/// Repeats the release of leases that ended during a renewal. The renewal may have extended their
+/// Releases a lease again if it ended while it was being renewed. The renewal may have extended its
 /// locks past `hold_at_least`.
 fn undo_if_released(renewals: &Renewals, leases: &[Arc<LeaseInner>]) {
     if let Some(background) = renewals.background.upgrade() {

@@ -17,7 +17,7 @@ pub(crate) enum LossWatch {
     New,
     /// The task's waker is registered with the lease.
     Registered,
-    /// A re-entrant call waits for the loss with this future. Boxed to keep the futures of
+    /// A re-entrant call waits for the loss with this future. It is boxed to keep the futures of
     /// annotated functions small.
     Waiting(BoxFuture<'static, ()>),
 }
@@ -27,7 +27,7 @@ pub(crate) enum LossWatch {
 ///
 /// With [`OnLost::Continue`], the body is always polled to completion.
 ///
-/// As cancel safe as `body`. A drop does not release the lease.
+/// This is as cancel safe as `body`. Dropping the future does not release the lease.
 pub(crate) async fn run_while_held<F: Future>(
     handle: &mut Option<LeaseHandle>,
     on_lost: OnLost,

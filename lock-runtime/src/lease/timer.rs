@@ -42,7 +42,8 @@ impl LeaseTimer {
 
     /// Schedules an immediate renewal of every lease, because the backend may have lost its data.
     pub(crate) fn renew_all(&self, now: BootInstant) {
-        // Store the time first, so that a lease inserted concurrently sees it in `may_be_lost`.
+        // Store the time first, so that `may_be_lost` returns true for a lease that is inserted
+        // concurrently.
         self.data_loss_at.store(now.as_nanos(), Ordering::SeqCst);
         let leases = self.inner.values();
         for lease in &leases {

@@ -52,7 +52,7 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(4);
 ///
 /// | backend | connections of one manager |
 /// | --- | --- |
-/// | a server | one for commands, one for each tokio runtime that calls more than once, one for notifications if calls wait |
+/// | a server | one for commands, one for each tokio runtime that makes more than one call, one for notifications if calls wait |
 /// | a cluster | one for commands on each node, one for notifications if calls wait |
 /// | with `min_replicas` | additional ones for the `WAIT` command, and none per runtime |
 #[derive(Clone)]
@@ -110,7 +110,7 @@ impl LockManager {
     ///
     /// [`LockError::Unavailable`] if the backend does not reply, after 5 s at most.
     /// [`LockError::WrongType`] if the key has another type in the backend.
-    /// [`LockError::InvalidKey`]. [`LockError::ShutDown`] after a shutdown.
+    /// [`LockError::InvalidKey`] if the key is invalid. [`LockError::ShutDown`] after a shutdown.
     pub async fn inspect(&self, key: impl Into<Key>) -> Result<Option<Holder>, LockError> {
         let key = key.into();
         let admin = self.0.context.capabilities.admin(Some(&key))?;
@@ -166,8 +166,8 @@ impl LockManager {
     }
 
     /// Deletes the lock `key`, whoever holds it, and wakes its waiters. Returns true if the lock
-    /// was held. Intended for operators: the holder only notices the loss at its next renewal, and
-    /// may keep writing until then. The holder's log names this manager's owner label as the cause.
+    /// was held. Use it with care: the holder only notices the loss at its next renewal, and may
+    /// keep writing until then. The holder's log names this manager's owner label as the cause.
     /// With PostgreSQL, a transaction that is already tied to the lease keeps the lock held until
     /// the transaction ends.
     ///
@@ -212,7 +212,7 @@ impl LockManager {
     }
 
     /// Closes this manager, and releases all its locks. Call it as the last step when a service
-    /// stops, because requests that arrive later are refused. A body that never finishes delays the
+    /// stops, because a closed manager refuses new calls. A body that never finishes delays the
     /// shutdown by the whole `grace` period.
     ///
     /// First, new and waiting calls get [`LockError::ShutDown`]. Calls made inside a body that
@@ -282,8 +282,8 @@ impl LockManager {
         // the budget, so tokio's channels could stay pending forever.
         Box::pin(unconstrained(async move {
             if scope::is_finished() {
-                // The surrounding shield is about to drop this call. Yield, so that it can do so
-                // before the acquire starts.
+                // The surrounding shield is about to drop this call. Yield, so that the call is
+                // dropped before the acquire starts.
                 tokio::task::yield_now().await;
             }
             let acquirer = manager.acquirer(keys.first())?;
@@ -415,7 +415,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const LAST_DELETION_AFTER: Duration = Duration::from_millis(1_500);
 
 pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
-    // Still accept calls from locked bodies, which may need more locks to finish.
+    // Refuse only calls from outside a locked body. A running body may need more locks to finish.
     close_to(manager, Caller::Outside);
     let context = &manager.context;
     for tracker in [&context.pending_acquires, &context.releases] {
@@ -423,7 +423,8 @@ pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
     }
     let work = wait_and_release(Arc::clone(manager), grace);
     match manager.background.get() {
-        // Wait on the background runtime: if the caller's clock is paused, timeouts fire at once.
+        // Wait on the background runtime, because the caller's clock may be paused, which would
+        // make the timeouts fire at once.
         Some(acquirer) => {
             if let Err(error) = acquirer.active_leases.background.spawn(work).await {
                 // A concurrent shutdown has stopped the thread, so it has already done all the
@@ -468,7 +469,7 @@ async fn wait_and_release(manager: Arc<ManagerInner>, grace: Duration) {
     close_to(&manager, Caller::InBody);
     mark_all_lost(&manager);
     let _ = timeout(BODY_DROP_TIMEOUT, context.unreleased_leases.wait()).await;
-    // Repeat this for leases that were granted during the wait above.
+    // Mark the leases lost again, because more may have been granted during the wait above.
     mark_all_lost(&manager);
     for acquirer in manager.acquirers() {
         for lease in acquirer.active_leases.all() {

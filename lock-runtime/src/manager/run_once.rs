@@ -27,8 +27,8 @@ use crate::telemetry::metrics::LockMetrics;
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Encodes and decodes a body's output `R` for the cache. The macro creates the codec with the
-/// source span of the return type, so that an uncacheable return type causes a single compile error
-/// that points at it.
+/// source span of the return type. If that type cannot be cached, the user then gets a single
+/// compile error that points at the type.
 pub struct ResultCodec<R> {
     pub(crate) is_success: fn(&R) -> bool,
     /// Encodes the value inside `Ok`.
@@ -100,8 +100,8 @@ impl LockManager {
         if let Ok(output) = &outcome
             && (result_codec.is_success)(output)
         {
-            // Set a placeholder first, so that the body does not run again even if `Serialize`
-            // panics.
+            // Record a placeholder result before serializing, so that the body does not run again
+            // even if `Serialize` panics.
             pending.set(Err("its `Serialize` or `Deserialize` panicked"));
             let value = (result_codec.write)(output).map_err(|error| error.to_string());
             pending.set(value.as_deref().map_err(String::as_str));
@@ -199,9 +199,9 @@ impl LockManager {
                 }
                 Err(NotAcquired::Error(error)) => return Err(error),
             };
-            // Read the cache again: the previous holder may have just succeeded. If the read fails,
-            // retry it without releasing the lock, because other replicas may have skipped their
-            // calls and rely on this one.
+            // Read the cache again, because the previous holder may have just succeeded. If the
+            // read fails, keep the lock while retrying. Other replicas may have skipped their
+            // calls, and rely on this call to do the work.
             let (look, read) = (
                 Deadline::after(background, timeout()),
                 context.result_waiters.begin_read(),

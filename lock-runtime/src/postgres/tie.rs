@@ -68,9 +68,9 @@ impl Tie {
     /// right before the commit. Your changes and the result are then committed atomically, even if
     /// the process is killed.
     ///
-    /// `value` is the `T` that the function returns in `Ok`. Once it is committed, later calls get
-    /// it, whatever the body returns afterwards. The statement fails if this call has already
-    /// cached a different value.
+    /// `value` is the `T` that the function returns in `Ok`. Once the transaction has committed,
+    /// later calls get `value`, whatever the body returns afterwards. The statement fails if this
+    /// call has already cached a different value.
     ///
     /// # Errors
     ///

@@ -51,8 +51,8 @@ pub struct Queue {
 }
 
 impl LockManager {
-    /// Returns the job queue. A call with `on_conflict = "queue"` is added to it if its lock is
-    /// held.
+    /// Returns the job queue. A call with `on_conflict = "queue"` is enqueued there if the call's
+    /// lock is held.
     #[must_use]
     pub fn queue(&self) -> Queue {
         Queue { manager: self.clone() }

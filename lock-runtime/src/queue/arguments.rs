@@ -33,8 +33,8 @@ impl<T: Serialize + DeserializeOwned> Argument for T {
     }
 }
 
-/// A parameter of an annotated function. The macro writes `T` only once, here, so that a type that
-/// cannot be stored causes one compile error instead of two.
+/// A parameter of an annotated function. The generated code names `T` only in the constant that
+/// holds this value, so that an unstorable `T` causes one compile error instead of two.
 pub struct Parameter<T> {
     name: &'static str,
     /// The parameter's names in earlier versions of the application.

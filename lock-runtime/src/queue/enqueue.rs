@@ -19,7 +19,8 @@ use crate::lease::reentrancy::find_held;
 use crate::manager::LockManager;
 use crate::options::CallOptions;
 
-/// How long to retry withdrawing a job whose caller never received a ticket.
+/// If a caller never received its ticket, its job is withdrawn. That request is retried for this
+/// long.
 const WITHDRAWAL_RETRY: Duration = Duration::from_secs(600);
 
 /// Returns the namespaced `key` if it has unfinished jobs. New calls must not overtake those jobs.
@@ -33,8 +34,8 @@ pub(super) async fn key_with_unfinished_jobs(
     let resolved = context.resolve_options(options, &key)?;
     let client = JobStoreClient::new(manager, Some(&key))?;
     let (surrounding, caller) = find_held(context, &key.clone().into(), resolved.mode);
-    // Skip the check if a surrounding body holds the lock, because that body may itself be one of
-    // the jobs. Also skip the check if a shutdown will reject the call.
+    // Do not look for unfinished jobs if a surrounding body holds the lock, because that body may
+    // itself be one of them. Do not look either if a shutdown will reject the call.
     if surrounding.is_some() || context.is_closed_to(caller) {
         return Ok(None);
     }

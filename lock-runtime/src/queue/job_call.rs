@@ -20,8 +20,8 @@ use crate::key::Key;
 use crate::manager::LockManager;
 use crate::options::{CallOptions, MAX_DURATION};
 
-/// How long a worker waits for the lock at a job's scheduled time. The job occupies one of the
-/// worker's slots meanwhile.
+/// How long a worker waits for a job's lock once the job's scheduled time has come. The job
+/// occupies one of the worker's slots meanwhile.
 const MAX_WAIT_IN_QUEUE: Duration = Duration::from_secs(1);
 
 /// One call of an annotated function, made by the user's code or by a worker.
@@ -48,7 +48,7 @@ pub enum Entered<R> {
     Held,
     /// The lock is held by someone else, or earlier jobs are waiting for it: enqueue a job.
     Taken,
-    /// The call has ended with this outcome. Boxed, so that the future of the function stays small.
+    /// The call has ended with this outcome. It is boxed to keep the function's future small.
     Over(Box<BodyOutcome<R>>),
 }
 
@@ -81,8 +81,8 @@ impl<R> JobCall<R> {
         self.delay = Some(delay);
     }
 
-    /// Tries to acquire the lock. The call does not wait, unless it runs a job whose scheduled time
-    /// has come. Such a call waits briefly.
+    /// Tries to acquire the lock. If a worker runs a job whose scheduled time has come, the call
+    /// waits briefly for the lock. All other calls do not wait.
     pub async fn enter(&mut self) -> Entered<R> {
         match Box::pin(self.try_enter()).await {
             Ok(entered) => entered,

@@ -26,7 +26,7 @@ const LEASES_PER_REQUEST: usize = 100;
 pub(super) struct JobLeases {
     client: JobStoreClient,
     lease: Duration,
-    /// The lease token by job id.
+    /// Maps the id of each leased job to the token of its job lease.
     held: Mutex<BTreeMap<Uuid, Uuid>>,
     settling: TaskTracker,
     stopping: AtomicBool,
@@ -85,7 +85,7 @@ impl JobLeases {
         self.finishing.load(Ordering::Acquire)
     }
 
-    /// Waits until a succeeded job frees its worker slot. Cancel safe.
+    /// Waits until a job whose body has succeeded frees its worker slot. Cancel safe.
     pub(super) async fn slot_freed(&self) {
         self.slot_freed.notified().await;
     }
@@ -117,7 +117,8 @@ impl JobLeases {
 
     /// Extends the job leases, and stops tracking those that this worker has lost.
     ///
-    /// A job whose job lease is lost keeps running under its lock, and its result still counts.
+    /// If a job lease is lost, the job keeps running under its lock, and its result is still
+    /// accepted.
     async fn extend(&self, leases: Vec<(Uuid, Uuid)>) -> BackendResult<()> {
         let (sent, lease) = (leases.clone(), self.lease);
         // Time out after two thirds of the TTL, because the job leases expire then.
@@ -159,8 +160,8 @@ impl JobLeases {
         result: JobResult,
         has_left_slot: bool,
     ) -> oneshot::Receiver<BackendResult<SettleReply>> {
-        // Notify all workers, so that one of them polls for the next job. Skip the notification if
-        // this job is done or is a dead letter, and this worker is about to poll anyway.
+        // Notify all workers, so that one of them polls for the next job. That is unnecessary if
+        // the job has ended for good (done or dead letter) and this worker is about to poll anyway.
         let gets_room = !has_left_slot && !self.stopping.load(Ordering::Acquire);
         let notify = !gets_room || !matches!(result, JobResult::Done | JobResult::Dead { .. });
         let (sender, receiver) = oneshot::channel();
@@ -258,8 +259,8 @@ impl JobLease {
 }
 
 impl Drop for JobLease {
-    /// Stores a result if `settle` was never called. A panic uses up an attempt, because it would
-    /// probably recur.
+    /// Stores a result if `settle` was never called. If the thread is panicking, the job uses up an
+    /// attempt, because the panic would probably recur.
     fn drop(&mut self) {
         let has_left_slot = *self.has_left_slot.get_mut();
         self.leases.finishing.fetch_sub(has_left_slot.into(), Ordering::AcqRel);

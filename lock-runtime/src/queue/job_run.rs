@@ -2,8 +2,8 @@
 //!
 //! A worker calls the annotated function itself, so that the function's other attributes apply. The
 //! worker passes the run to the function's [`JobCall`](super::job_call::JobCall) in a task-local. A
-//! call in the body cannot take the run by mistake, because the function creates its `JobCall`
-//! before any user code runs.
+//! nested call cannot take the run from the task-local by mistake, because the function creates its
+//! `JobCall` before any user code runs.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -100,8 +100,8 @@ impl JobRun {
             };
             STARTING.sync_scope(RefCell::new(Some(run)), || {
                 let polled = call.as_mut().poll(context);
-                // If no `JobCall` took the run, keep it for the next poll: a wrapper may delay the
-                // call.
+                // If no `JobCall` took the run, keep it for the next poll. Another attribute on the
+                // function may delay the call.
                 pending_run = STARTING.with(RefCell::take);
                 polled
             })
@@ -116,7 +116,8 @@ impl JobRun {
 
     /// Reports the output of the function.
     ///
-    /// Reports an error instead if a wrapper skipped the function, or moved it to another task.
+    /// Reports an error instead if a wrapper, such as another attribute, skipped the function or
+    /// moved it to another task.
     pub fn ended(&self, output: Result<(), String>) {
         let started = self.0.started.load(Ordering::Acquire);
         self.set_report(RunReport::Ended(if started {

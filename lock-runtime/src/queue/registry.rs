@@ -106,13 +106,14 @@ pub trait Input: Sync {
     fn check(&self, arguments: &Stored) -> Result<(), Unreadable>;
 }
 
-/// Boxes the future of a run. Using a function for this makes a non-`Send` future produce a single
-/// compile error, at the annotated function's name.
+/// Boxes the future of a run. The macro calls this function so that a non-`Send` future causes a
+/// single compile error, at the annotated function's name.
 pub fn run_by_worker<F: Future<Output = ()> + Send + 'static>(run: F) -> Running {
     Box::pin(run)
 }
 
-/// A `#[state]` parameter. The macro writes `T` only once, here, to avoid duplicate compile errors.
+/// A `#[state]` parameter. The generated code names `T` only in the constant that holds this value,
+/// to avoid duplicate compile errors.
 pub struct State<T>(PhantomData<fn() -> T>);
 
 /// Describes a `#[state]` parameter of type `&T`. A `T: Sync` bound here would duplicate the
@@ -169,8 +170,8 @@ pub static DISTRIBUTED_LOCK_FUNCTIONS: [Registered];
 
 /// Adds an entry to the list of functions.
 ///
-/// Do not use `cfg` here for platforms unknown to the compiler. The user's crate would get a
-/// warning that only an `#[allow]` at its root can silence (rustc 1.95).
+/// Do not add a `cfg` here that names a platform unknown to the compiler. The user's crate would
+/// get a warning that only an `#[allow]` at its root can silence (rustc 1.95).
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __submit {

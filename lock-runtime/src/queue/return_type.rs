@@ -100,7 +100,8 @@ impl<T: Queued, E: CarriesLockError> Queueable for Result<T, E> {
     }
 }
 
-/// Builds an `R` if the body does not run: from an error, or from the ticket of the job.
+/// The functions that build the return value `R` from an error or a job's ticket, when the body
+/// does not run.
 pub struct QueueReturns<R> {
     pub(super) refused: fn(LockError) -> R,
     pub(super) queued: fn(Ticket) -> R,

@@ -127,7 +127,7 @@ pub(super) fn unsupported(function: &str, reason: &str, redact: bool) {
     );
 }
 
-/// Logs a panic of the library's own code. Panics of bodies are caught in the run.
+/// Logs a panic of the library's own code in a job's task. A body's panic is caught earlier.
 pub(super) fn run_ended(ended: &Result<(), tokio::task::JoinError>) {
     if let Err(error) = ended
         && error.is_panic()

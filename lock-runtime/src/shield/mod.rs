@@ -88,8 +88,8 @@ pub struct Shield<F: Future + Send + 'static> {
     limit: Duration,
     /// Set by the first poll.
     scope: Option<Arc<Scope>>,
-    /// The caller's context is saved when the future first yields during work under a lock, because
-    /// the shield may later be dropped on another thread or outside the span.
+    /// The caller's context, saved when the future first yields while working under a lock. `drop`
+    /// cannot capture it, because `drop` may run on another thread or outside the span.
     caller: Option<Caller>,
 }
 

@@ -161,8 +161,8 @@ mod recorded {
             .set(counts.map_or(f64::NAN, |(_, oldest_due)| oldest_due.as_secs_f64()));
     }
 
-    /// The metric keys that every call for a lock needs. They are built once, because building them
-    /// costs more than using them.
+    /// The metric keys that are used by every call for one lock name. They are built only once,
+    /// because building them costs more than using them.
     ///
     /// Gauges and histograms are looked up on each use, because an exporter may delete idle series.
     #[derive(Debug)]

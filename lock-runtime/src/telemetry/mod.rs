@@ -53,9 +53,9 @@ impl Telemetry {
         }
     }
 
-    /// Opens the span of a newly granted lease. `waited` returns how long the acquire took. A panic
-    /// in the subscriber is caught, and the lease gets no span. Unwinding would leave the lock
-    /// held, because no handle exists yet to release it.
+    /// Opens the span of a newly granted lease. `waited` returns how long the acquire took. If the
+    /// subscriber panics, the panic is caught and the lease gets no span. Otherwise the lock would
+    /// stay held, because no handle exists yet to release it.
     pub(crate) fn granted(&self, key: &Key, owner: &str, fence: Fence, waited: impl FnOnce() -> Duration) -> Self {
         let Some(subscriber) = &self.subscriber else {
             return Self::DISABLED;

@@ -60,8 +60,8 @@ impl Acquisition<'_> {
         }
         let replies: FuturesUnordered<_> = batch.iter().map(|waiter| task.request_for(waiter)).collect();
         let mut replies = pin!(replies.peekable());
-        // Wait for the batch's first reply before granting the first waiter its lease. Otherwise
-        // its release could overtake the batch, and a later writer would get the lock.
+        // Wait for the batch's first reply before giving the first waiter its lease. Otherwise that
+        // waiter's release could overtake the batch, and a later writer would get the lock.
         let remaining = deadline(granted.sent, granted.ttl).since(granted.granted_at);
         let limit = granted.granted_at.plus(remaining / 4);
         let _arrived_or_slow = task
@@ -105,9 +105,8 @@ impl Acquisition<'_> {
         self.claim.claim.value.mode == LockMode::Shared
     }
 
-    /// Returns the waiter that may receive the claim's lease. A shared lock may go only to the
-    /// reader for which the claim was created, because a later reader could overtake a waiting
-    /// writer.
+    /// Returns the waiter that may receive the claim's lease. For a shared lock, this is only the
+    /// reader that the claim was created to serve. A later reader could overtake a waiting writer.
     fn receiver(&self) -> Option<Arc<Waiter>> {
         self.task.with_queue(|queue| {
             if self.is_shared() {
@@ -126,8 +125,8 @@ impl Acquisition<'_> {
         while let Some(waiter) = self.receiver() {
             let options = &waiter.options.lease;
             // Request the lock again if the waiter needs a different ttl. Even a grant with a
-            // longer ttl is unsafe: a renewal would shorten it on the server, while the holder
-            // trusts the old deadline.
+            // longer ttl is unsafe: a renewal would shorten the ttl on the server, while the holder
+            // still relies on the old deadline.
             if self.claim.ttl != options.ttl || (how == Grant::ByMessage && options.renew_every.is_none()) {
                 self.claim.ttl = options.ttl;
                 return Continue(());

@@ -36,15 +36,16 @@ use crate::backend::BackendFuture;
 
 /// The longest delay between two attempts, unless the first delay is longer.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// A job whose workers get killed has at least this many attempts, even if `attempts` is lower. A
-/// worker may be killed after [`JobStore::start`] but before the body runs.
+/// If its workers keep getting killed, a job gets at least this many attempts, even if `attempts`
+/// is lower. The reason is that a worker may die after [`JobStore::start`] but before the body
+/// runs.
 pub(crate) const MAX_WORKER_DEATHS: u32 = 3;
-/// A job dies after this many stalls, which are job leases that expire before [`JobStore::start`].
-/// Stalls do not count as attempts, so without this limit a job whose arguments abort the process
-/// would kill workers forever.
+/// A job dies after this many stalls. A stall is a job lease that expires before
+/// [`JobStore::start`], and does not count as an attempt. Without this limit, a job whose arguments
+/// abort the process would kill workers forever.
 pub(crate) const MAX_STALLS: u32 = 20;
-/// How long the store keeps the outcome of an ended job. Waiting callers read it, and it stops a
-/// late retry of `enqueue` from adding the job again.
+/// How long the store remembers an ended job. Waiting callers read the outcome from this record.
+/// The record also stops a late retry of `enqueue` from adding the job again.
 pub(crate) const ENDED_JOB_MEMORY: Duration = Duration::from_secs(600);
 
 /// An unsupported job dies this long after the first worker reports it.
@@ -76,8 +77,8 @@ pub(crate) enum EnqueueReply {
 
 #[derive(Debug, Clone)]
 pub(crate) struct LeaseJobsRequest {
-    /// One new job lease token for each job that the worker wants. A retry with the same tokens
-    /// gets the same jobs.
+    /// The tokens for the new job leases, one for each job that the worker wants. A retry with the
+    /// same tokens gets the same jobs.
     pub(crate) tokens: Vec<Uuid>,
     /// A lease expires after this time, unless it is extended.
     pub(crate) lease: Duration,
@@ -88,7 +89,7 @@ pub(crate) struct LeaseJobsRequest {
     pub(crate) worker_id: Uuid,
     /// The [`UnsupportedJob::position`] of the last job that this worker has checked.
     pub(crate) last_checked: u64,
-    /// The maximum number of unsupported jobs to return after `last_checked`.
+    /// The reply lists at most this many unsupported jobs, starting after `last_checked`.
     pub(crate) check_limit: usize,
     /// Jobs that another worker marked unsupported but this one can run. They are leased first.
     pub(crate) supported: Vec<Uuid>,
@@ -96,7 +97,7 @@ pub(crate) struct LeaseJobsRequest {
     pub(crate) max_unsupported_time: Duration,
 }
 
-/// Which upcoming jobs to report: those first in their group, but not yet due.
+/// Selects which upcoming jobs to report. Such a job is first in line for its lock, but not due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LookAhead {
     Nothing,
@@ -110,7 +111,7 @@ pub(crate) enum LookAhead {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LeasedJobs {
     pub(crate) leased: Vec<LeasedJob>,
-    /// Jobs that are not due yet and wait for their lock, selected by [`LookAhead`].
+    /// Jobs that are waiting for their lock and are not due yet. [`LookAhead`] selects them.
     pub(crate) upcoming: Vec<UpcomingJob>,
     /// The jobs that this request turned into dead letters, because their worker stopped during the
     /// last attempt or no worker could run them.
@@ -141,7 +142,7 @@ pub(crate) struct LeasedJob {
     pub(crate) age: Duration,
 }
 
-/// The first job of a group. It waits for its lock.
+/// A job that is first in line for its lock, and is waiting for that lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct UpcomingJob {
     pub(crate) id: Uuid,
@@ -152,7 +153,7 @@ pub(crate) struct UpcomingJob {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct UnsupportedJob {
     pub(crate) id: Uuid,
-    /// The sort key, unique per job: when it became unsupported, in Unix microseconds.
+    /// When the job became unsupported, in Unix microseconds. It is unique, and serves as sort key.
     pub(crate) position: u64,
     pub(crate) payload: String,
 }
@@ -164,10 +165,11 @@ pub(crate) enum JobResult {
     Done,
     /// The job failed permanently.
     Dead { cause: String, error: String },
-    /// The attempt failed. The next one follows after `delay`. If there is none left, the job dies
+    /// The attempt failed. The next one follows after `delay`. If no attempt is left, the job dies
     /// with `cause`.
     ///
-    /// If `for_lock` is set, the job is waiting for its lock, and a release makes it due earlier.
+    /// If `for_lock` is set, the job is waiting for its lock, and can start early when that lock is
+    /// released.
     Retry {
         delay: Duration,
         for_lock: bool,
@@ -193,9 +195,9 @@ pub(crate) enum SettleReply {
     Settled,
     /// The job is dead, because that was its last attempt.
     Exhausted,
-    /// The worker no longer holds the job lease, or the job has ended. Nothing changes, with one
-    /// exception: if the expiry of the lease cost the job an attempt, [`JobResult::Postponed`]
-    /// gives that attempt back.
+    /// The worker no longer holds the job lease, or the job has ended, so nothing changes. One
+    /// exception: if the expired lease was counted as an attempt, [`JobResult::Postponed`] gives
+    /// that attempt back.
     NotLeased,
 }
 
@@ -237,8 +239,8 @@ pub struct QueueCounts {
     pub unsupported: u64,
     /// Dead letters: jobs in [`JobState::Dead`].
     pub dead: u64,
-    /// How long the oldest due job has been due, or `None` if no job is due. If it keeps growing,
-    /// there are too few workers.
+    /// How long the oldest due job has been due, or `None` if no job is due. If this time keeps
+    /// growing, there are too few workers.
     pub oldest_due: Option<Duration>,
 }
 
@@ -305,12 +307,12 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// there may be jobs to lease.
     fn channel(&self) -> &str;
 
-    /// The channel that announces when one job ends or dies.
+    /// Returns the channel that announces when the job `id` ends or dies.
     fn end_channel(&self, id: Uuid) -> String {
         format!("{}:{id}", self.channel())
     }
 
-    /// Adds a job to the end of its group.
+    /// Adds a job behind the other jobs that need the same lock.
     fn enqueue<'a>(&'a self, job: &'a NewJob, timeout: Duration) -> BackendFuture<'a, EnqueueReply>;
 
     /// Returns true if `group` has a job that has neither ended nor died.
@@ -342,9 +344,9 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Stores a job's result and ends its lease. With `notify`, wakes the workers if there may be
     /// another job to lease.
     ///
-    /// If the job ends or dies, and the next job of its group waits for the lock, that job can be
-    /// leased at once. Its due time is postponed to at least `delay` from now. The worker therefore
-    /// sees that the job is not due yet, and tries the lock without waiting.
+    /// If the job ends or dies, the next job that is waiting for the same lock can be leased at
+    /// once. That job's due time is postponed to at least `delay` from now. Its worker therefore
+    /// sees that it is not due yet, and tries the lock without waiting.
     fn settle<'a>(
         &'a self,
         id: Uuid,
@@ -355,7 +357,7 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     ) -> BackendFuture<'a, SettleReply>;
 
     /// Allows a job to be leased immediately, because its lock may be free. Does nothing unless the
-    /// job is first in its group and is waiting for its lock.
+    /// job is waiting for that lock and is first in line.
     fn make_due(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()>;
 
     /// Tells all workers about an operator's change, so that they can log it.

@@ -55,15 +55,15 @@ struct LockHolder {
     expires: BootInstant,
 }
 
-/// A process that waits for a lock. Only exclusive claims can overtake it, and at most
-/// [`MAX_PASSES`] times.
+/// A process that waits for a lock. Only exclusive claims can overtake this process, and they can
+/// do so at most [`MAX_PASSES`] times.
 struct WaitEntry {
     value: OwnerToken,
     calls: u64,
-    /// When its first call started waiting.
+    /// When the first call of this process started waiting.
     since: BootInstant,
     valid_until: BootInstant,
-    /// How many later calls have overtaken it.
+    /// How many later calls have overtaken this process.
     passes: u32,
 }
 
@@ -325,8 +325,8 @@ impl LockTableState {
         (!lock.holders.is_empty()).then_some(lock)
     }
 
-    /// Adds a holder, or replaces the one with the same owner token. `since` is when its call
-    /// began.
+    /// Adds a holder, or replaces the one with the same owner token. `since` is when the new holder
+    /// started waiting.
     fn add_holder(&mut self, name: &str, holder: LockHolder, since: BootInstant) {
         match self.locks.get_mut(name) {
             Some(lock) => {
@@ -434,8 +434,8 @@ impl Lock {
         self.holders(now).next().is_some() || self.waiting.iter().any(|waiting| waiting.valid_until > now)
     }
 
-    /// Returns true if this claim holds the lock or can acquire it now. `since` is when its call
-    /// began.
+    /// Returns true if the claim with the owner token `value` holds the lock or can acquire it now.
+    /// `since` is when the claim started waiting.
     fn admits(&mut self, value: &OwnerToken, since: BootInstant, now: BootInstant) -> bool {
         self.holders.retain(|holder| holder.expires > now);
         self.waiting.retain(|waiting| waiting.valid_until > now);
@@ -482,8 +482,8 @@ impl Lock {
         })
     }
 
-    /// Returns the oldest holder, and the time until the expiry of a holder could let the claim
-    /// with token `value` acquire the lock.
+    /// Describes the lock that blocks the claim with the owner token `value`. The result names the
+    /// oldest holder, and says how soon an expiry could make room for the claim.
     fn in_the_way_of(&self, value: &OwnerToken, now: BootInstant) -> Option<StoredLock> {
         let oldest = self.stored(now)?;
         let shares = |holder: &&LockHolder| holder.value.mode.is_compatible(value.mode);

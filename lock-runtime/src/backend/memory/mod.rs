@@ -32,7 +32,7 @@ static NAMED: LazyLock<Mutex<NamedStores>> = LazyLock::new(Mutex::default);
 #[derive(Default)]
 struct NamedStores {
     stores: HashMap<String, NamedStore>,
-    /// The largest fencing token of any dropped table. A new table continues from here, so that
+    /// The largest fencing token of any dropped table. A new table starts above this token, so that
     /// tokens keep increasing when a name is reused.
     fence: u64,
 }

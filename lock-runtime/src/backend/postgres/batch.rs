@@ -24,12 +24,12 @@ pub(super) const STATEMENTS: [(&str, &[Type]); 2] = [
 
 #[derive(Default)]
 pub(super) struct Encoded {
-    /// Empty if the request only waits for the connection to open.
+    /// The request as JSON. It is empty if the request only waits for the connection to open.
     pub(super) json: String,
     /// The names of the advisory locks that the request takes.
     pub(super) names: Vec<String>,
-    /// If true, the batcher wakes this process's waiters for the lock, so that their acquires join
-    /// the release's batch.
+    /// True for a release. The batcher then wakes the lock's waiters in this process, so that their
+    /// acquires are sent in the same batch as the release.
     pub(super) is_release: bool,
     /// The arguments for `run_one_lock`, if it can run this request: `(token, namespace, None)` for
     /// a release, `(token, value, Some(ttl))` for an acquire.

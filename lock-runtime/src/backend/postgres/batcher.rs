@@ -29,8 +29,8 @@ use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, runtime_en
 use crate::background::latency::{Latency, STALL_GRACE, STALL_TIMEOUT};
 use crate::background::runtime::{Deadline, RuntimeRef};
 
-/// Limits the advisory locks of a batch, one per lock name. By default the server has room for 64
-/// per connection (`max_locks_per_transaction`).
+/// The maximum number of lock names in a batch. Each name takes an advisory lock, and by default
+/// the server has room for 64 of them per connection (`max_locks_per_transaction`).
 const MAX_BATCH_NAMES: usize = 64;
 /// The maximum number of requests in a batch. Further requests for the same lock stay in the
 /// [`Backlog`], where requests for other locks can overtake them.
@@ -40,7 +40,7 @@ const MAX_BATCH_BYTES: usize = 64 * 1024;
 /// A connection gets at least this long to reply before it counts as dead, even if a request has a
 /// shorter timeout.
 const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_millis(250);
-/// Statements are pipelined once one takes longer than this.
+/// If a statement takes longer than this, the following statements are pipelined.
 const FAR_AWAY: Duration = Duration::from_millis(8);
 /// When pipelining, send at most this many non-full batches per network round trip.
 const STATEMENTS_PER_ROUND_TRIP: u32 = 12;
@@ -51,7 +51,8 @@ const MAX_PIPELINED: usize = 16;
 
 pub(super) struct Connector {
     pub(super) endpoints: Vec<Endpoint>,
-    /// `None` for an operator's manager, which creates nothing in the database.
+    /// The manager's namespace. It is `None` for an operator's manager, which creates nothing in
+    /// the database.
     pub(super) namespace: Option<String>,
     pub(super) topics: Arc<Subscriptions>,
     pub(super) background: RuntimeRef,
@@ -137,16 +138,16 @@ impl Connector {
 
 pub(super) struct Batcher {
     connector: Arc<Connector>,
-    /// The first request spawns the task that owns the connection. Dropping this sender stops the
-    /// task.
+    /// The channel to the task that owns the connection. The first request spawns that task, and
+    /// dropping this sender stops it.
     requests: OnceLock<mpsc::UnboundedSender<Queued>>,
 }
 
 struct Queued {
     request: Encoded,
     timeout: Duration,
-    /// `None` if the request bypasses the overload [`Backlog`], because it finishes work that has
-    /// already started.
+    /// Lets the request wait in the [`Backlog`] under overload. It is `None` for a request that
+    /// finishes work in progress, which bypasses the backlog.
     sheddable: Option<Sheddable>,
     /// Decides whether the request is sent or withdrawn: whoever sets this flag first wins. The
     /// batcher sets it before sending, and the caller sets it on timeout or cancellation.
@@ -169,8 +170,9 @@ impl Batcher {
         }
     }
 
-    /// Queues a request, which is sent even if nobody awaits the reply. `backlog` is the request's
-    /// key and how long it may wait in the [`Backlog`] under overload. `None` bypasses the backlog.
+    /// Queues a request, which is sent even if nobody awaits the reply. `backlog` holds the
+    /// request's key, and how long the request may wait in the [`Backlog`] under overload. With
+    /// `None`, the request bypasses the backlog.
     pub(super) fn send(
         &self,
         request: Encoded,
@@ -302,8 +304,8 @@ impl RequestQueue {
                 if !std::mem::take(&mut has_woken) {
                     break;
                 }
-                // Let the woken waiters, which run on this thread, add their requests to this
-                // batch.
+                // A release in this batch has woken waiters that run on this thread. Yield, so that
+                // they can add their requests to the batch.
                 tokio::task::yield_now().await;
                 continue;
             };
@@ -342,7 +344,8 @@ struct Statements<'a> {
     latency: Latency,
     /// The interval between pipelined statements, or `None` if pipelining is off.
     interval: Option<Duration>,
-    /// True if the connection replaces a failed one, and no statement has succeeded on it yet.
+    /// True if this connection replaces a failed connection and has not yet run a statement
+    /// successfully.
     is_replaced: bool,
 }
 
@@ -461,8 +464,8 @@ impl<'a> Statements<'a> {
         for (request, reply) in batch.into_iter().zip(replies) {
             drop(request.reply.send(Ok(reply)));
         }
-        // Report the reconnect, which triggers renewals, only after a statement succeeds. Otherwise
-        // each failed renewal would immediately trigger another.
+        // Report the reconnect only after a statement succeeds. The report triggers renewals, so
+        // otherwise each failed renewal would immediately trigger another.
         if std::mem::take(&mut self.is_replaced) {
             self.connector.data_loss_epoch.send_modify(|count| *count += 1);
         }

@@ -94,7 +94,8 @@ impl Connection {
         }
         let connected = config.connect_raw(endpoint.open_stream().await?, NoTls).await;
         let (client, mut messages) = connected.map_err(classify).map_err(|mut failure| {
-            // A credentials provider may return a newer password on the next attempt.
+            // A rejected login is permanent, unless the `credentials` callback supplied it. The
+            // callback may return a newer password on the next attempt.
             if wrong_part(&failure).is_some() && endpoint.credentials.is_none() {
                 failure.kind = BackendErrorKind::Permanent;
             }
@@ -172,8 +173,8 @@ impl Connection {
         row.try_get(0).map_err(classify)
     }
 
-    /// Runs requests in one transaction, and returns their replies. Statements are sent in the
-    /// order of their first polls.
+    /// Runs requests in one transaction, and returns their replies. Concurrent calls send their
+    /// statements in the order in which their futures are first polled.
     pub(super) async fn run(&self, batch: Batch) -> BackendResult<Vec<Value>> {
         let (index, parameters) = batch.statement();
         let row = match self.prepared.get() {
@@ -205,9 +206,9 @@ impl Connection {
         }
     }
 
-    /// Cancels the given number of running statements, and closes the connection. Without the
-    /// cancellation, our retries would exhaust `max_connections`, because a server process that is
-    /// waiting for a standby does not notice a closed connection.
+    /// Cancels the given number of running statements, and closes the connection. Closing alone is
+    /// not enough, because a server process that waits for a standby does not notice it. Our
+    /// retries would then exhaust `max_connections`.
     pub(super) fn abandon(self, statements: usize) {
         tokio::spawn(timeout(REPLY_TIMEOUT, async move {
             for _ in 0..statements {

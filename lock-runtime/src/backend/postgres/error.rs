@@ -30,8 +30,8 @@ pub(super) fn classify(error: Error) -> BackendError {
                 ),
                 _ => (Transient, ""),
             };
-            // The error codes matched above occur before the commit, so nothing was applied. Others
-            // may occur after it, or come from a pooler.
+            // The errors that have advice above occur before the commit, so nothing was applied.
+            // Other errors may occur after the commit, or come from a pooler.
             let is_rolled_back = !advice.is_empty() && refusal.parsed_severity() == Some(Severity::Error);
             let applied = if is_rolled_back { Applied::No } else { Applied::Unknown };
             BackendError::new(

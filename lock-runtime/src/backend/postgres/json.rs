@@ -1,5 +1,5 @@
-//! Requests and replies are JSON, so a later version can add a field without a new function on the
-//! server.
+//! Encodes requests and decodes replies. Both are JSON, so that a later version can add a field
+//! without a new function on the server.
 
 use std::io;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use serde::de::DeserializeOwned;
 use serde_json::ser::{CharEscape, CompactFormatter, Formatter};
 use serde_json::{Serializer, Value};
 
-/// A key may contain NUL, which PostgreSQL cannot store in `text`. NUL and U+0001 are therefore
-/// escaped as U+0001 followed by a digit.
+/// The JSON form of the escape character U+0001. A key may contain NUL, which PostgreSQL cannot
+/// store in `text`. NUL and U+0001 are therefore written as U+0001 followed by a digit.
 pub(super) const ESCAPE: &str = r"\u0001";
 /// Two hundred years: longer than any option allows, and well within the range of `timestamptz`.
 const MAX_MILLIS: u64 = 200 * 365 * 24 * 60 * 60 * 1_000;

@@ -16,7 +16,8 @@ use crate::background::backoff::JitteredBackoff;
 const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Receives notifications until dropped. `direct` holds the endpoints of `notifications_url`.
+/// Receives notifications until the future is dropped. `direct` holds the endpoints of
+/// `notifications_url`.
 pub(super) async fn run(connector: Arc<Connector>, direct: Option<Vec<Endpoint>>) {
     loop {
         let Some(mut connection) = connect(&connector, direct.as_deref()).await else {

@@ -131,7 +131,8 @@ pub(super) enum AcquireReply {
         fence: u64,
         #[serde(default)]
         free_permits: u32,
-        /// The pid of a session whose old snapshot blocks VACUUM and so slows this lock down.
+        /// The pid of a session that slows this lock down, because the session's old snapshot keeps
+        /// VACUUM from removing dead rows.
         old_snapshot: Option<u64>,
     },
     Refused(Lock),
@@ -140,8 +141,8 @@ pub(super) enum AcquireReply {
 impl AcquireReply {
     pub(super) fn into_acquired(self, claim: &Claim, request: &AcquireRequest) -> Option<Acquired> {
         match self {
-            // Grant only one fencing token, which disables hand-offs. A tie could not distinguish
-            // the holder before a hand-off from the holder after it.
+            // Grant only one fencing token, which disables hand-offs. The server does not see a
+            // hand-off, so a tie could not tell the old holder from the new one.
             Self::Granted {
                 fence, free_permits, ..
             } => Some(Acquired::Granted {

@@ -58,7 +58,8 @@ const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The limit on keys per claim. Each key takes an advisory lock, and the whole server only has room
 /// for a few thousand.
 const MAX_KEYS: usize = 1_000;
-/// Namespace and key must fit in one index entry (2,704 bytes), and an escaped key can take 2,048.
+/// The limit on a namespace's length. The namespace and a key must fit in one index entry (2,704
+/// bytes), and an escaped key can take 2,048 bytes.
 const MAX_NAMESPACE_BYTES: usize = 256;
 
 #[derive(Clone)]
@@ -72,7 +73,7 @@ struct Database {
     /// Runs acquires and releases. They share a connection, so that a release never overtakes its
     /// acquire.
     locks: Batcher,
-    /// Runs renewals and deletes expired rows. Neither waits for other transactions.
+    /// Runs renewals and deletes expired rows. These requests never wait for other transactions.
     renewals: Batcher,
     #[cfg(feature = "queue")]
     jobs: Batcher,
@@ -170,8 +171,8 @@ impl PostgresBackend {
         crate::backend::deadline(&self.database.connector.background, timeout)
     }
 
-    /// Opens the connections for locks and for renewals. The latter is opened now because the
-    /// server may have no free connection when the first renewal is due.
+    /// Opens the connection for locks and the one for renewals. The renewal connection is opened
+    /// early, because the server may have no free connection when the first renewal is due.
     async fn connect(&self, timeout: Duration) -> BackendResult<()> {
         let deadline = self.deadline(timeout)?;
         // Retry a rejected login, because the `credentials` function may return a new password.
@@ -311,8 +312,8 @@ impl Server for PostgresBackend {
                 reply.clone(),
             );
             Box::pin(async move {
-                // Fail if the acquire got no reply: it may still reach the server after the
-                // release.
+                // Report the release as failed if the acquire got no reply, because the acquire may
+                // still reach the server after the release.
                 reply.await.map_err(|failure| failure.without_source())?;
                 release.await
             })
@@ -345,8 +346,8 @@ impl Backend for PostgresBackend {
                 if let Some(part) = error::wrong_part(&failure) {
                     return invalid(part, failure.reason);
                 }
-                // Append the schema's SQL only to this connection error, because the SQL is too
-                // long to include in the error of every call.
+                // Append the SQL that installs the schema. Do so only in this initial check,
+                // because the SQL is too long for the error of every call.
                 if failure.reason.starts_with(schema::NOT_INSTALLED) {
                     failure.reason = format!("{0}\n\n{1}\n-- {0}", failure.reason, schema::SCHEMA);
                 }

@@ -18,10 +18,10 @@ pub const SCHEMA: &str = concat!(
     include_str!("sql/jobs.sql"),
 );
 
-/// The version that `sql/tables.sql` stores.
+/// The schema version, which `sql/tables.sql` writes to the table `version`.
 const VERSION: i32 = 6;
 
-/// The start of the error message for a role that cannot install [`SCHEMA`] itself.
+/// The start of the error message that is returned if the database role may not install [`SCHEMA`].
 pub(super) const NOT_INSTALLED: &str = "the schema `distributed_lock` is missing or too old";
 
 /// Returns true if this client can use the schema without an upgrade. Fails if the schema is

@@ -17,8 +17,9 @@ use crate::mutex::Mutex;
 /// How often waiters poll to keep their positions (`position_ttl` in `locks.sql`), and how often
 /// workers poll for jobs enqueued in an application's transaction.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Without a `LISTEN` connection, a worker polls for the release of up to 1,000 locks. The interval
-/// is this value times the number of locks, but at least `POLL_INTERVAL`.
+/// The poll interval per lock, for a worker that has no `LISTEN` connection and must poll for
+/// releases. The worker watches up to 1,000 locks. It polls each at this value times their number,
+/// or at `POLL_INTERVAL` if that is longer.
 const POLL_INTERVAL_PER_WATCH: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
@@ -79,7 +80,8 @@ impl Subscriptions {
         topic.inspect(|topic| topic.notify()).is_some()
     }
 
-    /// Wakes the subscribers of a `[topic, note]` message, and logs the operator's note, if any.
+    /// Wakes the subscribers of the topic in a `[topic, note]` message. If there is a note, it
+    /// describes an operator's change to jobs, and is logged.
     pub(super) fn deliver(&self, message: Value) {
         let (name, change): (String, Option<String>) = json::decode(message).unwrap_or_default();
         let topic = self.by_name.lock().get(&name).and_then(Weak::upgrade);

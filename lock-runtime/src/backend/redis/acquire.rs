@@ -29,8 +29,8 @@ use crate::options::LockMode;
 /// The minimum and maximum time for which a release reserves the lock for a waiter. The waiter must
 /// send its own acquire within that time.
 const RESERVATION: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(3));
-/// A claim with more keys is not merged with other claims, because a long script blocks every other
-/// client of the server.
+/// The most keys that a claim may have and still share one script call with other claims. A longer
+/// script would block every other client of the server.
 const MAX_MERGED_KEYS: usize = 4;
 
 type InFlight = cleanup::InFlight<Connection>;
@@ -123,8 +123,8 @@ impl RedisBackend {
     }
 
     /// Returns the connection for plain commands, or `None` if a script must be used. A script is
-    /// needed if `min_replicas` is set, or if the cluster node is unreachable, because running a
-    /// script finds the lock's current node.
+    /// needed if `min_replicas` is set. It is also needed if the cluster node is unreachable,
+    /// because only script calls look for the lock's new node.
     pub(super) async fn connection(&self, name: &str, deadline: &Deadline) -> BackendResult<Option<Connection>> {
         if self.0.min_replicas > 0 {
             return Ok(None);
@@ -183,8 +183,8 @@ impl RedisBackend {
             self.0.waiter_hints.insert(name);
         }
         if is_shared(&holder) {
-            // Look up the oldest current holder, because the holder in the lock's value may have
-            // released it.
+            // Look up the oldest current holder, because the holder that is named in the value of a
+            // shared lock may already have left.
             let oldest = Box::pin(self.read_lock(name, None, deadline)).await?;
             return Ok(Some(Acquired::Busy(oldest.map(|held| held.lock))));
         }
@@ -215,9 +215,9 @@ impl RedisBackend {
         let script = script.with_sheddable(Sheddable::new(name.as_bytes(), deadline));
         let reply = match topology.run_unsplit(name, &script, confirmation, deadline).await? {
             Some(reply) => reply,
-            // The slot is migrating, and the lock and the fencing token stream are on different
-            // nodes. Acquire first and generate the fencing token afterwards, so that a later
-            // holder gets a larger one.
+            // The slot is migrating, so the lock is not on the same node as the stream that
+            // generates fencing tokens. Acquire first and generate the token afterwards, so that a
+            // later holder gets a larger token.
             None => {
                 let script = ACQUIRE.keys(1).arg(name).arg(options);
                 topology.run(name, &script, confirmation, deadline).await?
@@ -312,8 +312,8 @@ impl RedisBackend {
         ))
     }
 
-    /// Returns how replicas must confirm the acquire of this single-lock claim, or `None` if
-    /// `min_replicas` is 0.
+    /// Returns the settings for waiting until replicas have confirmed an acquire, or `None` if
+    /// `min_replicas` is 0. The claim must be for a single lock.
     fn confirmation(&self, claim: &Claim) -> Option<ReplicaConfirmation> {
         (self.0.min_replicas > 0).then(|| {
             let (name, value, after) = (claim.name(), claim.value.text(), AfterRelease::Nothing);

@@ -31,8 +31,7 @@ const MAX_VALUE_BYTES: u32 = 1_024;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long the record of a forced release outlives the lock's ttl.
 const FORCED_RELEASE_GRACE: Duration = Duration::from_secs(60);
-/// If a force-released lock had several holders, the record of the release has this in place of an
-/// owner token.
+/// Replaces the owner token in the record of a forced release if the lock had several holders.
 const ALL_HOLDERS: &str = "*";
 
 struct Scan {

@@ -3,9 +3,9 @@
 //! All names begin with the manager's namespace, so a Redis user needs permissions for that prefix
 //! only.
 //!
-//! A lock's helper keys have a hash tag that puts them in the lock's slot, because a cluster, or a
-//! sharded server behind one address, orders commands only within a slot. Locks share one fencing
-//! token stream, or one per slot if keys are sharded.
+//! A lock's helper keys have a hash tag that puts them in the lock's slot. This is needed because a
+//! cluster orders commands only within a slot, and so does a sharded server behind one address.
+//! Locks share one fencing token stream, or one per slot if keys are sharded.
 
 use uuid::Uuid;
 
@@ -60,8 +60,8 @@ impl<'a> KeyNames<'a> {
         self.beside_lock("result:{", lock)
     }
 
-    /// The key that stores the time of the next pause in which `lock` is left free for polling
-    /// clients.
+    /// The key that stores when `lock` will next be left free for a moment, so that polling clients
+    /// can acquire it.
     pub(super) fn next_gap(self, lock: &str) -> String {
         self.beside_lock("gap:{", lock)
     }
@@ -103,7 +103,8 @@ impl<'a> KeyNames<'a> {
         self.name("longest-ttl")
     }
 
-    /// The run id of the server process that may vote on locks in this namespace. Redlock only.
+    /// The key that stores the run id (from INFO) of the server process that may vote in this
+    /// namespace. Redlock only.
     pub(super) fn voter_run_id(self) -> String {
         self.name("voter")
     }

@@ -77,8 +77,8 @@ impl RedisBackend {
         deadline: &Deadline,
     ) -> BackendResult<Released> {
         let (name, topology, stay_ms) = (claim.name(), &self.0.topology, remaining_ms(after));
-        // Read the value before leaving the holder set. If the set empties and a new holder joins,
-        // the value changes, so the conditional delete below keeps the new holder's lock.
+        // Read the value before leaving the holder set. If a new holder acquires the lock after we
+        // leave, it changes the value, so the conditional delete below does not delete its lock.
         let lock = self.read_value(name, deadline).await?;
         let value = match reply::raw_value(&lock)? {
             None => return Ok(Released::Missing),
@@ -108,9 +108,9 @@ impl RedisBackend {
         })
     }
 
-    /// Once the slot has moved, shortens the lock's ttl so that it expires with its last holder.
-    /// This needs a script, because separate commands could undo a concurrent renewal. The script
-    /// is retried in the background.
+    /// Shortens the lock's ttl so that it expires with its last holder. This needs a script,
+    /// because separate commands could undo a concurrent renewal. The script is retried in the
+    /// background until the slot has moved.
     fn shorten_after_move(&self, claim: &Claim, remaining: Duration) {
         let (backend, name, mut nobody) = (self.clone(), claim.name().to_owned(), claim.value.clone());
         nobody.token = Uuid::nil();

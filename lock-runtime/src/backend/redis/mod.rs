@@ -151,7 +151,8 @@ impl RedisBackend {
         let is_sharded = Arc::default();
         let locator: Arc<dyn ServerLocator> =
             HealthChecked::new(locator, &CheckSettings::new(settings), Some(&is_sharded));
-        // With `min_replicas`, acquires would not use per-runtime connections, so open none.
+        // Open no per-runtime connections if `min_replicas` is set, because acquires would not use
+        // them.
         let per_runtime = settings.runtime_connections && settings.min_replicas == 0;
         let server = ReplicatedServer::new(Arc::clone(&locator), &data_loss_epoch, &background, per_runtime);
         Self::new(
@@ -330,8 +331,9 @@ impl Backend for RedisBackend {
                 if self.0.min_replicas == 0 {
                     return granted;
                 }
-                // With `min_replicas`, every release is published. Also subscribe to these
-                // messages, because the waiter's Redis user may lack permission for the wait queue.
+                // With `min_replicas`, also subscribe to the locks' release channels, on which
+                // every release is then published. The waiter's Redis user may lack permission for
+                // the wait queue.
                 let released = AnyOf::each_lock(claim, |part| Box::new(self.subscribe_release(part.name())));
                 Box::new(AnyOf(vec![granted, released]))
             }
@@ -355,12 +357,12 @@ impl Backend for RedisBackend {
     }
 }
 
-/// Notifies when a lock is released, even if its wait queue is empty.
+/// A subscription to a lock's release. It works even if the lock's wait queue is empty.
 struct WatchedRelease {
     backend: RedisBackend,
     channel: ChannelSubscription,
     name: String,
-    /// The lock was free when `ready` tried to mark it, so `notified` must return at once.
+    /// True if the lock was free when `ready` tried to mark it, so `notified` must return at once.
     was_free: bool,
 }
 

@@ -14,7 +14,8 @@ use crate::background::runtime::Deadline;
 use crate::options::LockMode;
 
 impl RedisBackend {
-    /// Renews the claims in batches: one script call per slot (if sharded) and kind of lock.
+    /// Renews the claims in batches, with one script call for each kind of lock. If keys are
+    /// sharded, each slot needs its own calls.
     pub(super) async fn renew_all(
         &self,
         claims: &[(&Claim, Duration)],

@@ -82,7 +82,8 @@ impl CheckSettings {
 pub(super) struct HealthChecked {
     locator: Arc<dyn ServerLocator>,
     settings: CheckSettings,
-    /// The check sets this flag if the address is a sharding proxy. A cluster node has no flag.
+    /// The check sets this flag if the address is a sharding proxy. It is `None` for a cluster
+    /// node.
     is_sharded: Option<Arc<AtomicBool>>,
     /// Makes the check run once, even for concurrent connections.
     checked: OnceCell<()>,
@@ -105,8 +106,8 @@ impl HealthChecked {
     /// Checks that the server can store locks safely. Sends all requests concurrently.
     async fn check(&self, endpoint: &Endpoint, connection: &MultiplexedConnection) -> BackendResult<()> {
         let (names, server) = (KeyNames::new(&self.settings.namespace), endpoint.address());
-        // Detect a cluster behind a `redis://` URL: no node serves both the first and the last
-        // slot, unless it is the only one.
+        // Use keys in the first and the last slot to detect a cluster behind a `redis://` URL. A
+        // node serves both slots only if it is the cluster's only node.
         let slots = [0, SLOTS - 1].map(|slot| names.in_slot(slot));
         // Test the keys with a renewal that changes nothing, because a Redis user with minimal
         // permissions cannot send PING.
@@ -204,9 +205,9 @@ impl ServerLocator for HealthChecked {
     }
 }
 
-/// Rejects a proxy that shards keys but routes a script by its first key without reporting
-/// CROSSSLOT (Envoy 1.40 with a ring hash). Behind such a proxy, a script would treat the keys on
-/// other servers as missing.
+/// Rejects a sharding proxy that sends a script to the server of its first key, instead of
+/// reporting CROSSSLOT (Envoy 1.40 with a ring hash). Behind such a proxy, a script would treat the
+/// keys on other servers as missing.
 async fn check_scripts_reach_all_keys(
     server: &str,
     names: KeyNames<'_>,
@@ -298,8 +299,8 @@ fn check_server_info(server: &str, info: &ServerInfo) -> BackendResult<()> {
         Some(_) => {}
         None => tracing::warn!(server, version, "the server does not report its Redis version"),
     }
-    // Reject a replica, unless it is a cluster node, which redirects requests. Valkey reports its
-    // mode as `server_mode`.
+    // Reject a replica outside a cluster. In a cluster, a replica redirects requests. Valkey
+    // reports its mode as `server_mode`.
     if info.get("role") == Some("slave") && info.get("redis_mode").or(info.get("server_mode")) != Some("cluster") {
         // The error is transient, because the replica may become the master.
         return Err(BackendError::transient(format!(

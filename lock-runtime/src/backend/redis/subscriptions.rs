@@ -50,8 +50,8 @@ struct Channels {
 
 #[derive(Default)]
 struct Channel {
-    /// Wakes the subscribers on each message. It also wakes them whenever the subscription changes,
-    /// because a message may have been lost.
+    /// Wakes the subscribers on each message. It also wakes them whenever the subscription is
+    /// confirmed or breaks, because a message may have been lost.
     topic: Arc<Notifier>,
     is_confirmed: bool,
     subscribers: usize,
@@ -197,7 +197,8 @@ impl Channels {
     }
 }
 
-/// Lets the next waiter start a new task, no matter how this task ends.
+/// A guard that clears `has_task` however the connection task ends, so that the next waiter can
+/// start a new task.
 struct TaskGuard {
     subscriptions: Arc<Subscriptions>,
     /// True if the task has already cleared `has_task`.
@@ -257,8 +258,8 @@ async fn connect(locator: &dyn ServerLocator) -> BackendResult<PubSub> {
     locator.endpoint().await?.subscribe().await
 }
 
-/// How often to check whether the connection has no waiters and can be closed. It is not closed as
-/// soon as the last waiter leaves, because another often follows soon.
+/// How often to check for an idle connection, and close it. The connection stays open for a while
+/// after the last waiter leaves, because another waiter often follows soon.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Receives messages until the connection breaks or there are no waiters.

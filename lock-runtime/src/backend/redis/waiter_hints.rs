@@ -1,16 +1,17 @@
 //! Tracks which locks probably have waiters, so that their next acquire respects the wait queue.
 //!
 //! A plain SET ignores the wait queue. That is usually harmless, because a release grants the lock
-//! to the next waiter atomically. But the lock is briefly free after `hold_at_least` and with
-//! `turns_for_pollers`, and a process that acquires in a loop would win it every time.
+//! to the next waiter atomically. But the lock is briefly free when `hold_at_least` ends, and when
+//! `turns_for_pollers` leaves it free. A process that acquires in a loop would then win it every
+//! time.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 const SLOTS: usize = 256;
 
-/// The hashed names of locks that probably have waiters. A collision evicts a name, which lets one
-/// call overtake the waiters.
+/// The hashed names of locks that probably have waiters. A hash collision evicts a name from this
+/// table. One call can then overtake that lock's waiters.
 pub(super) struct WaiterHints([AtomicU64; SLOTS]);
 
 impl WaiterHints {

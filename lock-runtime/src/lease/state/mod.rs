@@ -59,12 +59,13 @@ pub(crate) struct LeaseInner {
     is_used: AtomicBool,
     /// User code never runs under this mutex.
     progress: Mutex<Progress>,
-    /// Holds the result until it is cached. A call with `once` sets this before its body starts.
+    /// Holds the body's result until it is cached. A call with `once` sets this field before its
+    /// body starts.
     #[cfg(feature = "once")]
     pub(crate) result: OnceLock<Box<crate::cached_result::PendingResult>>,
     pub(crate) timer_key: OnceLock<TimerKey>,
     lost: Notify,
-    /// Wakes the body of the call that acquired the lease when the lease is lost. Re-entrant calls
+    /// When the lease is lost, this wakes the body of the call that acquired it. Re-entrant calls
     /// wait on `lost` instead.
     pub(crate) body_waker: AtomicWaker,
 }
@@ -73,7 +74,7 @@ struct Progress {
     state: LeaseState,
     /// The release has started. Lost leases are released, too.
     is_released: bool,
-    /// The lease is valid before this moment. Only a confirmed renewal moves it.
+    /// The lease is valid until this moment. Only a confirmed renewal extends the deadline.
     deadline: BootInstant,
     /// When `max_hold` ends, or `NEVER` if it is not set.
     max_end: BootInstant,
@@ -171,8 +172,8 @@ impl LeaseInner {
         self.progress.lock()
     }
 
-    /// Returns the current state. Past the deadline, this only records the loss; the renewal task,
-    /// which wakes at each deadline, [reports](Self::report_loss) it.
+    /// Returns the current state. If the deadline has passed, this records the loss but does not
+    /// [report](Self::report_loss) it. The renewal task does that when it wakes at the deadline.
     pub(crate) fn state(&self) -> LeaseState {
         self.progress().state_at(self.clock.now())
     }
@@ -222,8 +223,8 @@ impl LeaseInner {
         self.clock.now().since(self.granted_at)
     }
 
-    /// Returns a token that keeps the enclosing shield running. Always `None` for a leader or a
-    /// worker.
+    /// Returns a token that keeps the enclosing shield running. Returns `None` if the lease belongs
+    /// to `lead` or to a job worker.
     pub(crate) fn shield_token(&self) -> Option<ShieldToken> {
         match self.options.stopped_by {
             StoppedBy::Caller => ShieldToken::current(),
@@ -267,8 +268,8 @@ impl LeaseInner {
         self.report_loss();
     }
 
-    /// Reports a recorded loss once: wakes the body and all tasks that wait for the loss, and logs
-    /// it.
+    /// Reports a recorded loss, at most once. This wakes the body and all tasks that wait for the
+    /// loss, and writes a log line.
     pub(crate) fn report_loss(&self) {
         let mut progress = self.progress();
         let Some(reason) = progress.state.loss() else {
@@ -307,7 +308,8 @@ impl LeaseInner {
     }
 
     /// Stops a shutdown from waiting for this lease. Call this only after the release is tracked in
-    /// `releases`. Otherwise a shutdown could see no pending work and stop the background thread.
+    /// `context.releases`. Otherwise a shutdown could see no pending work and stop the background
+    /// thread.
     pub(crate) fn release_started(&self) {
         let mut progress = self.progress();
         let tokens = (progress.held.take(), progress.unreleased.take(), progress.shield.take());
@@ -374,9 +376,8 @@ impl HandOffBudget {
     };
 }
 
-/// Returns the deadline of a lease requested at `sent`: `sent + ttl`, minus a drift allowance of 1%
-/// of the ttl (clock rates) and 2 ms (clock resolution). See the Redis documentation, "Distributed
-/// locks".
+/// Returns the deadline of a lease requested at `sent`. That is `sent + ttl`, minus 1% of the ttl
+/// for clock drift and 2 ms for clock resolution. See the Redis documentation, "Distributed locks".
 pub(crate) fn deadline(sent: BootInstant, ttl: Duration) -> BootInstant {
     const GRAIN: u64 = 2_000_000;
     let ttl = nanos(ttl);
@@ -439,8 +440,8 @@ impl LeaseInner {
         }
     }
 
-    /// Returns how long to wait for a reply before retrying a renewal sent at `now`. This leaves
-    /// time for the retry before the deadline.
+    /// Returns how long to wait for a reply before retrying a renewal sent at `now`. The timeout is
+    /// short enough to leave time for a retry before the deadline.
     pub(crate) fn request_timeout(&self, now: BootInstant) -> Duration {
         const LONGEST: Duration = Duration::from_secs(1);
         let left = self.deadline().since(now);

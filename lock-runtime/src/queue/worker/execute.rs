@@ -23,8 +23,8 @@ use crate::error::{LockError, LostReason};
 use crate::manager::LockManager;
 use crate::mutex::Mutex;
 
-/// The range of the random delay before the worker watches a job's lock again, if another caller
-/// got that lock first.
+/// If another caller gets a job's lock first, the worker watches that lock again after a random
+/// delay in this range.
 const RETRY_DELAY_MS: (u64, u64) = (20, 100);
 
 pub(super) struct WorkerContext {
@@ -133,8 +133,8 @@ impl AfterRun {
     /// Reschedules a job whose body did not start, without using up an attempt.
     fn postponed(job: &LeasedJob, error: &LockError) -> Self {
         let mut delay = retry_delay(job.delay, job.attempts_made);
-        // Watch the lock only if the conflict is on the job's stored key. The keys can differ if
-        // another version of the application enqueued the job.
+        // Watch the lock only if the conflict is on the key that was stored with the job. This call
+        // may have computed a different key if another version of the application enqueued the job.
         let for_lock = error.is_conflict() && error.key().is_some_and(|key| key.as_str() == job.group);
         if for_lock {
             // Back off as the job ages, because each try occupies a worker slot. A release of the
@@ -168,8 +168,9 @@ impl AfterRun {
         match report {
             Some(RunReport::Ended(Ok(()))) => Self::settled(JobResult::Done),
             Some(RunReport::Ended(Err(error))) => Self::again(FailureReason::Failed, job, &error),
-            // Count a failed attempt: the arguments failed to deserialize in the run, but are
-            // readable now. If the job were marked unsupported, this worker would keep leasing it.
+            // The arguments failed to deserialize during the run, but are readable now. Count that
+            // as a failed attempt. If the job were marked unsupported, this worker would keep
+            // leasing it.
             Some(RunReport::Unreadable(unreadable)) if context.supports(&job.payload) => {
                 Self::again(FailureReason::Exhausted, job, &unreadable.reason)
             }

@@ -21,8 +21,8 @@ const SUBSCRIBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a watch checks that its job is still waiting.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The tasks that watch locks for a worker, one for each waiting job. Only the first job of each
-/// lock waits for it, so no lock is watched twice.
+/// The tasks that watch locks for a worker, one for each waiting job. No lock is watched twice,
+/// because only the first of the jobs that need a lock waits for its release.
 #[derive(Clone)]
 pub(super) struct LockWatches(Arc<LockWatchesShared>);
 

@@ -32,10 +32,10 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// jobs.
 ///
 /// Workers of different applications, or of different versions of one application, can run at the
-/// same time. A worker leaves a job to the others if it does not have the function, cannot read the
-/// arguments, or has no value for a `#[state]` parameter. This uses up no attempts; see
-/// [`JobState::Unsupported`](crate::JobState::Unsupported). If a value for a `#[state]` parameter
-/// is missing, the worker logs a warning when it starts.
+/// same time. If a worker does not have a job's function, cannot read its arguments, or has no
+/// value for a `#[state]` parameter, it leaves the job to the other workers. This uses up no
+/// attempts; see [`JobState::Unsupported`](crate::JobState::Unsupported). If a value for a
+/// `#[state]` parameter is missing, the worker logs a warning when it starts.
 ///
 /// A worker watches up to 1,000 locks, and starts a job as soon as the job's lock is released. Jobs
 /// for other locks start at the time of their next attempt.

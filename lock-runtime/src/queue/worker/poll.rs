@@ -28,8 +28,8 @@ use crate::background::runtime::boxed;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
 use crate::mutex::Mutex;
 
-/// The maximum number of jobs that one poll leases, which is also the Redis backend's limit. It is
-/// small, because a poll blocks the server's other queue operations.
+/// The maximum number of jobs that one poll leases. The Redis backend has the same limit. The
+/// number is small, because a poll blocks the server's other queue operations.
 const JOBS_PER_POLL: usize = 100;
 /// Limits the concurrent polls while there is a backlog. An additional poll starts only once
 /// `concurrency / MAX_POLLS_IN_FLIGHT` slots are free.
@@ -37,14 +37,14 @@ const MAX_POLLS_IN_FLIGHT: usize = 16;
 /// The maximum number of locks that a worker watches. Jobs for other locks start at the time of
 /// their next attempt.
 const MAX_WATCHED_LOCKS: usize = 1_000;
-/// How many of the newest jobs the worker fetches after a notification, in order to watch their
-/// locks. A periodic fetch finds the other jobs.
+/// After a notification, the worker fetches this many of the newest jobs and watches their locks. A
+/// periodic fetch finds the other jobs.
 const NEWEST_WATCHED: usize = 32;
 const UNSUPPORTED_PER_POLL: usize = 100;
 /// The worker polls at least this often, because a notification may be lost.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// The minimum delay after an empty poll, so that a burst of notifications about jobs that are not
-/// due yet does not cause a burst of polls.
+/// The minimum delay after a poll that leased no job. Without it, a burst of notifications about
+/// jobs that are not due yet would cause a burst of polls.
 const POLL_DEBOUNCE: Duration = Duration::from_millis(10);
 /// How long a stopping worker waits for aborted bodies to end, and then for results to be stored.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -151,7 +151,7 @@ struct Poller<'a> {
     next_without_room: Instant,
     /// No notification triggers a poll before this time.
     not_before: Instant,
-    /// Selects which jobs the next poll should list among those that are not due yet.
+    /// Selects the upcoming (not yet due) jobs that the next poll lists.
     look_ahead: LookAhead,
     /// When the worker next fetches the full list of jobs whose locks it should watch. It does so
     /// periodically, because notifications can be lost, and because watches that have ended make
@@ -166,8 +166,8 @@ struct Poller<'a> {
     /// that the backend had already leased for the failed request.
     unanswered: VecDeque<LeaseJobsRequest>,
     retry_delays: Box<dyn Iterator<Item = Duration> + Send>,
-    /// `Some` while polls fail, so that a reply to another request is not logged as the end of the
-    /// outage.
+    /// This is `Some` while polls fail. It keeps a reply to any other request from being logged as
+    /// the end of the outage.
     outage: Option<FailureGuard>,
 }
 
@@ -288,7 +288,8 @@ impl<'a> Poller<'a> {
         self.retry_delays = Box::new(doubling_delays());
         self.outage = None;
         self.leases.client().record_reply();
-        // A full reply has no list of upcoming jobs, so a later poll must ask for that list.
+        // If the poll leased as many jobs as it asked for, the reply lists no upcoming jobs. A
+        // later poll must then ask for that list again.
         let is_full = leased.len() == request.tokens.len();
         match request.upcoming {
             LookAhead::Soonest(_) if !is_full => self.next_survey = now + MAX_POLL_INTERVAL,
@@ -306,7 +307,8 @@ impl<'a> Poller<'a> {
         } else {
             reply.next.unwrap_or(MAX_POLL_INTERVAL)
         };
-        // Keep an earlier time that `poll_soon` set while this request was in flight.
+        // Do not postpone the next poll: `poll_soon` may have moved it earlier while this request
+        // was in flight.
         self.next = self.next.max(self.not_before).min(now + delay.min(MAX_POLL_INTERVAL));
         telemetry::dead_lettered(&reply.dead);
         if let Some(dead_letters) = reply.lost_to_eviction {
@@ -359,8 +361,8 @@ impl<'a> Poller<'a> {
     }
 }
 
-/// Leases jobs. Cancel safe: a background task wraps each job in a `JobLease`, which returns the
-/// job to the queue if nobody receives it.
+/// Leases jobs. This is cancel safe, because a background task wraps each job in a `JobLease`. If
+/// the caller is gone, the `JobLease` is dropped, which returns the job to the queue.
 async fn lease_jobs(leases: &Arc<JobLeases>, request: LeaseJobsRequest) -> PollReply {
     let owner = Arc::clone(leases);
     leases

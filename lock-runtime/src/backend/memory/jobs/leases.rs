@@ -1,4 +1,4 @@
-//! The operations on leased jobs, and on unsupported ones.
+//! The operations on leased jobs, and on unsupported jobs, which a worker leased but could not run.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use crate::backend::job_store::{
 };
 use crate::telemetry::millis;
 
-/// A worker that sends no request for this long is presumed dead. Unsupported jobs then no longer
-/// wait for it to check them.
+/// A worker that sends no request for this long is presumed dead. An unsupported job can then
+/// become a dead letter without being checked by that worker.
 const WORKER_MEMORY_MS: u64 = 60_000;
 /// The `cause` of a job whose worker stopped in its last attempt.
 const EXHAUSTED: &str = "exhausted";
@@ -48,10 +48,10 @@ impl JobTable {
         reply
     }
 
-    /// Extends the reply with the unsupported jobs that the worker has not checked yet.
+    /// Adds to the reply the unsupported jobs that the worker has not checked yet.
     ///
-    /// A job that stays unsupported for too long dies, but only after every worker has checked it,
-    /// because a worker that can run it may have had no free slot.
+    /// A job that stays unsupported for too long becomes a dead letter. Every worker must have
+    /// checked it first, because a worker that can run it may have had no free slot.
     fn check_unsupported(&mut self, request: &LeaseJobsRequest, reply: &mut LeasedJobs, now: u64) {
         if self.unsupported.is_empty() {
             self.workers.clear();
@@ -208,8 +208,8 @@ impl JobTable {
         }
     }
 
-    /// Ends a lease, after which the job waits again or dies. The job gets at least `min_attempts`
-    /// before it counts as exhausted.
+    /// Ends a job lease. The job then waits again or becomes a dead letter. If the job's own limit
+    /// on attempts is below `min_attempts`, that number is the limit instead.
     fn end_lease(&mut self, id: Uuid, result: &JobResult, min_attempts: u32, now: u64) -> SettleReply {
         self.stop_running(id);
         let Some(job) = self.jobs.get_mut(&id) else {

@@ -60,7 +60,8 @@ impl MemoryJobStore {
         Self {
             jobs: store.jobs(namespace),
             locks: store,
-            // The prefix prevents a clash with a lock's name: no key may begin with it.
+            // The reserved prefix prevents a clash with a lock's name, because no key may begin
+            // with that prefix.
             channel: format!("{namespace}{RESERVED_PREFIX}{{queue}}"),
         }
     }

@@ -47,8 +47,8 @@ pub(super) struct JobTable {
     pub(super) ended: HashMap<Uuid, FindReply>,
     pub(super) forget_queue: VecDeque<(u64, Uuid)>,
     pub(super) sequence: u64,
-    /// These are collected during an operation. They are sent after the mutex is released, because
-    /// wakers run executor code.
+    /// The notifications that the current operation has collected. They are sent after the mutex is
+    /// released, because wakers run executor code.
     pub(super) notifications: Notifications,
 }
 
@@ -67,7 +67,7 @@ pub(super) struct StoredJob {
     pub(super) started: Option<Uuid>,
     /// The token of the last lease that expired after the body started, which used up an attempt.
     pub(super) expired: Option<Uuid>,
-    /// True if the job waits for its lock, so that a release makes it due.
+    /// True if the job is waiting for its lock. A release of that lock then makes the job due.
     pub(super) for_lock: bool,
     pub(super) phase: JobPhase,
     pub(super) cause: Option<String>,

@@ -24,7 +24,7 @@ use crate::error::LockError;
 pub(crate) struct TlsClient(TlsConnector);
 
 impl TlsClient {
-    /// Reads the certificates of `tls`, or those of the operating system.
+    /// Creates a client with the certificates in `tls`, or with those of the operating system.
     ///
     /// # Errors
     ///
@@ -277,9 +277,9 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         };
         match authorities.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
-            // Accept a self-signed certificate that is listed in `ca`. webpki rejects it because it
-            // is an authority's certificate, but has already checked its validity period. So only
-            // the name is left to check.
+            // Accept a self-signed certificate that is listed in `ca`. webpki rejects it for being
+            // a CA certificate, but only after checking its validity period. So only the host name
+            // is left to check.
             Err(Error::InvalidCertificate(CertificateError::Other(_))) if named.contains(end_entity) => {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
                 Ok(ServerCertVerified::assertion())

@@ -42,8 +42,7 @@ BEGIN
 END $$;
 
 -- Marks a group's oldest job as first, unless the group already has a first job. Returns true if it
--- marked one. Starting at `try_at`, a worker may try to run the job before it is due, but does not
--- wait for the lock.
+-- marked one. From `try_at` on, a worker may run the job early, but only if its lock is free.
 CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, try_at timestamptz)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
@@ -55,7 +54,7 @@ BEGIN
   RETURN FOUND;
 END $$;
 
--- Adds a new job to the namespace's count, and promotes it if it is next in its group.
+-- Adds a new job to the namespace's job count. If the job is next in its group, marks it as first.
 CREATE OR REPLACE FUNCTION distributed_lock.admit(job_id uuid, try_at timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
@@ -68,8 +67,8 @@ BEGIN
   END IF;
 END $$;
 
--- Ends the job's lease, if any, and records the result in `memo`. A resent request then gets the
--- same reply, and a delayed one cannot reuse the token.
+-- Ends the job's lease, if any, and records the result in the table `memo`. With that record, a
+-- resent request gets the same reply, and a delayed request cannot reuse the lease's token.
 CREATE OR REPLACE FUNCTION distributed_lock.end_lease(j distributed_lock.job, result text)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -272,7 +271,7 @@ BEGIN
   IF result = 'done' AND j.id IS NULL THEN
     RETURN CASE get_memo('job end ' || (request->>'namespace'), request->>'id')
       WHEN 'done' THEN 'settled' ELSE 'not leased' END;
-  -- Accept 'done' even if another worker now has the lease.
+  -- Reject a result from a worker that no longer has the lease, unless the result is 'done'.
   ELSIF result <> 'done' AND j.token IS DISTINCT FROM (request->>'token')::uuid THEN
     earlier := get_memo('job lease', request->>'token');
     IF earlier = 'expired' AND result = 'postponed' THEN
@@ -325,8 +324,9 @@ BEGIN
       AND state_at <= until ORDER BY state_at LIMIT max_count) found);
 END $$;
 
--- Counts the jobs in each state. A large count of due or delayed jobs is derived from the
--- namespace's total, to avoid a scan. STABLE makes all queries share one snapshot.
+-- Counts the jobs in each state. If very many jobs are due or delayed, their number is computed
+-- from the namespace's total, to avoid a scan. The function is STABLE, so that all its queries
+-- share one snapshot.
 CREATE OR REPLACE FUNCTION distributed_lock.count_jobs(queue text, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql STABLE AS $$
 DECLARE

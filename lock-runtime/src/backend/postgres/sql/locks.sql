@@ -25,8 +25,8 @@ AS $$ SELECT * FROM distributed_lock.waiter WHERE distributed_lock.is_of(name, n
   coalesce((SELECT h.number FROM distributed_lock.horizon h
     WHERE h.name = lock_name ORDER BY h.number DESC LIMIT 1), 0)) $$;
 
--- Advances a lock's horizon to its oldest live row. If the lock already had a horizon, returns the
--- pid of a session whose old snapshot blocks VACUUM, if there is one.
+-- Advances a lock's horizon to its oldest live row. Returns the pid of a session whose old snapshot
+-- blocks VACUUM, or NULL if there is none or the lock had no horizon before.
 CREATE OR REPLACE FUNCTION distributed_lock.move_horizon(lock_name text, clock timestamptz)
 RETURNS integer LANGUAGE plpgsql AS $$
 DECLARE
@@ -39,7 +39,8 @@ BEGIN
   END IF;
   DELETE FROM horizon WHERE name = lock_name AND number = low;
   INSERT INTO horizon VALUES (lock_name, oldest);
-  -- Count a NULL `xact_start` as old, because it is NULL for the sessions of other roles.
+  -- Treat a session whose `xact_start` is NULL as old, because PostgreSQL hides that column for the
+  -- sessions of other roles.
   RETURN (SELECT (array_agg(pid ORDER BY greatest(age(backend_xmin), age(backend_xid)) DESC))[1]
     FROM pg_stat_activity
     WHERE low > 0 AND greatest(age(backend_xmin), age(backend_xid)) > 2000
@@ -48,8 +49,9 @@ BEGIN
 END $$;
 
 -- Ties the caller's transaction to a lease. Until the transaction ends, nobody can delete the
--- holder's rows and take over its locks. FOR KEY SHARE does not block renewals. `locks` is {names},
--- or {names, result, result_ms} to also cache a result.
+-- holder's rows and take over its locks. The rows are locked FOR KEY SHARE, which still allows
+-- renewals. `locks` is the JSON object {names}, or {names, result, result_ms} to also cache a
+-- result.
 CREATE OR REPLACE FUNCTION distributed_lock.tie(locks text, lease_fence bigint)
 RETURNS boolean LANGUAGE plpgsql
 SET enable_seqscan = off AS $$
@@ -87,8 +89,9 @@ BEGIN
   RETURN true;
 END $$;
 
--- Returns how long a waiter keeps its position without polling once the lock is available. Waiters
--- poll every 500 ms. Latency is added in whole seconds, so that the stored value rarely changes.
+-- Returns how long a waiter that stops polling keeps its position after the lock becomes available.
+-- Waiters poll every 500 ms. The allowance for latency is in whole seconds, so that the stored
+-- value rarely changes.
 CREATE OR REPLACE FUNCTION distributed_lock.position_ttl(request jsonb)
 RETURNS interval LANGUAGE sql IMMUTABLE
 AS $$ SELECT interval '1500 ms' + interval '1 s' * coalesce((request->'latency_ms')::bigint / 500,
@@ -164,8 +167,8 @@ BEGIN
   THEN
     RETURN NULL;
   END IF;
-  -- If only other waiters block the claim, give them an expiry time, so that crashed waiters
-  -- expire.
+  -- If only other waiters block the claim, set an expiry time on their rows, so that a crashed
+  -- waiter cannot block it forever.
   IF held.excludes IS NOT TRUE AND held.count < room THEN
     UPDATE waiter SET until = clock + ttl
     WHERE is_of(name, number, lock_name, horizon_of(lock_name)) AND until IS NULL;
@@ -179,8 +182,8 @@ BEGIN
       AND (held.is_exclusive OR (NOT held.excludes AND held.count >= room)));
 END $$;
 
--- Returns the time until a lock expires. If it has expired but a tie still holds it, returns 50 ms
--- so that waiters poll, because the end of a tie sends no notification.
+-- Returns the time until a lock expires. For an expired lock that a tie still holds, it returns 50
+-- ms. That makes waiters poll, which they must do because the end of a tie sends no notification.
 CREATE OR REPLACE FUNCTION distributed_lock.remaining_ms(until timestamptz, clock timestamptz)
 RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT CASE WHEN until > clock THEN distributed_lock.to_ms(until - clock) ELSE 50 END $$;
@@ -203,8 +206,8 @@ BEGIN
     ttl = excluded.ttl;
 END $$;
 
--- Returns true if a search for holders and waiters was slow, which indicates dead rows. 30 us is
--- normal.
+-- Returns true if a search for holders and waiters was slow, which suggests that it had to skip
+-- dead rows. A normal search takes 30 microseconds.
 CREATE OR REPLACE FUNCTION distributed_lock.is_slow_search(started timestamptz)
 RETURNS boolean LANGUAGE sql
 AS $$ SELECT clock_timestamp() > started + interval '300 us' $$;
@@ -221,8 +224,9 @@ BEGIN
   RETURN CASE WHEN drawn < least_fence THEN setval('fence', least_fence) ELSE drawn END;
 END $$;
 
--- Grants all of the claim's locks, or none. Returns {fence}, plus `free_permits` for a semaphore,
--- or the result of `conflict`. A grant may include `old_snapshot`, the pid from `move_horizon`.
+-- Grants all of the claim's locks, or none. A grant returns {fence}, plus `free_permits` for a
+-- semaphore, and possibly `old_snapshot` (the pid from `move_horizon`). A refusal returns the
+-- result of `conflict`.
 CREATE OR REPLACE FUNCTION distributed_lock.acquire(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
@@ -325,8 +329,8 @@ BEGIN
     SELECT l->>0 AS name, (l->>1)::uuid AS token, (l->2)::bigint AS ttl_ms
     FROM jsonb_array_elements(request->'leases') l
   LOOP
-    -- First try without SKIP LOCKED, which writes an extra WAL record. `xmax = 0` means that the
-    -- row is not locked.
+    -- Try a plain UPDATE first, because SKIP LOCKED writes an extra WAL record. `xmax = 0` means
+    -- that the row is not locked.
     UPDATE holder SET until = clock + from_ms(lease.ttl_ms)
     WHERE name = lease.name AND token = lease.token AND until > clock AND NOT is_released
       AND xmax = 0;
@@ -379,8 +383,8 @@ BEGIN
   IF NOT FOUND THEN
     UPDATE holder SET until = clock + from_ms(keep_ms), is_released = true
     WHERE name = lock_name AND token = own AND until > clock;
-    -- Retry the delete, in case a renewal had locked the row. `WHERE FOUND` preserves the value of
-    -- FOUND.
+    -- Retry the delete, in case a renewal had locked the row. PERFORM overwrites FOUND, so
+    -- `WHERE FOUND` is there to keep its value for the IF below.
     PERFORM delete_expired(lock_name, clock) WHERE FOUND;
   END IF;
   IF FOUND THEN
@@ -507,7 +511,7 @@ END $$;
 CREATE OR REPLACE FUNCTION distributed_lock.forget(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
-  -- Skip an expired row, because the open transaction of a new call may have locked it.
+  -- Do not delete an expired result, because a new call's open transaction may have locked its row.
   DELETE FROM memo WHERE kind = 'result' AND key = request->'names'->>0 AND until > clock;
   RETURN to_jsonb(FOUND);
 END $$;

@@ -34,9 +34,9 @@ RETURNS text LANGUAGE sql AS $$
 $$;
 
 -- A fast path of `run` for a batch that releases one lock, acquires it exclusively, or does both in
--- that order. The other parameters duplicate the contents of `batch`. The procedure falls back to
--- `run` if there is a waiter, job, tie or other holder. It uses as few expressions as it can,
--- because PL/pgSQL prepares each one again in every transaction.
+-- that order. The parameters after `batch` repeat its contents. The procedure falls back to `run`
+-- if there is a waiter, job, tie or other holder. It uses as few expressions as it can, because
+-- PL/pgSQL prepares each one again in every transaction.
 CREATE OR REPLACE PROCEDURE distributed_lock.run_one_lock(
   INOUT batch text, lock_name text, released uuid, lock_namespace text, acquirer uuid,
   acquirer_value text, lease_ms bigint)
@@ -84,10 +84,10 @@ BEGIN
   END IF;
 END $$;
 
--- A fast path for the uncontended requests of a large batch: one statement for all releases and two
--- for all acquires. Returns the replies at their requests' positions. It skips locks that occur
--- twice in the batch, so order does not matter. OFFSET 0 forces an index lookup per request instead
--- of hashing a whole table.
+-- Runs the uncontended requests of a large batch in bulk: one statement for all releases and two
+-- for all acquires. Each reply has the same array index as its request. Locks that occur twice in
+-- the batch are skipped, so the order of the requests does not matter. OFFSET 0 makes the planner
+-- use an index lookup per request instead of hashing a whole table.
 CREATE OR REPLACE FUNCTION distributed_lock.apply_simple(requests jsonb, clock timestamptz)
 RETURNS jsonb[] LANGUAGE plpgsql
 SET enable_hashjoin = off SET enable_mergejoin = off AS $$
@@ -262,8 +262,8 @@ BEGIN
   RETURN NULL;
 END $$;
 
--- Deletes expired rows in small batches, because renewals share the connection. Returns true if
--- there may be more.
+-- Deletes a limited number of expired rows, so as not to delay the renewals on the same connection.
+-- Returns true if there may be more.
 CREATE OR REPLACE FUNCTION distributed_lock.sweep(clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE

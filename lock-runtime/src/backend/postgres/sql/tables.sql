@@ -68,8 +68,8 @@ BEGIN
       id uuid PRIMARY KEY,
       namespace text COLLATE "C" NOT NULL,
       key text NOT NULL,
-      -- Jobs that need the same lock form a group, and run in `position` order. NULL for a dead
-      -- job.
+      -- The jobs that need the same lock form a group, and run in `position` order. A dead job has
+      -- no group (NULL).
       job_group text COLLATE "C",
       position bigint NOT NULL,
       is_first boolean NOT NULL DEFAULT false,
@@ -119,7 +119,8 @@ BEGIN
       PRIMARY KEY (name, number)) WITH (vacuum_truncate = false);
     ALTER TABLE distributed_lock.waiter ADD number bigint NOT NULL DEFAULT 0,
       ADD ttl interval NOT NULL DEFAULT '1500 ms';
-    -- These are expression indexes, so that the planner cannot confuse them with the primary keys.
+    -- Index the expression `name || ''` instead of `name`, so that the planner cannot pick a
+    -- primary key for a query that needs one of these indexes, or the reverse.
     CREATE INDEX ON distributed_lock.holder ((name || ''), fence);
     CREATE INDEX ON distributed_lock.waiter ((name || ''), number);
   END IF;

@@ -22,15 +22,15 @@ use super::script::{DELETE_IF_EQUAL, Merge, MergeFn, words};
 use crate::backend::BoxFuture;
 use crate::backend::backlog::{Backlog, Sheddable};
 
-/// The maximum number of operations in one pipeline. The server processes one pipeline while the
-/// client builds the next.
+/// The maximum number of operations in one pipeline. The limit lets the server process one pipeline
+/// while the client builds the next.
 const MAX_OPERATIONS: usize = 32;
 /// The limit on sheddable requests (acquires that may be dropped under overload) in flight. The
 /// rest wait in the [`Backlog`]. This limit allows 50,000 requests/s at an 80 ms round trip.
 const MAX_SHEDDABLE_IN_FLIGHT: usize = 4_096;
-/// After this many consecutive successful `SET NX` commands, batches omit the PTTL that follows
-/// each SET. That saves a fifth of the server's time, but the next conflict needs a second round
-/// trip.
+/// After this many consecutive successful `SET NX` commands, batches stop sending a PTTL after each
+/// SET. That saves a fifth of the server's time, but the next SET that finds its lock held needs a
+/// second round trip.
 const SETS_BEFORE_OPTIMISM: usize = 1_000;
 
 pub(crate) enum Operation {
@@ -412,9 +412,10 @@ impl Batch {
         }
         add_merged(&mut commands, in_order.iter().map(|(call, merge)| (call, *merge)));
         let first_id = commands.len();
-        // Generate the fencing tokens (XADD) after all SETs, so that each exceeds the previous
-        // holder's. Do not create a missing stream: a script does that, and starts it above the ids
-        // of the deleted stream. For `kept`, see `redis/lua/lib/fences.lua`.
+        // Generate the fencing tokens (XADD) after all SETs, so that each token is larger than that
+        // of the lock's previous holder. Do not create a missing stream here: a script must create
+        // it, so that its ids start above those of the deleted stream. `redis/lua/lib/fences.lua`
+        // explains `kept`.
         for stream in streams {
             let kept = if stream.ends_with('}') { "0" } else { "1" };
             commands.add_command(command((

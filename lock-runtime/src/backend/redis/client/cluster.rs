@@ -25,7 +25,7 @@ use crate::mutex::Mutex;
 
 /// If a node has not replied to CLUSTER SLOTS within this time, the next node is queried as well.
 const NEXT_NODE_DELAY: Duration = Duration::from_millis(500);
-/// The range of the random delay before retrying an operation that was not applied, in
+/// An operation that was not applied is retried after a random delay in this range, in
 /// milliseconds.
 const RETRY_DELAY_MS: (u64, u64) = (5, 40);
 
@@ -153,7 +153,8 @@ impl Cluster {
         loop {
             match deadline.limit(self.0.read_slots(deadline)).await {
                 Ok(Ok(())) => break,
-                // Retry: the connection is still being opened, and the next attempt can use it.
+                // Retry, because the connection is still being opened and the next attempt can use
+                // it.
                 Ok(Err(failure)) if failure.applied != Applied::No && can_wait(deadline) => {
                     last = failure;
                     retry_delay(deadline).await;
@@ -259,7 +260,8 @@ impl ClusterShared {
             (self.add_check)(Arc::new(locator)),
             &self.data_loss_epoch,
             &self.background,
-            // Disable per-runtime connections: each runtime would need one to every node.
+            // Disable connections on the callers' runtimes, because each runtime would need a
+            // connection to every node.
             false,
         );
         map.nodes.insert(Arc::from(address), (endpoint.clone(), node.clone()));

@@ -38,13 +38,14 @@ pub(crate) struct Connection {
 pub(crate) struct ConnectionState {
     multiplexed: MultiplexedConnection,
     batcher: Batcher,
-    /// Can be upgraded only while the socket's I/O task runs.
+    /// Shows whether the socket's I/O task is still running: this reference can be upgraded only
+    /// until the task ends.
     driver: Weak<()>,
     /// The failover count at the time when the connection was opened. If the count has grown since,
     /// the connection points to an old master.
     pub(crate) failover_epoch: u64,
     pub(crate) opened_at: BootInstant,
-    /// The pool, which replaces this connection when it is dead.
+    /// The pool that owns this connection and replaces it when it dies.
     connections: Weak<ConnectionsShared>,
     native_commands: Option<NativeCommands>,
     in_flight: AtomicUsize,
@@ -243,9 +244,9 @@ impl Connection {
         Ok(reply)
     }
 
-    /// Resolves at the deadline, or once this connection is found to be dead. The `redis` crate
-    /// would keep a dead connection forever. `progress` is the value of [`Self::progress`] when the
-    /// request was sent.
+    /// Resolves at the deadline, or once this connection is found to be dead. This check is needed
+    /// because the `redis` crate never gives up on a dead connection. `progress` is the value of
+    /// [`Self::progress`] when the request was sent.
     async fn until_hopeless(&self, sent: BootInstant, mut progress: u64, deadline: &Deadline) {
         let state = &*self.state;
         // A very short deadline is no evidence that the connection has stalled.
@@ -309,8 +310,8 @@ pub(crate) fn parse_error(error: RedisError) -> (CommandError, bool) {
         Some("ASK") if !address.is_empty() => (CommandError::Ask(address.to_owned()), false),
         Some("TRYAGAIN" | "CROSSSLOT") => (CommandError::SeveralSlots(classify(error)), false),
         Some("CLUSTERDOWN") => (CommandError::Unavailable(classify(error)), false),
-        // Reconnect: the server may have been replaced as master, and its address may now lead to
-        // the new one.
+        // Reconnect, because a failover may have demoted this server, and the same address may now
+        // lead to the new master.
         Some("READONLY" | "MASTERDOWN" | "NOREPLICAS") => (CommandError::Unavailable(classify(error)), true),
         // The server, or a proxy in front of it, revoked the login. Only a new connection logs in
         // again.

@@ -44,8 +44,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// A connection younger than this is not replaced when its server is unavailable, because a new
 /// connection would reach the same server.
 const MIN_CONNECTION_AGE: Duration = Duration::from_millis(250);
-/// The delay before reopening a failed or stalled connection on a caller's runtime. That runtime's
-/// thread may be blocked.
+/// The delay before reopening a failed or stalled connection on a caller's runtime. The delay is
+/// there because that runtime's thread may be blocked.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Once this many runtimes are tracked, those without an open connection are removed, because they
 /// may have shut down.
@@ -151,8 +151,9 @@ impl Connections {
         let now = || background.clock.now();
         let Some(runtime) = callers.get_mut(&caller.id()) else {
             if callers.len() >= SWEEP_THRESHOLD {
-                // Forget runtimes without an open connection, because tokio does not signal
-                // shutdowns. A runtime that is still running is added again on its next request.
+                // Forget the runtimes that have no open connection. They may have shut down, and
+                // tokio does not report that. A runtime that is still running is added again on its
+                // next request.
                 callers.retain(|_, runtime| runtime.connection.as_ref().is_some_and(Connection::is_open));
             }
             let runtime = CallerRuntime {
@@ -251,8 +252,9 @@ impl ConnectionsShared {
         }
     }
 
-    /// Replaces a stalled connection and fails its requests, unless a reply arrives on it first.
-    /// Boxed because it is recursive: the connection that probes the server may stall too.
+    /// Replaces a stalled connection and fails its requests, unless that connection gets a reply
+    /// first. The future is boxed because it is recursive: the connection that probes the server
+    /// may stall too.
     pub(crate) fn replace_unless_slow(self: Arc<Self>, stalled: Connection) -> BoxFuture<'static, ()> {
         let progress = stalled.progress();
         Box::pin(async move {
@@ -371,7 +373,8 @@ impl ConnectionsShared {
         )
         .await;
         match checked {
-            // If HELLO timed out, fall back to scripts.
+            // If the detection of optional commands (HELLO) timed out, assume that there are none,
+            // and use scripts.
             Ok(Ok(())) => Ok(Connection::new(
                 opened,
                 native_commands.unwrap_or_default(),

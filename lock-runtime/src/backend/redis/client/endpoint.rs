@@ -34,7 +34,8 @@ const CREDENTIALS_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(crate) struct Opened {
     pub(crate) connection: MultiplexedConnection,
     pub(crate) batcher: Batcher,
-    /// Alive while the socket's I/O task runs.
+    /// Shows whether the socket's I/O task is still running: this reference can be upgraded only
+    /// until the task ends.
     pub(crate) driver: Weak<()>,
 }
 
@@ -76,7 +77,7 @@ fn connection_config() -> AsyncConnectionConfig {
         // Disable the response timeout, because it adds 3 % overhead (measured) and callers have
         // their own timeouts.
         .set_response_timeout(None)
-        // Use a large buffer: requests keep their send order only while it has room.
+        // Use a large buffer, because requests can be reordered once the buffer is full.
         .set_pipeline_buffer_size(1 << 16)
 }
 
@@ -245,8 +246,8 @@ impl Endpoint {
         let (Some(tls), Address::Tcp { host, .. }) = (&self.tls, &self.address) else {
             return Ok(stream);
         };
-        // Say where the address came from, unless it came from the URL, which `tls::advice` already
-        // mentions.
+        // Say in the error where the address came from. That is unnecessary for an address from the
+        // URL, because `tls::advice` already mentions the URL.
         let origin = match self.named_by {
             NamedBy::Url => "",
             NamedBy::Sentinels | NamedBy::Cluster => self.origin(),

@@ -60,7 +60,8 @@ pub(crate) fn add_address(reason: String, address: &str) -> String {
     }
 }
 
-/// Builds the error for an operation that timed out. `doing` names the step that took too long.
+/// Builds the error for an operation that timed out. `doing` describes the action that took too
+/// long.
 pub(crate) fn no_reply(doing: &str, applied: Applied) -> BackendError {
     BackendError::new(
         BackendErrorKind::Transient,
@@ -139,9 +140,9 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
 
 /// Returns the code of an error reply, or `None` if the error is not a reply from the server.
 ///
-/// Errors raised inside a script have a different format: Redis 6.2 puts the line number before the
-/// code (`@user_script: 1: -READONLY You …`). A permission error has no code, and its text depends
-/// on the server.
+/// Errors raised inside a script need special parsing. Redis 6.2 puts the line number before the
+/// code (`@user_script: 1: -READONLY You …`). A script's permission error has no code, and its text
+/// depends on the server.
 pub(crate) fn code(error: &RedisError) -> Option<&str> {
     let code = error.code()?;
     if detail_contains(error, "user executing the script can't") || detail_contains(error, "ACL failure in script") {

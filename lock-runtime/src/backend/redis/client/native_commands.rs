@@ -5,8 +5,8 @@ use redis::{Cmd, Value, cmd};
 
 use super::reply::{field, text};
 
-/// The optional commands that a server supports. Only created for servers with HELLO and
-/// `SET … NX GET` (Redis 7.0).
+/// The optional commands that a server supports. This value exists only for servers that support
+/// HELLO and `SET … NX GET` (Redis 7.0).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct NativeCommands {
     /// `None` if a conditional delete needs a script.

@@ -5,8 +5,8 @@ use redis::Value;
 use crate::backend::{Applied, BackendError, BackendErrorKind};
 
 /// Converts a stream id from XADD into a fencing token, like `redis/lua/lib/fences.lua`. If the
-/// id's sequence part exceeds 999, the reply becomes nil, and a script must generate the token.
-/// Other replies are left unchanged.
+/// id's sequence part exceeds 999, the reply becomes nil, and the caller must get a token from a
+/// script instead. Other replies are left unchanged.
 pub(crate) fn id_to_number(reply: &mut Value) {
     if let Value::BulkString(id) = reply
         && let Some((ms, number)) = str::from_utf8(id).ok().and_then(|id| id.split_once('-'))

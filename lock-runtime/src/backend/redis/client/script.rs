@@ -27,9 +27,9 @@ pub(crate) struct ScriptCall {
 /// array with one element per original call.
 #[derive(Clone, Copy)]
 pub(crate) enum Merge {
-    /// All calls are merged, and go to the front of the pipeline.
+    /// All calls in the batch are merged into one, which is sent before the batch's unmerged calls.
     First(MergeFn),
-    /// Consecutive calls are merged.
+    /// Only consecutive calls are merged, so that no call overtakes another command.
     InOrder(MergeFn),
 }
 

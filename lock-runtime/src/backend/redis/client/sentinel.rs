@@ -247,9 +247,9 @@ async fn watch_sentinel(sentinel: Sentinel, sentinels: Weak<Sentinels>) {
             {
                 let mut messages = connection.on_message();
                 loop {
-                    // Check before the first message too, because a failover may have happened
-                    // before the subscription. A message about another service only causes a
-                    // harmless extra check.
+                    // Check the master once before the first message, because a failover may have
+                    // happened before the subscription. A message about another service only causes
+                    // a harmless extra check.
                     match sentinels.upgrade() {
                         Some(sentinels) => sentinels.check_master().await,
                         None => return,

@@ -113,7 +113,7 @@ impl Topology {
     }
 }
 
-/// Converts the error for keys on several nodes into `Ok(None)`.
+/// Converts the error that a script's keys are on several nodes into `Ok(None)`.
 pub(crate) fn unsplit(reply: Result<Value, CommandError>) -> BackendResult<Option<Value>> {
     match reply {
         Ok(reply) => Ok(Some(reply)),

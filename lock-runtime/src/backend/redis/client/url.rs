@@ -135,7 +135,7 @@ fn without_login() -> RedisConnectionInfo {
     RedisConnectionInfo::default().set_skip_set_lib_name()
 }
 
-/// A sentinel, with the two logins to try.
+/// A sentinel's endpoints, one for each set of credentials that it may accept.
 #[derive(Clone)]
 pub(crate) struct Sentinel {
     /// Uses the sentinel's own user and password, if any.
@@ -254,8 +254,8 @@ fn to_failure(kind: BackendErrorKind, error: LockError) -> BackendError {
     }
 }
 
-/// Converts a failure to find the server's address into the error for the operation that needed the
-/// connection.
+/// Builds the error for an operation that could not connect because the server's address was not
+/// found.
 pub(crate) fn explain_missing_server(failure: BackendError) -> BackendError {
     let kind = failure.kind;
     if kind == BackendErrorKind::Permanent && failure.reason.contains("know no master") {

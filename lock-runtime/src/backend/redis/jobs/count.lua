@@ -1,5 +1,5 @@
--- Counts jobs. Returns {due, delayed, running, unsupported, dead, ms since the oldest became due or
--- -1, now}.
+-- Counts jobs. Returns {due, delayed, running, unsupported, dead, age, now}. `age` is how many ms
+-- the oldest due job has been due, or -1 if no job is due.
 local due = redis.call('ZCOUNT', PENDING, '-inf', now)
 local oldest = -1
 if due > 0 then

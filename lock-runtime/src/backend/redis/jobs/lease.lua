@@ -8,7 +8,7 @@
 --   10     position of the last unsupported job that the worker has checked
 --   11     number of unsupported jobs to return
 --   12, 13 how long a job may stay unsupported, and the prefix of its error after that
---   14     how often a job's lease may expire before its body starts
+--   14     how many times a job's lease may expire before its body starts
 --   15...  count and ids of jobs marked unsupported that this worker can run, then the lease tokens
 --
 -- Returns {leased, upcoming, dead, unsupported, ms until the next job may be ready or -1}. After a
@@ -109,8 +109,8 @@ do
   lease_job(id)
 end
 
--- A job that stays unsupported for too long becomes a dead letter. First wait until every worker
--- has checked the job, because a worker that can run it may have been at capacity.
+-- A job that stays unsupported for too long becomes a dead letter, but only after every worker has
+-- checked whether it can run the job. A worker that can run it may have been at capacity.
 local unsupported = {}
 local oldest = redis.call('ZRANGE', UNSUPPORTED, 0, 0, 'WITHSCORES')[2]
 if oldest then

@@ -1,4 +1,6 @@
--- The prelude of every job store script: keys, clock and common functions.
+-- The prelude of every job store script: keys, clock and common functions. A group is the jobs that
+-- need the same lock. A job is unsupported if a worker lacks its function or cannot deserialize its
+-- arguments.
 --
 -- KEYS, all in one slot:
 -- - `calls` (hash): id -> record (JSON): group, stored, due, delay, attempts, tried, for_lock (1:
@@ -47,7 +49,7 @@ local function refused(...)
 end
 
 -- Makes a no-op first write and returns its error, if any. Redis then accepts the script's other
--- writes even when out of memory. Only `enqueue.lua` may fail for lack of memory.
+-- writes even when it is out of memory. Only `enqueue.lua` may fail for lack of memory.
 local function begin()
   return refused('HDEL', LEASES, '')
 end
@@ -145,8 +147,8 @@ end
 -- leasable.
 --
 -- If the next job waits for its lock, make it leasable now: the lock was probably just released.
--- Also restart its delay, because a job that is leased before it is due tries the lock without
--- waiting.
+-- Also restart that job's delay, so that it is leased before it is due. Its worker then tries the
+-- lock without waiting.
 local function leave(id, record, how)
   if record.cause then
     redis.call('ZREM', DEAD, id)
@@ -175,7 +177,8 @@ local function leave(id, record, how)
   return true
 end
 
--- Ends a job. kind: 'd:' done, 'c:' cancelled. Returns the same as `leave`.
+-- Ends a job. `kind` is 'd:' if the job is done, or 'c:' if it was cancelled. Returns the same as
+-- `leave`.
 local function finish(id, record, kind, how)
   local has_due = leave(id, record, how)
   redis.call('HDEL', CALLS, id)

@@ -50,7 +50,7 @@ const KEYS: [&str; 12] = [
 const MAX_COUNT: u64 = 1 << 53;
 /// Caps durations at 100 years, so that timestamps fit in the 14 digits that cjson writes exactly.
 const MAX_DURATION_MS: u64 = 100 * 365 * 24 * 60 * 60 * 1_000;
-/// Limits on the jobs per script call, because a script blocks the server.
+/// These limit the number of jobs in one script call, because a script blocks the server.
 const MAX_LISTED: u32 = 1_000;
 const MAX_SWEPT: u32 = 200;
 const MAX_LEASED: usize = 100;
@@ -141,8 +141,9 @@ impl JobStore for RedisJobStore {
             let last_job = match self.servers.run_unsplit(calls, &script, None, &deadline).await? {
                 Some(reply) if reply::repair_status(&reply).is_some() => self.run(&script, deadline.left()).await?,
                 Some(reply) => reply,
-                // The slot is migrating, so the script cannot run. It reads only one key, so read
-                // that key directly. Calls that need not be enqueued can then still run.
+                // The script cannot run while the slot is migrating, so read the one key that it
+                // needs directly. This lets calls that need not be enqueued run during the
+                // migration.
                 None => {
                     self.servers
                         .run_command(groups, redis::cmd("HGET").arg((groups, group)), &deadline)

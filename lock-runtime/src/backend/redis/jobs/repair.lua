@@ -9,7 +9,7 @@ local STEP = 1000
 -- Another client takes over if the repairing client runs no step for this many ms.
 local TAKEOVER = 1000
 
--- The LEASES field that holds the number of lost jobs until a worker reads it.
+-- The LEASES field that counts the jobs lost to eviction, until a worker reads the count.
 local LOST = 'lost'
 -- The LEASES field that holds the progress of a repair.
 local PROGRESS = 'repair'
@@ -36,8 +36,8 @@ local function is_damaged()
     or nexts ~= unfinished - groups or (running > 0 and size('HLEN', LEASES) == 0)
 end
 
--- Returns the total number of entries in all keys. Between repair steps, only an eviction changes
--- it.
+-- Returns the total number of entries in all keys. If this number changes between two repair steps,
+-- another key was evicted.
 local function total_size()
   local total = 0
   for _, key in ipairs(KEYS) do
@@ -46,9 +46,9 @@ local function total_size()
   return total
 end
 
--- Returns the phases of a repair. Each phase scans a key and calls `visit` with every field and
--- value, or member and score. `visit` must be idempotent, and may return the arguments for a
--- follow-up call.
+-- Returns the phases of a repair. Each phase scans a key and calls `visit` for every entry (a field
+-- and its value, or a member and its score). `visit` must be idempotent, and may return the
+-- arguments for a follow-up call.
 local function phases(progress)
   -- Returns a job's record. If the record was evicted, creates a dead letter in its place. The dead
   -- letter is small, to avoid more evictions.
@@ -96,7 +96,8 @@ local function phases(progress)
     end
   end
 
-  -- Deletes the tokens of lost jobs, and lease results that have no ENDED entry to expire them.
+  -- Deletes a LEASES entry that would otherwise stay forever: the token of an evicted job, or a
+  -- lease result whose expiry time is missing from ENDED.
   local function check_lease(token, id)
     local is_valid = token == LOST or token == PROGRESS or is_remembered('t:' .. token)
       or (read(id) or {}).token == token

@@ -30,12 +30,13 @@ pub(super) enum RepairStatus {
     Busy,
 }
 
-/// Runs the repair in one task for all callers of a store. The task continues after they time out.
+/// Runs the repair in one task that all callers of a job store share. The task continues even if
+/// the callers time out.
 pub(super) struct Repair {
     /// Identifies this store to the server, which lets one client repair at a time. All repair
     /// tasks of the store use this id, so a new task can resume at once.
     client: Uuid,
-    /// Locked while the repair task runs. Holds the task's non-retryable error, if any.
+    /// The repair task's non-retryable error, if any. The task holds this mutex while it runs.
     failure: Arc<Mutex<Option<BackendError>>>,
 }
 
@@ -47,9 +48,9 @@ impl Repair {
         }
     }
 
-    /// Waits until the repair completes or fails transiently, after which the caller retries its
-    /// operation. If no repair task is running, starts one that sends `step` to the server that has
-    /// `key`. Cancel safe.
+    /// Waits for the repair. Returns `Ok` if it completed or failed transiently; the caller then
+    /// retries its operation. If no repair task is running, starts one, which sends the repair
+    /// script `step` to the server that has `key`. Cancel safe.
     pub(super) async fn wait(
         &self,
         servers: &Arc<Topology>,
@@ -75,7 +76,7 @@ impl Repair {
     }
 }
 
-/// Repeats `step` until the queue is repaired or the manager is dropped.
+/// Repeats the repair script `step` until the queue is repaired or the manager is dropped.
 async fn repair(
     servers: &Topology,
     key: &str,

@@ -1,7 +1,8 @@
--- Records a job's result. ARGV: id, token, 1 to notify the workers, result, and then by result:
+-- Records a job's result. ARGV: id, token, 1 to notify the workers, result, and then, depending on
+-- the result:
 --   'dead', 'unsupported'  cause, error
 --   'postponed'            delay, 1 if the job waits for its lock, error
---   'retry'                as for 'postponed', then the cause in case no attempt is left
+--   'retry'                as for 'postponed', then the cause to record if no attempt is left
 -- Returns 1 (settled), 2 (dead, no attempts left) or 0 (not leased).
 local id, token, must_notify, result = ARGV[3], ARGV[4], ARGV[5] == '1', ARGV[6]
 local record = read(id)
@@ -45,7 +46,7 @@ elseif result == 'unsupported' then
   end_lease(id, record, 'unsupported')
   record.unsupported, record.error = ARGV[7], ARGV[8]
   write(id, record)
-  -- Give the job the highest score in UNSUPPORTED and WORKERS, even if the clock was set back.
+  -- Choose a score above all those in UNSUPPORTED and WORKERS, even if the clock was set back.
   local position = clock[1] * 1000000 + clock[2]
   for _, key in ipairs({UNSUPPORTED, WORKERS}) do
     local last = redis.call('ZRANGE', key, -1, -1, 'WITHSCORES')[2]

@@ -1,6 +1,6 @@
--- Acquires an exclusive lock without waiting. The caller omits the fencing token stream (`stream`)
--- while that key is on another cluster node. Returns the claim's first fencing token (-1 without a
--- stream), or {0, pttl, value} if the lock has another holder.
+-- Acquires an exclusive lock without waiting. Returns the claim's first fencing token, or {0, pttl,
+-- value} if the lock has another holder. If the fencing token stream is on another cluster node,
+-- the caller omits `stream`, and the returned token is -1.
 --
 -- On an error, all writes are undone. The error is caught and returned, because servers before 7.0
 -- would otherwise drop its code.
@@ -31,8 +31,8 @@ if refused then
   return refused
 end
 if not set then
-  -- The claim already holds the lock, so restart its ttl. Always write here: a later WAIT for
-  -- replicas covers only this connection's writes.
+  -- The claim already holds the lock, so restart its ttl. Write the lock again, because a later
+  -- WAIT for replicas covers only this connection's writes.
   redis.call('SET', lock, held or value, 'PX', ttl_ms)
 end
 return fence

@@ -5,8 +5,8 @@
 --
 -- On success, returns the first fencing token, or {first token, number of free permits} for a
 -- semaphore. If a lock is unavailable, returns {0, pttl, value} of its holder, followed by the
--- lock's index unless that is 0. The claim then gets none of the locks and, if it waits, joins that
--- lock's wait queue.
+-- lock's index (omitted for the first lock). The claim then gets none of the locks. A waiting claim
+-- joins the wait queue of the unavailable lock.
 --
 -- Several non-waiting claims can be merged into one call. ARGV is then `merged`, followed by each
 -- claim's key count and arguments, and the reply is an array with a reply or error per claim.
@@ -66,8 +66,8 @@ end
 local function take_or_wait(keys, args, mode, now)
   local stream, permits = keys[2], mode and tonumber(mode)
   local value, ttl_ms, fences, waited_ms = unpack(args, 1, 4)
-  -- Only a waiting claim has these arguments. They are followed by one release channel per lock,
-  -- which notifies subscribers that are not in the wait queue.
+  -- Only a waiting claim has these arguments. They are followed by one channel per lock, which
+  -- announces releases to subscribers that are not in the wait queue.
   local waiter = args[5] and {
     keep_ms = args[5], valid_ms = args[6], channel = args[7], request_number = args[8],
     calls = args[9], fences = 0
@@ -91,9 +91,9 @@ local function take_or_wait(keys, args, mode, now)
     since = math.min(since, text and queues.parse(text).since or since)
   end
 
-  -- Returns the lock's value, false if it is free, or an error table. If the lock became free
-  -- without a release, this function grants it to the first waiter before returning, unless that
-  -- waiter must send its own acquire.
+  -- Returns the lock's value, false if it is free, or an error table. A lock that became free
+  -- without a release is first granted to the first waiter. The exception is a waiter that must
+  -- send its own acquire.
   local function read_lock(lock)
     local held = redis.pcall('GET', lock.name)
     if held and not (type(held) == 'string' and queues.is_reserved(held)) then
@@ -114,9 +114,9 @@ local function take_or_wait(keys, args, mode, now)
     return false
   end
 
-  -- Returns true if this claim can acquire the lock now. Otherwise returns false, the waiter that
-  -- blocks the claim, and the entry that should follow the claim in the wait queue. Waiters ahead
-  -- of the claim get the lock first.
+  -- Returns true if this claim can acquire the lock now. Waiters ahead of the claim have priority.
+  -- If it cannot, returns three values: false, the waiter that blocks the claim, and the entry that
+  -- should follow the claim in the wait queue.
   local function can_take(lock)
     if not mode and queues.is_own(lock.held) then
       return true
@@ -193,8 +193,8 @@ local function take_or_wait(keys, args, mode, now)
   -- `draw_fences` has already made a write, so Redis accepts further writes even when it is out of
   -- memory.
   for _, lock in ipairs(locks) do
-    -- Write a new value if the lock has no holders, because a release in migrating_holders.rs may
-    -- be about to delete the lock if it still has the old value.
+    -- If the lock has no holders, replace its value. Otherwise a concurrent release in
+    -- migrating_holders.rs could still match the old value and delete the lock.
     local is_new = not mode or lock.has_holders == false
     if is_new then
       redis.call('DEL', lock.holders)

@@ -1,8 +1,9 @@
 -- Like acquire.lua, for one Redlock server. KEYS: lock, fencing token counter, longest ttl. ARGV:
 -- value, ttl in ms, proposed fencing token.
 --
--- Returns the server's time in microseconds if the proposal was accepted and is now the counter,
--- {counter, time} if it was rejected, or {0, pttl, value} if the lock has another holder.
+-- If the proposal is accepted, stores it as the counter and returns the server's time in
+-- microseconds. Returns {counter, time} if it is rejected, or {0, pttl, value} if the lock has
+-- another holder.
 --
 -- A proposal must exceed the counter. It must also be at most 10 ms ahead of the server's time, or
 -- at most 1000 above the counter. Because of this limit, a server that loses its counter can

@@ -2,7 +2,8 @@
 -- `max_bytes`, because a long one would block the server.
 --
 -- Returns nil if the lock is free. Otherwise returns {oldest holder's value, pttl, number of
--- holders}, followed by the call count and value of each waiting process.
+-- holders}, followed by two elements per waiting process: its number of waiting calls, and its
+-- claim's value.
 local lock, queue, holders = KEYS[1], KEYS[2], KEYS[3]
 local max_bytes = ARGV[1]
 

@@ -1,6 +1,6 @@
 -- Raises the fencing token counter. KEYS: counter, optionally the lock. ARGV: new minimum, the
--- lock's expected value. Returns 0 if raised, the counter if already high enough, or -1 if the
--- lock's value differs.
+-- lock's expected value. Returns 0 if the counter was raised, its value if it was already high
+-- enough, or -1 if the lock does not have the expected value.
 if KEYS[2] and redis.pcall('GET', KEYS[2]) ~= ARGV[2] then
   return -1
 end

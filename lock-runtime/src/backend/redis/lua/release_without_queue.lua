@@ -1,4 +1,5 @@
--- As release.lua, with the lock as its only key. With an empty `channel`, it notifies nobody.
+-- Like release.lua, but does not use the wait queue, so the lock is the only key. If `channel` is
+-- empty, nobody is notified.
 local lock = KEYS[1]
 local value, stay_ms, channel = ARGV[1], ARGV[2], ARGV[3]
 

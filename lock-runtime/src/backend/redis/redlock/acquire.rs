@@ -135,9 +135,10 @@ impl QuorumServers {
         Ok(Acquired::granted(Fences::one(fence)))
     }
 
-    /// Returns the claim's fencing token, and whether it is ready to use. The token is ready if a
-    /// majority accepted `proposal` within [`vote_timeout`] (`is_in_time`); after that time, the
-    /// claim may have lost its majority. Otherwise `raise_fence` must store the token first.
+    /// Returns the claim's fencing token, and whether it is ready to use. If it is not ready,
+    /// `raise_fence` must store it first. It is ready if a majority accepted `proposal` within
+    /// [`vote_timeout`] (`is_in_time`). The time limit exists because the claim may lose its
+    /// majority later.
     fn fence(&self, grants: &GrantedVotes, proposal: u64, is_in_time: bool) -> (Fence, bool) {
         self.observe_votes(grants);
         if grants.is_counted && is_in_time {

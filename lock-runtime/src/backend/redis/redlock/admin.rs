@@ -75,8 +75,8 @@ impl Admin for RedlockBackend {
     }
 }
 
-/// Merges the lock names that each server lists. The stream ends once so many scans have finished
-/// that every majority includes one of them, so no held lock is missed.
+/// Merges the lock names that each server lists. The stream ends as soon as every possible majority
+/// includes a server whose scan has finished. This ensures that no held lock is missed.
 fn merged(
     servers: &QuorumServers,
     scans: Vec<BoxStream<'static, BackendResult<Vec<String>>>>,

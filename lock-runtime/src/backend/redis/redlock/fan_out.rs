@@ -48,8 +48,8 @@ impl<T: Send + 'static> Drop for FanOut<T> {
             .tasks
             .track_future(async move { while rest.next().await.is_some() {} });
         // Prefer the caller's runtime, to avoid a thread switch. No lock leaks if that runtime
-        // shuts down: a dropped release continues on the background runtime, and frees any lock
-        // that a dropped vote request took.
+        // shuts down: a dropped release continues on the background runtime. It also frees the lock
+        // on servers whose vote request was dropped.
         match Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn(boxed(rest))),
             Err(_) => drop(self.background.spawn(rest)),

@@ -30,16 +30,15 @@
 //!   it granted B. This is why the second request checks the holder: another server may have
 //!   granted B already.
 //! - B sent one request: the common server is one whose vote for B counts. So B's proposal was
-//!   above its counter, and that was not below A's token.
+//!   above that server's counter, which was at least A's token.
 //! - B sent two requests: the common server replied with its counter, which was not below A's
 //!   token, or its vote counted. B's token is above both.
 //!
-//! The argument relies on one assumption: while B is being granted, B's lock on the common server
-//! ends only by its ttl, and not because the server's clock jumps or someone deletes the key. This
-//! must hold for a tenth of the ttl (50 ms to 1 s). After that time B sends the second request,
-//! which checks that B still holds the lock on a majority. A server that restarts without its data
-//! during that time does not vote for A until the longest ttl has elapsed
-//! (`redis/redlock/restart_guard.rs`).
+//! The argument assumes that B's lock on the common server does not end early while B collects its
+//! votes, as it would if the server's clock jumped or someone deleted the key. This must hold for a
+//! tenth of the ttl (50 ms to 1 s). After that time B sends the second request, which checks that B
+//! still holds the lock on a majority. A server that restarts without its data during that time
+//! does not vote for A until the longest ttl has elapsed (`redis/redlock/restart_guard.rs`).
 //!
 //! A server that lost its counter restores it from the other servers before it votes again. If too
 //! few of them reply, or the counter was deleted, the server's time plus 10 ms is used instead.

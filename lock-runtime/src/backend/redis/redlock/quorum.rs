@@ -270,8 +270,8 @@ pub(super) fn held_by_majority(
     }
     let votes = holders.into_values().find(|votes| votes.len() >= quorum);
     Ok(votes.and_then(|mut votes| {
-        // Return the copy whose expiry leaves fewer than `quorum` copies, because the lock is held
-        // until then. A copy without a ttl sorts last.
+        // Return the copy whose expiry ends the majority, because the lock is held until then. A
+        // copy without a ttl sorts last.
         votes.sort_by_key(|held| held.lock.remaining.unwrap_or(Duration::MAX));
         let over = votes.len() - quorum;
         votes.into_iter().nth(over)
@@ -290,7 +290,7 @@ pub(super) fn is_decided(votes: &[&HeldLock], missing: usize, quorum: usize) -> 
     most >= quorum || most + missing < quorum
 }
 
-/// Returns true if a server has deleted the lock.
+/// Returns true if at least one server has deleted the lock.
 pub(super) fn any_deleted(replies: Vec<BackendResult<bool>>, quorum: usize) -> BackendResult<bool> {
     Ok(require_majority(replies, quorum)?.contains(&true))
 }

@@ -49,8 +49,9 @@ impl QuorumServers {
         Ok(results.collect())
     }
 
-    /// Acquires a held lock again on `members`, the servers that lost it, so that the lease
-    /// survives a data loss on another server (redsync#149). All of `members` are allowed to vote.
+    /// Acquires a held lock again on `members`, the servers that lost it. This lets the lease
+    /// survive a later data loss on another server (redsync#149). All of `members` are already
+    /// allowed to vote.
     fn restore_lost(&self, claim: &Claim, ttl: Duration, members: &[usize]) {
         // Propose no fencing token, because the claim already has one.
         let request = Arc::new(QuorumRequest::vote(claim, ttl, 0));

@@ -1,12 +1,12 @@
 //! Decides which Redlock servers may vote. A server that lost its locks in a restart must wait
-//! first, and no server may vote twice.
+//! before it votes, and no server may vote twice.
 //!
 //! A server that restarted without its data would grant locks that others still hold. It therefore
 //! must not vote until the longest ttl in use has elapsed (see "delayed restarts" in the Redis
 //! documentation on distributed locks). Each server stores that longest ttl and a marker, which is
 //! the run id of the server process that may vote. A server without a valid marker waits. The wait
-//! is skipped if enough other servers reply and none of them has recorded a ttl, because then no
-//! lock was ever granted.
+//! is skipped if no lock was ever granted, that is, if enough other servers reply and none of them
+//! has recorded a ttl.
 //!
 //! Each namespace has its own marker and longest ttl, so that a manager with short leases does not
 //! wait for another manager's long leases. Never use one lock through two namespaces, because
@@ -96,9 +96,9 @@ impl RestartGuard {
     /// vote immediately. `others` holds the servers that replied, and `longest` is the longest ttl
     /// known to any server or to this manager.
     ///
-    /// `longest` is reliable only if every possible majority includes a server that replied and
-    /// kept its data, assuming that at most a minority lost theirs. Otherwise a lock with a longer
-    /// ttl may exist, so the wait is at least `default_ttl`.
+    /// This assumes that at most a minority of the servers lost their data. `longest` is reliable
+    /// only if every possible majority includes a server that replied and kept its data. Otherwise
+    /// a lock with a longer ttl may exist, so the wait is at least `default_ttl`.
     fn required_uptime(&self, longest: Option<Duration>, others: &[ServerMemory]) -> Option<Duration> {
         let servers = self.endpoints.len();
         let quorum = servers / 2 + 1;
@@ -243,8 +243,9 @@ impl GuardedServer {
             return Err(BackendError::transient(reason));
         }
         // Restore the fencing token counter first, because storing the run id lets the server vote.
-        // Other servers may not have replied, so use at least this server's time plus `FENCE_LEAD`.
-        // This server never accepted a token that high (see `acquire_vote.lua`).
+        // Some of the other servers may not have replied, so set the counter to at least this
+        // server's time plus `FENCE_LEAD`. That exceeds every token that this server has accepted
+        // (see `acquire_vote.lua`).
         let fences = others.iter().filter_map(|memory| memory.fence);
         let fence = fences
             .max()
@@ -252,7 +253,8 @@ impl GuardedServer {
             .max(own.time.saturating_add(FENCE_LEAD));
         let raise = RAISE_FENCE.keys(1).arg(names.fence_counter()).arg(fence).with_source();
         store(connection, &raise).await?;
-        // Store the longest ttl first, because other managers trust it once the run id is stored.
+        // Store the longest ttl before the run id, because other managers trust the ttl once the
+        // run id is stored.
         if let Some(longest) = longest {
             store(connection, cmd("SET").arg(names.longest_ttl()).arg(millis(longest))).await?;
         }

@@ -134,7 +134,7 @@ impl RedisBackend {
         self.0.topology.run("", &call, None, &deadline).await.map(drop)
     }
 
-    /// Returns the number of managers subscribed to the release of each lock. The result is empty
+    /// Returns, for each lock, how many managers are subscribed to its release. The result is empty
     /// if the request fails.
     pub(super) async fn count_subscribers(&self, names: &[&str], timeout: Duration) -> Vec<usize> {
         let mut command = cmd("PUBSUB");

@@ -9,8 +9,8 @@ use tokio::time::timeout;
 use crate::backend::redis::subscriptions::ChannelSubscription;
 use crate::backend::{BoxFuture, Notification, Subscription};
 
-/// How long to wait for the other servers after the first release notification. An immediate
-/// acquire would still find the old lease on some of them.
+/// How long to wait for the other servers after the first release notification. Without this delay,
+/// the next acquire would still find the old lease on some of them.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
 
 pub(super) struct QuorumSubscription {

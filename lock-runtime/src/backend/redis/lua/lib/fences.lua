@@ -18,8 +18,8 @@ local function draw_fences(stream, count)
     local time = redis.pcall('EXISTS', stream) == 0 and redis.pcall('TIME')
     is_new = time and not time.err
     if is_new then
-      -- Use the microseconds as the sequence number, so that the id exceeds those of a stream
-      -- deleted in this millisecond.
+      -- Use the microseconds as the sequence number, so that the id exceeds all earlier ids even if
+      -- the previous stream was deleted in this millisecond.
       ms, number = time[1] * 1000 + math.floor(time[2] / 1000), time[2] % 1000
     else
       id = redis.pcall('XADD', stream, 'MAXLEN', '0', '*', 'f', '')

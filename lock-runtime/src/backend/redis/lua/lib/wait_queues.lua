@@ -1,12 +1,12 @@
--- Wait queues. Requires the other three libraries in this folder.
+-- The server's wait queues. This file requires the other three libraries in this folder.
 --
 -- A wait queue is a list with one entry (a `position`) per waiter, in order. It expires with its
 -- last entry. An entry has these fields:
 -- - its expiry time (ms since 1970)
 -- - how many ms a release keeps the lock for the waiter
--- - how many fencing tokens a release grants to the waiter. 0 for a non-exclusive or multi-lock
---   claim, or one that needs replicas: a release then only reserves the lock, and the waiter sends
---   another acquire.
+-- - how many fencing tokens a release grants to the waiter. This is 0 if the claim is
+--   non-exclusive, has several locks, or needs replicas. A release then only reserves the lock, and
+--   the waiter sends another acquire.
 -- - when the waiter started waiting
 -- - how many calls are waiting in its process
 -- - its channel, the number of its last request, and its value
@@ -23,11 +23,12 @@
 -- long as a Redis command.
 local function wait_queues(value, now)
   local queues = {}
-  -- Limits the number of expired entries skipped per call, because the script blocks the server.
+  -- One call skips at most this many expired entries, because the script blocks the server.
   local MAX_SKIPPED = 1000
-  -- The suffix of a lock's value while it has no holder and is reserved for a notified waiter.
+  -- The suffix of a lock's value while the lock is reserved: it has no holder, and a waiter has
+  -- been told to acquire it.
   local RESERVED = '\t-next'
-  -- How long a notified waiter keeps its position after its reservation expires.
+  -- How long a waiter keeps its position after the lock's reservation for it has expired.
   local NOTIFIED_MS = 1300
   -- Identify the claim by its owner token, the value's first word. The rest changes per request.
   local token = string.match(value, '^%S*')
@@ -93,8 +94,8 @@ local function wait_queues(value, now)
     return text ~= nil
   end
 
-  -- Ensures that the wait queue lives for at least `ms`. A shorter ttl is raised to twice `ms`, to
-  -- save later writes.
+  -- Ensures that the wait queue lives for at least `ms`. If its ttl is shorter, it is set to twice
+  -- `ms`, so that later calls need not write.
   local function keep_queue(lock, ms)
     if redis.call('PTTL', lock.queue) < ms then
       redis.call('PEXPIRE', lock.queue, 2 * ms)
@@ -191,9 +192,9 @@ local function wait_queues(value, now)
   end
 
   -- Grants the lock to the first waiter with a valid entry, or reserves it for that waiter. Returns
-  -- that waiter's value. Notifies the first two waiters. If the first waiter is this claim, only
-  -- removes its entry. If the first entry is a placeholder (`is_gap`), returns nil and its
-  -- remaining ms.
+  -- that waiter's value. A grant notifies that waiter and the next one. If the first waiter is this
+  -- claim, its entry is only removed. If the first entry is a placeholder (`is_gap`), returns nil
+  -- and the ms until the placeholder expires.
   --
   -- LPOP or PEXPIRE must be the first write, so that a server that is out of memory accepts the
   -- later writes.
@@ -316,8 +317,8 @@ local function wait_queues(value, now)
       local last_end = end_with_last(lock.name, lock.holders, now)
       if last_end then
         if (own_end or was_waiting) and redis.pcall('LINDEX', lock.queue, '0') then
-          -- Notify the first waiter if the lock now expires sooner. Do not compare PTTLs: up to
-          -- Redis 7.0, PTTL changes during a script.
+          -- Notify the first waiter if the lock now expires sooner. Compare expiry times instead of
+          -- PTTLs, because up to Redis 7.0 a PTTL changes during a script.
           if own_end and tonumber(last_end) < own_end then
             queues.notify_first(lock)
           end
