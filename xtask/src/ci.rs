@@ -243,6 +243,9 @@ fn soak(shell: &Shell) -> Result<()> {
 /// The example with sqlx and diesel-async. It is a workspace of its own.
 fn accounts(shell: &Shell) -> Result<()> {
     packages::missing(shell, packages::POSTGRES).provide(shell)?;
+    // `#[sqlx::test]` takes its server from the environment, and creates a database for each test.
+    let server = lock_test_postgres::PostgresServer::start();
+    server.sql("ALTER ROLE shop CREATEDB");
     for task in [
         "fmt --check",
         "clippy --locked --all-targets -- -D warnings",
@@ -250,6 +253,7 @@ fn accounts(shell: &Shell) -> Result<()> {
     ] {
         let mut command = shell.cargo(task.split(' '));
         command.current_dir(shell.root().join("examples/accounts"));
+        command.env("DATABASE_URL", server.url());
         shell.run(command.env("CARGO_TARGET_DIR", shell.target()))?;
     }
     Ok(())

@@ -1,11 +1,14 @@
 //! A service that transfers money. Its locks and its accounts are in one PostgreSQL database.
 
-use std::time::Duration;
+#[cfg(test)]
+mod tests;
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::routing::post;
+use axum::routing::{get, post};
 use lock_runtime::postgres::Tie;
 use lock_runtime::{LockError, LockManager, ShieldLayer, distributed_lock};
 use sqlx::PgPool;
@@ -77,23 +80,49 @@ async fn post_transfer(
 #[distributed_lock(key = "migration", on_conflict = "retry")]
 async fn migrate(pool: &PgPool) -> Result<(), BankError> {
     let script = "CREATE TABLE IF NOT EXISTS accounts (id bigint PRIMARY KEY, balance bigint NOT NULL);
+                  CREATE TABLE IF NOT EXISTS totals (minute bigint PRIMARY KEY, total numeric);
                   INSERT INTO accounts VALUES (1, 100), (2, 100), (3, 100) ON CONFLICT DO NOTHING";
     sqlx::raw_sql(script).execute(pool).await?;
     Ok(())
+}
+
+/// The periodic job. It is idempotent, because a crash can repeat a run.
+async fn record_total(pool: PgPool, tick: SystemTime) -> Result<(), sqlx::Error> {
+    let minute = tick.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / 60;
+    let insert = sqlx::query("INSERT INTO totals SELECT $1, sum(balance) FROM accounts ON CONFLICT DO NOTHING");
+    insert.bind(minute.cast_signed()).execute(&pool).await.map(drop)
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let url =
         std::env::var("DATABASE_URL").map_err(|_| "set DATABASE_URL to postgres://user:password@host/database")?;
-    LockManager::connect(&url).await?.install()?;
+    let locks = LockManager::connect(&url).await?;
+    locks.install()?;
     let pool = PgPool::connect(&url).await?;
     migrate(&pool).await?;
+
+    let (minute, job_pool) = (Duration::from_secs(60), pool.clone());
+    let totals = locks.lock("totals").ttl(Duration::from_secs(10));
+    let totals = tokio::spawn(totals.every(minute, move |tick| record_total(job_pool.clone(), tick)));
+
+    let leadership = locks.lock("leader").ttl(Duration::from_secs(10)).campaign()?;
+    let observer = leadership.clone();
+    let role = async move || if observer.is_leader() { "leader\n" } else { "standby\n" };
+
     let port: u16 = std::env::var("PORT").map_or(Ok(3001), |port| port.parse())?;
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", port)).await?;
     println!("listening on {}", listener.local_addr()?);
     let routes = Router::new()
         .route("/transfer/{from}/{to}/{amount}", post(post_transfer))
+        .route("/role", get(role))
         .layer(ShieldLayer::new());
-    Ok(axum::serve(listener, routes.with_state(pool)).await?)
+    let server = axum::serve(listener, routes.with_state(pool));
+    server
+        .with_graceful_shutdown(async { drop(tokio::signal::ctrl_c().await) })
+        .await?;
+
+    leadership.resign().await;
+    locks.shutdown(Duration::from_secs(5)).await;
+    Ok(totals.await??)
 }

@@ -1,8 +1,9 @@
-//! Runs three replicas and pauses one of them in the middle of a transfer.
+//! Runs several replicas of the service, and pauses or stops one of them.
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::net::TcpStream;
 use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use lock_test_postgres::PostgresServer;
 
@@ -31,8 +32,18 @@ impl Replica {
     }
 
     fn post(&self, path: &str) -> TcpStream {
+        self.request("POST", path)
+    }
+
+    fn is_leader(&self) -> bool {
+        std::io::read_to_string(self.request("GET", "/role"))
+            .unwrap()
+            .ends_with("leader\n")
+    }
+
+    fn request(&self, method: &str, path: &str) -> TcpStream {
         let mut stream = TcpStream::connect(&self.address).unwrap();
-        write!(stream, "POST {path} HTTP/1.0\r\n\r\n").unwrap();
+        write!(stream, "{method} {path} HTTP/1.0\r\n\r\n").unwrap();
         stream
     }
 
@@ -80,4 +91,29 @@ fn a_replica_that_was_paused_does_not_spend_the_money_again() {
     let balances = server.sql("SELECT array_agg(balance ORDER BY id) FROM accounts");
     println!("balances: {balances}");
     assert_eq!(balances, "{0,150,150}");
+}
+
+fn eventually(what: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !condition() {
+        assert!(Instant::now() < deadline, "{what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+#[test]
+fn the_total_is_recorded_and_the_standby_takes_over_from_a_leader_that_stops() {
+    let server = PostgresServer::start();
+    // The parameters are those of a hosting provider's URL.
+    let url = format!(
+        "{}?sslmode=prefer&channel_binding=prefer&connect_timeout=10&pgbouncer=true",
+        server.url()
+    );
+    let first = Replica::start(&url);
+    eventually("a leader", || first.is_leader());
+    let second = Replica::start(&url);
+    eventually("a total", || server.sql("SELECT max(total) FROM totals") == "300");
+    assert!(!second.is_leader());
+    first.signal("-INT");
+    eventually("the next leader", || second.is_leader());
 }

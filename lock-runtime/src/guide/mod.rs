@@ -12,10 +12,11 @@
 //! | [`reentrancy`] | a locked function that calls another one with the same lock |
 //! | [`jobs`] | the job queue and its workers |
 //! | [`guards`] | lock guards and leader election, without the attribute |
+//! | [`periodic_jobs`] | a job every minute, and cron schedules |
 //! | [`servers`] | URLs, TLS, passwords, Redis ACL permissions |
 //! | [`postgres`] | locks in PostgreSQL: poolers, permissions, the schema |
 //! | [`deploying`] | graceful shutdown and rolling deploys |
-//! | [`testing`] | tests without a server |
+//! | [`testing`] | tests that run in parallel, with and without a server |
 //! | [`choosing`] | which options suit which task, and when not to use a lock |
 //! | [`production`] | a checklist |
 //! | [`operating`] | who holds a lock, metrics, alerts, and the CLI |
@@ -23,7 +24,7 @@
 //! | [`events`] | all spans and events |
 //! | [`migration`] | for users of Redisson, ShedLock and rslock |
 //!
-//! All examples run as tests; the sqlx and diesel-async ones run in `examples/accounts`.
+//! All examples run as tests; the sqlx, diesel-async and croner ones run in `examples/accounts`.
 
 // This import lets the guide's pages link to public items without a full path.
 use crate::*;
@@ -60,6 +61,10 @@ pub mod jobs {}
 
 #[doc = include_str!("guards.md")]
 pub mod guards {}
+
+#[doc(alias = "cron")]
+#[doc = include_str!("periodic_jobs.md")]
+pub mod periodic_jobs {}
 
 #[doc = include_str!("servers.md")]
 pub mod servers {}
