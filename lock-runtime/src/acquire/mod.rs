@@ -2,6 +2,7 @@
 //! wait times out.
 
 pub(crate) mod attempt;
+mod circuit_breaker;
 pub(crate) mod first_request_limits;
 mod multi_key;
 mod reservation;
@@ -18,6 +19,7 @@ use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::acquire::attempt::{Attempt, NotGranted, new_claim};
+use crate::acquire::circuit_breaker::CircuitBreaker;
 use crate::acquire::first_request_limits::{Limit, Permit};
 use crate::acquire::wait_entry::{REPLY_GRACE, WaitEntry};
 use crate::acquire::wait_queues::WaitQueues;
@@ -36,20 +38,21 @@ use crate::telemetry::Telemetry;
 
 /// The total time for all requests of a call without `wait`. Such a call must return within 5 s.
 const NO_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
-/// A call stops waiting for a permit in `wait_for_entry` this long before its deadline. About a
-/// thousand calls are ahead of it, so it is unlikely to get the lock in time.
+/// `wait_for_entry` stops waiting for a permit this long before the call's deadline. About a
+/// thousand calls are ahead of such a call, so it is unlikely to get the lock in time.
 const MIN_TASK_WAIT: Duration = Duration::from_millis(100);
 pub(crate) const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
 /// An acquire in progress. Dropping it releases its locks in the background.
 pub(crate) type PendingAcquire = BoxFuture<'static, Result<LeaseHandle, LockError>>;
 
-/// Acquires locks. A manager has one for the real clock, and one for each test runtime with a
-/// paused clock.
+/// Acquires locks. A manager has one `Acquirer` for the real clock, and one for each test runtime
+/// with a paused clock.
 #[derive(Clone)]
 pub(crate) struct Acquirer {
     pub(crate) active_leases: Arc<ActiveLeases>,
     pub(crate) waiters: Arc<WaitQueues>,
+    breaker: Arc<CircuitBreaker>,
 }
 
 impl Acquirer {
@@ -60,6 +63,7 @@ impl Acquirer {
         Self {
             active_leases: Arc::new(ActiveLeases::new(context, background, next_holder)),
             waiters,
+            breaker: Arc::default(),
         }
     }
 
@@ -75,6 +79,15 @@ impl Acquirer {
         &self.active_leases.background
     }
 
+    /// Fails a call that does not wait for the backend, if the [circuit breaker](circuit_breaker) is
+    /// open.
+    pub(crate) fn admit(&self, key: &Key, wait: WaitLimits) -> Result<(), LockError> {
+        match wait.backend {
+            None => self.breaker.admit(&self.active_leases, key),
+            Some(_) => Ok(()),
+        }
+    }
+
     /// Acquires all locks of `keys`, or none. The keys must already include the namespace.
     ///
     /// Cancel safe: after a drop, whatever it has locked is released in the background.
@@ -85,11 +98,12 @@ impl Acquirer {
                 key: Some(keys.first().clone()),
             });
         }
+        self.admit(keys.first(), options.wait)?;
         let telemetry = || Telemetry::capture(context.redact_keys);
         let started = self.clock().now().minus(options.delay);
-        // An exclusive multi-key call that may wait skips its first request if one of its keys is
-        // known to be held. That request would only delay the next call in line. Calls in other
-        // modes still send it, because they may be able to share the lock.
+        // Skip the first request if one of the keys is known to be held, because it would only
+        // delay the next call in line. This applies only to exclusive multi-key calls that may
+        // wait. Calls in other modes may be able to share the lock.
         let may_skip =
             keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
         let (_permit, entered) = if may_skip {
@@ -138,7 +152,12 @@ impl Acquirer {
                 position.wait().await
             }
             (NotGranted::Busy(holder) | NotGranted::Queued(holder), _) => Err(LockError::held_by(keys, waited, holder)),
-            (NotGranted::Failed(failure), _) => Err(failure.into_lock_error(key)),
+            (NotGranted::Failed(failure), _) => {
+                if options.wait.backend.is_none() {
+                    self.breaker.record_failed_call(&self.active_leases);
+                }
+                Err(failure.into_lock_error(key))
+            }
             (NotGranted::ShutDown, _) => Err(LockError::ShutDown { key: Some(key.clone()) }),
         }
     }
@@ -228,8 +247,8 @@ impl Acquirer {
                     return LeaseHandle::start(&self.active_leases, lease, options.lease, options.caller, telemetry)
                         .ok_or(NotGranted::ShutDown);
                 }
-                // An earlier claim is still being released. Treat it as a holder, so that this call
-                // queues behind it.
+                // The lock is held by an abandoned claim of this process, whose release is in
+                // flight. Treat that claim as a holder, so that this call waits for the release.
                 Err(NotGranted::Failed(failure))
                     if failure.kind == BackendErrorKind::Releasing && options.wait.holder > Some(Duration::ZERO) =>
                 {
@@ -267,8 +286,8 @@ impl Acquirer {
     }
 }
 
-/// Returns true if a retry cannot change this reply. Even a call that does not wait for a holder
-/// retries an unavailable backend, because a restart or failover is brief.
+/// Returns true if the request should not be retried. An unavailable backend is retried even if the
+/// call does not wait for a holder, because a restart or failover is brief.
 fn is_final(not_granted: &NotGranted, options: &ResolvedOptions) -> bool {
     match not_granted {
         NotGranted::Busy(_) | NotGranted::Queued(_) | NotGranted::ShutDown => true,

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Admin;
 #[cfg(feature = "once")]
 use super::ResultStore;
 #[cfg(feature = "queue")]
 use super::job_store::JobStore;
 use super::release_retries::ReleaseRetries;
+use super::{Admin, ScheduleStore};
 use crate::error::LockError;
 use crate::key::Key;
 
@@ -22,6 +22,7 @@ pub(crate) struct Capabilities {
     pub(crate) results: Option<Arc<dyn ResultStore>>,
     #[cfg(feature = "queue")]
     pub(crate) jobs: Option<Arc<dyn JobStore>>,
+    pub(crate) schedules: Option<Arc<dyn ScheduleStore>>,
     /// A lock can have several holders.
     pub(crate) has_shared_holders: bool,
     /// Locks and jobs can be used in the application's database transactions.
@@ -29,15 +30,15 @@ pub(crate) struct Capabilities {
     /// The backend wakes a local waiter just before it sends a release, so that the waiter's
     /// acquire goes in the same batch.
     pub(crate) acquires_with_release: bool,
-    /// Overrides how early a lease may be renewed.
+    /// Overrides how long before its scheduled time a renewal may be sent.
     pub(crate) long_renewal_window: Option<Duration>,
-    /// Retries failed releases in the background. A shutdown waits for these retries. The whole
-    /// backend also gets the manager's runtime through this field.
+    /// Retries failed releases in the background. A shutdown waits for these retries. The manager
+    /// also uses this field to give the backend its background runtime.
     pub(crate) releases: ReleaseRetries,
 }
 
 impl Capabilities {
-    /// Returns how early a lease may be renewed, so that renewals can be batched.
+    /// Returns how long before its scheduled time a renewal may be sent, to join a batch.
     pub(crate) fn renewal_window(&self) -> Duration {
         self.long_renewal_window.unwrap_or(RENEWAL_WINDOW)
     }
@@ -59,6 +60,10 @@ impl Capabilities {
     #[cfg(feature = "queue")]
     pub(crate) fn jobs(&self, key: Option<&Key>) -> Result<&Arc<dyn JobStore>, LockError> {
         require(self.jobs.as_ref(), key, "`on_conflict = \"queue\"`", ALL_BUT_REDLOCK)
+    }
+
+    pub(crate) fn schedules(&self, key: &Key) -> Result<&Arc<dyn ScheduleStore>, LockError> {
+        require(self.schedules.as_ref(), Some(key), "`every`", ALL_BUT_REDLOCK)
     }
 
     pub(crate) fn require_shared_holders(&self, key: &Key) -> Result<(), LockError> {

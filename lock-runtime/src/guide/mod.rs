@@ -12,10 +12,11 @@
 //! | [`reentrancy`] | a locked function that calls another one with the same lock |
 //! | [`jobs`] | the job queue and its workers |
 //! | [`guards`] | lock guards and leader election, without the attribute |
+//! | [`periodic_jobs`] | a job every minute, and cron schedules |
 //! | [`servers`] | URLs, TLS, passwords, Redis ACL permissions |
 //! | [`postgres`] | locks in PostgreSQL: poolers, permissions, the schema |
 //! | [`deploying`] | graceful shutdown and rolling deploys |
-//! | [`testing`] | tests without a server |
+//! | [`testing`] | tests that run in parallel, with and without a server |
 //! | [`choosing`] | which options suit which task, and when not to use a lock |
 //! | [`production`] | a checklist |
 //! | [`operating`] | who holds a lock, metrics, alerts, and the CLI |
@@ -23,9 +24,9 @@
 //! | [`events`] | all spans and events |
 //! | [`migration`] | for users of Redisson, ShedLock and rslock |
 //!
-//! All examples run as tests; the sqlx and diesel-async ones run in `examples/accounts`.
+//! All examples run as tests; the sqlx, diesel-async and croner ones run in `examples/accounts`.
 
-// The pages link to the public items by their names.
+// This import lets the guide's pages link to public items without a full path.
 use crate::*;
 
 #[doc = include_str!("attribute.md")]
@@ -61,6 +62,10 @@ pub mod jobs {}
 #[doc = include_str!("guards.md")]
 pub mod guards {}
 
+#[doc(alias = "cron")]
+#[doc = include_str!("periodic_jobs.md")]
+pub mod periodic_jobs {}
+
 #[doc = include_str!("servers.md")]
 pub mod servers {}
 
@@ -85,8 +90,8 @@ pub mod choosing {}
 #[doc = include_str!("production.md")]
 pub mod production {}
 
-// The first definition of a link wins, so rustdoc embeds the image, while the Markdown file links
-// to `page.png`.
+// Embed the image for rustdoc. This definition of `[page]` comes first, so it overrides the one in
+// the Markdown file, which points to `page.png`.
 #[doc = concat!("[page]: data:image/png;base64,", include_str!("page.png.base64"))]
 #[doc = ""]
 #[doc = include_str!("operating.md")]

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
+use futures_util::future::{OptionFuture, try_join};
 use serde_json::value::RawValue;
 use tokio::task::unconstrained;
 
@@ -29,8 +29,8 @@ use crate::telemetry::metrics::LockMetrics;
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Encodes and decodes a body's output `R` for the cache. The macro creates the codec with the
-/// source span of the return type, so that an uncacheable return type causes a single compile error
-/// that points at it.
+/// source span of the return type. If that type cannot be cached, the user then gets a single
+/// compile error that points at the type.
 pub struct ResultCodec<R> {
     pub(crate) is_success: fn(&R) -> bool,
     /// Encodes the value inside `Ok`.
@@ -60,7 +60,8 @@ impl From<LockError> for NotAcquired {
 
 impl LockManager {
     /// Removes the cached result for `key`, so that the next call with `once` runs its body.
-    /// Returns true if a result was cached.
+    /// If `key` belongs to a [periodic job](crate::LockRequest::every), removes its last success,
+    /// so that the current tick runs again. Returns true if something was removed.
     ///
     /// # Errors
     ///
@@ -68,8 +69,17 @@ impl LockManager {
     pub async fn forget(&self, key: impl Into<Key>) -> Result<bool, LockError> {
         let key = key.into();
         let results = self.0.context.capabilities.results(&key)?;
-        self.request(key, async |name| results.forget(name, INSPECT_TIMEOUT).await)
-            .await
+        let schedules = self.0.context.capabilities.schedules(&key)?;
+        self.request(key, async |name| {
+            let (result, success) = (
+                results.forget(name, INSPECT_TIMEOUT),
+                schedules.forget(name, INSPECT_TIMEOUT),
+            );
+            try_join(result, success)
+                .await
+                .map(|(result, success)| result || success)
+        })
+        .await
     }
 
     /// Reads the cached result for `key`, for the CLI.
@@ -116,8 +126,8 @@ impl LockManager {
         if let Ok(output) = &outcome
             && (result_codec.is_success)(output)
         {
-            // Set a placeholder first, so that the body does not run again even if `Serialize`
-            // panics.
+            // Record a placeholder result before serializing, so that the body does not run again
+            // even if `Serialize` panics.
             pending.set(Err("its `Serialize` or `Deserialize` panicked"));
             let value = (result_codec.write)(output).map_err(|error| error.to_string());
             pending.set(value.as_deref().map_err(String::as_str));
@@ -163,6 +173,7 @@ impl LockManager {
         let wait = self.0.context.resolve_options(options, key)?.wait;
         let (context, mut named) = (&self.0.context, key.clone());
         context.add_namespace(&mut named)?;
+        self.0.acquirer(key)?.admit(key, wait)?;
         let (permit, mut delay) = self.permit_to_read(&named, wait).await?;
         let waiter = context.result_waiters.subscribe(named.name());
         if context.is_closed_to(Caller::InBody) {
@@ -215,9 +226,9 @@ impl LockManager {
                 }
                 Err(NotAcquired::Error(error)) => return Err(error),
             };
-            // Read the cache again: the previous holder may have just succeeded. If the read fails,
-            // retry it without releasing the lock, because other replicas may have skipped their
-            // calls and rely on this one.
+            // Read the cache again, because the previous holder may have just succeeded. If the
+            // read fails, keep the lock while retrying. Other replicas may have skipped their
+            // calls, and rely on this call to do the work.
             let (look, read) = (
                 Deadline::after(background, timeout()),
                 context.result_waiters.begin_read(),

@@ -33,8 +33,8 @@ use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
     AcquireRequest, Acquired, Admin, AfterRelease, Backend, BackendError, BackendFuture, BackendResult, BoxFuture,
-    Capabilities, Claim, HeldLock, REPLY_TIMEOUT, Released, Renewed, ResultStore, SubscribeTo, Subscription, invalid,
-    runtime_ended,
+    Capabilities, Claim, HeldLock, LastSuccess, NewSuccess, REPLY_TIMEOUT, Released, Renewed, ResultStore,
+    ScheduleStatus, ScheduleStore, SubscribeTo, Subscription, invalid, runtime_ended,
 };
 #[cfg(feature = "cli-core")]
 use crate::backend::{AllNamespaces, Search, SearchPage};
@@ -58,7 +58,8 @@ const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The limit on keys per claim. Each key takes an advisory lock, and the whole server only has room
 /// for a few thousand.
 const MAX_KEYS: usize = 1_000;
-/// Namespace and key must fit in one index entry (2,704 bytes), and an escaped key can take 2,048.
+/// The limit on a namespace's length. The namespace and a key must fit in one index entry (2,704
+/// bytes), and an escaped key can take 2,048 bytes.
 const MAX_NAMESPACE_BYTES: usize = 256;
 
 #[derive(Clone)]
@@ -72,7 +73,7 @@ struct Database {
     /// Runs acquires and releases. They share a connection, so that a release never overtakes its
     /// acquire.
     locks: Batcher,
-    /// Runs renewals and deletes expired rows. Neither waits for other transactions.
+    /// Runs renewals and deletes expired rows. These requests never wait for other transactions.
     renewals: Batcher,
     #[cfg(feature = "queue")]
     jobs: Batcher,
@@ -170,8 +171,8 @@ impl PostgresBackend {
         crate::backend::deadline(&self.database.connector.background, timeout)
     }
 
-    /// Opens the connections for locks and for renewals. The latter is opened now because the
-    /// server may have no free connection when the first renewal is due.
+    /// Opens the connection for locks and the one for renewals. The renewal connection is opened
+    /// early, because the server may have no free connection when the first renewal is due.
     async fn connect(&self, timeout: Duration) -> BackendResult<()> {
         let deadline = self.deadline(timeout)?;
         // Retry a rejected login, because the `credentials` function may return a new password.
@@ -311,8 +312,8 @@ impl Server for PostgresBackend {
                 reply.clone(),
             );
             Box::pin(async move {
-                // Fail if the acquire got no reply: it may still reach the server after the
-                // release.
+                // Report the release as failed if the acquire got no reply, because the acquire may
+                // still reach the server after the release.
                 reply.await.map_err(|failure| failure.without_source())?;
                 release.await
             })
@@ -331,6 +332,7 @@ impl Backend for PostgresBackend {
             ))),
             results: Some(Arc::clone(&self) as _),
             releases: self.database.releases.clone(),
+            schedules: Some(Arc::clone(&self) as _),
             admin: Some(self),
             has_shared_holders: true,
             has_transactions: true,
@@ -345,8 +347,8 @@ impl Backend for PostgresBackend {
                 if let Some(part) = error::wrong_part(&failure) {
                     return invalid(part, failure.reason);
                 }
-                // Append the schema's SQL only to this connection error, because the SQL is too
-                // long to include in the error of every call.
+                // Append the SQL that installs the schema. Do so only in this initial check,
+                // because the SQL is too long for the error of every call.
                 if failure.reason.starts_with(schema::NOT_INSTALLED) {
                     failure.reason = format!("{0}\n\n{1}\n-- {0}", failure.reason, schema::SCHEMA);
                 }
@@ -505,7 +507,46 @@ impl ResultStore for PostgresBackend {
     }
 
     fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
-        self.send(Request::Forget { names: [name] }, timeout, Some((name, timeout)))
+        self.send(
+            Request::Forget {
+                kind: "result",
+                names: [name],
+            },
+            timeout,
+            Some((name, timeout)),
+        )
+    }
+}
+
+impl ScheduleStore for PostgresBackend {
+    fn status<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, ScheduleStatus> {
+        let status = self.send(Request::ScheduleStatus { name }, timeout, None);
+        Box::pin(status.map_ok(|(now_ms, record): (u64, Option<String>)| ScheduleStatus {
+            now_ms,
+            last: record.as_deref().and_then(LastSuccess::parse),
+        }))
+    }
+
+    fn record<'a>(&'a self, name: &'a str, success: &'a NewSuccess, timeout: Duration) -> BackendFuture<'a, ()> {
+        let request = Request::RecordSuccess {
+            names: [name],
+            tick_ms: success.tick_ms,
+            period_ms: success.period_ms,
+            owner: &success.owner,
+            retention_ms: success.retention_ms,
+        };
+        Box::pin(self.send::<IgnoredAny>(request, timeout, None).map_ok(drop))
+    }
+
+    fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
+        self.send(
+            Request::Forget {
+                kind: "success",
+                names: [name],
+            },
+            timeout,
+            Some((name, timeout)),
+        )
     }
 }
 

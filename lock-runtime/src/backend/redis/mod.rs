@@ -30,6 +30,7 @@ mod renew;
 mod reply;
 #[cfg(feature = "once")]
 mod result_store;
+mod schedule_store;
 mod scripts;
 mod server_check;
 mod subscriptions;
@@ -151,7 +152,8 @@ impl RedisBackend {
         let is_sharded = Arc::default();
         let locator: Arc<dyn ServerLocator> =
             HealthChecked::new(locator, &CheckSettings::new(settings), Some(&is_sharded));
-        // With `min_replicas`, acquires would not use per-runtime connections, so open none.
+        // Open no per-runtime connections if `min_replicas` is set, because acquires would not use
+        // them.
         let per_runtime = settings.runtime_connections && settings.min_replicas == 0;
         let server = ReplicatedServer::new(Arc::clone(&locator), &data_loss_epoch, &background, per_runtime);
         Self::new(
@@ -261,6 +263,7 @@ impl Backend for RedisBackend {
             #[cfg(feature = "once")]
             results: Some(Arc::clone(&self) as _),
             releases: self.0.releases.clone(),
+            schedules: Some(Arc::clone(&self) as _),
             admin: Some(self),
             has_shared_holders: true,
             ..Capabilities::default()
@@ -330,8 +333,9 @@ impl Backend for RedisBackend {
                 if self.0.min_replicas == 0 {
                     return granted;
                 }
-                // With `min_replicas`, every release is published. Also subscribe to these
-                // messages, because the waiter's Redis user may lack permission for the wait queue.
+                // With `min_replicas`, also subscribe to the locks' release channels, on which
+                // every release is then published. The waiter's Redis user may lack permission for
+                // the wait queue.
                 let released = AnyOf::each_lock(claim, |part| Box::new(self.subscribe_release(part.name())));
                 Box::new(AnyOf(vec![granted, released]))
             }
@@ -355,12 +359,12 @@ impl Backend for RedisBackend {
     }
 }
 
-/// Notifies when a lock is released, even if its wait queue is empty.
+/// A subscription to a lock's release. It works even if the lock's wait queue is empty.
 struct WatchedRelease {
     backend: RedisBackend,
     channel: ChannelSubscription,
     name: String,
-    /// The lock was free when `ready` tried to mark it, so `notified` must return at once.
+    /// True if the lock was free when `ready` tried to mark it, so `notified` must return at once.
     was_free: bool,
 }
 

@@ -34,9 +34,9 @@ RETURNS text LANGUAGE sql AS $$
 $$;
 
 -- A fast path of `run` for a batch that releases one lock, acquires it exclusively, or does both in
--- that order. The other parameters duplicate the contents of `batch`. The procedure falls back to
--- `run` if there is a waiter, job, tie or other holder. It uses as few expressions as it can,
--- because PL/pgSQL prepares each one again in every transaction.
+-- that order. The parameters after `batch` repeat its contents. The procedure falls back to `run`
+-- if there is a waiter, job, tie or other holder. It uses as few expressions as it can, because
+-- PL/pgSQL prepares each one again in every transaction.
 CREATE OR REPLACE PROCEDURE distributed_lock.run_one_lock(
   INOUT batch text, lock_name text, released uuid, lock_namespace text, acquirer uuid,
   acquirer_value text, lease_ms bigint)
@@ -84,10 +84,10 @@ BEGIN
   END IF;
 END $$;
 
--- A fast path for the uncontended requests of a large batch: one statement for all releases and two
--- for all acquires. Returns the replies at their requests' positions. It skips locks that occur
--- twice in the batch, so order does not matter. OFFSET 0 forces an index lookup per request instead
--- of hashing a whole table.
+-- Runs the uncontended requests of a large batch in bulk: one statement for all releases and two
+-- for all acquires. Each reply has the same array index as its request. Locks that occur twice in
+-- the batch are skipped, so the order of the requests does not matter. OFFSET 0 makes the planner
+-- use an index lookup per request instead of hashing a whole table.
 CREATE OR REPLACE FUNCTION distributed_lock.apply_simple(requests jsonb, clock timestamptz)
 RETURNS jsonb[] LANGUAGE plpgsql
 SET enable_hashjoin = off SET enable_mergejoin = off AS $$
@@ -199,6 +199,8 @@ BEGIN
     WHEN 'inspect' THEN reply := inspect(request->'names'->>0, clock);
     WHEN 'list' THEN reply := list(request, clock);
     WHEN 'result_remaining' THEN reply := result_remaining(request->>'key', clock);
+    WHEN 'schedule_status' THEN
+      reply := jsonb_build_array(epoch_us(clock) / 1000, get_memo('success', request->>'name'));
     WHEN 'register' THEN reply := register(request);
     WHEN 'sweep' THEN reply := sweep(clock);
     ELSE
@@ -208,6 +210,7 @@ BEGIN
         WHEN 'force_release' THEN force_release(request, clock)
         WHEN 'release_with_result' THEN release_with_result(request, clock)
         WHEN 'recall' THEN to_jsonb(get_memo(request->>'kind', request->>'key'))
+        WHEN 'record_success' THEN record_success(request, clock)
         WHEN 'forget' THEN forget(request, clock)
         ELSE apply_to_jobs(request, clock)
       END;
@@ -263,8 +266,8 @@ BEGIN
   RETURN NULL;
 END $$;
 
--- Deletes expired rows in small batches, because renewals share the connection. Returns true if
--- there may be more.
+-- Deletes a limited number of expired rows, so as not to delay the renewals on the same connection.
+-- Returns true if there may be more.
 CREATE OR REPLACE FUNCTION distributed_lock.sweep(clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
