@@ -172,6 +172,7 @@ impl CircuitBreaker {
                 token,
                 owner: Arc::clone(&context.owner),
                 function: "probe",
+                long_hold: None,
                 since: super::attempt::wall_time(),
                 mode: LockMode::Exclusive,
             },

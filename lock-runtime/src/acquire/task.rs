@@ -301,7 +301,8 @@ impl<'a> Acquisition<'a> {
         }
         // The waiter for which the claim was created may have left. The lock's value must describe
         // the waiter that will get the lock, or operators could take a stuck call for a leader.
-        // The value must not change once the claim holds a lock, because Redis stores it.
+        // The value must not change while the claim holds a lock, because Redis finds a holder by
+        // its value.
         if !self.claim.was_granted
             && self.reservation.until().is_none()
             && let Some(receiver) = self.receiver()

@@ -61,7 +61,8 @@ pub(crate) struct OwnerToken {
     pub(crate) owner: Arc<str>,
     /// The function that wants the lock.
     pub(crate) function: &'static str,
-    /// See [`LongHold::label`](crate::holder::LongHold::label).
+    /// The label that follows the function if the call is a leader or has `hold_at_least`. See
+    /// [`LongHold::label`](crate::holder::LongHold::label).
     pub(crate) long_hold: Option<Arc<str>>,
     /// The time of the request, in Unix milliseconds.
     pub(crate) since: u64,

@@ -2,7 +2,7 @@
 
 /// The query parameters that say which server and database a URL means. All others are left out,
 /// because they may be secret.
-const ADDRESS_PARAMETERS: [&str; 5] = ["host", "hostaddr", "port", "dbname", "db"];
+const ADDRESS_PARAMETERS: [&str; 6] = ["service", "host", "hostaddr", "port", "dbname", "db"];
 
 /// Returns `url` without its user, its password and most of its query. The URL must be one that the
 /// CLI has connected to. `variable` reads the environment, which completes a PostgreSQL URL.
@@ -28,11 +28,14 @@ pub(super) fn of(url: &str, variable: impl Fn(&str) -> Option<String>) -> String
         .map(|(name, value)| (name, value.to_owned()))
         .collect();
     for (name, variable_name, is_in_address) in [
+        ("service", "PGSERVICE", false),
         ("host", "PGHOST", !hosts.is_empty()),
         ("port", "PGPORT", hosts.contains(':')),
         ("dbname", "PGDATABASE", path.len() > 1),
     ] {
-        if is_postgres && !is_in_address && parameters.iter().all(|(other, _)| *other != name) {
+        // A service file takes precedence over the other variables.
+        let is_set = parameters.iter().any(|(other, _)| [name, "service"].contains(other));
+        if is_postgres && !is_in_address && !is_set {
             parameters.extend(variable(variable_name).map(|value| (name, value)));
         }
     }
@@ -79,7 +82,8 @@ mod tests {
 
     #[test]
     fn the_environment_completes_only_a_postgres_url() {
-        let name = |url| of(url, |variable| Some(variable.to_owned()));
+        let name = |url| of(url, |variable| (variable != "PGSERVICE").then(|| variable.to_owned()));
+        assert_eq!(name("postgres://?service=shop"), "postgres://?service=shop");
         assert_eq!(
             name("postgres://"),
             "postgres://?host=PGHOST&port=PGPORT&dbname=PGDATABASE"

@@ -1,30 +1,35 @@
 //! The `show` command: everything that the server knows about one key.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
 use super::holders::{Held, print, say_free};
-use super::output::{Output, date, duration, printable, timestamp};
+use super::output::{Output, age, date, duration, printable, timestamp};
 use super::queue::{dead_letter_json, job_json, print_dead_letters, print_jobs};
 use super::status::{Status, is_standby};
 use super::target::{Candidate, Target};
 use super::{CliError, Outcome};
+use crate::backend::LastSuccess;
 use crate::cached_result::CachedResult;
 use crate::encoding::object;
 use crate::error::LockError;
 use crate::queue::Job;
+use crate::telemetry::millis;
 
 /// The maximum number of unfinished jobs, and of dead letters, listed for a key.
 const JOBS: u32 = 20;
 /// Dead letters have no index by key, so `show` searches only this many of the latest ones.
 const SEARCHED_DEAD_LETTERS: u32 = 1_000;
+const JOBS_PART: &str = "jobs";
+const DEAD_LETTERS_PART: &str = "dead letters";
 
 /// What one namespace has for the key.
 struct Report {
     candidate: Candidate,
     held: Option<Held>,
     result: Option<CachedResult>,
+    last_success: Option<LastSuccess>,
     /// The first unfinished jobs, in the order in which they run.
     jobs: Vec<Job>,
     /// The number of all unfinished jobs.
@@ -60,15 +65,17 @@ pub(super) async fn run(
         }
         is_found = true;
     }
-    if is_found {
-        // A Redis user may have the permissions for locks but not those for jobs.
-        for (part, error) in failures {
-            eprintln!("distributed-lock: could not read the {part}: {error}");
-        }
-        return Ok(Outcome::Done);
+    // A Redis user of a service without jobs may lack the permissions for jobs, so such a failure
+    // is only a warning. After any other failure, `show` must not report the key as free.
+    let is_required = |(part, _): &(&str, LockError)| ![JOBS_PART, DEAD_LETTERS_PART].contains(part);
+    if let Some(index) = failures.iter().position(is_required).filter(|_| !is_found) {
+        return Err(failures.swap_remove(index).1.into());
     }
-    if let Some((_, error)) = failures.into_iter().next() {
-        return Err(error.into());
+    for (part, error) in failures {
+        eprintln!("distributed-lock: could not read the {part}: {error}");
+    }
+    if is_found {
+        return Ok(Outcome::Done);
     }
     say_free(target, key);
     Ok(Outcome::Nothing)
@@ -89,23 +96,26 @@ impl Report {
     async fn read(target: &Target, candidate: Candidate) -> (Self, Failures) {
         let Candidate { locks, key, .. } = &candidate;
         let queue = locks.queue();
-        let (held, result, jobs, dead_letters) = tokio::join!(
+        let (held, result, last_success, jobs, dead_letters) = tokio::join!(
             target.holder(&candidate),
             locks.cached_result(key.clone()),
+            locks.last_success(key.clone()),
             queue.unfinished(key.as_str(), JOBS),
             queue.dead_letters(0, SEARCHED_DEAD_LETTERS),
         );
         let mut failures = Failures::new();
         let held = or_empty(held, "lock", &mut failures);
         let result = or_empty(result, "cached result", &mut failures);
-        let (jobs, job_count) = or_empty(jobs, "jobs", &mut failures);
-        let mut dead_letters = or_empty(dead_letters, "dead letters", &mut failures);
+        let last_success = or_empty(last_success, "last success", &mut failures);
+        let (jobs, job_count) = or_empty(jobs, JOBS_PART, &mut failures);
+        let mut dead_letters = or_empty(dead_letters, DEAD_LETTERS_PART, &mut failures);
         dead_letters.retain(|job| job.key().as_str() == key.as_str());
         dead_letters.truncate(JOBS as usize);
         let report = Self {
             candidate,
             held,
             result,
+            last_success,
             jobs,
             job_count,
             dead_letters,
@@ -114,7 +124,11 @@ impl Report {
     }
 
     fn is_empty(&self) -> bool {
-        self.held.is_none() && self.result.is_none() && self.jobs.is_empty() && self.dead_letters.is_empty()
+        self.held.is_none()
+            && self.result.is_none()
+            && self.last_success.is_none()
+            && self.jobs.is_empty()
+            && self.dead_letters.is_empty()
     }
 
     /// Returns one JSON object. If the lock is held, the object has all the fields of `list`.
@@ -122,6 +136,7 @@ impl Report {
         let Candidate { namespace, key, .. } = &self.candidate;
         let not_held = || json!({"namespace": namespace, "key": key.as_str(), "status": "not_held"});
         let mut fields = self.held.as_ref().map_or_else(not_held, Held::json);
+        fields["last_success"] = self.last_success.as_ref().map(success_json).into();
         fields["jobs"] = self.jobs.iter().map(|job| job_json(namespace, job)).collect();
         fields["job_count"] = self.job_count.into();
         let dead_letters = self.dead_letters.iter();
@@ -142,6 +157,9 @@ impl Report {
         }
         if let Some(result) = &self.result {
             print_result(result, with_value, output)?;
+        }
+        if let Some(success) = &self.last_success {
+            print_success(success, output)?;
         }
         let title = "Unfinished jobs, in the order in which they run";
         print_jobs(title, self.jobs.iter(), self.job_count, output)?;
@@ -238,6 +256,50 @@ fn result_json(result: &CachedResult, with_value: bool) -> String {
         Ok(value) => with_raw_field(&fields, "value", &value.replace(['\r', '\n'], " ")),
         Err(error) => with_raw_field(&fields, "error", &json!(error).to_string()),
     }
+}
+
+fn print_success(success: &LastSuccess, output: &Output) -> Result<(), CliError> {
+    let period = humantime::format_duration(Duration::from_millis(success.period_ms));
+    let finished = system_time(success.finished_ms);
+    output.line(&format!(
+        "\nLast success of the periodic job, which runs every {period}:"
+    ))?;
+    output.line(&format!("  for the tick {}", date(system_time(success.tick_ms))))?;
+    output.line(&format!(
+        "  finished at {} ({} ago) on {}",
+        date(finished),
+        duration(age(finished)),
+        printable(&success.owner)
+    ))?;
+    match missed_ticks(success) {
+        0 => {}
+        1 => output.line("  1 tick has passed without a success since then")?,
+        ticks => output.line(&format!("  {ticks} ticks have passed without a success since then"))?,
+    }
+    Ok(())
+}
+
+fn success_json(success: &LastSuccess) -> Value {
+    json!({
+        "tick": timestamp(system_time(success.tick_ms)),
+        "finished_at": timestamp(system_time(success.finished_ms)),
+        "period_seconds": Duration::from_millis(success.period_ms).as_secs_f64(),
+        "owner": success.owner,
+        "missed_ticks": missed_ticks(success),
+    })
+}
+
+/// Counts the ticks after `success` whose period has ended, by the local clock. The current tick is
+/// not counted, because it can still succeed.
+fn missed_ticks(success: &LastSuccess) -> u64 {
+    let periods = millis(age(system_time(success.tick_ms))).checked_div(success.period_ms);
+    periods.unwrap_or_default().saturating_sub(1)
+}
+
+fn system_time(unix_ms: u64) -> SystemTime {
+    UNIX_EPOCH
+        .checked_add(Duration::from_millis(unix_ms))
+        .unwrap_or(UNIX_EPOCH)
 }
 
 /// Writes the object `fields` with one more field, whose value `raw` is already JSON. Parsing `raw`

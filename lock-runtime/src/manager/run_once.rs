@@ -90,6 +90,7 @@ impl LockManager {
             let Some(remaining) = results.remaining(name, INSPECT_TIMEOUT).await? else {
                 return Ok(None);
             };
+            // Unlike `load`, this read is not dropped when the backend is slow.
             let record = results.load_after_acquire(name, INSPECT_TIMEOUT).await?;
             Ok(record.map(|record| CachedResult::new(&record, remaining)))
         })

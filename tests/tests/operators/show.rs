@@ -132,9 +132,28 @@ async fn the_jobs_that_hold_up_a_key_are_shown(fixture: &Fixture) {
     assert_eq!(&serde_json::from_str::<Value>(&listed.line(&first)).unwrap(), job);
 }
 
+async fn the_last_success_of_a_periodic_job_is_shown(fixture: &Fixture) {
+    // So long that no second tick is due during the test.
+    const PERIOD: Duration = Duration::from_secs(100 * 365 * DAY.as_secs());
+    let (url, locks) = (fixture.url(), fixture.manager());
+    let job = spawn(locks.lock("sweep").every(PERIOD, |_| async { Ok::<_, String>(()) }));
+    eventually_blocking("the success is shown", SOON, || {
+        run(url, &["show", "sweep"]).output.contains("Last success")
+    });
+    job.abort();
+    let said = run(url, &["show", "sweep"]);
+    assert_eq!(said.line("tick"), "for the tick 1970-01-01T00:00:00Z");
+    assert!(said.line("finished at").ends_with("s ago) on one"), "{said:?}");
+    let success = &shown(url, "sweep")["last_success"];
+    assert_eq!(
+        json!([success["owner"], success["period_seconds"], success["missed_ticks"]]),
+        json!(["one", PERIOD.as_secs_f64(), 0])
+    );
+}
+
 async fn a_leader_and_hold_at_least_are_told_from_a_plain_lock(fixture: &Fixture) {
     let (url, locks) = (fixture.url(), fixture.manager());
-    let leader = lead(locks.lock("projector").name("project"));
+    let _leader = locks.lock("projector").name("project").campaign().unwrap();
     eventually("it leads", SOON, async || {
         locks.inspect("projector").await.unwrap().is_some()
     })
@@ -150,7 +169,6 @@ async fn a_leader_and_hold_at_least_are_told_from_a_plain_lock(fixture: &Fixture
     );
     assert!(run(url, &["list"]).line("projector").contains(" project (leader) "));
     standby.abort();
-    leader.abort();
 
     let guard = locks.lock("hourly").hold_at_least(DAY).acquire().await.unwrap();
     assert_eq!(shown(url, "hourly")["status"], "held", "its call still runs");
@@ -165,6 +183,7 @@ async fn show_explains_a_key_on_every_topology() {
         if fixture.name() != Topology::Redlock.name() {
             a_cached_result_is_shown_and_its_value_only_on_request(&fixture).await;
             the_jobs_that_hold_up_a_key_are_shown(&fixture).await;
+            the_last_success_of_a_periodic_job_is_shown(&fixture).await;
         }
     })
     .await;
@@ -189,6 +208,21 @@ async fn the_failing_job_is_shown_first_however_many_wait_behind_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_ticks_since_a_periodic_job_has_stopped_are_counted() {
+    let server = RedisServer::start();
+    let request = web_1(&server).await.lock("sweep");
+    let job = spawn(request.every(Duration::from_millis(200), |_| async { Ok::<_, String>(()) }));
+    let until_shown = |text: &str| {
+        eventually_blocking(text, SOON, || {
+            run(&server.url(), &["show", "sweep"]).output.contains(text)
+        });
+    };
+    until_shown("runs every 200ms");
+    job.abort();
+    until_shown(" ticks have passed without a success");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_result_of_an_earlier_version_is_shown_without_the_time_of_its_call() {
     let server = RedisServer::start();
     charge(&web_1(&server).await, 7).await.unwrap();
@@ -204,7 +238,7 @@ async fn a_result_of_an_earlier_version_is_shown_without_the_time_of_its_call() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_whose_jobs_cannot_be_read_is_not_called_free() {
+async fn show_says_which_parts_the_user_may_not_read() {
     let server = RedisServer::start();
     let locks = web_1(&server).await;
     failing_job(&locks, 7).await;
@@ -212,9 +246,15 @@ async fn a_key_whose_jobs_cannot_be_read_is_not_called_free() {
         "ACL", "SETUSER", "operator", "on", ">secret", "+@all", "-hget", "~*", "&*",
     ]);
     let url = server.url_with("operator:secret@", "");
-    assert_eq!(run(&url, &["show", "mail:7"]).code, 3);
+    let said = run(&url, &["show", "mail:7"]);
+    assert!(
+        said.code == 1 && said.errors.contains("could not read the jobs"),
+        "{said:?}"
+    );
     let _guard = locks.lock("mail:7").acquire().await.unwrap();
     let said = run(&url, &["show", "mail:7"]);
     assert!(said.code == 0 && said.output.contains("web-1"), "{said:?}");
     assert!(said.errors.contains("could not read the jobs"), "{said:?}");
+    server.cli(&["ACL", "SETUSER", "operator", "-pttl"]);
+    assert_eq!(run(&url, &["show", "nightly"]).code, 3, "it may have a result");
 }
