@@ -79,8 +79,8 @@ impl Acquirer {
         &self.active_leases.background
     }
 
-    /// Fails a call that does not wait for the backend, if the [circuit breaker](circuit_breaker) is
-    /// open.
+    /// Fails a call that does not wait for the backend, if the [circuit breaker](circuit_breaker)
+    /// is open.
     pub(crate) fn admit(&self, key: &Key, wait: WaitLimits) -> Result<(), LockError> {
         match wait.backend {
             None => self.breaker.admit(&self.active_leases, key),

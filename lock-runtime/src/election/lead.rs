@@ -38,9 +38,9 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// - [`LockError::ShutDown`] as soon as [`shutdown`](crate::LockManager::shutdown) begins. A leader gets no
-    ///   grace period, because its work may never finish. The future of `work` is dropped, and the
-    ///   next replica takes over immediately.
+    /// - [`LockError::ShutDown`] as soon as [`shutdown`](crate::LockManager::shutdown) begins. A
+    ///   leader gets no grace period, because its work may never finish. The future of `work` is
+    ///   dropped, and the next replica takes over immediately.
     /// - [`LockError::InvalidOption`] with [`wait`](Self::wait) or
     ///   [`continue_when_lost`](Self::continue_when_lost), which have no meaning here.
     /// - Any error of [`acquire`](Self::acquire) that waiting cannot fix, which is returned

@@ -77,7 +77,8 @@ impl LockRequest {
     /// - [`LockError::InvalidOption`] if `period` is zero, over 100 years, or not a whole number of
     ///   milliseconds. Also with several keys, and with [`wait`](Self::wait),
     ///   [`shared`](Self::shared), [`permits`](Self::permits), [`reentrant`](Self::reentrant),
-    ///   [`hold_at_least`](Self::hold_at_least) or [`continue_when_lost`](Self::continue_when_lost).
+    ///   [`hold_at_least`](Self::hold_at_least) or
+    ///   [`continue_when_lost`](Self::continue_when_lost).
     /// - [`LockError::Unsupported`] with Redlock, which has no single clock.
     /// - Any error of [`acquire`](Self::acquire) that waiting cannot fix.
     ///
@@ -99,7 +100,8 @@ impl LockRequest {
             };
             // Declared before the run, so that the run is dropped before the lock is released.
             let mut handle = Some(handle);
-            // The outcome is kept here, so that a success counts even if the lease has just expired.
+            // The outcome is kept here, so that a success counts even if the lease has just
+            // expired.
             let mut outcome = None;
             let lost = {
                 let body = pin!(async {

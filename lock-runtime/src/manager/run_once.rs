@@ -57,9 +57,9 @@ impl From<LockError> for NotAcquired {
 }
 
 impl LockManager {
-    /// Removes the cached result for `key`, so that the next call with `once` runs its body.
-    /// If `key` belongs to a [periodic job](crate::LockRequest::every), removes its last success,
-    /// so that the current tick runs again. Returns true if something was removed.
+    /// Removes the cached result for `key`, so that the next call with `once` runs its body. If
+    /// `key` belongs to a [periodic job](crate::LockRequest::every), removes its last success, so
+    /// that the current tick runs again. Returns true if something was removed.
     ///
     /// # Errors
     ///

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use lock_runtime::{Leadership, LockError, LockManager};
-use lock_tests::{Fixture, each_backend, until_waited_for};
+use lock_tests::{Fixture, Topology, each_backend, until_waited_for, within};
 use tokio::time::Instant;
 
 use crate::support::{SOON, free_soon, held, held_blocking, ms, soon};
@@ -119,5 +119,20 @@ fn a_bad_key_or_option_is_an_error_of_campaign_itself() {
     }
     for request in [locks.lock(""), locks.lock_all(["a", ""]), locks.lock_all([""; 0])] {
         assert!(matches!(request.campaign(), Err(LockError::InvalidKey { .. })));
+    }
+}
+
+#[tokio::test]
+async fn the_standby_leads_within_three_round_trips_of_a_resignation() {
+    for topology in [Topology::Redis, Topology::Postgres] {
+        let fixture = Fixture::remote(topology, Duration::ZERO).await;
+        let first = fixture.manager().lock("controller").campaign().unwrap();
+        assert!(soon("an election", first.changed()).await);
+        let second = standby(fixture.another_manager()).await;
+        // A long round trip, so that the machine's load does not matter.
+        let rtt = ms(800);
+        fixture.proxies()[0].set_rtt(rtt);
+        let both = async { tokio::join!(first.resign(), second.changed()) };
+        assert!(within(rtt * 3, "the next leader", both).await.1);
     }
 }

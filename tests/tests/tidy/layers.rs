@@ -12,7 +12,7 @@ const SOURCES: &str = "lock-runtime/src";
 const LAYERS: [&[&str]; 22] = [
     &["bin"],
     &["cli", "postgres"],
-    &["queue"],
+    &["queue", "election"],
     &["request"],
     &["guard", "call"],
     &["builder"],

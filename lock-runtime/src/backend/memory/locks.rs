@@ -3,19 +3,16 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Bound;
 use std::sync::{Arc, MutexGuard, Weak};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use uuid::Uuid;
 
+use super::fence_counter::FenceCounter;
 #[cfg(feature = "queue")]
 use super::jobs::NamespaceJobs;
 use crate::backend::notifier::{Notifier, NotifierSubscription};
-use crate::backend::{
-    AcquireRequest, Acquired, AfterRelease, Claim, Fences, LastSuccess, NewSuccess, OwnerToken, Released, Renewed,
-    ScheduleStatus,
-};
+use crate::backend::{AcquireRequest, Acquired, AfterRelease, Claim, LastSuccess, OwnerToken, Released, Renewed};
 use crate::background::clock::{BootInstant, Clock};
-use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
 use crate::key::Key;
 use crate::mutex::Mutex;
@@ -24,6 +21,8 @@ use crate::options::LockMode;
 #[derive(Default)]
 pub(crate) struct LockTable {
     state: Mutex<LockTableState>,
+    /// The last success of each periodic job.
+    pub(super) successes: Mutex<HashMap<String, LastSuccess>>,
     #[cfg(feature = "queue")]
     jobs: Mutex<HashMap<String, Arc<NamespaceJobs>>>,
 }
@@ -38,8 +37,6 @@ struct LockTableState {
     /// The cached results and their expiry times.
     #[cfg(feature = "once")]
     results: HashMap<String, (String, BootInstant)>,
-    /// The last success of each periodic job.
-    successes: HashMap<String, LastSuccess>,
     /// The owner tokens of recently force-released locks, and who released them.
     released_by_force: VecDeque<(Uuid, String)>,
     /// Unused entries are removed when `locks` or `topics` reaches this size.
@@ -80,46 +77,6 @@ const LOCKS_PER_PAGE: usize = 500;
 /// How many force-releases are remembered, so that a holder can look up who released its lock.
 const MAX_FORCED_RELEASES: usize = 100;
 const SWEEP_THRESHOLD: usize = 1_024;
-
-struct FenceCounter {
-    /// The last fencing token issued for any lock.
-    last: u64,
-    /// The creation time, in Unix microseconds and on the lease clock, to convert between the two.
-    origin: (u64, BootInstant),
-}
-
-impl Default for FenceCounter {
-    fn default() -> Self {
-        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Self {
-            last: 0,
-            origin: (micros(wall), Clock::Real.now()),
-        }
-    }
-}
-
-fn micros(duration: Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
-}
-
-impl FenceCounter {
-    fn unix_micros(&self, now: BootInstant) -> u64 {
-        let (wall, moment) = self.origin;
-        // A paused clock may be before `origin`.
-        (wall + micros(now.since(moment))).saturating_sub(micros(moment.since(now)))
-    }
-
-    /// Reserves `count` fencing tokens. The first is the time in microseconds, or the last token
-    /// plus one if that is larger.
-    fn next(&mut self, now: BootInstant, count: u64) -> Fences {
-        let first = self.unix_micros(now).max(self.last + 1);
-        self.last = first + count - 1;
-        Fences {
-            first: Fence::from(first),
-            count,
-        }
-    }
-}
 
 impl LockTable {
     pub(super) fn after(fence: u64) -> Self {
@@ -309,34 +266,9 @@ impl LockTable {
         self.state().results.remove(name).is_some_and(|(_, until)| until > now)
     }
 
-    pub(super) fn schedule_status(&self, name: &str, now: BootInstant) -> ScheduleStatus {
-        let state = self.state();
-        ScheduleStatus {
-            now_ms: state.fences.unix_micros(now) / 1_000,
-            last: state.successes.get(name).cloned(),
-        }
-    }
-
-    pub(super) fn record_success(&self, name: &str, success: &NewSuccess, now: BootInstant) {
-        let mut state = self.state();
-        if state
-            .successes
-            .get(name)
-            .is_none_or(|last| last.tick_ms < success.tick_ms)
-        {
-            let last = LastSuccess {
-                tick_ms: success.tick_ms,
-                finished_ms: state.fences.unix_micros(now) / 1_000,
-                period_ms: success.period_ms,
-                owner: success.owner.clone(),
-            };
-            state.successes.insert(name.to_owned(), last);
-        }
-    }
-
-    #[cfg(feature = "once")]
-    pub(super) fn forget_success(&self, name: &str) -> bool {
-        self.state().successes.remove(name).is_some()
+    /// Returns this table's time, in milliseconds since 1970.
+    pub(super) fn unix_millis(&self) -> u64 {
+        self.state().fences.unix_micros(Clock::for_caller().now()) / 1_000
     }
 
     /// Subscribes to the release of a lock, or to a job channel.

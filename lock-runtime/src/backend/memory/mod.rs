@@ -1,9 +1,11 @@
 //! Locks inside one process (`memory://`), for development and tests. The other backends behave
 //! like this one.
 
+mod fence_counter;
 #[cfg(feature = "queue")]
 mod jobs;
 mod locks;
+mod schedule_store;
 
 use std::collections::HashMap;
 use std::ops::Bound;
@@ -15,8 +17,7 @@ use futures_util::stream::{self, BoxStream};
 use self::locks::LockTable;
 use crate::backend::{
     AcquireRequest, Acquired, Admin, AfterRelease, AnyOf, Backend, BackendFuture, BackendResult, BoxFuture,
-    Capabilities, Claim, HeldLock, NewSuccess, Released, Renewed, ScheduleStatus, ScheduleStore, SubscribeTo,
-    Subscription,
+    Capabilities, Claim, HeldLock, Released, Renewed, SubscribeTo, Subscription,
 };
 use crate::background::clock::Clock;
 use crate::mutex::Mutex;
@@ -200,22 +201,6 @@ impl crate::backend::ResultStore for MemoryBackend {
 
     fn forget<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, bool> {
         ready(Ok(self.store.forget(name, Clock::for_caller().now())))
-    }
-}
-
-impl ScheduleStore for MemoryBackend {
-    fn status<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, ScheduleStatus> {
-        ready(Ok(self.store.schedule_status(name, Clock::for_caller().now())))
-    }
-
-    fn record<'a>(&'a self, name: &'a str, success: &'a NewSuccess, _timeout: Duration) -> BackendFuture<'a, ()> {
-        self.store.record_success(name, success, Clock::for_caller().now());
-        ready(Ok(()))
-    }
-
-    #[cfg(feature = "once")]
-    fn forget<'a>(&'a self, name: &'a str, _timeout: Duration) -> BackendFuture<'a, bool> {
-        ready(Ok(self.store.forget_success(name)))
     }
 }
 
