@@ -1,4 +1,5 @@
-//! [`Lease`]: the public view of a held lock, or of several locks held together. The module [`state`] defines the states of a lease, [`renewal`] renews a lease, and [`release`] releases it.
+//! The public view of a held lock, or of several locks held together. The module [`state`] defines
+//! the states of a lease, [`renewal`] renews a lease, and [`release`] releases it.
 
 pub(crate) mod active_leases;
 pub(crate) mod handle;
