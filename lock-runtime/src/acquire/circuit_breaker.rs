@@ -32,7 +32,7 @@ const PROBE_TTL: Duration = Duration::from_secs(2);
 /// The probes stop when no call has arrived or ended for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Without probes, a failure shows for this long that the outage is not over.
-const MAX_FAILURE_AGE: Duration = Duration::from_millis(700);
+const MAX_FAILURE_AGE: Duration = Duration::from_millis(600);
 /// The time of the last reply is stored with this precision, so that few calls write it.
 const REPLY_PRECISION: Duration = Duration::from_millis(100);
 
@@ -141,13 +141,16 @@ impl CircuitBreaker {
     }
 
     async fn send_probes(self: Arc<Self>, context: Arc<ManagerContext>, clock: Clock) {
-        while let Some(since) = self.outage_to_probe(clock.now()) {
+        loop {
+            clock.sleep_until(clock.now().plus(PROBE_INTERVAL)).await;
+            let Some(since) = self.outage_to_probe(clock.now()) else {
+                return;
+            };
             if clock.now().since(since) >= PROBES_AFTER && !context.is_closed_to(Caller::Outside) {
                 // Each probe is a task, because an earlier probe may hang on a dead connection.
                 let probe = Arc::clone(&self).probe(Arc::clone(&context), clock);
                 tokio::spawn(crate::background::runtime::boxed(probe));
             }
-            clock.sleep_until(clock.now().plus(PROBE_INTERVAL)).await;
         }
     }
 

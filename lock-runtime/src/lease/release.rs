@@ -150,11 +150,11 @@ async fn store_result(
     .await
 }
 
-/// Returns the claim to send in the release request. If the lock was held for [`LONG_HOLD`] or
-/// longer, the claim is flagged as contended, so that the first request already checks for waiters.
+/// Returns the claim to send in the release request. A leader's claim, and a claim that was held for
+/// [`LONG_HOLD`], are flagged as contended, so that the first request already checks for waiters.
 fn claim_to_release(lease: &LeaseInner) -> Cow<'_, Claim> {
     let mut claim = Cow::Borrowed(&lease.claim);
-    if !claim.is_contended && lease.held_until_release() >= LONG_HOLD {
+    if !claim.is_contended && (lease.options.is_leader || lease.held_until_release() >= LONG_HOLD) {
         claim.to_mut().is_contended = true;
     }
     claim

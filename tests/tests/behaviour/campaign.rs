@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use lock_runtime::{Leadership, LockError, LockManager};
-use lock_tests::{Fixture, Topology, each_backend, until_waited_for, within};
+use lock_tests::{Fixture, Topology, each_backend, until_renewed, until_waited_for, within};
 use tokio::time::Instant;
 
 use crate::support::{SOON, free_soon, held, held_blocking, ms, soon};
@@ -74,7 +74,7 @@ async fn a_shutdown_ends_the_leadership_at_once_but_keeps_the_lock_for_the_clean
         let lease = first.lease().unwrap();
         let cleanup = async {
             assert!(!first.changed().await && !first.is_leader());
-            lock_tests::until_renewed(&lease).await;
+            until_renewed(&lease).await;
             assert!(!second.is_leader());
             first.resign().await;
         };
@@ -125,13 +125,19 @@ fn a_bad_key_or_option_is_an_error_of_campaign_itself() {
 #[tokio::test]
 async fn the_standby_leads_within_three_round_trips_of_a_resignation() {
     for topology in [Topology::Redis, Topology::Postgres] {
-        let fixture = Fixture::remote(topology, Duration::ZERO).await;
-        let first = fixture.manager().lock("controller").campaign().unwrap();
+        // A long round trip, so that the machine's load does not matter.
+        let rtt = ms(300);
+        let fixture = Fixture::remote(topology, rtt).await;
+        let first = fixture
+            .manager()
+            .lock("controller")
+            .renew_every(rtt * 2)
+            .campaign()
+            .unwrap();
         assert!(soon("an election", first.changed()).await);
         let second = standby(fixture.another_manager()).await;
-        // A long round trip, so that the machine's load does not matter.
-        let rtt = ms(800);
-        fixture.proxies()[0].set_rtt(rtt);
+        // Gives the standby time to subscribe.
+        until_renewed(&first.lease().unwrap()).await;
         let both = async { tokio::join!(first.resign(), second.changed()) };
         assert!(within(rtt * 3, "the next leader", both).await.1);
     }
