@@ -128,6 +128,9 @@ impl LockManagerBuilder {
 
     /// Sets the certificates for `rediss://` and `postgres://`. Default: the certificate
     /// authorities that the system trusts.
+    ///
+    /// With `postgres://`, this requires verified TLS, whatever the `PG*` variables say. Without
+    /// it, the URL's `sslmode` decides: see [`postgres`](crate::guide::postgres).
     pub fn tls(mut self, tls: Tls) -> Self {
         self.settings.tls = Some(tls);
         self
@@ -370,7 +373,7 @@ impl LockManagerBuilder {
     ///
     /// Fails within 5 s with [`LockError::InvalidOption`] or [`LockError::InvalidUrl`] if a setting
     /// is wrong, or with [`LockError::Unavailable`] if the backend cannot be used. The message
-    /// gives the cause.
+    /// gives the cause. A `connect_timeout` in a PostgreSQL URL can extend that time.
     ///
     /// # Cancel safety
     ///
@@ -403,7 +406,8 @@ impl LockManager {
     ///
     /// Fails within 5 s with [`LockError::InvalidUrl`] if a part of the URL is wrong, such as the
     /// user, the password or the database, or with [`LockError::Unavailable`] if no server replies.
-    /// The message names the part of the URL to check.
+    /// The message names the part of the URL to check. A `connect_timeout` in a PostgreSQL URL can
+    /// extend that time.
     ///
     /// # Cancel safety
     ///

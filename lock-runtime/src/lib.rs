@@ -24,7 +24,7 @@
 //! | `tower` | no | `ShieldLayer`, for axum and tonic: [`guide::cancellation`] |
 //! | `metrics` | no | metrics through the `metrics` crate: [`guide::operating`] |
 //! | `postgres` | no | URLs with `postgres://`, and transactions that are tied to a lease: [`guide::postgres`] |
-//! | `tls-ring`, `tls-aws-lc-rs`, `tls` | no | URLs with `rediss://` or `sslmode`: [`guide::servers`] |
+//! | `tls-ring`, `tls-aws-lc-rs`, `tls` | no | URLs with `rediss://` or `sslmode`; `postgres` includes `tls`, which has no crypto provider: [`guide::servers`] |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![cfg_attr(
     test,

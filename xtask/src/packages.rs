@@ -22,6 +22,8 @@ pub(crate) const ALL: &[Program] = &[
     POSTGRES[0],
     POSTGRES[1],
     POSTGRES[2],
+    // Certificates as the PostgreSQL manual creates them.
+    ("openssl", "openssl"),
     // The operator's page.
     ("chromium", "chromium"),
     ("chromedriver", "chromium-driver"),

@@ -18,8 +18,6 @@ use super::{Backend, invalid};
 use crate::background::clock::ClockSource;
 use crate::error::LockError;
 
-const SCHEMES: &str = "`memory://`, `redis://`, `rediss://`, `unix://`, `redis+sentinel://`, `redis+cluster://`, `redlock://` or `postgres://` (and `valkey` for `redis` in each)";
-
 #[derive(Clone)]
 pub(crate) enum BackendAddress {
     Url(String),
@@ -78,16 +76,18 @@ fn replace_valkey(url: &str) -> Cow<'_, str> {
 }
 
 fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, LockError> {
-    let scheme = match url.split_once("://") {
-        Some((scheme, _)) => scheme.to_ascii_lowercase(),
-        None => {
-            return Err(invalid(
-                "scheme",
-                format!("it is missing; start the URL with {SCHEMES}"),
-            ));
-        }
+    // Text such as libpq's `host=… password=…` is no scheme, and no error may quote it.
+    let Some((scheme, _)) = url.split_once("://").filter(|(scheme, _)| !scheme.contains(['=', '@'])) else {
+        return Err(invalid(
+            "scheme",
+            format!("it is missing; start the URL with {}", schemes()),
+        ));
     };
-    check_login(url)?;
+    let scheme = scheme.to_ascii_lowercase();
+    // PostgreSQL URLs follow the rules of libpq, which allow `?` and `#` in a password.
+    if !scheme.starts_with("postgres") {
+        check_login(url)?;
+    }
     match scheme.as_str() {
         "memory" => open_memory(&parse(url)?, settings),
         #[cfg(feature = "redis")]
@@ -118,8 +118,32 @@ fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, L
         scheme if scheme.starts_with("redis") || ["unix", "redlock"].contains(&scheme) => {
             Err(missing_feature("Redis", "redis"))
         }
-        _ => Err(invalid("scheme", format!("`{scheme}://` is unknown; use {SCHEMES}"))),
+        _ => Err(invalid(
+            "scheme",
+            format!("`{scheme}://` is unknown; use {}", schemes()),
+        )),
     }
+}
+
+/// Lists the schemes that the enabled features support.
+fn schemes() -> String {
+    let (redis, tls) = (cfg!(feature = "redis"), cfg!(feature = "tls"));
+    let schemes = [
+        ("`redis://`", redis),
+        ("`rediss://`", redis && tls),
+        ("`redis+sentinel://`", redis),
+        ("`redis+cluster://` (or `valkey` for `redis` in each)", redis),
+        ("`unix://`", redis),
+        ("`redlock://`", redis),
+        ("`postgres://`", cfg!(feature = "postgres")),
+    ];
+    let enabled: Vec<_> = schemes
+        .iter()
+        .filter(|scheme| scheme.1)
+        .map(|scheme| scheme.0)
+        .collect();
+    let or = if enabled.is_empty() { "" } else { " or " };
+    format!("{}{or}`memory://`", enabled.join(", "))
 }
 
 #[cfg(feature = "redis")]
@@ -201,11 +225,25 @@ mod tests {
     }
 
     #[test]
+    fn an_unknown_scheme_lists_only_the_schemes_that_are_compiled_in() {
+        let error = open_url("http://localhost", &BackendSettings::default()).err();
+        let error = error.expect("the URL is wrong").to_string();
+        assert!(error.contains("`memory://`"), "{error}");
+        assert_eq!(error.contains("`redlock://`"), cfg!(feature = "redis"));
+        assert_eq!(
+            error.contains("`rediss://`"),
+            cfg!(all(feature = "redis", feature = "tls"))
+        );
+        assert_eq!(error.contains("`postgres://`"), cfg!(feature = "postgres"));
+    }
+
+    #[test]
     fn no_error_shows_the_password() {
         for url in [
             "redis://u:s3cret@localhost:99999",
             "redis://u:s3cret@localhost/x",
             "what://u:s3cret@localhost",
+            "password=s3cret host=tcp://localhost",
             // A URL parser takes `1` for the port.
             "redis://u:1?s3cret@localhost",
             "redis+cluster://u:1?s3cret@a:1,b:2",

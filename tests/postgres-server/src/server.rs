@@ -104,6 +104,12 @@ impl PostgresServer {
         output(psql.args(["-c", sql])).unwrap_or_else(|error| panic!("{sql:.200}: {error}"))
     }
 
+    /// A command for the `psql` of the server's version, without arguments.
+    #[must_use]
+    pub fn psql() -> Command {
+        Command::new(find_program("psql"))
+    }
+
     /// Changes a setting, and restarts the server.
     pub fn set(&mut self, name: &str, value: &str) {
         self.sql(&format!("ALTER SYSTEM SET {name} = '{value}'"));

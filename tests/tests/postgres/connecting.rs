@@ -1,17 +1,34 @@
 //! URLs, passwords and TLS.
 
+use std::io::{Read as _, Write as _};
+use std::net::TcpListener;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use lock_runtime::{LockManager, Tls};
 use lock_test_postgres::{PgBouncer, PostgresServer};
-use lock_tests::Authority;
+use lock_tests::traces::Traces;
+use lock_tests::{Authority, eventually, spawn};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ServerConfig, ServerConnection};
 
 use crate::support::*;
 
 #[test]
 fn a_wrong_url_names_its_part_and_never_the_password() {
     for (url, part) in [
-        ("postgres://u:s3cret@/shop", "host"),
+        ("postgres://u:s3cret@[::1/shop", "host"),
+        ("postgres://u:s3cret%@h/shop", "user and password"),
+        ("postgres://u:1/a?s3cret=b@h/shop", "user and password"),
+        ("postgres://h?password=a@s3cret", "user and password"),
+        ("postgres://h/shop&password=s3cret", "database"),
+        ("postgres://h/shop?sslmode=require;password=s3cret", "query"),
+        ("postgres://h/shop?password=a&s3cret_ssl=b", "query"),
+        ("postgres://h/shop?pasword=s3cret", "query"),
+        ("postgres://h/shop?sslpassword=s3cret", "query"),
         ("postgres://u:s3cret@h:x/shop", "port"),
         ("postgres://u:a@s3cret@h/shop", "user and password"),
         ("postgres://u:a/s3cret@h/shop", "user and password"),
@@ -108,7 +125,7 @@ async fn tls_that_is_asked_for_is_required_and_verified() {
         "no encryption",
     );
     assert_says(
-        &LockManager::connect(format!("{url}?sslmode=require"))
+        &LockManager::connect(format!("{url}?sslmode=verify-full"))
             .await
             .unwrap_err(),
         "Tls::ca",
@@ -119,4 +136,143 @@ async fn tls_that_is_asked_for_is_required_and_verified() {
             .unwrap_err(),
         "not for this host name",
     );
+}
+
+#[test]
+fn a_security_parameter_that_is_misspelt_or_unsupported_is_refused_by_name() {
+    for query in [
+        "sslmod=require",
+        "ssl_mode=disable",
+        "SSLMODE=disable",
+        "slmode=disable",
+        "mode=verify-full",
+        "sslmode=verify_full",
+        "sslmode=verify-ca",
+        "sslrootcrt=ca.crt",
+        "sslrootcert=system&sslmode=require",
+        "chanel_bindng=prefer",
+        "channel_binding=required",
+        "ssl=1",
+        "tls=true",
+        "sslaccept=strict",
+        "sslcrl=revoked.crl",
+        "sslcertmode=require",
+        "sslnegotiation=direct",
+        "ssl_max_protocol_version=TLSv1.1",
+        "gssencmode=require",
+        "require_auth=scram-sha-256",
+        "requirepeer=postgres",
+    ] {
+        let error = LockManager::connect_lazy(format!("postgres://h/shop?{query}")).unwrap_err();
+        assert_says(&error, "URL: query:");
+        assert_says(&error, &format!("`{}`", query.split_once('=').unwrap().0));
+    }
+}
+
+#[test]
+fn the_parameters_of_other_clients_are_ignored_and_an_event_names_them() {
+    let traces = Traces::of_process();
+    let query =
+        "pgbouncer=true&statement-cache-capacity=0&options[search_path]=x&pool_mode=session&password=a&s3cret=b";
+    LockManager::connect_lazy(format!("postgres://h/shop?{query}")).unwrap();
+    let events = traces.events(|event| event.fields.say("`pgbouncer`"));
+    assert_eq!(
+        events[0].fields.get("parameters"),
+        "`pgbouncer`, `statement-cache-capacity`, `options[search_path]`, `pool_mode`, after `password`"
+    );
+}
+
+#[tokio::test]
+async fn connect_timeout_replaces_the_time_that_connect_waits_for_a_login() {
+    let server = PostgresServer::start();
+    server.pause();
+    let connect = |seconds| LockManager::connect(format!("{}?connect_timeout={seconds}", server.url()));
+    let patient = spawn(connect(600));
+    let usual = spawn(connect(0));
+    let started = Instant::now();
+    assert_says(&connect(1).await.unwrap_err(), "did not reply in time");
+    assert!(started.elapsed() >= SECOND);
+    assert_says(&usual.await.unwrap().unwrap_err(), "did not reply in time");
+    server.resume();
+    patient.await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn over_tls_waiters_listen_and_a_stuck_statement_is_cancelled() {
+    let mut server = PostgresServer::start();
+    let identity = Authority::new().identity(&[]);
+    server.write("server.crt", &identity.certificate);
+    server.write("server.key", &identity.key);
+    server.set("ssl", "on");
+    let locks = connect(&format!("{}?sslmode=require", server.url())).await;
+    let (guard, waiter) = (hold(&locks, "a").await, locks.clone());
+    let waiter = spawn(async move { drop(hold(&waiter, "a").await) });
+    // A manager that mistook the server for a pooler would not listen.
+    let listening = "SELECT count(*) FROM pg_stat_activity WHERE query = 'LISTEN distributed_lock'";
+    eventually("the manager listens", SOON, async || server.sql(listening) == "1").await;
+    drop(guard);
+    waiter.await.unwrap();
+    server.set("synchronous_standby_names", "*");
+    let log = server.folder().join("log");
+    eventually("a statement is cancelled", 3 * SOON, async || {
+        assert!(locks.lock("b").try_acquire().await.is_err());
+        let log = std::fs::read_to_string(&log).unwrap();
+        log.contains("canceling wait for synchronous replication due to user request")
+    })
+    .await;
+}
+
+/// Returns true if a client with this `sslmode` completes a handshake with a server that presents
+/// `certificate` and signs with `key`.
+async fn completes_handshake(mode: &str, certificate: &str, key: &str) -> bool {
+    #[allow(deprecated, reason = "the tests use ring, because AWS-LC is slow to build")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
+    let identity = CertifiedKey::new(
+        vec![CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap()],
+        provider.key_provider.load_private_key(key).unwrap(),
+    );
+    let config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!(
+        "postgres://{}?connect_timeout=60&sslmode={mode}",
+        listener.local_addr().unwrap()
+    );
+    let locks = LockManager::connect_lazy(url).unwrap();
+    let call = spawn(async move { locks.lock("a").wait(LONG).acquire().await.map(drop) });
+    let server = tokio::task::spawn_blocking(move || {
+        let (mut socket, _) = listener.accept().unwrap();
+        socket.read_exact(&mut [0; 8]).unwrap();
+        socket.write_all(b"S").unwrap();
+        let mut tls = ServerConnection::new(Arc::new(config)).unwrap();
+        tls.complete_io(&mut socket).is_ok()
+    });
+    let is_complete = server.await.unwrap();
+    call.abort();
+    is_complete
+}
+
+#[tokio::test]
+async fn a_server_must_have_the_key_of_its_certificate_even_if_the_certificate_is_not_verified() {
+    let authority = Authority::new();
+    let (current, wrong) = (authority.identity(&[]), authority.identity(&[]));
+    // Before version 3.2, OpenSSL creates a version 1 certificate here.
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(folder.path().join("key"), &current.key).unwrap();
+    let script = "openssl req -new -key key -subj /CN=db | openssl x509 -req -signkey key";
+    let mut shell = std::process::Command::new("sh");
+    let old = shell.args(["-c", script]).current_dir(&folder).output().unwrap().stdout;
+    for certificate in [&current.certificate, &String::from_utf8(old).unwrap()] {
+        for mode in ["prefer", "require"] {
+            for version in ["TLSv1.2", "TLSv1.3"] {
+                let mode = format!("{mode}&ssl_max_protocol_version={version}");
+                assert!(completes_handshake(&mode, certificate, &current.key).await, "{mode}");
+                assert!(!completes_handshake(&mode, certificate, &wrong.key).await, "{mode}");
+            }
+        }
+    }
 }

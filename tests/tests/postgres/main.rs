@@ -9,6 +9,7 @@
 )]
 
 mod connecting;
+mod like_psql;
 mod load;
 mod outages;
 mod prepared_jobs;

@@ -114,6 +114,7 @@ fn rustls_gets_a_crypto_provider_from_the_feature_that_names_it_only() {
     const TLS: [&str; 3] = ["rustls", "ring", "aws-lc-rs"];
     assert_eq!(needed("default", &TLS), [""; 0]);
     assert_eq!(needed("tls", &TLS), ["rustls"]);
+    assert_eq!(needed("postgres", &TLS), ["rustls"]);
     assert_eq!(needed("tls-ring", &TLS), ["rustls", "ring"]);
     assert_eq!(needed("tls-aws-lc-rs", &TLS), ["rustls", "aws-lc-rs"]);
 }

@@ -15,26 +15,62 @@ pub(crate) enum TcpError {
     Unreachable(io::Error),
 }
 
+/// The TCP options that detect a dead connection.
+#[derive(Clone, Copy)]
+#[cfg_attr(
+    not(target_os = "linux"),
+    allow(dead_code, reason = "other systems lack some options")
+)]
+pub(crate) struct Keepalive {
+    /// How long a connection is idle before the first probe. `None` turns probes off.
+    pub(crate) idle: Option<Duration>,
+    /// The time between probes. `None` is the system's default.
+    pub(crate) interval: Option<Duration>,
+    /// How many probes may be lost. `None` is the system's default.
+    pub(crate) count: Option<u32>,
+    /// How long sent data may stay unacknowledged, on Linux. Zero is the system's default.
+    pub(crate) user_timeout: Duration,
+}
+
+impl Default for Keepalive {
+    fn default() -> Self {
+        Self {
+            idle: Some(Duration::from_secs(10)),
+            interval: None,
+            count: None,
+            user_timeout: Duration::from_secs(5),
+        }
+    }
+}
+
 /// Connects to all addresses of `host` concurrently, and returns the first connection that
 /// succeeds.
-pub(crate) async fn tcp(host: &str, port: u16) -> Result<Box<dyn Stream>, TcpError> {
+pub(crate) async fn tcp(host: &str, port: u16, keepalive: Keepalive) -> Result<Box<dyn Stream>, TcpError> {
     let addresses = lookup_host((host, port)).await.map_err(TcpError::UnknownHost)?;
     let connecting: Vec<_> = addresses.map(|address| Box::pin(TcpStream::connect(address))).collect();
     if connecting.is_empty() {
         return Err(TcpError::UnknownHost(io::Error::other("it has no address")));
     }
     let (stream, _) = select_ok(connecting).await.map_err(TcpError::Unreachable)?;
-    set_keepalive(&stream).map_err(TcpError::Unreachable)?;
+    set_keepalive(&stream, keepalive).map_err(TcpError::Unreachable)?;
     Ok(Box::new(stream))
 }
 
 /// Sets the options that make a dead connection fail within seconds. Without them it takes minutes.
-fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
+fn set_keepalive(stream: &TcpStream, keepalive: Keepalive) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
-    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(Duration::from_secs(10)))?;
+    if let Some(idle) = keepalive.idle {
+        let probes = TcpKeepalive::new().with_time(idle);
+        #[cfg(any(target_os = "linux", target_os = "freebsd", target_os = "macos", windows))]
+        let probes = {
+            let probes = keepalive.interval.into_iter().fold(probes, TcpKeepalive::with_interval);
+            keepalive.count.into_iter().fold(probes, TcpKeepalive::with_retries)
+        };
+        socket.set_tcp_keepalive(&probes)?;
+    }
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    socket.set_tcp_user_timeout(Some(Duration::from_secs(5)))?;
+    socket.set_tcp_user_timeout(Some(keepalive.user_timeout))?;
     Ok(())
 }
 

@@ -59,9 +59,20 @@ pub(super) struct Connector {
     pub(super) data_loss_epoch: watch::Sender<u64>,
     /// True if the last connection attempt timed out. The next one then gets twice the timeout.
     pub(super) has_timed_out: AtomicBool,
+    /// True once a login has succeeded.
+    pub(super) has_connected: AtomicBool,
 }
 
 impl Connector {
+    /// Returns the URL's `connect_timeout` until the first login, and zero otherwise. A long
+    /// timeout gives a suspended server time to start. It does not apply to reconnects, because an
+    /// attempt that hangs would delay renewals after a failover.
+    pub(super) fn first_timeout(&self) -> Duration {
+        let timeout = self.endpoints.first().and_then(|endpoint| endpoint.connect_timeout);
+        let is_first = !self.has_connected.load(Ordering::Relaxed);
+        timeout.filter(|_| is_first).unwrap_or_default()
+    }
+
     async fn connect(&self) -> BackendResult<Connection> {
         let latency = self
             .background
@@ -72,7 +83,9 @@ impl Connector {
         // Scale the timeout with the latency: connecting and logging in take up to eight round
         // trips.
         let (longest, started) = (
-            (OPEN_TIMEOUT * (1 + u32::from(is_patient))).max(latency * 9),
+            (OPEN_TIMEOUT * (1 + u32::from(is_patient)))
+                .max(latency * 9)
+                .max(self.first_timeout()),
             Instant::now(),
         );
         let connection = Connection::open(&self.endpoints, &self.topics, longest)
@@ -81,6 +94,7 @@ impl Connector {
                 self.has_timed_out
                     .store(!is_patient && started.elapsed() >= longest, Ordering::Relaxed);
             })?;
+        self.has_connected.store(true, Ordering::Relaxed);
         match timeout(longest, self.prepare(&connection)).await {
             Ok(prepared) => prepared.map(|()| connection),
             Err(_) => {

@@ -10,22 +10,21 @@ use std::time::Duration;
 use futures_util::future::{try_join, try_join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde_json::Value;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSqlOwned, Type};
-use tokio_postgres::{AsyncMessage, Client, NoTls, Statement};
+use tokio_postgres::{AsyncMessage, Client, Statement};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::batch::{Batch, STATEMENTS};
+use super::cancel::{cancel, reported_process};
 use super::endpoint::Endpoint;
-use super::error::{classify, no_reply, unreadable_reply, wrong_part};
+use super::error::{classify, no_reply, unreadable_reply};
 use super::subscriptions::Subscriptions;
-use crate::backend::{Applied, BackendError, BackendErrorKind, BackendResult, REPLY_TIMEOUT};
+use crate::backend::{Applied, BackendError, BackendResult, REPLY_TIMEOUT};
 
 /// The timeout for connecting, logging in and the first reply.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_millis(3_500);
-const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two cancel requests, so that the server can start the next pipelined
 /// statement.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
@@ -72,8 +71,11 @@ impl Connection {
         topics: &Arc<Subscriptions>,
         longest: Duration,
     ) -> BackendResult<Self> {
-        let open = |endpoint| timeout(longest, Self::open_one(endpoint, topics));
-        let mut attempts: FuturesUnordered<_> = endpoints.iter().map(open).collect();
+        let mut attempts = FuturesUnordered::new();
+        for endpoint in endpoints {
+            let limit = longest.min(endpoint.connect_timeout.unwrap_or(longest));
+            attempts.push(timeout(limit, Self::open_one(endpoint, topics)));
+        }
         let mut reported = no_reply(Applied::No);
         while let Some(attempt) = attempts.next().await {
             match attempt {
@@ -86,20 +88,7 @@ impl Connection {
     }
 
     async fn open_one(endpoint: &Endpoint, topics: &Arc<Subscriptions>) -> BackendResult<Self> {
-        let mut config = endpoint.config.clone();
-        if let Some(credentials) = &endpoint.credentials {
-            let login = credentials.fetch(CREDENTIALS_TIMEOUT).await;
-            let (user, password) = login.map_err(|error| BackendError::transient(error.to_string()))?;
-            config.user(user).password(password);
-        }
-        let connected = config.connect_raw(endpoint.open_stream().await?, NoTls).await;
-        let (client, mut messages) = connected.map_err(classify).map_err(|mut failure| {
-            // A credentials provider may return a newer password on the next attempt.
-            if wrong_part(&failure).is_some() && endpoint.credentials.is_none() {
-                failure.kind = BackendErrorKind::Permanent;
-            }
-            failure
-        })?;
+        let (client, mut messages) = endpoint.log_in().await?;
         let is_unconfirmed = Arc::<AtomicBool>::default();
         let (warned, subscribers) = (Arc::clone(&is_unconfirmed), Arc::clone(topics));
         let driver = tokio::spawn(async move {
@@ -131,7 +120,7 @@ impl Connection {
         let process: i32 = row.try_get(2).map_err(classify)?;
         Ok(Self {
             had_schema: row.try_get(1).map_err(classify)?,
-            is_pooled: cancel_request(&client).await?.get(8..12) != Some(&process.to_be_bytes()),
+            is_pooled: reported_process(&client).await? != Some(process),
             round_trip,
             process,
             prepared: OnceLock::new(),
@@ -211,12 +200,7 @@ impl Connection {
     pub(super) fn abandon(self, statements: usize) {
         tokio::spawn(timeout(REPLY_TIMEOUT, async move {
             for _ in 0..statements {
-                let mut stream = self.endpoint.open_stream().await.ok()?;
-                stream.write_all(&cancel_request(&self.client).await.ok()?).await.ok()?;
-                stream.flush().await.ok()?;
-                // Wait for the server to close the stream, which confirms the cancel request. A
-                // pooler needs both connections open until then.
-                drop(stream.read_u8().await);
+                cancel(&self.client, &self.endpoint).await.ok()?;
                 sleep(CANCEL_INTERVAL).await;
             }
             // Moves all of `self` into this task, so that the connection stays open until here.
@@ -224,16 +208,4 @@ impl Connection {
             Some(())
         }));
     }
-}
-
-/// Builds the protocol's `CancelRequest` message: length, code, process id and key, 4 bytes each.
-async fn cancel_request(client: &Client) -> BackendResult<Vec<u8>> {
-    let mut message = Vec::new();
-    let stream = tokio::io::join(tokio::io::empty(), &mut message);
-    client
-        .cancel_token()
-        .cancel_query_raw(stream, NoTls)
-        .await
-        .map_err(classify)?;
-    Ok(message)
 }

@@ -1,120 +1,179 @@
-//! The servers of a `postgres://` URL, and the byte streams to them.
+//! The servers of a `postgres://` URL, and the login to each.
 
-use std::error::Error as _;
 use std::io;
-use std::path::Path;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use percent_encoding::percent_decode_str;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio_postgres::Config;
-use tokio_postgres::config::{Host, SslMode};
+use tokio::task::spawn_blocking;
+use tokio_postgres::config::SslMode;
+use tokio_postgres::tls::TlsStream;
+use tokio_postgres::{Client, Config, Connection};
 
+use super::encryption::{Encryption, Handshake};
+use super::error::{classify, depends_on_tls, wrong_part};
+use super::parameters::{Parameters, user_file};
+use super::password_file::PasswordFile;
 use crate::backend::net::credentials::Credentials;
-use crate::backend::net::socket::{self, TcpError};
+use crate::backend::net::socket::{self, Keepalive, TcpError};
 use crate::backend::net::stream::Stream;
-use crate::backend::net::tls::{self, TlsClient};
 use crate::backend::settings::BackendSettings;
-use crate::backend::{BackendError, BackendResult, cause, invalid};
+use crate::backend::{BackendError, BackendErrorKind, BackendResult, BoxFuture, cause};
 use crate::error::LockError;
 
 const DEFAULT_PORT: u16 = 5432;
-/// The protocol's `SSLRequest` message. The server replies `S` or `N`.
-const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
-const EXAMPLE: &str = "write for example `postgres://user:password@host:5432/database`";
+const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone)]
 pub(super) struct Endpoint {
-    host: Host,
+    /// A host name, an IP address, or the directory of a Unix socket.
+    address: String,
+    /// The name in the server's certificate. It differs from `address` if `hostaddr` is set.
+    pub(super) host: String,
     port: u16,
-    encryption: Encryption,
-    pub(super) config: Config,
-    pub(super) credentials: Option<Credentials>,
-}
-
-#[derive(Clone)]
-enum Encryption {
-    Off,
-    IfOffered(TlsClient),
-    Required(TlsClient),
+    keepalive: Keepalive,
+    /// The parameter `connect_timeout`, unless it is missing or 0.
+    pub(super) connect_timeout: Option<Duration>,
+    pub(super) encryption: Encryption,
+    config: Config,
+    credentials: Option<Credentials>,
+    /// `None` if the parameters contain a password.
+    password_file: Option<PasswordFile>,
 }
 
 impl Endpoint {
     /// Returns one endpoint for each host of the URL, and at least one.
     pub(super) fn parse(url: &str, settings: &BackendSettings) -> Result<Vec<Self>, LockError> {
-        let (scheme, rest) = url.split_once("://").unwrap_or_default();
-        if !matches!(&*scheme.to_ascii_lowercase(), "postgres" | "postgresql") {
-            return Err(invalid("scheme", format!("it is not `postgres://`; {EXAMPLE}")));
+        let parameters = Parameters::read(url)?;
+        let mut config = login_config(&parameters);
+        let servers = servers(&parameters)?;
+        let (keepalive, connect_timeout) = (keepalive(&parameters)?, seconds(&parameters, "connect_timeout")?);
+        let load_encryption = Encryption::configure(&parameters, settings.tls.as_ref(), &mut config)?;
+        let encryption = if servers.iter().all(|server| is_socket(server.address)) {
+            Encryption::OFF
+        } else {
+            load_encryption()?
+        };
+        if encryption.checks_host_name() && parameters.get("hostaddr").is_some() && parameters.get("host").is_none() {
+            return Err(parameters.invalid("hostaddr", "needs a `host` to compare the certificate with; add one"));
         }
-        let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
-        if address.matches('@').count() > 1 {
-            return Err(invalid("user and password", "they contain an `@`; encode it as `%40`"));
-        }
-        let (encryption, query) = parse_query(query, settings)?;
-        let mut config = format!("postgres://{address}?{query}")
-            .parse::<Config>()
-            .map_err(|error| {
-                let cause = error.source().map(ToString::to_string).unwrap_or_default();
-                invalid(
-                    if cause.contains("port") { "port" } else { "URL" },
-                    format!("{cause}; {EXAMPLE}"),
-                )
-            })?;
-        if config.get_hosts().is_empty() {
-            return Err(invalid("host", format!("it is missing; {EXAMPLE}")));
-        }
-        // Turn off tokio-postgres's TLS, because `open_stream` does the handshake itself.
-        config.ssl_mode(SslMode::Disable);
-        if config.get_application_name().is_none() {
-            config.application_name("distributed-lock");
-        }
-        let (hosts, ports) = (config.get_hosts(), config.get_ports());
-        if ports.len() > 1 && ports.len() != hosts.len() {
-            return Err(invalid(
-                "port",
-                format!("the numbers of hosts and ports differ; {EXAMPLE}"),
-            ));
-        }
-        let endpoint = |(index, host): (usize, &Host)| Self {
-            host: host.clone(),
-            port: *ports.get(index).or(ports.first()).unwrap_or(&DEFAULT_PORT),
-            encryption: encryption.clone(),
+        let endpoint = |Server { address, host, port }| Self {
+            address: address.to_owned(),
+            host: host.to_owned(),
+            port,
+            keepalive,
+            connect_timeout,
+            encryption: if is_socket(address) {
+                Encryption::OFF
+            } else {
+                encryption.clone()
+            },
             config: config.clone(),
             credentials: settings.credentials.clone(),
+            password_file: password_file(&parameters, &config, host, port),
         };
-        Ok(hosts.iter().enumerate().map(endpoint).collect())
+        Ok(servers.into_iter().map(endpoint).collect())
     }
 
+    /// Connects and logs in. With `sslmode=allow` or `prefer`, a rejected attempt is repeated with
+    /// the other choice about TLS, as in libpq.
+    pub(super) async fn log_in(
+        &self,
+    ) -> BackendResult<(
+        Client,
+        Connection<Box<dyn Stream>, impl TlsStream + Send + Unpin + use<>>,
+    )> {
+        let mut config = self.config.clone();
+        if let Some(credentials) = &self.credentials {
+            let login = credentials.fetch(CREDENTIALS_TIMEOUT).await;
+            let (user, password) = login.map_err(|error| BackendError::transient(error.to_string()))?;
+            config.user(user).password(password);
+        } else if let Some(file) = self.password_file.clone()
+            && let Ok(Some(password)) = spawn_blocking(move || file.password()).await
+        {
+            config.password(password);
+        }
+        let (first_mode, second_mode) = self.encryption.attempts();
+        let (first, began_tls) = match self.attempt(&mut config, first_mode).await {
+            Ok(connected) => return Ok(connected),
+            Err(failed) => failed,
+        };
+        // If the server offers no TLS, `prefer` has already tried without it.
+        let is_new = began_tls || first_mode == SslMode::Disable;
+        let Some(second_mode) = second_mode.filter(|_| is_new && depends_on_tls(&first)) else {
+            return Err(first);
+        };
+        // If both attempts fail, the one with TLS determines the kind of the error.
+        let (mut with_tls, without_tls) = match self.attempt(&mut config, second_mode).await {
+            Ok(connected) => {
+                if began_tls {
+                    tracing::warn!(
+                        reason = first.reason,
+                        "connected to PostgreSQL without TLS, because the attempt with TLS failed; `sslmode=verify-full` forbids that"
+                    );
+                }
+                return Ok(connected);
+            }
+            Err((second, _)) if began_tls => (first, second),
+            Err((second, true)) => (second, first),
+            Err((_, false)) => return Err(first),
+        };
+        if with_tls.reason != without_tls.reason {
+            with_tls.reason = format!("{}; and without TLS: {}", with_tls.reason, without_tls.reason);
+        }
+        Err(with_tls)
+    }
+
+    /// Makes one attempt to log in. An error comes with true if the server has agreed to TLS.
+    async fn attempt(
+        &self,
+        config: &mut Config,
+        mode: SslMode,
+    ) -> Result<
+        (
+            Client,
+            Connection<Box<dyn Stream>, impl TlsStream + Send + Unpin + use<>>,
+        ),
+        (BackendError, bool),
+    > {
+        let stream = self.open_stream().await.map_err(|failure| (failure, false))?;
+        let mut began_tls = false;
+        let handshake = Handshake(|stream| {
+            began_tls = true;
+            self.encryption.handshake(&self.host, stream)
+        });
+        // Without the box, the compiler cannot prove that this function's future is `Send`.
+        let connecting: BoxFuture<'_, _> = Box::pin(config.ssl_mode(mode).connect_raw(stream, handshake));
+        connecting.await.map_err(|error| {
+            let mut failure = classify(error);
+            // A credentials provider may return a newer password on the next attempt.
+            if wrong_part(&failure).is_some() && self.credentials.is_none() {
+                failure.kind = BackendErrorKind::Permanent;
+            }
+            (failure, began_tls)
+        })
+    }
+
+    /// Opens a socket, without TLS.
     pub(super) async fn open_stream(&self) -> BackendResult<Box<dyn Stream>> {
-        match &self.host {
-            Host::Tcp(host) => self.open_tcp(host).await.map_err(|error| self.unreachable(host, error)),
-            #[cfg(unix)]
-            Host::Unix(folder) => socket::unix(&folder.join(format!(".s.PGSQL.{}", self.port)))
-                .await
-                .map_err(|error| self.unreachable(&folder.to_string_lossy(), error)),
-        }
-    }
-
-    async fn open_tcp(&self, host: &str) -> io::Result<Box<dyn Stream>> {
-        let connected = socket::tcp(host, self.port).await;
-        let mut stream = connected.map_err(|(TcpError::UnknownHost(error) | TcpError::Unreachable(error))| error)?;
-        let (Encryption::IfOffered(tls) | Encryption::Required(tls)) = &self.encryption else {
-            return Ok(stream);
+        let connected = if is_socket(&self.address) {
+            // A leading `@` stands for the NUL that begins a name in Linux's abstract namespace.
+            let directory = match self.address.strip_prefix('@') {
+                Some(name) => format!("\0{name}"),
+                None => self.address.clone(),
+            };
+            socket::unix(Path::new(&format!("{directory}/.s.PGSQL.{}", self.port))).await
+        } else {
+            let connected = socket::tcp(&self.address, self.port, self.keepalive).await;
+            connected.map_err(|(TcpError::UnknownHost(error) | TcpError::Unreachable(error))| error)
         };
-        stream.write_all(&TLS_REQUEST).await?;
-        match (stream.read_u8().await?, &self.encryption) {
-            (b'S', _) => tls.connect(host, stream).await,
-            (b'N', Encryption::IfOffered(_)) => Ok(stream),
-            (b'N', _) => Err(io::Error::other(
-                "it offers no TLS, which `sslmode` or `.tls(…)` requires",
-            )),
-            _ => Err(io::Error::other("the reply is not from a PostgreSQL server")),
-        }
+        connected.map_err(|error| self.unreachable(error))
     }
 
-    fn unreachable(&self, host: &str, error: io::Error) -> BackendError {
-        let advice = tls::advice(&error).unwrap_or("check the server, and the host and port in the URL");
+    fn unreachable(&self, error: io::Error) -> BackendError {
         let failure = BackendError::transient(format!(
-            "cannot connect to PostgreSQL at {host}:{}{}; {advice}",
+            "cannot connect to PostgreSQL at {}:{}{}; check the server, and the host and port in the URL",
+            self.address,
             self.port,
             cause(&error)
         ));
@@ -125,69 +184,113 @@ impl Endpoint {
     }
 }
 
-/// Parses the TLS parameters, and returns the remaining ones for tokio-postgres.
-fn parse_query(query: &str, settings: &BackendSettings) -> Result<(Encryption, String), LockError> {
-    let (mut mode, mut certificates, mut client, mut others) =
-        ("prefer", settings.tls.clone(), (None, None), Vec::new());
-    for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
-        let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-        let read_file = || {
-            let path = percent_decode_str(value).decode_utf8_lossy();
-            std::fs::read(Path::new(&*path))
-                .map_err(|error| invalid("query", format!("cannot read `{name}` ({path}): {error}")))
+/// One entry of the lists `hostaddr`, `host` and `port`. The fields are those of [`Endpoint`].
+struct Server<'a> {
+    address: &'a str,
+    host: &'a str,
+    port: u16,
+}
+
+fn servers(parameters: &Parameters) -> Result<Vec<Server<'_>>, LockError> {
+    let [addresses, hosts, ports] = ["hostaddr", "host", "port"].map(|name| {
+        let entries = parameters.get(name).into_iter().flat_map(|list| list.split(','));
+        entries.collect::<Vec<_>>()
+    });
+    if !addresses.is_empty() && !hosts.is_empty() && addresses.len() != hosts.len() {
+        return Err(parameters.invalid("hostaddr", "must list one address for each host"));
+    }
+    let count = addresses.len().max(hosts.len()).max(1);
+    if ports.len() > 1 && ports.len() != count {
+        return Err(parameters.invalid("port", "must be one port, or list one port for each host"));
+    }
+    let server = |index: usize| {
+        let address = addresses.get(index).copied().filter(|address| !address.is_empty());
+        if address.is_some_and(|address| address.parse::<IpAddr>().is_err()) {
+            return Err(parameters.invalid("hostaddr", "must be an IP address; write a name in `host`"));
+        }
+        let host = hosts.get(index).copied().filter(|host| !host.is_empty());
+        let host = host.or(address).unwrap_or(default_host());
+        let port = match ports.get(index).or(ports.first()).filter(|port| !port.is_empty()) {
+            Some(port) => port.trim().parse().ok().filter(|port| *port != 0),
+            None => Some(DEFAULT_PORT),
         };
-        match (name, value) {
-            ("sslmode" | "ssl-mode", _) => mode = value,
-            ("sslrootcert", "system") => certificates = Some(certificates.unwrap_or_default()),
-            ("sslrootcert", _) => certificates = Some(certificates.unwrap_or_default().ca(read_file()?)),
-            ("sslcert", _) => client.0 = Some(read_file()?),
-            ("sslkey", _) => client.1 = Some(read_file()?),
-            ("host" | "port" | "user" | "password" | "dbname" | "options" | "application_name", _) => {
-                others.push(parameter)
-            }
-            // Accept and ignore these values, which match what the library does anyway.
-            ("target_session_attrs", "read-write" | "primary") | ("channel_binding", "disable" | "prefer") => {}
-            _ => {
-                // Do not print the name if it may be part of a password.
-                let which = if query.contains("password") || query.contains('@') {
-                    "a parameter".to_owned()
-                } else {
-                    format!("`{name}`")
-                };
-                return Err(invalid(
-                    "query",
-                    format!(
-                        "{which} is not supported; keep only `sslmode`, `sslrootcert`, `sslcert`, `sslkey`, `host`, `port`, `user`, `password`, `dbname`, `options` and `application_name`"
-                    ),
-                ));
-            }
-        }
-    }
-    match client {
-        (Some(certificate), Some(key)) => {
-            certificates = Some(certificates.unwrap_or_default().client(certificate, key))
-        }
-        (None, None) => {}
-        _ => return Err(invalid("query", "`sslcert` and `sslkey` must be set together")),
-    }
-    let encryption = match (mode, &certificates) {
-        ("disable", None) => Encryption::Off,
-        ("disable", Some(_)) => {
-            return Err(invalid(
-                "query",
-                "certificates are set, but `sslmode=disable`; write `sslmode=verify-full`",
-            ));
-        }
-        ("prefer", None) => TlsClient::unverified().map_or(Encryption::Off, Encryption::IfOffered),
-        ("prefer" | "require" | "verify-ca" | "verify-full", _) => {
-            Encryption::Required(TlsClient::new(certificates.as_ref())?)
-        }
-        _ => {
-            return Err(invalid(
-                "query",
-                "this `sslmode` is not supported; write `verify-full`, `prefer` or `disable`",
-            ));
-        }
+        Ok(Server {
+            address: address.unwrap_or(host),
+            host,
+            port: port.ok_or_else(|| parameters.invalid("port", "must be a number from 1 to 65535"))?,
+        })
     };
-    Ok((encryption, others.join("&")))
+    (0..count).map(server).collect()
+}
+
+/// libpq's default is chosen when it is built: the packages of Linux distributions use
+/// `/var/run/postgresql`, and other builds use `/tmp`.
+fn default_host() -> &'static str {
+    const PACKAGED: &str = "/var/run/postgresql";
+    if cfg!(not(unix)) {
+        "localhost"
+    } else if Path::new(PACKAGED).is_dir() {
+        PACKAGED
+    } else {
+        "/tmp"
+    }
+}
+
+fn is_socket(address: &str) -> bool {
+    address.starts_with(['/', '@'])
+}
+
+fn login_config(parameters: &Parameters) -> Config {
+    let mut config = Config::new();
+    let user = parameters.get("user").map(str::to_owned);
+    if let Some(user) = user.or_else(|| whoami::username().ok()) {
+        config.user(user);
+    }
+    if let Some(password) = parameters.get("password") {
+        config.password(password);
+    }
+    if let Some(dbname) = parameters.get("dbname") {
+        config.dbname(dbname);
+    }
+    if let Some(options) = parameters.get("options") {
+        config.options(options);
+    }
+    let fallback = parameters.get("fallback_application_name");
+    let application_name = parameters.get("application_name").or(fallback);
+    config.application_name(application_name.unwrap_or("distributed-lock"));
+    config
+}
+
+fn password_file(parameters: &Parameters, config: &Config, host: &str, port: u16) -> Option<PasswordFile> {
+    if config.get_password().is_some() {
+        return None;
+    }
+    let named = parameters.get("passfile").map(PathBuf::from);
+    let host = if host == default_host() { "localhost" } else { host };
+    let user = config.get_user()?;
+    Some(PasswordFile {
+        path: named.or_else(|| user_file(".pgpass", "pgpass.conf"))?,
+        login: [host, &port.to_string(), config.get_dbname().unwrap_or(user), user].map(str::to_owned),
+    })
+}
+
+fn keepalive(parameters: &Parameters) -> Result<Keepalive, LockError> {
+    let default = Keepalive::default();
+    let idle = seconds(parameters, "keepalives_idle")?.or(default.idle);
+    let is_on = parameters.number("keepalives")? != Some(0);
+    Ok(Keepalive {
+        idle: idle.filter(|_| is_on),
+        interval: seconds(parameters, "keepalives_interval")?,
+        count: parameters.number("keepalives_count")?.filter(|count| *count > 0),
+        user_timeout: match parameters.number("tcp_user_timeout")? {
+            Some(millis) => Duration::from_millis(millis.into()),
+            None => default.user_timeout,
+        },
+    })
+}
+
+/// Returns `None` for 0, which selects the default.
+fn seconds(parameters: &Parameters, name: &str) -> Result<Option<Duration>, LockError> {
+    let seconds = parameters.number(name)?.filter(|seconds| *seconds > 0);
+    Ok(seconds.map(|seconds| Duration::from_secs(seconds.into())))
 }

@@ -2,9 +2,11 @@
 //! PostgreSQL manual.
 
 use std::error::Error as _;
+use std::io;
 
 use tokio_postgres::Error;
 use tokio_postgres::error::Severity;
+use tokio_rustls::rustls;
 
 use crate::backend::BackendErrorKind::{Permanent, Transient};
 use crate::backend::net::tls;
@@ -41,11 +43,8 @@ pub(super) fn classify(error: Error) -> BackendError {
             )
         }
         None => {
-            let what = error
-                .source()
-                .and_then(tls::advice)
-                .unwrap_or("the connection to PostgreSQL failed");
             let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
+            let what = advice(&error, &cause);
             BackendError::new(Transient, Applied::Unknown, format!("{what} ({cause})"))
         }
     };
@@ -53,6 +52,50 @@ pub(super) fn classify(error: Error) -> BackendError {
         source: Some(error.into()),
         ..failure
     }
+}
+
+/// Explains an error that is not a reply of the server.
+fn advice(error: &Error, cause: &str) -> String {
+    let rustls = error
+        .source()
+        .and_then(|source| source.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref());
+    let advice = match rustls {
+        // The general advice for this error is about Redis URLs.
+        Some(rustls::Error::InvalidMessage(_)) => None,
+        _ => error.source().and_then(tls::advice),
+    };
+    match advice {
+        Some(advice) => advice
+            .replace("`Tls::ca`", "`sslrootcert` or `Tls::ca`")
+            .replace("`Tls::client`", "`sslcert` or `Tls::client`"),
+        None if cause == "server does not support TLS" => {
+            "PostgreSQL offers no TLS, which `sslmode`, `sslrootcert` or `.tls(…)` requires".to_owned()
+        }
+        None if cause == "server did not use channel binding" => {
+            "`channel_binding=require` needs TLS, and a role that logs in with SCRAM-SHA-256".to_owned()
+        }
+        None if is_tls_error(error) => "the TLS handshake with PostgreSQL failed".to_owned(),
+        None => "the connection to PostgreSQL failed".to_owned(),
+    }
+}
+
+/// tokio-postgres reveals the kind of an error only in its text.
+fn is_tls_error(error: &Error) -> bool {
+    error.to_string().contains("TLS handshake")
+}
+
+/// Returns true if the TLS handshake has failed or the server has rejected the login. An attempt
+/// with the other choice about TLS may then succeed.
+pub(super) fn depends_on_tls(failure: &BackendError) -> bool {
+    let error = failure
+        .source
+        .as_ref()
+        .and_then(|source| source.downcast_ref::<Error>());
+    error.is_some_and(|error| match error.code() {
+        // PgBouncer reports all its errors as 08P01.
+        Some(code) => code.code().starts_with("28") || code.code() == "08P01",
+        None => is_tls_error(error),
+    })
 }
 
 /// The part of the URL that is wrong, if the server refused a login because of it.

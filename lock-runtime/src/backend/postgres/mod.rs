@@ -2,7 +2,9 @@
 
 mod batch;
 mod batcher;
+mod cancel;
 mod connection;
+mod encryption;
 mod endpoint;
 mod error;
 #[cfg(feature = "queue")]
@@ -10,6 +12,8 @@ pub(crate) mod jobs;
 pub(crate) mod json;
 mod listener;
 pub(crate) mod lock_requests;
+mod parameters;
+mod password_file;
 pub(crate) mod schema;
 mod subscriptions;
 
@@ -139,6 +143,7 @@ impl PostgresBackend {
             background: background.clone(),
             data_loss_epoch: watch::Sender::new(0),
             has_timed_out: AtomicBool::new(false),
+            has_connected: AtomicBool::new(false),
         });
         let direct = settings
             .notifications_url
@@ -173,6 +178,9 @@ impl PostgresBackend {
     /// Opens the connections for locks and for renewals. The latter is opened now because the
     /// server may have no free connection when the first renewal is due.
     async fn connect(&self, timeout: Duration) -> BackendResult<()> {
+        // A longer `connect_timeout` extends the deadline. The extra second is for the schema.
+        let patience = self.database.connector.first_timeout();
+        let timeout = timeout.max(patience + Duration::from_secs(1));
         let deadline = self.deadline(timeout)?;
         // Retry a rejected login, because the `credentials` function may return a new password.
         let policy = |error: &BackendError| {

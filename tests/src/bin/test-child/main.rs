@@ -8,6 +8,7 @@
     reason = "a test that cannot go on fails, and says why"
 )]
 
+mod connect;
 mod contend;
 mod exit;
 mod lock;
@@ -24,11 +25,12 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments[..] {
+        ["connect", ref arguments @ ..] => connect::run(arguments),
         ["contend", ref arguments @ ..] => contend::run(arguments),
         ["exit", ref arguments @ ..] => exit::run(arguments),
         ["lock", ref arguments @ ..] => lock::run(arguments),
         ["queue", ref arguments @ ..] => queue::run(arguments),
-        _ => panic!("usage: contend | distributed-lock | exit | lock | queue, and its arguments"),
+        _ => panic!("usage: connect | contend | distributed-lock | exit | lock | queue, and its arguments"),
     }
     ExitCode::SUCCESS
 }

@@ -16,9 +16,12 @@ use tokio_rustls::rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
 };
 
-use super::{Tls, missing_feature};
+use super::Tls;
 use crate::backend::net::stream::Stream;
 use crate::error::LockError;
+
+/// Ends the error of a setting that requires TLS, if [`crypto_provider`] finds nothing.
+pub(crate) const NO_PROVIDER: &str = "this application has no crypto provider for rustls: call `CryptoProvider::install_default` first, or enable a built-in provider; in Cargo.toml, add `features = [\"tls-ring\"]` (or `tls-aws-lc-rs`) to `lock-runtime`";
 
 #[derive(Clone)]
 pub(crate) struct TlsClient(TlsConnector);
@@ -31,32 +34,15 @@ impl TlsClient {
     /// [`LockError::InvalidOption`] if a certificate cannot be used, [`LockError::InvalidUrl`] if
     /// there is no crypto provider.
     pub(crate) fn new(tls: Option<&Tls>) -> Result<Self, LockError> {
-        let provider = crypto_provider().ok_or_else(|| {
-            missing_feature(
-                "this application has no crypto provider for rustls: call `CryptoProvider::install_default` first, or enable a built-in provider",
-            )
-        })?;
+        let provider = crypto_provider().ok_or_else(|| crate::backend::invalid("scheme", NO_PROVIDER))?;
         let default = Tls::default();
         let tls = tls.unwrap_or(&default);
         let trusted = if tls.accepts_any_certificate {
-            tracing::warn!(
-                "any certificate is accepted: an attacker between this process and the server can read and change everything"
-            );
+            warn_of_any_certificate();
             None
         } else {
             Some(TrustedAuthorities::new(tls.ca.as_deref(), &provider)?)
         };
-        Self::with(tls, trusted, provider)
-    }
-
-    /// Creates a client that encrypts without verifying the certificate, like PostgreSQL's
-    /// `sslmode=prefer`. Returns `None` if there is no crypto provider.
-    #[cfg(feature = "postgres")]
-    pub(crate) fn unverified() -> Option<Self> {
-        Self::with(&Tls::default(), None, crypto_provider()?).ok()
-    }
-
-    fn with(tls: &Tls, trusted: Option<TrustedAuthorities>, provider: Arc<CryptoProvider>) -> Result<Self, LockError> {
         let verifier = Arc::new(Verifier {
             trusted,
             provider: Arc::clone(&provider),
@@ -69,16 +55,9 @@ impl TlsClient {
         let config = match &tls.client {
             None => config.with_no_client_auth(),
             Some((certificate, key)) => {
-                let is_encrypted = key.windows(9).any(|word| word == b"ENCRYPTED");
-                let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| {
-                    if is_encrypted {
-                        invalid("the client's private key is encrypted; decrypt it with `openssl pkey -in client.key`")
-                    } else {
-                        invalid_pem("client's private key")
-                    }
-                })?;
+                let (chain, key) = parse_identity(certificate, key)?;
                 config
-                    .with_client_auth_cert(parse_certificates(certificate, "client's certificate")?, key)
+                    .with_client_auth_cert(chain, key)
                     .map_err(|error| invalid(format!("the client's certificate and key cannot be used: {error}")))?
             }
         };
@@ -142,7 +121,7 @@ fn certificate_advice(error: &CertificateError) -> &'static str {
 
 /// Returns the provider that the application installed, or else the one that our features select,
 /// or else one that another crate has enabled.
-fn crypto_provider() -> Option<Arc<CryptoProvider>> {
+pub(crate) fn crypto_provider() -> Option<Arc<CryptoProvider>> {
     CryptoProvider::get_default()
         .cloned()
         .or_else(|| linked::provider().map(Arc::new))
@@ -227,33 +206,40 @@ struct TrustedAuthorities {
 
 impl TrustedAuthorities {
     fn new(ca: Option<&[u8]>, provider: &Arc<CryptoProvider>) -> Result<Self, LockError> {
-        let mut roots = RootCertStore::empty();
-        let named = match ca {
-            Some(pem) => parse_certificates(pem, "authority's certificate (`ca`)")?,
-            None => Vec::new(),
-        };
-        for certificate in &named {
-            roots
-                .add(certificate.clone())
-                .map_err(|error| invalid(format!("the authority's certificate (`ca`) cannot be used: {error}")))?;
-        }
-        if ca.is_none() {
-            let system = rustls_native_certs::load_native_certs();
-            // Skip certificates that rustls cannot parse; every system has some.
-            let (added, _) = roots.add_parsable_certificates(system.certs);
-            if added == 0 {
-                let errors: Vec<String> = system.errors.iter().map(ToString::to_string).collect();
-                return Err(invalid(format!(
-                    "this system trusts no certificate authority; install its package `ca-certificates`, or pass the server's authority to `Tls::ca` {}",
-                    errors.join("; ")
-                )));
-            }
-        }
+        let (roots, named) = load_roots(ca)?;
         let authorities = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
             .build()
             .map_err(|error| invalid(format!("the authorities' certificates cannot be used: {error}")))?;
         Ok(Self { authorities, named })
     }
+}
+
+/// Returns the authorities of `ca`, or else those of the system. Also returns the certificates of
+/// `ca`, in the same order.
+pub(super) fn load_roots(ca: Option<&[u8]>) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), LockError> {
+    let mut roots = RootCertStore::empty();
+    let named = match ca {
+        Some(pem) => parse_certificates(pem, "authority's certificate (`ca`)")?,
+        None => Vec::new(),
+    };
+    for certificate in &named {
+        roots
+            .add(certificate.clone())
+            .map_err(|error| invalid(format!("the authority's certificate (`ca`) cannot be used: {error}")))?;
+    }
+    if ca.is_none() {
+        let system = rustls_native_certs::load_native_certs();
+        // Skip certificates that rustls cannot parse; every system has some.
+        let (added, _) = roots.add_parsable_certificates(system.certs);
+        if added == 0 {
+            let errors: Vec<String> = system.errors.iter().map(ToString::to_string).collect();
+            return Err(invalid(format!(
+                "this system trusts no certificate authority; install its package `ca-certificates`, or pass the server's authority to `Tls::ca` {}",
+                errors.join("; ")
+            )));
+        }
+    }
+    Ok((roots, named))
 }
 
 /// Checks a server's certificate, and that the server has its private key.
@@ -311,6 +297,28 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
+pub(super) fn warn_of_any_certificate() {
+    tracing::warn!(
+        "any certificate is accepted: an attacker between this process and the server can read and change everything"
+    );
+}
+
+/// Parses the client's certificate chain and private key.
+pub(super) fn parse_identity(
+    certificate: &[u8],
+    key: &[u8],
+) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), LockError> {
+    let is_encrypted = key.windows(9).any(|word| word == b"ENCRYPTED");
+    let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| {
+        if is_encrypted {
+            invalid("the client's private key is encrypted; decrypt it with `openssl pkey -in client.key`")
+        } else {
+            invalid_pem("client's private key")
+        }
+    })?;
+    Ok((parse_certificates(certificate, "client's certificate")?, key))
+}
+
 fn parse_certificates(pem: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>, LockError> {
     match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
@@ -323,6 +331,6 @@ fn invalid_pem(what: &str) -> LockError {
 }
 
 /// Builds an error for the `tls` option. `reason` must not quote a certificate or key.
-fn invalid(reason: impl Into<String>) -> LockError {
+pub(super) fn invalid(reason: impl Into<String>) -> LockError {
     LockError::invalid_option(None, "tls", reason)
 }

@@ -2,13 +2,17 @@
 
 #[cfg(feature = "tls")]
 mod client;
+#[cfg(feature = "postgres")]
+pub(crate) mod libpq;
 
 use std::fmt;
 
+#[cfg(feature = "postgres")]
+pub(crate) use self::client::{NO_PROVIDER, crypto_provider};
 #[cfg(feature = "tls")]
 pub(crate) use self::client::{TlsClient, advice};
-use crate::backend::invalid;
-use crate::error::LockError;
+#[cfg(not(feature = "tls"))]
+use crate::{backend::invalid, error::LockError};
 
 /// TLS certificates for [`LockManagerBuilder::tls`](crate::LockManagerBuilder::tls), as PEM text.
 ///
@@ -64,13 +68,6 @@ impl fmt::Debug for Tls {
     }
 }
 
-fn missing_feature(what: &str) -> LockError {
-    invalid(
-        "scheme",
-        format!("{what}; in Cargo.toml, add `features = [\"tls-ring\"]` (or `tls-aws-lc-rs`) to `lock-runtime`"),
-    )
-}
-
 /// A stub for builds without the feature `tls`. `new` always fails.
 #[cfg(not(feature = "tls"))]
 #[derive(Clone)]
@@ -80,12 +77,10 @@ pub(crate) struct TlsClient;
 #[cfg(not(feature = "tls"))]
 impl TlsClient {
     pub(crate) fn new(_tls: Option<&Tls>) -> Result<Self, LockError> {
-        Err(missing_feature("TLS is not compiled in"))
-    }
-
-    #[cfg(feature = "postgres")]
-    pub(crate) fn unverified() -> Option<Self> {
-        None
+        Err(invalid(
+            "scheme",
+            "TLS is not compiled in; in Cargo.toml, add `features = [\"tls-ring\"]` (or `tls-aws-lc-rs`) to `lock-runtime`",
+        ))
     }
 
     pub(crate) async fn connect(

@@ -270,7 +270,7 @@ impl Endpoint {
             Address::Tcp { host, port } => {
                 let connected = match &self.network {
                     Some(network) => network.connect(host, *port).await.map_err(TcpError::Unreachable),
-                    None => socket::tcp(host, *port).await,
+                    None => socket::tcp(host, *port, socket::Keepalive::default()).await,
                 };
                 connected.map_err(|error| match error {
                     TcpError::UnknownHost(error) => {

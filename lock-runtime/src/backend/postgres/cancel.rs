@@ -1,0 +1,81 @@
+//! The protocol's `CancelRequest`, which travels on a connection of its own.
+
+use std::future::ready;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use futures_util::TryFutureExt;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
+use tokio_postgres::{CancelToken, Client};
+
+use super::encryption::Handshake;
+use super::endpoint::Endpoint;
+use super::error::classify;
+use crate::backend::net::stream::Stream;
+use crate::backend::{BackendFuture, BackendResult};
+
+/// Cancels the running statement of `client`, and waits until the server has taken the request.
+pub(super) async fn cancel(client: &Client, endpoint: &Endpoint) -> BackendResult<()> {
+    let stream = ClosedByServer(endpoint.open_stream().await?);
+    let handshake = Handshake(|stream: ClosedByServer<Box<dyn Stream>>| {
+        let secured = endpoint.encryption.handshake(&endpoint.host, stream.0);
+        secured.map_ok(ClosedByServer)
+    });
+    send(&client.cancel_token(), stream, handshake).await
+}
+
+/// Returns the process id that the server reported at login. tokio-postgres reveals it only in a
+/// cancel request, so this writes one to memory.
+pub(super) async fn reported_process(client: &Client) -> BackendResult<Option<i32>> {
+    let mut written = Vec::new();
+    // `S` is the reply with which a server agrees to TLS. The handshake is skipped.
+    let stream = tokio::io::join(&b"S"[..], &mut written);
+    let handshake = Handshake(|stream| ready(Ok(ClosedByServer(stream))));
+    send(&client.cancel_token(), stream, handshake).await?;
+    // The request ends with the process id and the key, 4 bytes each.
+    let process = written.last_chunk::<8>().and_then(|end| end.first_chunk());
+    Ok(process.copied().map(i32::from_be_bytes))
+}
+
+/// The future is boxed, because the compiler cannot prove that it is `Send` inside an async
+/// function.
+fn send<'a, S, T>(token: &'a CancelToken, stream: S, handshake: T) -> BackendFuture<'a, ()>
+where
+    S: Stream + 'a,
+    T: TlsConnect<S, Stream: Send, Future: Send> + Send + 'a,
+{
+    Box::pin(token.cancel_query_raw(stream, handshake).map_err(classify))
+}
+
+/// A stream whose shutdown waits for the server to close it, which confirms a cancel request. A
+/// pooler drops the request if the client closes the stream first.
+struct ClosedByServer<S>(S);
+
+impl<S: AsyncRead + Unpin> AsyncRead for ClosedByServer<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(cx, buffer)
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClosedByServer<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // An error also means that the server has closed the stream.
+        self.poll_read(cx, &mut ReadBuf::new(&mut [0])).map(|_| Ok(()))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream for ClosedByServer<S> {
+    fn channel_binding(&self) -> ChannelBinding {
+        ChannelBinding::none()
+    }
+}

@@ -1,0 +1,286 @@
+//! Decides from the connection parameters whether to use TLS, and what to verify. The rules are
+//! those of "SSL Support" in libpq's manual, with the exceptions that `guide::postgres` lists.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use tokio_postgres::Config;
+use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
+use tokio_postgres::tls::{MakeTlsConnect, TlsConnect, TlsStream};
+use tokio_postgres_rustls::MakeRustlsConnect;
+use tokio_rustls::rustls::SupportedProtocolVersion;
+use tokio_rustls::rustls::version::{TLS12, TLS13};
+
+use super::parameters::{Parameters, Source, user_file};
+use super::password_file::is_accessible;
+use crate::backend::invalid;
+use crate::backend::net::stream::Stream;
+use crate::backend::net::tls::libpq::{Verify, client_config};
+use crate::backend::net::tls::{NO_PROVIDER, Tls, crypto_provider};
+use crate::error::LockError;
+
+/// The values of `sslmode`, from the weakest to the strongest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Mode {
+    Disable,
+    Allow,
+    Prefer,
+    Require,
+    VerifyCa,
+    VerifyFull,
+}
+
+const MODES: &[(&str, Mode)] = &[
+    ("verify-full", Mode::VerifyFull),
+    ("verify-ca", Mode::VerifyCa),
+    ("require", Mode::Require),
+    ("prefer", Mode::Prefer),
+    ("allow", Mode::Allow),
+    ("disable", Mode::Disable),
+];
+
+/// The TLS settings that all TCP hosts of a URL share.
+#[derive(Clone)]
+pub(super) struct Encryption {
+    mode: Mode,
+    /// `None` if `mode` is `Disable`.
+    client: Option<MakeRustlsConnect>,
+}
+
+impl Encryption {
+    /// No TLS. As in libpq, this also applies to Unix sockets in every `sslmode`.
+    pub(super) const OFF: Self = Self {
+        mode: Mode::Disable,
+        client: None,
+    };
+
+    /// Validates the TLS parameters, and copies those that tokio-postgres enforces to `config`.
+    /// Returns a function that reads the certificates, which a URL with only Unix sockets does not
+    /// need. `builder` is the value of `LockManagerBuilder::tls`.
+    pub(super) fn configure<'a>(
+        parameters: &'a Parameters,
+        builder: Option<&'a Tls>,
+        config: &mut Config,
+    ) -> Result<impl FnOnce() -> Result<Self, LockError> + use<'a>, LockError> {
+        let mode = mode(parameters, builder)?;
+        let bindings = [
+            ("require", ChannelBinding::Require),
+            ("prefer", ChannelBinding::Prefer),
+            ("disable", ChannelBinding::Disable),
+        ];
+        let binding = parameters.choice("channel_binding", &bindings)?;
+        config.channel_binding(binding.unwrap_or(ChannelBinding::Prefer));
+        if parameters.choice("sslnegotiation", &[("postgres", false), ("direct", true)])? == Some(true) {
+            if mode < Mode::Require {
+                return Err(parameters.invalid("sslnegotiation", "is `direct`; add `sslmode=verify-full`"));
+            }
+            config.ssl_negotiation(SslNegotiation::Direct);
+        }
+        let versions = versions(parameters)?;
+        Ok(move || {
+            if mode == Mode::Disable {
+                return Ok(Self::OFF);
+            }
+            let Some(provider) = crypto_provider() else {
+                let problem = format!("requires TLS, but {NO_PROVIDER}");
+                return match (builder, parameters.get("sslmode")) {
+                    (Some(_), _) => Err(LockError::invalid_option(None, "tls", format!("it {problem}"))),
+                    (None, Some(_)) if mode >= Mode::Require => Err(parameters.invalid("sslmode", &problem)),
+                    _ if mode >= Mode::Require => Err(parameters.invalid("sslrootcert", &problem)),
+                    _ if binding == Some(ChannelBinding::Require) => {
+                        Err(parameters.invalid("channel_binding", &problem))
+                    }
+                    _ => Ok(Self::OFF),
+                };
+            };
+            let tls = Tls {
+                ca: root_certificates(parameters, builder)?,
+                client: client_certificate(parameters, builder)?,
+                accepts_any_certificate: builder.is_some_and(|tls| tls.accepts_any_certificate),
+            };
+            let verify = match (mode, &tls.ca) {
+                (Mode::VerifyFull, _) => Verify::ChainAndName,
+                (_, Some(_)) => Verify::Chain,
+                // Anybody can get a certificate from a public authority, so the chain alone would
+                // prove nothing.
+                (Mode::VerifyCa, None) if builder.is_some() => Verify::ChainAndName,
+                (Mode::VerifyCa, None) => {
+                    let problem = "is `verify-ca`, which needs a root certificate; add `sslrootcert=FILE`, or write `verify-full` to trust the authorities of the system";
+                    return Err(parameters.invalid("sslmode", problem));
+                }
+                (_, None) => Verify::Nothing,
+            };
+            if verify != Verify::Nothing && builder.is_none() && default_file("root.crl").is_some() {
+                let problem =
+                    "defaults to `~/.postgresql/root.crl`, but revocation lists are not supported; move that file away";
+                return Err(parameters.invalid("sslcrl", problem));
+            }
+            let mut client = client_config(&tls, verify, &versions, &provider).map_err(|error| match error {
+                LockError::InvalidOption { reason, .. } if builder.is_none() => invalid(
+                    "query",
+                    format!("check `sslrootcert`, `sslcert` and `sslkey`: {reason}"),
+                ),
+                error => error,
+            })?;
+            client.enable_sni = parameters.get("sslsni").is_none_or(|value| value.starts_with('1'));
+            // Servers require this protocol name with `sslnegotiation=direct`.
+            client.alpn_protocols = vec![b"postgresql".to_vec()];
+            Ok(Self {
+                mode,
+                client: Some(MakeRustlsConnect::new(client)),
+            })
+        })
+    }
+
+    /// Returns how to connect first, and how to connect if the server rejects that.
+    pub(super) fn attempts(&self) -> (SslMode, Option<SslMode>) {
+        match self.mode {
+            Mode::Disable => (SslMode::Disable, None),
+            Mode::Allow => (SslMode::Disable, Some(SslMode::Require)),
+            Mode::Prefer => (SslMode::Prefer, Some(SslMode::Disable)),
+            Mode::Require | Mode::VerifyCa | Mode::VerifyFull => (SslMode::Require, None),
+        }
+    }
+
+    pub(super) fn checks_host_name(&self) -> bool {
+        self.mode == Mode::VerifyFull
+    }
+
+    /// Performs the TLS handshake with `host`, after tokio-postgres has negotiated it.
+    pub(super) fn handshake(
+        &self,
+        host: &str,
+        stream: Box<dyn Stream>,
+    ) -> impl Future<Output = io::Result<impl TlsStream + Send + Unpin + use<>>> + Send + use<> {
+        let started = self.client.clone().map(|mut client| {
+            let Ok(connector) = MakeTlsConnect::<Box<dyn Stream>>::make_tls_connect(&mut client, host);
+            connector.connect(stream)
+        });
+        async { started.ok_or(io::ErrorKind::Unsupported)?.await }
+    }
+}
+
+/// Adapts a function to [`TlsConnect`], so that the caller can observe or wrap the handshake.
+pub(super) struct Handshake<F>(pub(super) F);
+
+impl<S, F, R, T> TlsConnect<S> for Handshake<F>
+where
+    F: FnOnce(S) -> R,
+    R: Future<Output = io::Result<T>>,
+    T: TlsStream + Unpin,
+{
+    type Stream = T;
+    type Error = io::Error;
+    type Future = R;
+
+    fn connect(self, stream: S) -> R {
+        self.0(stream)
+    }
+}
+
+fn mode(parameters: &Parameters, builder: Option<&Tls>) -> Result<Mode, LockError> {
+    let written = parameters.choice("sslmode", MODES)?;
+    if builder.is_some() {
+        return match written.filter(|_| parameters.source("sslmode") == Some(Source::Url)) {
+            Some(Mode::Disable) => Err(parameters.invalid(
+                "sslmode",
+                "is `disable`, but certificates are set with `.tls(…)`; write `sslmode=verify-full`",
+            )),
+            Some(Mode::VerifyCa) => Ok(Mode::VerifyCa),
+            _ => Ok(Mode::VerifyFull),
+        };
+    }
+    // A root certificate asks for verification. Only an `sslmode` from the same or a greater source
+    // can weaken that, so `PGSSLMODE` never weakens a URL.
+    if parameters.source("sslrootcert") > parameters.source("sslmode") {
+        return Ok(Mode::VerifyFull);
+    }
+    if parameters.get("sslrootcert") == Some("system") && written != Some(Mode::VerifyFull) {
+        return Err(parameters.invalid("sslrootcert", "is `system`, which needs `sslmode=verify-full`"));
+    }
+    Ok(written.unwrap_or(Mode::Prefer))
+}
+
+fn versions(parameters: &Parameters) -> Result<Vec<&'static SupportedProtocolVersion>, LockError> {
+    let minor = |name, default| {
+        let Some(value) = parameters.get(name) else {
+            return Ok(default);
+        };
+        let versions = ["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"];
+        let position = versions.iter().position(|version| version.eq_ignore_ascii_case(value));
+        position.ok_or_else(|| parameters.invalid(name, "has an unknown value; write `TLSv1.2` or `TLSv1.3`"))
+    };
+    let range = minor("ssl_min_protocol_version", 2)?..=minor("ssl_max_protocol_version", 3)?;
+    let supported = [(3, &TLS13), (2, &TLS12)].into_iter();
+    let versions: Vec<_> = supported
+        .filter_map(|(minor, version)| range.contains(&minor).then_some(version))
+        .collect();
+    if versions.is_empty() {
+        return Err(parameters.invalid(
+            "ssl_max_protocol_version",
+            "is below TLS 1.2 or below `ssl_min_protocol_version`; write `TLSv1.3`",
+        ));
+    }
+    Ok(versions)
+}
+
+/// Returns `None` if no root certificate is given, or if it is `system`.
+fn root_certificates(parameters: &Parameters, builder: Option<&Tls>) -> Result<Option<Vec<u8>>, LockError> {
+    match builder {
+        // The environment must not change whom the application trusts.
+        Some(tls) if parameters.source("sslrootcert") != Some(Source::Url) => Ok(tls.ca.clone()),
+        _ if parameters.get("sslrootcert") == Some("system") => Ok(builder.and_then(|tls| tls.ca.clone())),
+        _ => read(parameters, "sslrootcert", "root.crt"),
+    }
+}
+
+/// Returns the client's certificate and private key.
+fn client_certificate(parameters: &Parameters, builder: Option<&Tls>) -> Result<Option<(Vec<u8>, Vec<u8>)>, LockError> {
+    if let Some(client) = builder.and_then(|tls| tls.client.clone())
+        && parameters.source("sslcert") != Some(Source::Url)
+    {
+        return Ok(Some(client));
+    }
+    if parameters.get("sslcertmode") == Some("disable") {
+        return Ok(None);
+    }
+    let Some(certificate) = read(parameters, "sslcert", "postgresql.crt")? else {
+        return match parameters.get("sslkey") {
+            Some(_) => Err(parameters.invalid("sslkey", "has no certificate; add `sslcert=FILE`")),
+            None => Ok(None),
+        };
+    };
+    let key = read(parameters, "sslkey", "postgresql.key")?;
+    let key = key.ok_or_else(|| parameters.invalid("sslcert", "has no private key; add `sslkey=FILE`"))?;
+    if let Some(path) = path(parameters, "sslkey", "postgresql.key").filter(|path| is_accessible(path, 0o007)) {
+        tracing::warn!(
+            path = %path.display(),
+            "every user of this machine can access the private key for PostgreSQL; run `chmod 600` on it"
+        );
+    }
+    Ok(Some((certificate, key)))
+}
+
+/// Reads the file that the parameter `name` names, or else the file `default` if it exists. Unlike
+/// libpq, this fails if a named file is missing, because a typo must not turn verification off.
+fn read(parameters: &Parameters, name: &str, default: &str) -> Result<Option<Vec<u8>>, LockError> {
+    // sqlx accepts PEM text in place of a path. An error must not quote such a private key.
+    if let Some(pem) = parameters.get(name).filter(|value| value.contains("-----BEGIN")) {
+        return Ok(Some(pem.into()));
+    }
+    let unreadable = |path: &Path, error| {
+        let problem = format!("names a file that cannot be read ({}): {error}", path.display());
+        parameters.invalid(name, &problem)
+    };
+    let read = |path: PathBuf| fs::read(&path).map_err(|error| unreadable(&path, error));
+    path(parameters, name, default).map(read).transpose()
+}
+
+fn path(parameters: &Parameters, name: &str, default: &str) -> Option<PathBuf> {
+    let named = parameters.get(name).map(PathBuf::from);
+    named.or_else(|| default_file(default))
+}
+
+fn default_file(name: &str) -> Option<PathBuf> {
+    user_file(&format!(".postgresql/{name}"), name).filter(|path| path.exists())
+}

@@ -1,0 +1,405 @@
+//! The connection parameters, from the URL, the service file and the `PG*` variables. The rules are
+//! those of libpq: see "Connection Strings" and "Environment Variables" in the PostgreSQL manual.
+//!
+//! The parser of tokio-postgres does not fit, because it knows only a third of the parameters, and
+//! does not tell which ones were left out. No error of this module quotes a value, because a
+//! password with an unescaped character can end up in any part of the URL.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::{env, fs};
+
+use percent_encoding::percent_decode_str;
+
+use crate::backend::invalid;
+use crate::error::LockError;
+
+const EXAMPLE: &str = "write for example `postgres://user:password@host:5432/database?sslmode=verify-full`";
+
+/// The parameters of libpq that this library knows, each with its environment variable.
+const KNOWN: &[(&str, Option<&str>)] = &[
+    ("application_name", Some("PGAPPNAME")),
+    ("channel_binding", Some("PGCHANNELBINDING")),
+    ("connect_timeout", Some("PGCONNECT_TIMEOUT")),
+    ("dbname", Some("PGDATABASE")),
+    ("fallback_application_name", None),
+    ("gssencmode", Some("PGGSSENCMODE")),
+    ("host", Some("PGHOST")),
+    ("hostaddr", Some("PGHOSTADDR")),
+    ("keepalives", None),
+    ("keepalives_count", None),
+    ("keepalives_idle", None),
+    ("keepalives_interval", None),
+    ("load_balance_hosts", Some("PGLOADBALANCEHOSTS")),
+    ("min_protocol_version", Some("PGMINPROTOCOLVERSION")),
+    ("options", Some("PGOPTIONS")),
+    ("passfile", Some("PGPASSFILE")),
+    ("password", Some("PGPASSWORD")),
+    ("port", Some("PGPORT")),
+    ("replication", None),
+    ("require_auth", Some("PGREQUIREAUTH")),
+    ("requirepeer", Some("PGREQUIREPEER")),
+    ("service", Some("PGSERVICE")),
+    ("ssl_max_protocol_version", Some("PGSSLMAXPROTOCOLVERSION")),
+    ("ssl_min_protocol_version", Some("PGSSLMINPROTOCOLVERSION")),
+    ("sslcert", Some("PGSSLCERT")),
+    ("sslcertmode", Some("PGSSLCERTMODE")),
+    ("sslcrl", Some("PGSSLCRL")),
+    ("sslcrldir", Some("PGSSLCRLDIR")),
+    ("sslkey", Some("PGSSLKEY")),
+    ("sslmode", Some("PGSSLMODE")),
+    ("sslnegotiation", Some("PGSSLNEGOTIATION")),
+    ("sslpassword", None),
+    ("sslrootcert", Some("PGSSLROOTCERT")),
+    ("sslsni", Some("PGSSLSNI")),
+    ("target_session_attrs", Some("PGTARGETSESSIONATTRS")),
+    ("tcp_user_timeout", None),
+    ("user", Some("PGUSER")),
+];
+
+/// Parameters that this library cannot honour, with the values that ask for nothing, and advice.
+const UNSUPPORTED: &[(&str, &[&str], &str)] = &[
+    ("gssencmode", &["disable", "prefer"], "write `disable`, and use TLS"),
+    ("load_balance_hosts", &["disable", "random"], "leave it out"),
+    ("min_protocol_version", &["3.0"], "write `3.0`"),
+    ("replication", &["", "0", "false", "no", "off"], "leave it out"),
+    (
+        "require_auth",
+        &[""],
+        "leave it out; `channel_binding=require` enforces SCRAM",
+    ),
+    ("requirepeer", &[""], "leave it out"),
+    ("sslcertmode", &["allow", "disable"], "write `allow` or `disable`"),
+    ("sslcrl", &[""], "leave it out"),
+    ("sslcrldir", &[""], "leave it out"),
+    (
+        "sslpassword",
+        &[""],
+        "leave it out, and decrypt the key with `openssl pkey -in client.key`",
+    ),
+    (
+        "target_session_attrs",
+        &["any", "prefer-standby", "primary", "read-write"],
+        "locks need the primary, so write `read-write`",
+    ),
+];
+
+/// Parameters of libpq that only look as if they protected the connection. Servers no longer
+/// compress, and a login with GSSAPI fails anyway.
+const WITHOUT_EFFECT: &[&str] = &["gssdelegation", "gsslib", "krbsrvname", "sslcompression"];
+
+/// An unknown parameter is about security if its name contains one of these.
+const SECURITY_WORDS: &[&str] = &[
+    "auth", "binding", "cert", "crypt", "gss", "kerberos", "krb", "passw", "pwd", "require", "sasl", "scram", "secur",
+    "ssl", "tls", "trust", "verif",
+];
+
+/// An unknown parameter is also about security if its name is at most two typos from one of these.
+const SECURITY_NAMES: &[&str] = &[
+    "channel_binding",
+    "gssencmode",
+    "passfile",
+    "password",
+    "sslcert",
+    "sslcrl",
+    "sslkey",
+    "sslmode",
+    "sslrootcert",
+];
+
+/// Where a value comes from. A greater source overrides a lesser one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Source {
+    Environment,
+    ServiceFile,
+    Url,
+}
+
+/// Has no `Debug`, because it contains the password.
+#[derive(Default)]
+pub(super) struct Parameters {
+    values: HashMap<&'static str, (String, Source)>,
+    /// The names of the parameters that are meant for other clients.
+    ignored: Vec<String>,
+}
+
+impl Parameters {
+    /// Parses `url`, and takes what it leaves out from the service file and the environment.
+    pub(super) fn read(url: &str) -> Result<Self, LockError> {
+        let mut parameters = Self::default();
+        parameters.read_url(url)?;
+        parameters.read_environment();
+        parameters.read_service_file()?;
+        for (name, harmless, advice) in UNSUPPORTED {
+            if parameters.raw(name).is_some_and(|value| !harmless.contains(&value)) {
+                return Err(parameters.invalid(name, &format!("has a value that is not supported; {advice}")));
+            }
+        }
+        // The server's error would quote these values.
+        for name in ["host", "dbname", "user"] {
+            let value = parameters.get(name).unwrap_or_default();
+            if value.to_ascii_lowercase().contains("password=") {
+                return Err(parameters.invalid(name, &format!("contains another parameter; {EXAMPLE}")));
+            }
+        }
+        if !parameters.ignored.is_empty() {
+            tracing::info!(
+                parameters = parameters.ignored.join(", "),
+                "ignoring parameters of the PostgreSQL URL that this library does not use"
+            );
+        }
+        Ok(parameters)
+    }
+
+    /// Returns the value, unless it is missing or empty. An empty value selects the default.
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
+        self.raw(name).filter(|value| !value.is_empty())
+    }
+
+    fn raw(&self, name: &str) -> Option<&str> {
+        self.values.get(name).map(|(value, _)| value.as_str())
+    }
+
+    /// Returns where the value of [`get`](Self::get) comes from.
+    pub(super) fn source(&self, name: &str) -> Option<Source> {
+        self.get(name).and(self.values.get(name)).map(|(_, source)| *source)
+    }
+
+    /// Returns the meaning of a value that must be one of `choices`.
+    pub(super) fn choice<T: Copy>(&self, name: &str, choices: &[(&str, T)]) -> Result<Option<T>, LockError> {
+        let Some(value) = self.raw(name) else { return Ok(None) };
+        if let Some((_, meaning)) = choices.iter().find(|(word, _)| *word == value) {
+            return Ok(Some(*meaning));
+        }
+        let words: Vec<_> = choices.iter().map(|(word, _)| format!("`{word}`")).collect();
+        Err(self.invalid(
+            name,
+            &format!("has an unknown value; write one of {}", words.join(", ")),
+        ))
+    }
+
+    /// Returns a whole number. A negative number counts as 0.
+    pub(super) fn number(&self, name: &str) -> Result<Option<u32>, LockError> {
+        match self.raw(name).map(|value| value.trim().parse::<i32>()) {
+            None => Ok(None),
+            Some(Ok(number)) => Ok(Some(u32::try_from(number).unwrap_or(0))),
+            Some(Err(_)) => Err(self.invalid(name, "must be a whole number without a unit, such as `10`")),
+        }
+    }
+
+    /// Builds an error that names the parameter as the user has written it, followed by `problem`.
+    pub(super) fn invalid(&self, name: &str, problem: &str) -> LockError {
+        let variable = KNOWN.iter().find(|known| known.0 == name).and_then(|known| known.1);
+        match (self.values.get(name), variable) {
+            (Some((_, Source::Environment)), Some(variable)) => {
+                invalid("environment", format!("`{variable}` (`{name}`) {problem}"))
+            }
+            (Some((_, Source::ServiceFile)), _) => invalid("service file", format!("`{name}` {problem}")),
+            _ => {
+                let part = match name {
+                    "host" | "hostaddr" => "host",
+                    "port" => "port",
+                    "dbname" => "database",
+                    "user" => "user and password",
+                    _ => "query",
+                };
+                invalid(part, format!("`{name}` {problem}"))
+            }
+        }
+    }
+
+    /// Stores a value, unless a greater source has set one. Within one source, the last value wins.
+    fn set(&mut self, name: &'static str, value: String, source: Source) {
+        if self.values.get(name).is_none_or(|(_, earlier)| *earlier <= source) {
+            self.values.insert(name, (value, source));
+        }
+    }
+
+    /// Stores a parameter under libpq's name, or else ignores or rejects it. `shown` stands for the
+    /// name in errors and events.
+    fn add(&mut self, (name, value): (&str, String), shown: &str, source: Source) -> Result<(), LockError> {
+        let (name, value) = match (name, value.as_str()) {
+            ("ssl", "true") | ("requiressl", "1") => ("sslmode", "require".to_owned()),
+            ("requiressl", "0") => ("sslmode", "prefer".to_owned()),
+            // These are the spellings of sqlx and tokio-postgres.
+            ("ssl-mode", _) => ("sslmode", value.to_ascii_lowercase()),
+            ("ssl-root-cert" | "ssl-ca", _) => ("sslrootcert", value),
+            ("ssl-cert", _) => ("sslcert", value),
+            ("ssl-key", _) => ("sslkey", value),
+            ("keepalives_retries", _) => ("keepalives_count", value),
+            _ => (name, value),
+        };
+        if let Some(name) = known(name) {
+            self.set(name, value, source);
+        } else if is_about_security(name, &value) {
+            return Err(invalid(
+                if source == Source::Url { "query" } else { "service file" },
+                format!(
+                    "the parameter {shown} seems to be about security, but is misspelt or not supported; use `sslmode`, `sslrootcert`, `sslcert`, `sslkey`, `channel_binding` or `password`"
+                ),
+            ));
+        } else {
+            self.ignored.push(shown.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Reads `postgres://[user[:password]@][host[:port][,…]][/dbname][?name=value[&…]]`.
+    fn read_url(&mut self, url: &str) -> Result<(), LockError> {
+        let (scheme, rest) = url.split_once("://").unwrap_or_default();
+        if !matches!(&*scheme.to_ascii_lowercase(), "postgres" | "postgresql") {
+            return Err(invalid("scheme", format!("it is not `postgres://`; {EXAMPLE}")));
+        }
+        let login = rest.split_once('@').filter(|(login, _)| !login.contains('/'));
+        let (login, rest) = login.unwrap_or(("", rest));
+        let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let pairs = query.split('&').filter(|pair| !pair.is_empty());
+        let has_known_name = |pair: &str| pair.split_once('=').and_then(|(name, _)| known(name)).is_some();
+        // In these cases, a part of the password would be taken for a host, a database or a name.
+        if address.contains('@')
+            || pairs.clone().any(|pair| pair.contains('@') && !has_known_name(pair))
+            || login.split(['?', '&']).skip(1).any(has_known_name)
+        {
+            return Err(invalid(
+                "user and password",
+                "an unescaped `@` or `/` makes it unclear where they end; write `%40` for `@` and `%2F` for `/`",
+            ));
+        }
+        let (user, password) = login.split_once(':').unwrap_or((login, ""));
+        let (servers, dbname) = address.split_once('/').unwrap_or((address, ""));
+        let servers: Result<Vec<_>, _> = servers.split(',').map(split_port).collect();
+        let (hosts, ports): (Vec<_>, Vec<_>) = servers?.into_iter().unzip();
+        for (name, part, value) in [
+            ("user", "user and password", user),
+            ("password", "user and password", password),
+            ("host", "host", &hosts.join(",")),
+            ("port", "port", &ports.join(",")),
+            ("dbname", "database", dbname),
+        ] {
+            if !value.is_empty() {
+                self.set(name, decode(part, value)?, Source::Url);
+            }
+        }
+        let mut follows_password = false;
+        for pair in pairs {
+            let Some((name, value)) = pair.split_once('=').filter(|(_, value)| !value.contains('=')) else {
+                return Err(invalid(
+                    "query",
+                    "each parameter needs exactly one `=`; write `?name=value&name=value`, and in a value `%3D` for `=` and `%26` for `&`",
+                ));
+            };
+            let name = decode("query", name)?;
+            // After an unescaped `&` in a password, the name is the rest of that password.
+            let shown = if follows_password {
+                "after `password`".to_owned()
+            } else {
+                quote(&name)
+            };
+            self.add((&name, decode("query", value)?), &shown, Source::Url)?;
+            follows_password = name == "password" || (follows_password && known(&name).is_none());
+        }
+        Ok(())
+    }
+
+    fn read_environment(&mut self) {
+        // This is the predecessor of `PGSSLMODE`, which overrides it below.
+        if env::var("PGREQUIRESSL").is_ok_and(|value| value.starts_with('1')) {
+            self.set("sslmode", "require".to_owned(), Source::Environment);
+        }
+        for (name, variable) in KNOWN {
+            if let Some(value) = variable.and_then(env::var_os) {
+                self.set(name, value.to_string_lossy().into_owned(), Source::Environment);
+            }
+        }
+    }
+
+    /// Reads the section that `service` names, from the first service file that has it.
+    fn read_service_file(&mut self) -> Result<(), LockError> {
+        let Some(header) = self.get("service").map(|service| format!("[{service}]")) else {
+            return Ok(());
+        };
+        let personal = env::var_os("PGSERVICEFILE").map(PathBuf::from);
+        let personal = personal.or_else(|| user_file(".pg_service.conf", ".pg_service.conf"));
+        let system = env::var_os("PGSYSCONFDIR").map(|folder| PathBuf::from(folder).join("pg_service.conf"));
+        let files = personal.into_iter().chain(system);
+        for text in files.filter_map(|path| fs::read_to_string(path).ok()) {
+            let mut lines = text.lines().map(str::trim);
+            if !lines.any(|line| line.starts_with(&header)) {
+                continue;
+            }
+            let section = lines.take_while(|line| !line.starts_with('['));
+            let section: Vec<_> = section
+                .filter(|line| !line.is_empty() && !line.starts_with('#'))
+                .collect();
+            // In a service file, the first value of a parameter wins.
+            for line in section.into_iter().rev() {
+                let Some((name, value)) = line.split_once('=').filter(|(name, _)| !name.contains(' ')) else {
+                    return Err(invalid("service file", "write each line as `name=value`"));
+                };
+                self.add((name, value.to_owned()), &quote(name), Source::ServiceFile)?;
+            }
+            return Ok(());
+        }
+        Err(self.invalid(
+            "service",
+            "is in no readable service file; define it in `~/.pg_service.conf`, or set `PGSERVICEFILE` or `PGSYSCONFDIR`",
+        ))
+    }
+}
+
+/// Returns the path of one of libpq's files: `unix` in the home directory, or on Windows `windows`
+/// in `%APPDATA%\postgresql`.
+pub(super) fn user_file(unix: &str, windows: &str) -> Option<PathBuf> {
+    if cfg!(windows) {
+        Some(PathBuf::from(env::var_os("APPDATA")?).join("postgresql").join(windows))
+    } else {
+        Some(env::home_dir()?.join(unix))
+    }
+}
+
+fn known(name: &str) -> Option<&'static str> {
+    KNOWN.iter().map(|known| known.0).find(|known| *known == name)
+}
+
+/// Returns true if ignoring this unknown parameter might leave the connection less protected than
+/// the user expects.
+fn is_about_security(name: &str, value: &str) -> bool {
+    let lowercase = name.to_ascii_lowercase();
+    let is_similar = |known: &&str| strsim::osa_distance(known, &lowercase) <= 2;
+    !WITHOUT_EFFECT.contains(&name)
+        && (SECURITY_WORDS.iter().any(|word| lowercase.contains(word))
+            || SECURITY_NAMES.iter().any(is_similar)
+            || ["require", "verify-ca", "verify-full"].contains(&value))
+}
+
+/// Quotes a name, unless it has characters that suggest that a value has slipped into it.
+fn quote(name: &str) -> String {
+    if name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.[]".contains(c)) {
+        format!("`{name}`")
+    } else {
+        "with an unusual name".to_owned()
+    }
+}
+
+/// Splits `host:port` or `[address]:port`. A missing port is empty.
+fn split_port(server: &str) -> Result<(&str, &str), LockError> {
+    let Some(bracketed) = server.strip_prefix('[') else {
+        return Ok(server.split_once(':').unwrap_or((server, "")));
+    };
+    let without_port = || Some((bracketed.strip_suffix(']')?, ""));
+    let parts = bracketed.split_once("]:").or_else(without_port);
+    parts
+        .filter(|(address, _)| !address.is_empty())
+        .ok_or_else(|| invalid("host", "write an IPv6 address as in `[::1]:5432`"))
+}
+
+fn decode(part: &'static str, text: &str) -> Result<String, LockError> {
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    match percent_decode_str(text).decode_utf8() {
+        Ok(decoded) if text.split('%').skip(1).all(is_escape) && !decoded.contains('\0') => Ok(decoded.into_owned()),
+        _ => Err(invalid(
+            part,
+            "a `%` does not begin the code of a UTF-8 character; write `%25` for `%`",
+        )),
+    }
+}

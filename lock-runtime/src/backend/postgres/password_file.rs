@@ -1,0 +1,70 @@
+//! The password file `~/.pgpass`: see "The Password File" in the PostgreSQL manual.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// A password file, and the login to look up in it.
+#[derive(Clone)]
+pub(super) struct PasswordFile {
+    pub(super) path: PathBuf,
+    /// The host, port, database and user.
+    pub(super) login: [String; 4],
+}
+
+impl PasswordFile {
+    /// Reads the file, so that each new connection gets the current password. This blocks.
+    pub(super) fn password(&self) -> Option<String> {
+        if !self.path.is_file() {
+            return None;
+        }
+        if is_accessible(&self.path, 0o077) {
+            tracing::warn!(
+                path = %self.path.display(),
+                "ignoring the PostgreSQL password file, because other users can access it; run `chmod 600` on it"
+            );
+            return None;
+        }
+        find(&String::from_utf8_lossy(&fs::read(&self.path).ok()?), &self.login)
+    }
+}
+
+/// Returns true if the file has one of the Unix permission bits in `mask`.
+#[cfg(unix)]
+pub(super) fn is_accessible(path: &Path, mask: u32) -> bool {
+    use std::os::unix::fs::PermissionsExt as _;
+    fs::metadata(path).is_ok_and(|file| file.permissions().mode() & mask != 0)
+}
+
+#[cfg(not(unix))]
+pub(super) fn is_accessible(_path: &Path, _mask: u32) -> bool {
+    false
+}
+
+/// Returns the password of the first line `host:port:database:user:password` that matches.
+fn find(text: &str, login: &[String; 4]) -> Option<String> {
+    let mut lines = text.lines().filter(|line| !line.starts_with('#'));
+    let password = lines.find_map(|line| {
+        let rest = login.iter().try_fold(line, |rest, wanted| {
+            // libpq also accepts the colons of an IPv6 address without escapes.
+            let unescaped = || rest.strip_prefix(wanted.as_str())?.strip_prefix(':');
+            let (field, after) = split_field(rest);
+            let escaped = after.filter(|_| field == *wanted);
+            rest.strip_prefix("*:").or(escaped).or_else(unescaped)
+        })?;
+        Some(split_field(rest).0)
+    });
+    password.filter(|password| !password.is_empty())
+}
+
+/// Returns the first field without its escapes, and the text after its colon.
+fn split_field(line: &str) -> (String, Option<&str>) {
+    let (mut field, mut letters) = (String::new(), line.chars());
+    while let Some(letter) = letters.next() {
+        match letter {
+            ':' => return (field, Some(letters.as_str())),
+            '\\' => field.push(letters.next().unwrap_or('\\')),
+            _ => field.push(letter),
+        }
+    }
+    (field, None)
+}
