@@ -4,12 +4,11 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
 
 use lock_runtime::{LockManager, Tls};
 use lock_test_postgres::{PgBouncer, PostgresServer};
 use lock_tests::traces::Traces;
-use lock_tests::{Authority, eventually, spawn};
+use lock_tests::{Authority, eventually, spawn, within};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -27,6 +26,7 @@ fn a_wrong_url_names_its_part_and_never_the_password() {
         ("postgres://h/shop&password=s3cret", "database"),
         ("postgres://h/shop?sslmode=require;password=s3cret", "query"),
         ("postgres://h/shop?password=a&s3cret_ssl=b", "query"),
+        ("postgres://u:s3cret@h/shop?keepalives_count=128", "query"),
         ("postgres://h/shop?pasword=s3cret", "query"),
         ("postgres://h/shop?sslpassword=s3cret", "query"),
         ("postgres://u:s3cret@h:x/shop", "port"),
@@ -188,13 +188,17 @@ async fn connect_timeout_replaces_the_time_that_connect_waits_for_a_login() {
     server.pause();
     let connect = |seconds| LockManager::connect(format!("{}?connect_timeout={seconds}", server.url()));
     let patient = spawn(connect(600));
-    let usual = spawn(connect(0));
-    let started = Instant::now();
-    assert_says(&connect(1).await.unwrap_err(), "did not reply in time");
-    assert!(started.elapsed() >= SECOND);
-    assert_says(&usual.await.unwrap().unwrap_err(), "did not reply in time");
+    let short = within(3 * SECOND, "a timeout of 1 s", connect(1)).await;
+    assert_says(&short.unwrap_err(), "did not reply in time");
+    assert_says(&connect(0).await.unwrap_err(), "did not reply in time");
     server.resume();
     patient.await.unwrap().unwrap();
+    // The long timeout does not extend the retries of a rejected login.
+    let rejected = LockManager::builder()
+        .url(format!("{}?connect_timeout=600", server.url()))
+        .credentials(|| async { Ok(("nobody", "")) });
+    let rejected = within(SOON, "a rejected login", rejected.connect()).await;
+    assert_says(&rejected.unwrap_err(), "URL: user and password");
 }
 
 #[tokio::test]

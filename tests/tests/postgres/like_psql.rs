@@ -395,6 +395,10 @@ fn hosts_variables_and_files_mean_what_they_mean_to_psql() {
     setup.write(".postgresql/root.crt", &setup.read("other.crt"));
     setup.both_connect(&["postgres://…"]);
     setup.both_fail(&["postgres://guarded@localhost:P/shop", "postgres://…?sslmode=require"]);
+    let both_attempts = setup.manager("postgres://guarded@localhost:P/shop").unwrap_err();
+    for part in ["unavailable", "not trusted", "and without TLS", "password missing"] {
+        assert_says(&both_attempts, part);
+    }
 }
 
 #[test]

@@ -2,13 +2,14 @@
 //! those of "SSL Support" in libpq's manual, with the exceptions that `guide::postgres` lists.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::{fs, io};
 
-use tokio_postgres::Config;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect, TlsStream};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_rustls::rustls::SupportedProtocolVersion;
+use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 
 use super::parameters::{Parameters, Source, user_file};
@@ -16,7 +17,7 @@ use super::password_file::is_accessible;
 use crate::backend::invalid;
 use crate::backend::net::stream::Stream;
 use crate::backend::net::tls::libpq::{Verify, client_config};
-use crate::backend::net::tls::{NO_PROVIDER, Tls, crypto_provider};
+use crate::backend::net::tls::{NO_PROVIDER, Tls};
 use crate::error::LockError;
 
 /// The values of `sslmode`, from the weakest to the strongest.
@@ -39,7 +40,46 @@ const MODES: &[(&str, Mode)] = &[
     ("disable", Mode::Disable),
 ];
 
-/// The TLS settings that all TCP hosts of a URL share.
+/// The validated TLS parameters. No file has been read yet, because a Unix socket needs none.
+pub(super) struct TlsSettings<'a> {
+    parameters: &'a Parameters,
+    /// The value of `LockManagerBuilder::tls`.
+    builder: Option<&'a Tls>,
+    mode: Mode,
+    versions: Vec<&'static SupportedProtocolVersion>,
+    pub(super) channel_binding: ChannelBinding,
+    pub(super) negotiation: SslNegotiation,
+}
+
+impl<'a> TlsSettings<'a> {
+    pub(super) fn new(parameters: &'a Parameters, builder: Option<&'a Tls>) -> Result<Self, LockError> {
+        let mode = mode(parameters, builder)?;
+        let bindings = [
+            ("require", ChannelBinding::Require),
+            ("prefer", ChannelBinding::Prefer),
+            ("disable", ChannelBinding::Disable),
+        ];
+        let channel_binding = parameters.choice("channel_binding", &bindings)?;
+        let negotiations = [
+            ("postgres", SslNegotiation::Postgres),
+            ("direct", SslNegotiation::Direct),
+        ];
+        let negotiation = parameters.choice("sslnegotiation", &negotiations)?.unwrap_or_default();
+        if negotiation == SslNegotiation::Direct && mode < Mode::Require {
+            return Err(parameters.invalid("sslnegotiation", "is `direct`; add `sslmode=verify-full`"));
+        }
+        Ok(Self {
+            parameters,
+            builder,
+            mode,
+            versions: versions(parameters)?,
+            channel_binding: channel_binding.unwrap_or(ChannelBinding::Prefer),
+            negotiation,
+        })
+    }
+}
+
+/// The TLS client that all TCP hosts of a URL share.
 #[derive(Clone)]
 pub(super) struct Encryption {
     mode: Mode,
@@ -54,81 +94,59 @@ impl Encryption {
         client: None,
     };
 
-    /// Validates the TLS parameters, and copies those that tokio-postgres enforces to `config`.
-    /// Returns a function that reads the certificates, which a URL with only Unix sockets does not
-    /// need. `builder` is the value of `LockManagerBuilder::tls`.
-    pub(super) fn configure<'a>(
-        parameters: &'a Parameters,
-        builder: Option<&'a Tls>,
-        config: &mut Config,
-    ) -> Result<impl FnOnce() -> Result<Self, LockError> + use<'a>, LockError> {
-        let mode = mode(parameters, builder)?;
-        let bindings = [
-            ("require", ChannelBinding::Require),
-            ("prefer", ChannelBinding::Prefer),
-            ("disable", ChannelBinding::Disable),
-        ];
-        let binding = parameters.choice("channel_binding", &bindings)?;
-        config.channel_binding(binding.unwrap_or(ChannelBinding::Prefer));
-        if parameters.choice("sslnegotiation", &[("postgres", false), ("direct", true)])? == Some(true) {
-            if mode < Mode::Require {
-                return Err(parameters.invalid("sslnegotiation", "is `direct`; add `sslmode=verify-full`"));
-            }
-            config.ssl_negotiation(SslNegotiation::Direct);
+    /// Reads the certificates, and builds the TLS client.
+    pub(super) fn new(settings: &TlsSettings<'_>, provider: Option<Arc<CryptoProvider>>) -> Result<Self, LockError> {
+        let (parameters, builder, mode) = (settings.parameters, settings.builder, settings.mode);
+        if mode == Mode::Disable {
+            return Ok(Self::OFF);
         }
-        let versions = versions(parameters)?;
-        Ok(move || {
-            if mode == Mode::Disable {
-                return Ok(Self::OFF);
-            }
-            let Some(provider) = crypto_provider() else {
-                let problem = format!("requires TLS, but {NO_PROVIDER}");
-                return match (builder, parameters.get("sslmode")) {
-                    (Some(_), _) => Err(LockError::invalid_option(None, "tls", format!("it {problem}"))),
-                    (None, Some(_)) if mode >= Mode::Require => Err(parameters.invalid("sslmode", &problem)),
-                    _ if mode >= Mode::Require => Err(parameters.invalid("sslrootcert", &problem)),
-                    _ if binding == Some(ChannelBinding::Require) => {
-                        Err(parameters.invalid("channel_binding", &problem))
-                    }
-                    _ => Ok(Self::OFF),
-                };
-            };
-            let tls = Tls {
-                ca: root_certificates(parameters, builder)?,
-                client: client_certificate(parameters, builder)?,
-                accepts_any_certificate: builder.is_some_and(|tls| tls.accepts_any_certificate),
-            };
-            let verify = match (mode, &tls.ca) {
-                (Mode::VerifyFull, _) => Verify::ChainAndName,
-                (_, Some(_)) => Verify::Chain,
-                // Anybody can get a certificate from a public authority, so the chain alone would
-                // prove nothing.
-                (Mode::VerifyCa, None) if builder.is_some() => Verify::ChainAndName,
-                (Mode::VerifyCa, None) => {
-                    let problem = "is `verify-ca`, which needs a root certificate; add `sslrootcert=FILE`, or write `verify-full` to trust the authorities of the system";
-                    return Err(parameters.invalid("sslmode", problem));
+        let Some(provider) = provider else {
+            let problem = format!("requires TLS, but {NO_PROVIDER}");
+            return match builder {
+                Some(_) => Err(LockError::invalid_option(None, "tls", format!("it {problem}"))),
+                _ if is_verified_by_root(parameters) => Err(parameters.invalid("sslrootcert", &problem)),
+                _ if mode >= Mode::Require => Err(parameters.invalid("sslmode", &problem)),
+                _ if settings.channel_binding == ChannelBinding::Require => {
+                    Err(parameters.invalid("channel_binding", &problem))
                 }
-                (_, None) => Verify::Nothing,
+                _ => Ok(Self::OFF),
             };
-            if verify != Verify::Nothing && builder.is_none() && default_file("root.crl").is_some() {
-                let problem =
-                    "defaults to `~/.postgresql/root.crl`, but revocation lists are not supported; move that file away";
-                return Err(parameters.invalid("sslcrl", problem));
+        };
+        let tls = Tls {
+            ca: root_certificates(parameters, builder)?,
+            client: client_certificate(parameters, builder)?,
+            accepts_any_certificate: builder.is_some_and(|tls| tls.accepts_any_certificate),
+        };
+        let verify = match (mode, &tls.ca) {
+            (Mode::VerifyFull, _) => Verify::ChainAndName,
+            (_, Some(_)) => Verify::Chain,
+            // Anybody can get a certificate from a public authority, so the chain alone would
+            // prove nothing.
+            (Mode::VerifyCa, None) if builder.is_some() => Verify::ChainAndName,
+            (Mode::VerifyCa, None) => {
+                let problem = "is `verify-ca`, which needs a root certificate; add `sslrootcert=FILE`, or write `verify-full` to trust the authorities of the system";
+                return Err(parameters.invalid("sslmode", problem));
             }
-            let mut client = client_config(&tls, verify, &versions, &provider).map_err(|error| match error {
-                LockError::InvalidOption { reason, .. } if builder.is_none() => invalid(
-                    "query",
-                    format!("check `sslrootcert`, `sslcert` and `sslkey`: {reason}"),
-                ),
-                error => error,
-            })?;
-            client.enable_sni = parameters.get("sslsni").is_none_or(|value| value.starts_with('1'));
-            // Servers require this protocol name with `sslnegotiation=direct`.
-            client.alpn_protocols = vec![b"postgresql".to_vec()];
-            Ok(Self {
-                mode,
-                client: Some(MakeRustlsConnect::new(client)),
-            })
+            (_, None) => Verify::Nothing,
+        };
+        if verify != Verify::Nothing && builder.is_none() && default_file("root.crl").is_some() {
+            let problem =
+                "defaults to `~/.postgresql/root.crl`, but revocation lists are not supported; move that file away";
+            return Err(parameters.invalid("sslcrl", problem));
+        }
+        let mut client = client_config(&tls, verify, &settings.versions, &provider).map_err(|error| match error {
+            LockError::InvalidOption { reason, .. } if builder.is_none() => invalid(
+                "query",
+                format!("check `sslrootcert`, `sslcert` and `sslkey`: {reason}"),
+            ),
+            error => error,
+        })?;
+        client.enable_sni = parameters.get("sslsni").is_none_or(|value| value.starts_with('1'));
+        // Servers require this protocol name with `sslnegotiation=direct`.
+        client.alpn_protocols = vec![b"postgresql".to_vec()];
+        Ok(Self {
+            mode,
+            client: Some(MakeRustlsConnect::new(client)),
         })
     }
 
@@ -190,15 +208,19 @@ fn mode(parameters: &Parameters, builder: Option<&Tls>) -> Result<Mode, LockErro
             _ => Ok(Mode::VerifyFull),
         };
     }
-    // A root certificate asks for verification. Only an `sslmode` from the same or a greater source
-    // can weaken that, so `PGSSLMODE` never weakens a URL.
-    if parameters.source("sslrootcert") > parameters.source("sslmode") {
+    if is_verified_by_root(parameters) {
         return Ok(Mode::VerifyFull);
     }
     if parameters.get("sslrootcert") == Some("system") && written != Some(Mode::VerifyFull) {
         return Err(parameters.invalid("sslrootcert", "is `system`, which needs `sslmode=verify-full`"));
     }
     Ok(written.unwrap_or(Mode::Prefer))
+}
+
+/// A root certificate asks for `verify-full`. Only an `sslmode` from the same or a greater source
+/// can weaken that, so `PGSSLMODE` never weakens a URL.
+fn is_verified_by_root(parameters: &Parameters) -> bool {
+    parameters.source("sslrootcert") > parameters.source("sslmode")
 }
 
 fn versions(parameters: &Parameters) -> Result<Vec<&'static SupportedProtocolVersion>, LockError> {
@@ -283,4 +305,28 @@ fn path(parameters: &Parameters, name: &str, default: &str) -> Option<PathBuf> {
 
 fn default_file(name: &str) -> Option<PathBuf> {
     user_file(&format!(".postgresql/{name}"), name).filter(|path| path.exists())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn without_provider(query: &str, builder: Option<&Tls>) -> Result<Encryption, LockError> {
+        let parameters = Parameters::read(&format!("postgres://h?{query}"))?;
+        Encryption::new(&TlsSettings::new(&parameters, builder)?, None)
+    }
+
+    #[test]
+    fn without_a_crypto_provider_the_error_names_the_setting_that_requires_tls() {
+        for (query, builder, blamed) in [
+            ("sslmode=require", None, "query: `sslmode`"),
+            ("sslrootcert=system", None, "query: `sslrootcert`"),
+            ("channel_binding=require", None, "query: `channel_binding`"),
+            ("", Some(&Tls::new()), "option `tls`"),
+        ] {
+            let error = without_provider(query, builder).err().unwrap().to_string();
+            assert!(error.contains(blamed) && error.contains("tls-ring"), "{error}");
+        }
+        assert!(without_provider("sslmode=prefer", None).unwrap().client.is_none());
+    }
 }

@@ -10,13 +10,14 @@ use tokio_postgres::config::SslMode;
 use tokio_postgres::tls::TlsStream;
 use tokio_postgres::{Client, Config, Connection};
 
-use super::encryption::{Encryption, Handshake};
+use super::encryption::{Encryption, Handshake, TlsSettings};
 use super::error::{classify, depends_on_tls, wrong_part};
 use super::parameters::{Parameters, user_file};
 use super::password_file::PasswordFile;
 use crate::backend::net::credentials::Credentials;
 use crate::backend::net::socket::{self, Keepalive, TcpError};
 use crate::backend::net::stream::Stream;
+use crate::backend::net::tls::crypto_provider;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{BackendError, BackendErrorKind, BackendResult, BoxFuture, cause};
 use crate::error::LockError;
@@ -48,11 +49,14 @@ impl Endpoint {
         let mut config = login_config(&parameters);
         let servers = servers(&parameters)?;
         let (keepalive, connect_timeout) = (keepalive(&parameters)?, seconds(&parameters, "connect_timeout")?);
-        let load_encryption = Encryption::configure(&parameters, settings.tls.as_ref(), &mut config)?;
+        let tls = TlsSettings::new(&parameters, settings.tls.as_ref())?;
+        config
+            .channel_binding(tls.channel_binding)
+            .ssl_negotiation(tls.negotiation);
         let encryption = if servers.iter().all(|server| is_socket(server.address)) {
             Encryption::OFF
         } else {
-            load_encryption()?
+            Encryption::new(&tls, crypto_provider())?
         };
         if encryption.checks_host_name() && parameters.get("hostaddr").is_some() && parameters.get("host").is_none() {
             return Err(parameters.invalid("hostaddr", "needs a `host` to compare the certificate with; add one"));
@@ -275,6 +279,16 @@ fn password_file(parameters: &Parameters, config: &Config, host: &str, port: u16
 }
 
 fn keepalive(parameters: &Parameters) -> Result<Keepalive, LockError> {
+    // Linux rejects greater values, and that error would look like an unreachable server.
+    for (name, limit) in [
+        ("keepalives_idle", 32_767),
+        ("keepalives_interval", 32_767),
+        ("keepalives_count", 127),
+    ] {
+        if parameters.number(name)? > Some(limit) {
+            return Err(parameters.invalid(name, &format!("must be at most {limit}")));
+        }
+    }
     let default = Keepalive::default();
     let idle = seconds(parameters, "keepalives_idle")?.or(default.idle);
     let is_on = parameters.number("keepalives")? != Some(0);

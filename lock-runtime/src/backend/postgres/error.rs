@@ -101,13 +101,15 @@ pub(super) fn depends_on_tls(failure: &BackendError) -> bool {
 /// The part of the URL that is wrong, if the server refused a login because of it.
 pub(super) fn wrong_part(failure: &BackendError) -> Option<&'static str> {
     let error = failure.source.as_ref()?.downcast_ref::<Error>()?;
+    // `failure.reason` may describe two attempts, so match on the text of this one.
+    let reason = error.source()?.to_string();
     match error.code().map(|code| code.code()) {
         Some("28P01" | "28000") => Some("user and password"),
         Some("3D000") => Some("database"),
         // PgBouncer has one code for all its errors.
-        Some("08P01") if failure.reason.contains("authentication failed") => Some("user and password"),
-        Some("08P01") if failure.reason.contains("database") && !failure.reason.contains("system") => Some("database"),
-        None if failure.reason.contains("password missing") => Some("user and password"),
+        Some("08P01") if reason.contains("authentication failed") => Some("user and password"),
+        Some("08P01") if reason.contains("database") && !reason.contains("system") => Some("database"),
+        None if reason.contains("password missing") => Some("user and password"),
         _ => None,
     }
 }

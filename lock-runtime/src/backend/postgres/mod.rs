@@ -180,12 +180,12 @@ impl PostgresBackend {
     async fn connect(&self, timeout: Duration) -> BackendResult<()> {
         // A longer `connect_timeout` extends the deadline. The extra second is for the schema.
         let patience = self.database.connector.first_timeout();
-        let timeout = timeout.max(patience + Duration::from_secs(1));
-        let deadline = self.deadline(timeout)?;
+        let deadline = self.deadline(timeout.max(patience + Duration::from_secs(1)))?;
+        let retries = deadline.within(timeout * 3 / 4);
         // Retry a rejected login, because the `credentials` function may return a new password.
         let policy = |error: &BackendError| {
             let may_recover = !error.kind.is_final() && error::wrong_part(error).is_some();
-            (may_recover && deadline.left() >= timeout / 4).then_some(LOGIN_RETRY_DELAY)
+            (may_recover && !retries.left().is_zero()).then_some(LOGIN_RETRY_DELAY)
         };
         let connect = async |batcher: &Batcher| retry(&deadline, policy, || batcher.connect(deadline.left())).await;
         try_join(connect(&self.database.locks), connect(&self.database.renewals))

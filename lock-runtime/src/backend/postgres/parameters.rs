@@ -1,8 +1,8 @@
 //! The connection parameters, from the URL, the service file and the `PG*` variables. The rules are
 //! those of libpq: see "Connection Strings" and "Environment Variables" in the PostgreSQL manual.
 //!
-//! The parser of tokio-postgres does not fit, because it knows only a third of the parameters, and
-//! does not tell which ones were left out. No error of this module quotes a value, because a
+//! The parser of tokio-postgres does not fit, because it rejects many of the parameters, and does
+//! not tell which ones were left out. No error of this module quotes a value, because a
 //! password with an unescaped character can end up in any part of the URL.
 
 use std::collections::HashMap;
