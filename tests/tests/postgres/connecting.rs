@@ -4,11 +4,12 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use lock_runtime::{LockManager, Tls};
 use lock_test_postgres::{PgBouncer, PostgresServer};
 use lock_tests::traces::Traces;
-use lock_tests::{Authority, eventually, spawn, within};
+use lock_tests::{Authority, Proxy, eventually, spawn, within};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -208,7 +209,9 @@ async fn over_tls_waiters_listen_and_a_stuck_statement_is_cancelled() {
     server.write("server.crt", &identity.certificate);
     server.write("server.key", &identity.key);
     server.set("ssl", "on");
-    let locks = connect(&format!("{}?sslmode=require", server.url())).await;
+    let proxy = Proxy::with_rtt(server.port(), Duration::from_millis(40));
+    let url = server.url_at(proxy.port());
+    let locks = connect(&format!("{url}?sslmode=require&connect_timeout=60")).await;
     let (guard, waiter) = (hold(&locks, "a").await, locks.clone());
     let waiter = spawn(async move { drop(hold(&waiter, "a").await) });
     // A manager that mistook the server for a pooler would not listen.

@@ -256,8 +256,10 @@ fn root_certificates(parameters: &Parameters, builder: Option<&Tls>) -> Result<O
     }
 }
 
-/// Returns the client's certificate and private key.
-fn client_certificate(parameters: &Parameters, builder: Option<&Tls>) -> Result<Option<(Vec<u8>, Vec<u8>)>, LockError> {
+/// The client's certificate and private key, as PEM.
+type Identity = (Vec<u8>, Vec<u8>);
+
+fn client_certificate(parameters: &Parameters, builder: Option<&Tls>) -> Result<Option<Identity>, LockError> {
     if let Some(client) = builder.and_then(|tls| tls.client.clone())
         && parameters.source("sslcert") != Some(Source::Url)
     {

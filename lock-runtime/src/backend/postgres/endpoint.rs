@@ -25,6 +25,9 @@ use crate::error::LockError;
 const DEFAULT_PORT: u16 = 5432;
 const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The two halves of a connection after its login. `T` is the TLS stream.
+type Session<T> = (Client, Connection<Box<dyn Stream>, T>);
+
 #[derive(Clone)]
 pub(super) struct Endpoint {
     /// A host name, an IP address, or the directory of a Unix socket.
@@ -81,12 +84,7 @@ impl Endpoint {
 
     /// Connects and logs in. With `sslmode=allow` or `prefer`, a rejected attempt is repeated with
     /// the other choice about TLS, as in libpq.
-    pub(super) async fn log_in(
-        &self,
-    ) -> BackendResult<(
-        Client,
-        Connection<Box<dyn Stream>, impl TlsStream + Send + Unpin + use<>>,
-    )> {
+    pub(super) async fn log_in(&self) -> BackendResult<Session<impl TlsStream + Send + Unpin + use<>>> {
         let mut config = self.config.clone();
         if let Some(credentials) = &self.credentials {
             let login = credentials.fetch(CREDENTIALS_TIMEOUT).await;
@@ -107,7 +105,6 @@ impl Endpoint {
         let Some(second_mode) = second_mode.filter(|_| is_new && depends_on_tls(&first)) else {
             return Err(first);
         };
-        // If both attempts fail, the one with TLS determines the kind of the error.
         let (mut with_tls, without_tls) = match self.attempt(&mut config, second_mode).await {
             Ok(connected) => {
                 if began_tls {
@@ -122,6 +119,10 @@ impl Endpoint {
             Err((second, true)) => (second, first),
             Err((_, false)) => return Err(first),
         };
+        // If the attempt without TLS has met an outage, a retry may succeed.
+        if !without_tls.kind.is_final() && !depends_on_tls(&without_tls) {
+            with_tls.kind = without_tls.kind;
+        }
         if with_tls.reason != without_tls.reason {
             with_tls.reason = format!("{}; and without TLS: {}", with_tls.reason, without_tls.reason);
         }
@@ -133,13 +134,7 @@ impl Endpoint {
         &self,
         config: &mut Config,
         mode: SslMode,
-    ) -> Result<
-        (
-            Client,
-            Connection<Box<dyn Stream>, impl TlsStream + Send + Unpin + use<>>,
-        ),
-        (BackendError, bool),
-    > {
+    ) -> Result<Session<impl TlsStream + Send + Unpin + use<>>, (BackendError, bool)> {
         let stream = self.open_stream().await.map_err(|failure| (failure, false))?;
         let mut began_tls = false;
         let handshake = Handshake(|stream| {
