@@ -2,7 +2,9 @@
 
 mod batch;
 mod batcher;
+mod cancel;
 mod connection;
+mod encryption;
 mod endpoint;
 mod error;
 #[cfg(feature = "queue")]
@@ -10,6 +12,8 @@ pub(crate) mod jobs;
 pub(crate) mod json;
 mod listener;
 pub(crate) mod lock_requests;
+mod parameters;
+mod password_file;
 pub(crate) mod schema;
 mod subscriptions;
 
@@ -140,6 +144,7 @@ impl PostgresBackend {
             background: background.clone(),
             data_loss_epoch: watch::Sender::new(0),
             has_timed_out: AtomicBool::new(false),
+            has_connected: AtomicBool::new(false),
         });
         let direct = settings
             .notifications_url
@@ -174,11 +179,14 @@ impl PostgresBackend {
     /// Opens the connection for locks and the one for renewals. The renewal connection is opened
     /// early, because the server may have no free connection when the first renewal is due.
     async fn connect(&self, timeout: Duration) -> BackendResult<()> {
-        let deadline = self.deadline(timeout)?;
+        // A longer `connect_timeout` extends the deadline. The extra second is for the schema.
+        let patience = self.database.connector.first_timeout();
+        let deadline = self.deadline(timeout.max(patience + Duration::from_secs(1)))?;
+        let retries = deadline.within(timeout * 3 / 4);
         // Retry a rejected login, because the `credentials` function may return a new password.
         let policy = |error: &BackendError| {
             let may_recover = !error.kind.is_final() && error::wrong_part(error).is_some();
-            (may_recover && deadline.left() >= timeout / 4).then_some(LOGIN_RETRY_DELAY)
+            (may_recover && !retries.left().is_zero()).then_some(LOGIN_RETRY_DELAY)
         };
         let connect = async |batcher: &Batcher| retry(&deadline, policy, || batcher.connect(deadline.left())).await;
         try_join(connect(&self.database.locks), connect(&self.database.renewals))
