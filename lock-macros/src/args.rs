@@ -12,8 +12,9 @@ use syn::parse::{ParseStream, Parser};
 use syn::{Expr, Ident, LitStr, Path, Token, token};
 
 /// All options, in the order of the documentation.
-pub(crate) const OPTIONS: [&str; 21] = [
+pub(crate) const OPTIONS: [&str; 22] = [
     "key",
+    "keys",
     "ttl",
     "on_conflict",
     "wait",
@@ -41,6 +42,8 @@ pub(crate) const OPTIONS: [&str; 21] = [
 pub(crate) struct Args {
     /// The keys from the `key` option, which is one key or a list.
     pub(crate) keys: Vec<Key>,
+    /// The `keys` option: an expression that gives the keys at run time.
+    pub(crate) key_list: Option<Given<Expr>>,
     pub(crate) ttl: Option<Given<Time>>,
     pub(crate) on_conflict: Option<Given<Policy>>,
     pub(crate) wait: Option<Given<Wait>>,
@@ -107,14 +110,7 @@ fn option(input: ParseStream<'_>, args: &mut Args, errors: &mut Errors) -> syn::
     let name = option_name(input)?;
     let known = OPTIONS.iter().any(|option| name == option);
     if !known {
-        let written = name.to_string();
-        errors.at(
-            name.span(),
-            format!(
-                "unknown option `{written}`{}",
-                suggest(&written, "options are", OPTIONS)
-            ),
-        );
+        errors.at(name.span(), unknown_option(&name.to_string()));
         skip_to_comma(input);
         return Ok(());
     }
@@ -131,6 +127,16 @@ fn option(input: ParseStream<'_>, args: &mut Args, errors: &mut Errors) -> syn::
         set(args, &name, &value, errors);
     }
     Ok(())
+}
+
+fn unknown_option(name: &str) -> String {
+    match name {
+        "every" | "interval" | "period" | "schedule" | "cron" => format!(
+            "unknown option `{name}`: the attribute locks a function, but does not call it; for a periodic job, write \
+             `manager.lock(\"sweep\").every(period, |tick| async {{ … }}).await`"
+        ),
+        _ => format!("unknown option `{name}`{}", suggest(name, "options are", OPTIONS)),
+    }
 }
 
 fn option_name(input: ParseStream<'_>) -> syn::Result<Ident> {
@@ -193,6 +199,7 @@ fn option_value(input: ParseStream<'_>, name: &Ident) -> syn::Result<Value> {
 fn set(args: &mut Args, name: &Ident, value: &Value, errors: &mut Errors) {
     match name.to_string().as_str() {
         "key" => args.keys = keys(name, value, errors),
+        "keys" => args.key_list = given(name, value, option_value::key_list, errors),
         "ttl" => args.ttl = given(name, value, option_value::duration, errors),
         "on_conflict" => args.on_conflict = given(name, value, option_value::policy, errors),
         "wait" => args.wait = given(name, value, option_value::wait, errors),
@@ -291,12 +298,13 @@ mod tests {
     #[test]
     fn every_option_is_read() {
         let args = good(quote! {
-            key = "k", ttl = "10s", on_conflict = "retry", wait = "1s", backoff = "1ms..2ms", shared, permits = 3, once = "24h",
+            key = "k", keys = ids, ttl = "10s", on_conflict = "retry", wait = "1s", backoff = "1ms..2ms", shared, permits = 3, once = "24h",
             fingerprint = body, delay = "4s", attempts = 5,
             formerly = ["a::b", "a::c"], renew = "3s", max_hold = "1m", hold_at_least = "2s", on_lost = "continue", compensate = undo(), reentrant, error = refuse, manager = self.locks,
             crate = ::locks,
         });
         assert!(matches!(args.keys.as_slice(), [Key::Template(text)] if text.value() == "k"));
+        assert!(matches!(value(args.key_list), Expr::Path(_)));
         assert_eq!(constant(args.ttl), Duration::from_secs(10));
         assert_eq!(value(args.on_conflict), Policy::Retry);
         assert!(matches!(value(args.wait), Wait::AtMost(Time::Constant(second)) if second == Duration::from_secs(1)));
@@ -507,10 +515,12 @@ mod tests {
         says(quote!(permits = 0), "write at least `permits = 1`");
         says(quote!(permits = "4"), "without quotes: write `permits = 4`");
         says(quote!(permits = 4s), "without a unit: write `permits = 4`");
-        assert!(matches!(
-            value(good(quote!(permits = MAX)).permits),
-            Permits::Expression(_)
-        ));
+        for tokens in [quote!(MAX), quote!(*limit), quote!(self.limit + 1)] {
+            assert!(matches!(
+                value(good(quote!(permits = #tokens)).permits),
+                Permits::Expression(_)
+            ));
+        }
     }
 
     #[test]

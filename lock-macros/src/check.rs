@@ -7,14 +7,11 @@ use crate::duration::{MIN_TTL, display};
 use crate::error::Errors;
 use crate::item::Item;
 use crate::option_value::{Key as KeyOption, OnLost, Permits, Policy, Renew, Time};
-use crate::params::{Param, plain};
 use crate::placeholder_expr;
 use crate::plan::{Key, LockOptions, OncePlan, Plan};
 use crate::queue_check;
 use crate::template;
-use crate::variables;
 use proc_macro2::{Span, TokenStream};
-use quote::ToTokens;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use syn::{Ident, LitStr, Type};
@@ -31,7 +28,9 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
     check_exclusive_options(&args, errors);
     if let Some(item) = item {
         check_output(item, errors);
-        check_permits_are_constant(&args, item, errors);
+        if let Some(list) = &args.key_list {
+            placeholder_expr::reject_templates(list.at.clone(), item, errors);
+        }
     }
     let queue = item.and_then(|item| queue_check::check(&args, item, errors));
     let formerly = match (&args.once, &queue) {
@@ -39,6 +38,7 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
         _ => Vec::new(),
     };
     let keys = check_keys(args.keys, item, &args.variables, errors);
+    let keys = args.key_list.map(|given| vec![Key::List(given.value)]).or(keys);
     let item = item?;
     let compensation = args
         .compensate
@@ -77,10 +77,16 @@ fn constant(given: Option<&Given<Time>>) -> Option<(&TokenStream, Duration)> {
 }
 
 fn check_key_is_given(args: &Args, errors: &mut Errors) {
-    if !args.has("key") {
+    if !args.has("key") && !args.has("keys") {
         errors.at(
             Span::call_site(),
             "`key` is missing: name the resource to lock, for example `#[distributed_lock(key = \"order:<id>\")]`",
+        );
+    }
+    if args.has("key") && args.has("keys") {
+        errors.at(
+            later(args, ["key", "keys"]),
+            "`keys` takes the place of `key`: put all keys into `keys`, or leave `keys` out",
         );
     }
 }
@@ -196,7 +202,17 @@ fn later(args: &Args, options: [&str; 2]) -> Span {
 }
 
 /// The pairs of options that cannot be combined, with their error messages.
-const EXCLUSIVE: [([&str; 2], &str); 9] = [
+const EXCLUSIVE: [([&str; 2], &str); 11] = [
+    (
+        ["once", "keys"],
+        "`once` caches one result for one key, but `keys` is a list: put `once` on a wrapper function with a request id as its key, \
+         `key = \"transfer:<request_id>\"`, and call this function from the wrapper",
+    ),
+    (
+        ["on_conflict", "keys"],
+        "jobs with the same key run one after the other, so `on_conflict = \"queue\"` needs one key, but `keys` is a list: write \
+         `key`, or `on_conflict = \"retry\"`",
+    ),
     (
         ["shared", "permits"],
         "`shared` allows any number of holders, but `permits` limits their number: remove one of them",
@@ -246,6 +262,7 @@ const EXCLUSIVE: [([&str; 2], &str); 9] = [
 fn check_exclusive_options(args: &Args, errors: &mut Errors) {
     let is_used = |option: &str| match option {
         "key" => args.keys.len() > 1,
+        "keys" => args.key_list.is_some(),
         "on_conflict" => args
             .on_conflict
             .as_ref()
@@ -264,24 +281,6 @@ fn check_exclusive_options(args: &Args, errors: &mut Errors) {
         if options.into_iter().all(is_used) {
             errors.at(later(args, options), message);
         }
-    }
-}
-
-fn check_permits_are_constant(args: &Args, item: &Item, errors: &mut Errors) {
-    let Some(Permits::Expression(expr)) = args.permits.as_ref().map(|given| &given.value) else {
-        return;
-    };
-    let parameters: Vec<String> = item.params.iter().flat_map(Param::bindings).map(plain).collect();
-    if let Some(name) = variables::find(expr.to_token_stream())
-        .iter()
-        .find(|name| parameters.contains(&plain(name)))
-    {
-        errors.over(
-            name,
-            format!(
-                "`permits` must be a constant, so it cannot use the parameter `{name}`: write a number or a constant"
-            ),
-        );
     }
 }
 
@@ -498,21 +497,6 @@ mod tests {
         for (message, expected) in messages.iter().zip(expected) {
             assert!(message.contains(expected), "{messages:?}");
         }
-    }
-
-    #[test]
-    fn permits_cannot_use_a_parameter() {
-        one(
-            &options(quote!(key = "k", permits = id as u32)),
-            "cannot use the parameter `id`",
-        );
-        let method = quote!(
-            async fn ship(&self) -> R {}
-        );
-        one(
-            &on(quote!(key = "k", permits = self.permits), method),
-            "cannot use the parameter `self`",
-        );
     }
 
     #[test]

@@ -7,13 +7,14 @@
 
 use crate::async_trait::replace_content;
 use crate::item::{Form, Item};
-use crate::option_value::{OnLost, Permits, Policy, Renew, Time, Wait};
-use crate::params::plain;
+use crate::option_value::{OnLost, Permits, Policy, Renew, Time, Wait, look_through};
+use crate::params::{Param, plain};
 use crate::plan::{Compensation, Key, KeyPart, OncePlan, Plan};
 use crate::tokens::{Private, constant, located, mixed, mixed_site};
 use crate::{drop_order, erased_return_type, queue_expand};
 use proc_macro2::{Delimiter, Group, Literal, Span, TokenStream};
 use quote::{ToTokens, quote, quote_spanned};
+use syn::{Expr, UnOp};
 
 /// Input:
 ///
@@ -73,12 +74,14 @@ fn wrap(plan: &Plan, item: &Item) -> TokenStream {
     let set_manager = set_manager(&private, plan, &call);
     let set_keys = set_keys(&private, plan, &call);
     let set_durations = set_durations(&private, plan, &call);
+    let set_permits = set_permits(&private, plan, item, &call);
     let future = body_future(&private, item);
     quote_spanned! {mixed_site()=>
         let mut #call = #new_call;
         #set_manager
         #set_keys
         #set_durations
+        #set_permits
         // `return` is needed: before edition 2024, the temporaries of a last expression are dropped
         // after the locals.
         return #private::Complete {
@@ -145,6 +148,7 @@ fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
     let set_manager = set_manager(&private, plan, &call);
     let set_keys = set_keys(&private, plan, &call);
     let set_durations = set_durations(&private, plan, &call);
+    let set_permits = set_permits(&private, plan, item, &call);
     let future = body_future(&private, item);
     let end = match compensation {
         None => quote_spanned!(mixed_site()=> #call_type::end(&mut #call, #ended).await),
@@ -176,6 +180,7 @@ fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
             #set_manager
             #set_keys
             #set_durations
+            #set_permits
             #run
         }
         // `return` is needed: before edition 2024, the temporaries of a last expression are dropped
@@ -413,6 +418,7 @@ fn set_key(private: &Private<'_>, key: &Key, call: &TokenStream) -> TokenStream 
             let key = quote_spanned!(span=> #private::key(#expr));
             return quote_spanned!(mixed_site()=> #private::Call::key(&mut #call, #key););
         }
+        Key::List(expr) => return set_key_list(private, expr, call),
         Key::Template(template, parts) => (located(template), parts),
     };
     let private_at_key = private.at(span);
@@ -433,6 +439,61 @@ fn set_key(private: &Private<'_>, key: &Key, call: &TokenStream) -> TokenStream 
         tokens.extend(quote_spanned!(mixed_site()=> #private::Call::text(&mut #call, #text);));
     }
     tokens
+}
+
+/// Output: `Call::keys(&mut __call, keys(&(self.ids)));`
+///
+/// A variable or a field is borrowed, so that the body can still use it. Any other expression is
+/// passed by value, because it may be an iterator.
+fn set_key_list(private: &Private<'_>, expr: &Expr, call: &TokenStream) -> TokenStream {
+    let span = located(expr);
+    let private = private.at(span);
+    let list = if is_place(expr) {
+        quote_spanned!(span=> #private::keys(&(#expr)))
+    } else {
+        quote_spanned!(span=> #private::keys(#expr))
+    };
+    quote_spanned!(mixed_site()=> #private::Call::keys(&mut #call, #list);)
+}
+
+/// Returns true for what the Rust reference calls a place expression.
+fn is_place(expr: &Expr) -> bool {
+    match look_through(expr.clone()) {
+        Expr::Path(_) | Expr::Field(_) | Expr::Index(_) => true,
+        Expr::Unary(unary) => matches!(unary.op, UnOp::Deref(_)),
+        Expr::Paren(inner) => is_place(&inner.expr),
+        _ => false,
+    }
+}
+
+/// Output, unless `permits` is a number or a constant:
+///
+/// ```text
+/// let __permits: u32 = settings.exports;
+/// Call::permits(&mut __call, __permits);
+/// ```
+fn set_permits(private: &Private<'_>, plan: &Plan, item: &Item, call: &TokenStream) -> Option<TokenStream> {
+    let expr = match plan.options.permits.as_ref()? {
+        Permits::Expression(expr) if !is_constant(expr, item) => expr,
+        Permits::Expression(_) | Permits::Number(_) => return None,
+    };
+    let ty = quote_spanned!(located(expr)=> ::core::primitive::u32);
+    Some(quote_spanned! {mixed_site()=>
+        let __permits: #ty = #expr;
+        #private::Call::permits(&mut #call, __permits);
+    })
+}
+
+/// Returns true for a path that does not name a parameter. Such a value goes into the constant
+/// options, which saves an allocation in each call.
+fn is_constant(expr: &Expr, item: &Item) -> bool {
+    let Expr::Path(path) = expr else {
+        return false;
+    };
+    let mut parameters = item.params.iter().flat_map(Param::bindings);
+    path.path
+        .get_ident()
+        .is_none_or(|name| !parameters.any(|parameter| plain(parameter) == plain(name)))
 }
 
 /// Generates two statements for each duration that is given as an expression:
@@ -503,7 +564,7 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
     };
     let templates = plan.keys.iter().filter_map(|key| match key {
         Key::Template(template, _) => Some(template.value()),
-        Key::Expression(_) => None,
+        Key::Expression(_) | Key::List(_) => None,
     });
     let name = templates.collect::<Vec<_>>().join(" + ");
     let path = function_path(item);
@@ -531,12 +592,14 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
     let on_lost = (options.on_lost == OnLost::Continue).then(|| quote!(continue_when_lost()));
     let reentrant = options.reentrant.then(|| quote!(reentrant()));
     let shared = options.shared.then(|| quote!(shared()));
-    let permits = options.permits.as_ref().map(|permits| {
+    let permits = options.permits.as_ref().and_then(|permits| {
         let permits = match permits {
             Permits::Number(number) => Literal::u32_unsuffixed(*number).into_token_stream(),
-            Permits::Expression(expr) => expr.into_token_stream(),
+            Permits::Expression(expr) if is_constant(expr, item) => expr.into_token_stream(),
+            // `set_permits` handles it.
+            Permits::Expression(_) => return None,
         };
-        quote_spanned!(mixed_site()=> permits(#permits))
+        Some(quote_spanned!(mixed_site()=> permits(#permits)))
     });
     let setters: TokenStream = [
         duration_setter("ttl", options.ttl.as_ref()),

@@ -50,7 +50,7 @@ use error::Errors;
 /// Put it above all other attributes of an `async fn` that returns `Result<T, E>` with
 /// `E: From<LockError>`.
 ///
-/// Options: `key`, `ttl`, `on_conflict`, `wait`, `backoff`, `shared`, `permits`, `once`,
+/// Options: `key`, `keys`, `ttl`, `on_conflict`, `wait`, `backoff`, `shared`, `permits`, `once`,
 /// `fingerprint`, `delay`, `attempts`, `formerly`, `renew`, `max_hold`, `hold_at_least`, `on_lost`,
 /// `compensate`, `reentrant`, `error`, `manager`, `crate`. The documentation of `lock_runtime`
 /// explains each of them, with its default and its bounds, on the page `guide::attribute`.

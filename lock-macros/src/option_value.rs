@@ -6,7 +6,7 @@ use crate::suggest::{list, suggest};
 use proc_macro2::TokenStream;
 use quote::ToTokens;
 use std::time::Duration;
-use syn::{Expr, Ident, Lit, LitStr, Path};
+use syn::{Expr, ExprUnary, Ident, Lit, LitStr, Path, UnOp};
 
 /// One key in the `key` option: a template, or an expression.
 pub(crate) enum Key {
@@ -51,7 +51,7 @@ pub(crate) enum Renew {
 
 pub(crate) enum Permits {
     Number(u32),
-    /// A constant expression.
+    /// A constant or an expression that is evaluated for each call.
     Expression(Expr),
 }
 
@@ -121,6 +121,21 @@ pub(crate) fn key(_: &Ident, value: &Value) -> Result<Key, String> {
     }
 }
 
+pub(crate) fn key_list(_: &Ident, value: &Value) -> Result<Expr, String> {
+    match value {
+        Value::Flag(_) | Value::Expr(Expr::Lit(_)) => Err(
+            "`keys` needs an expression that is a `Vec`, slice, array, set, `Option` or iterator of keys, such as \
+             `keys = order.lock_keys()`; for a template, write `key = \"order:<id>\"`"
+                .to_owned(),
+        ),
+        Value::Expr(Expr::Array(list)) if list.elems.is_empty() => Err(
+            "this list is always empty, so no call would lock anything: write the keys, or remove the attribute"
+                .to_owned(),
+        ),
+        Value::Expr(expr) => Ok(expr.clone()),
+    }
+}
+
 pub(crate) fn duration(name: &Ident, value: &Value) -> Result<Time, String> {
     time(value).unwrap_or_else(|| Err(as_string(name, value, "10s", "a duration")))
 }
@@ -178,6 +193,12 @@ pub(crate) fn policy(name: &Ident, value: &Value) -> Result<Policy, String> {
         ("skip", Policy::Skip),
         ("queue", Policy::Queue),
     ];
+    if let Some(text @ ("wait" | "block")) = value.string().as_deref() {
+        return Err(format!(
+            "unknown policy `{text}`: to wait for the lock, write `on_conflict = \"retry\"`; the option \
+             `wait = \"10s\"` limits how long the call waits"
+        ));
+    }
     let policy = one_of(name, value, "policy", "policies", &policies)?;
     if policy == Policy::Queue {
         // The condition includes `test`, because unit tests use `"queue"` even if its feature is
@@ -204,7 +225,7 @@ pub(crate) fn attempts(name: &Ident, value: &Value) -> Result<u32, String> {
 pub(crate) fn permits(name: &Ident, value: &Value) -> Result<Permits, String> {
     match value {
         // syn parses `-1` as a unary expression, not as a literal.
-        Value::Flag(_) | Value::Expr(Expr::Lit(_) | Expr::Unary(_)) => {
+        Value::Flag(_) | Value::Expr(Expr::Lit(_) | Expr::Unary(ExprUnary { op: UnOp::Neg(_), .. })) => {
             let example = "write how many callers may hold the lock at the same time, `permits = 4`";
             number(name, value, example, "without permits nobody could hold the lock").map(Permits::Number)
         }

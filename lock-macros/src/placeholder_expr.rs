@@ -6,7 +6,7 @@ use crate::params::{self, Param};
 use crate::plan::KeyPart;
 use crate::suggest::suggest;
 use crate::template::{self, Access, Part, Placeholder};
-use proc_macro2::{Ident, Literal, Span, TokenStream};
+use proc_macro2::{Ident, Literal, Span, TokenStream, TokenTree};
 use quote::{quote, quote_spanned};
 use syn::LitStr;
 
@@ -71,6 +71,38 @@ fn at_literal<'a>(binding: &Ident, literal: Span, bindings: impl Iterator<Item =
         literal.resolved_at(binding.span())
     });
     name
+}
+
+/// Reports each string in the `keys` expression that contains a placeholder for a parameter. `keys`
+/// does not expand templates, so all calls would share the lock with that literal name.
+pub(crate) fn reject_templates(tokens: TokenStream, item: &Item, errors: &mut Errors) {
+    for tree in tokens {
+        if let TokenTree::Group(group) = tree {
+            reject_templates(group.stream(), item, errors);
+        } else if let TokenTree::Literal(_) = tree
+            && let Ok(literal) = syn::parse2::<LitStr>(tree.into())
+            && let Some(text) = parameter_placeholder(&literal.value(), item)
+        {
+            errors.over(
+                literal,
+                format!(
+                    "`keys` does not expand templates, so `<{text}>` is literal text and all calls would share one lock: for \
+                     templates, write `key = [\"account:<from>\", \"account:<to>\"]`; or build the key with `Key::from_segments`"
+                ),
+            );
+        }
+    }
+}
+
+/// Returns the text of the first placeholder in `text` that names a parameter.
+fn parameter_placeholder(text: &str, item: &Item) -> Option<String> {
+    let bindings = || item.params.iter().flat_map(Param::bindings);
+    template::parse(text).ok()?.into_iter().find_map(|part| match part {
+        Part::Placeholder(Placeholder { root, text, .. }) => {
+            bindings().any(|binding| params::plain(binding) == root).then_some(text)
+        }
+        Part::Literal(_) => None,
+    })
 }
 
 /// Returns an error message for each `{id}`, `${id}` and `#{id}` in the literal text where `id` is

@@ -35,11 +35,13 @@ pub(crate) struct LockOptions {
     pub(crate) permits: Option<Permits>,
 }
 
-/// One key in the `key` option.
+/// One key in the `key` option, or the whole `keys` option.
 pub(crate) enum Key {
     /// The template as written, and its parts.
     Template(LitStr, Vec<KeyPart>),
     Expression(Expr),
+    /// The `keys` option. A plan with this variant has no other key.
+    List(Expr),
 }
 
 pub(crate) enum KeyPart {

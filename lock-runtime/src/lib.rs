@@ -133,6 +133,7 @@ pub mod __private {
     #[cfg(feature = "once")]
     pub use crate::cached_result::{Fingerprint, fingerprint};
     pub use crate::call::annotated::{BodyOutcome, Call, Complete, call, call_or_skip};
+    pub use crate::call::key_list::{KeyList, keys};
     pub use crate::call::key_template::{IntoKey, KeyValue, ManagerRef, Template, key};
     #[cfg(feature = "once")]
     pub use crate::call::once::{Cacheable, Once, result_codec};

@@ -48,6 +48,26 @@ pub async fn settings(ttl: Duration) -> Result<Duration, String> {
     return Ok(std::future::ready(ttl).await);
 }
 
+/// With keys and permits that are known when it is called.
+///
+/// # Errors
+///
+/// When the locks cannot be had.
+#[distributed_lock(keys = tables, permits = limit, crate = ::locks)]
+pub async fn export(tables: &[String], limit: u32) -> Result<usize, LockError> {
+    return Ok(std::future::ready(tables.len()).await);
+}
+
+/// With keys from an iterator.
+///
+/// # Errors
+///
+/// When the locks cannot be had.
+#[distributed_lock(keys = ids.iter().map(|id| return format!("order:{id}")), crate = ::locks)]
+pub async fn ship_all(ids: &[u64]) -> Result<usize, LockError> {
+    return Ok(std::future::ready(ids.len()).await);
+}
+
 /// With an error that a function makes.
 ///
 /// # Errors

@@ -99,6 +99,17 @@ fn several_keys() {
 }
 
 #[test]
+fn keys_and_permits_at_run_time() {
+    let item = quote! {
+        async fn export(&self, tables: Vec<Key>) -> Result<(), E> {
+            Ok(())
+        }
+    };
+    let options = quote!(keys = tables, permits = self.exports);
+    expect_file!["snapshots/keys_and_permits_at_run_time.txt"].assert_eq(&expanded(options, item));
+}
+
+#[test]
 fn a_cached_result() {
     let item = quote! {
         async fn report(day: Date) -> Result<String, E> {

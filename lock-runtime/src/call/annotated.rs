@@ -41,6 +41,8 @@ enum CallPhase<R> {
         manager: Option<Arc<dyn AnyManager>>,
         rare: Option<Box<RareParts>>,
     },
+    /// The option `keys` gave an empty list, so the body runs without a lock.
+    NothingToLock,
     Acquiring(PendingAcquire),
     /// The body is running, and the call watches for a loss of the lease.
     Running(LossWatch),
@@ -88,6 +90,20 @@ impl<R> Call<R> {
     pub fn key(&mut self, wanted: Key) {
         if let CallPhase::NotStarted { key, .. } = &mut self.phase {
             *key = Template::from_key(wanted);
+        }
+    }
+
+    /// Sets all keys. If there is none, the body runs without a lock and needs no manager.
+    pub fn keys(&mut self, mut keys: Vec<Key>) {
+        let Some(last) = keys.pop() else {
+            self.phase = CallPhase::NothingToLock;
+            return;
+        };
+        self.key(last);
+        if !keys.is_empty()
+            && let Some(rare) = self.rare()
+        {
+            rare.keys = keys;
         }
     }
 
@@ -148,6 +164,13 @@ impl<R> Call<R> {
     pub fn set(&mut self, option: fn(CallOptions, Duration) -> CallOptions, value: Duration) {
         if let Some(rare) = self.rare() {
             rare.options = option(rare.options, value);
+        }
+    }
+
+    /// Sets a number of permits that is computed at run time.
+    pub fn permits(&mut self, permits: u32) {
+        if let Some(rare) = self.rare() {
+            rare.options = rare.options.permits(permits);
         }
     }
 
@@ -215,11 +238,18 @@ impl<R> Call<R> {
         context: &mut Context<'_>,
         output: &mut Poll<R>,
     ) -> Poll<BodyEnd> {
-        if !matches!(self.phase, CallPhase::Running(_))
-            && let Err(error) = ready!(self.poll_acquire(context))
-        {
-            *output = Poll::Ready(self.refuse(error));
-            return Poll::Ready(BodyEnd::Refused);
+        match self.phase {
+            CallPhase::Running(_) => {}
+            CallPhase::NothingToLock => {
+                *output = Poll::Ready(ready!(body.poll(context)));
+                return Poll::Ready(BodyEnd::Finished);
+            }
+            _ => {
+                if let Err(error) = ready!(self.poll_acquire(context)) {
+                    *output = Poll::Ready(self.refuse(error));
+                    return Poll::Ready(BodyEnd::Refused);
+                }
+            }
         }
         self.poll_held(body, context, output)
     }

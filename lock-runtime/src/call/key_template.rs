@@ -74,7 +74,8 @@ impl<T: Display + ?Sized> KeyValue for T {
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a lock key",
     label = "`key` takes a template such as \"order:<id>\", or an expression that is a `Key`, `String` or `&str`",
-    note = "write the template form `key = \"name:<parameter>\"`, or convert: `key = Key::from_segments([…])`, `key = format!(…)`"
+    note = "write the template form `key = \"name:<parameter>\"`, or convert: `key = Key::from_segments([…])`, `key = format!(…)`",
+    note = "for a `Vec`, slice, array, set or `Option` of keys, write `keys = …` in place of `key = …`"
 )]
 pub trait IntoKey {
     /// Converts the value.

@@ -2,6 +2,7 @@
 //! may change in any version.
 
 pub(crate) mod annotated;
+pub(crate) mod key_list;
 pub(crate) mod key_template;
 #[cfg(feature = "once")]
 pub(crate) mod once;

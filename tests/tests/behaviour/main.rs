@@ -26,6 +26,7 @@ mod hold_at_least_ends;
 mod holders;
 mod holding;
 mod joined;
+mod key_lists;
 mod keys;
 mod lead;
 mod loss;

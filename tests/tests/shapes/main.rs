@@ -26,6 +26,7 @@ mod every_queue;
 mod every_shape;
 mod future_size;
 mod hygiene;
+mod key_lists;
 pub mod mock_queue;
 mod mock_runtime;
 mod once;

@@ -92,7 +92,7 @@ options! {
     shared_true: (shared = true) => r#"policy: "fail", shared: true"#;
     shared_false: (shared = false) => r#"policy: "fail""#;
     permits: (permits = 4) => r#"policy: "fail", permits: Some(4)"#;
-    permits_of_a_constant: (permits = 2 * BRANCHES) => r#"policy: "fail", permits: Some(6)"#;
+    permits_of_a_constant: (permits = BRANCHES) => r#"policy: "fail", permits: Some(3)"#;
     a_trailing_comma: (reentrant,) => r#"policy: "fail", reentrant: true"#;
 }
 

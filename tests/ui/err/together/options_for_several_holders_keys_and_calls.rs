@@ -29,8 +29,8 @@ async fn other_wrong_values() -> Result<(), LockError> {
     Ok(())
 }
 
-#[distributed_lock(key = "bank", permits = branches)]
-async fn permits_of_a_parameter(branches: u32) -> Result<(), LockError> {
+#[distributed_lock(key = "bank", permits = -branches)]
+async fn negative_permits(branches: u32) -> Result<(), LockError> {
     let _ = branches;
     Ok(())
 }
