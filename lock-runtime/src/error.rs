@@ -17,9 +17,10 @@ use crate::key::{Key, Keys};
 pub enum LockError {
     /// Another caller holds the lock. The body did not run. Retry later, or wait longer.
     #[error(
-        "lock `{key}` is held by {} (waited {:?}); retry later, or set a longer `wait` (which applies to `on_conflict = \"retry\"`)",
+        "lock `{key}` is held by {} (waited {:?}); {}",
         held_by(.holder.as_deref()),
-        whole_millis(*.waited)
+        whole_millis(*.waited),
+        after_conflict(.holder.as_deref())
     )]
     #[non_exhaustive]
     Conflict {
@@ -215,6 +216,14 @@ pub enum LockError {
         /// The requested lock, if the error is about one.
         key: Option<Key>,
     },
+}
+
+fn after_conflict(holder: Option<&Holder>) -> &'static str {
+    if holder.is_some_and(Holder::has_open_tie) {
+        "if that is the caller's own transaction, the call waits for itself: commit before the call, or take the lock once around the whole transaction; otherwise retry later"
+    } else {
+        "retry later, or set a longer `wait` (which applies to `on_conflict = \"retry\"`)"
+    }
 }
 
 fn after_reentry(wants_more: bool) -> &'static str {

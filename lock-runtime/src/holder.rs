@@ -18,6 +18,45 @@ pub(crate) struct StoredLock {
     /// In the reply to a multi-key claim, the index of this lock among the claim's keys.
     /// Otherwise 0.
     pub(crate) key_index: usize,
+    /// In the reply to a refused acquire, the transaction that keeps the lock held.
+    pub(crate) tie: Option<Box<OpenTie>>,
+}
+
+/// A PostgreSQL transaction that is still open although the lease that it is tied to has ended.
+/// It keeps the lock held until it commits or rolls back.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct OpenTie {
+    /// The server process of the transaction. `None` after `PREPARE TRANSACTION`.
+    pub(crate) pid: Option<u32>,
+    /// The stored value of the lease. If the lock has several holders, this lease need not be the
+    /// oldest.
+    pub(crate) value: String,
+    /// The time since the lease ended.
+    pub(crate) overdue: Duration,
+}
+
+impl OpenTie {
+    /// The owner label of the manager that held the lease.
+    pub(crate) fn owner(&self) -> &str {
+        ValueParts::of(&self.value).owner
+    }
+
+    /// The function that held the lease.
+    pub(crate) fn function(&self) -> &str {
+        ValueParts::of(&self.value).function
+    }
+
+    fn describe(&self) -> String {
+        let process = self
+            .pid
+            .map_or_else(|| "see `pg_prepared_xacts`".to_owned(), |pid| format!("pid {pid}"));
+        format!(
+            "an open tied transaction ({process}), whose lease in `{}` of `{}` ended {:?} ago",
+            self.function(),
+            self.owner(),
+            self.overdue
+        )
+    }
 }
 
 /// A held lock and its waiters.
@@ -209,7 +248,14 @@ impl Holder {
         &self.waiting
     }
 
+    pub(crate) fn has_open_tie(&self) -> bool {
+        self.lock.tie.is_some()
+    }
+
     pub(crate) fn describe(&self) -> String {
+        if let Some(tie) = &self.lock.tie {
+            return tie.describe();
+        }
         let owner = match (self.owner(), self.function()) {
             ("", _) => "a client without an owner label".to_owned(),
             (owner, "") => format!("`{owner}`"),
@@ -265,6 +311,7 @@ mod tests {
             value: value.to_owned(),
             remaining: None,
             key_index: 0,
+            tie: None,
         };
         Holder::of_conflict(Key::from("job"), lock)
     }

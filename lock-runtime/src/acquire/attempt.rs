@@ -235,6 +235,17 @@ impl Acquirer {
         Err(not_granted)
     }
 
+    /// Warns the caller, with rate limiting, if a tied transaction is the reason for `not_granted`.
+    /// The transaction may be the caller's own, and then waiting cannot help.
+    pub(crate) fn report_open_tie(&self, keys: &Keys, not_granted: &NotGranted, telemetry: &Telemetry) {
+        if let NotGranted::Busy(Some(holder)) | NotGranted::Queued(Some(holder)) = not_granted
+            && let Some(tie) = &holder.tie
+            && self.context().must_report_tie(self.clock().now(), tie)
+        {
+            telemetry.blocked_by_tie(keys.all().get(holder.key_index).unwrap_or(keys.first()), tie);
+        }
+    }
+
     pub(crate) fn give_up(&self, claim: Claim, ttl: Duration) {
         drop(release::give_up(self.context(), self.background(), claim, ttl));
     }

@@ -300,6 +300,8 @@ impl<'a> Acquisition<'a> {
             Ok(granted) => return self.admit(granted).await,
             Err(not_granted) => not_granted,
         };
+        task.acquirer
+            .report_open_tie(&self.waiter.keys, &not_granted, &self.waiter.telemetry);
         task.refuse(&not_granted)?;
         if self.claim.is_stored && self.turn.as_ref().is_some_and(|turn| !turn.has_come()) {
             return Continue(());
@@ -390,6 +392,7 @@ impl<'a> Acquisition<'a> {
                     value: self.claim.claim.value.text(),
                     remaining: Some(self.claim.ttl),
                     key_index: 0,
+                    tie: None,
                 }),
                 Err(NotGranted::Busy(holder) | NotGranted::Queued(holder)) => holder.clone(),
                 Err(NotGranted::Failed(_) | NotGranted::ShutDown) => None,

@@ -186,6 +186,7 @@ async fn a_waiter_asks_again_when_the_ttl_of_the_holder_is_over() {
                 value,
                 remaining,
                 key_index: 0,
+                tie: None,
             }))),
         )
     };

@@ -123,6 +123,7 @@ impl Turns {
             let (holder, at) = by_name.get(&turn_name(key, mode))?.holder.as_ref()?;
             (now < at.plus(REPLY_LIFETIME)).then(|| StoredLock {
                 value: holder.value.clone(),
+                tie: holder.tie.clone(),
                 remaining: holder
                     .remaining
                     .map(|remaining| remaining.saturating_sub(now.since(*at))),

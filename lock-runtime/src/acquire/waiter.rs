@@ -25,7 +25,7 @@ pub(crate) struct Waiter {
     pub(crate) options: ResolvedOptions,
     /// The index of the key that the caller's own request found held.
     pub(crate) busy_key: OnceLock<usize>,
-    telemetry: Telemetry,
+    pub(crate) telemetry: Telemetry,
     started: BootInstant,
     /// The caller has timed out, and only waits for the reply to its final attempt.
     overdue: AtomicBool,

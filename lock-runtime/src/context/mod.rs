@@ -15,6 +15,7 @@ use crate::backend::{Backend, Capabilities};
 use crate::background::clock::BootInstant;
 use crate::context::outage_log::{LogThrottle, Outage};
 use crate::error::LockError;
+use crate::holder::{OpenTie, token_of};
 use crate::key::Key;
 use crate::mutex::Mutex;
 use crate::options::{CallOptions, Caller, DEFAULT_TTL, LockMode, ResolvedOptions};
@@ -22,6 +23,13 @@ use crate::telemetry;
 
 /// The minimum interval between warnings about cancelled bodies of the same function.
 const CANCELLED_LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// A tied transaction may commit shortly after its lease has ended. It is logged only if it is
+/// still open after this long.
+const OPEN_TIE_GRACE: Duration = Duration::from_millis(500);
+/// The minimum interval between warnings about the same tied transaction.
+const OPEN_TIE_LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// The maximum number of tied transactions that are logged within that interval.
+const MAX_LOGGED_TIES: usize = 100;
 
 /// The state that all clones of a manager and its leases share.
 // Each call writes the `Arc`'s reference count. The alignment keeps that count on a different cache
@@ -50,6 +58,8 @@ pub(crate) struct ManagerContext {
     differing_permits: Mutex<LogThrottle>,
     /// For each function, the earliest time of the next warning that its body was cancelled.
     cancelled_bodies: Mutex<HashMap<&'static str, BootInstant>>,
+    /// When each open tied transaction was logged, by the owner token of its lease.
+    logged_ties: Mutex<HashMap<String, BootInstant>>,
     /// Cancelled when a shutdown begins.
     pub(crate) shutdown_started: CancellationToken,
     /// Cancelled when a shutdown's grace period ends.
@@ -84,6 +94,7 @@ impl ManagerContext {
             late_renewals: Mutex::default(),
             differing_permits: Mutex::default(),
             cancelled_bodies: Mutex::default(),
+            logged_ties: Mutex::default(),
             shutdown_started: CancellationToken::new(),
             grace_over: CancellationToken::new(),
             last_deletion: CancellationToken::new(),
@@ -130,6 +141,21 @@ impl ManagerContext {
         let is_due = now >= *next;
         if is_due {
             *next = now.plus(CANCELLED_LOG_INTERVAL);
+        }
+        is_due
+    }
+
+    /// Returns true if a call that `tie` blocks should log a warning.
+    pub(crate) fn must_report_tie(&self, now: BootInstant, tie: &OpenTie) -> bool {
+        if tie.overdue < OPEN_TIE_GRACE {
+            return false;
+        }
+        let token = token_of(&tie.value);
+        let mut logged = self.logged_ties.lock();
+        logged.retain(|_, at| now.since(*at) < OPEN_TIE_LOG_INTERVAL);
+        let is_due = logged.len() < MAX_LOGGED_TIES && !logged.contains_key(token);
+        if is_due {
+            logged.insert(token.to_owned(), now);
         }
         is_due
     }

@@ -18,7 +18,7 @@ use tracing::{Level, Span, debug, enabled, info_span, trace, warn};
 
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
-use crate::holder::Holder;
+use crate::holder::{Holder, OpenTie};
 use crate::key::Key;
 
 /// Emits the span and the events of one lease.
@@ -157,6 +157,14 @@ impl Telemetry {
     pub(crate) fn cancelled(&self, key: &Key, function: &str) {
         self.emit(|subscriber| {
             warn!(key = %subscriber.shown(key), function, "a body was cancelled halfway, and its last write may arrive after the release; wrap the call in `shield`, or add `ShieldLayer` to the service");
+        });
+    }
+
+    /// Warns that `tie` keeps this caller from acquiring the lock.
+    pub(crate) fn blocked_by_tie(&self, key: &Key, tie: &OpenTie) {
+        self.emit(|subscriber| {
+            let (pid, owner, function, overdue_ms) = (tie.pid, tie.owner(), tie.function(), millis(tie.overdue));
+            warn!(key = %subscriber.shown(key), pid, owner, function, overdue_ms, "a call is blocked by an open tied transaction whose lease has ended; if that is the caller's own transaction, the call waits for itself: commit before the call, or take the lock once around the whole transaction");
         });
     }
 

@@ -10,6 +10,7 @@
 
 mod connecting;
 mod load;
+mod open_ties;
 mod outages;
 mod prepared_jobs;
 mod schema;

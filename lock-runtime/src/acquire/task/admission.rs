@@ -168,6 +168,7 @@ impl AcquireTask {
             value: claim.value.text(),
             remaining: Some(remaining),
             key_index: 0,
+            tie: None,
         };
         let Some(others) = self.with_queue(|queue| queue.take(waiter, &holder, now, FENCES_PER_GRANT as usize)) else {
             return false;

@@ -297,6 +297,7 @@ fn crowd_at_a_common_key(count: u64, options: CallOptions) -> (Arc<MockBackend>,
         value: "other".to_owned(),
         remaining: Some(LONG),
         key_index: 0,
+        tie: None,
     };
     let replies = (0..count * 3).map(|_| (ms(40), Ok(Acquired::Busy(Some(holder.clone())))));
     let (backend, manager) = MockBackend::default().acquires(replies).manager();

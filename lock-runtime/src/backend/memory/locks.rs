@@ -479,6 +479,7 @@ impl Lock {
             value: self.holders(now).next()?.value.text(),
             remaining: self.holders(now).map(|holder| holder.expires.since(now)).max(),
             key_index: 0,
+            tie: None,
         })
     }
 
@@ -575,6 +576,7 @@ mod tests {
             value: claim(1).value.text(),
             remaining: Some(TTL),
             key_index: 0,
+            tie: None,
         };
         assert_eq!(table.acquire(&claim(2), REQUEST, at(0)), Acquired::Busy(Some(holder)));
         assert_eq!(release(&table, 2, at(0)), Released::Taken);

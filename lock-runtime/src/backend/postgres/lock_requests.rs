@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::json::millis;
 use crate::backend::{AcquireRequest, Acquired, AfterRelease, Claim, Fences};
-use crate::holder::{HeldLock, StoredLock, WaitingProcess};
+use crate::holder::{HeldLock, OpenTie, StoredLock, WaitingProcess};
 use crate::key::Key;
 use crate::options::LockMode;
 
@@ -174,6 +174,16 @@ pub(super) struct Lock {
     holders: u64,
     #[serde(default)]
     waiting: Vec<(String, u64)>,
+    /// Only the reply to a refused acquire has this field.
+    tie: Option<Box<Tie>>,
+}
+
+/// The result of the SQL function `open_tie`.
+#[derive(Deserialize)]
+struct Tie {
+    pid: Option<u32>,
+    value: String,
+    overdue_ms: u64,
 }
 
 impl From<Lock> for HeldLock {
@@ -188,6 +198,13 @@ impl From<Lock> for HeldLock {
                 value: lock.value,
                 remaining: Some(Duration::from_millis(lock.remaining_ms)),
                 key_index: 0,
+                tie: lock.tie.map(|tie| {
+                    Box::new(OpenTie {
+                        pid: tie.pid,
+                        value: tie.value,
+                        overdue: Duration::from_millis(tie.overdue_ms),
+                    })
+                }),
             },
             holders: lock.holders,
             waiting: waiting.collect(),

@@ -183,6 +183,7 @@ fn stored_lock(value: &[u8], pttl: i64) -> StoredLock {
         value: String::from_utf8_lossy(without_mark(value)).into_owned(),
         remaining: remaining(pttl),
         key_index: 0,
+        tie: None,
     }
 }
 

@@ -57,10 +57,12 @@ DECLARE
   request jsonb := locks;
   lock_name text;
   lease_ms bigint;
+  lease_token uuid;
   idle_limit interval := current_setting('idle_in_transaction_session_timeout');
+  ties bigint := coalesce(nullif(current_setting('distributed_lock.ties', true), ''), '0');
 BEGIN
   FOR lock_name IN SELECT jsonb_array_elements_text(request->'names') LOOP
-    SELECT ttl_ms INTO lease_ms FROM distributed_lock.holder
+    SELECT ttl_ms, token INTO lease_ms, lease_token FROM distributed_lock.holder
     WHERE name || '' = lock_name AND fence = lease_fence AND NOT is_released FOR KEY SHARE;
     EXIT WHEN NOT FOUND;
   END LOOP;
@@ -69,6 +71,11 @@ BEGIN
       'begin the transaction inside the locked body, in the database of the lock URL', lease_fence
         USING ERRCODE = 'DL001';
   END IF;
+  -- A row lock does not show in `pg_locks`, so take an advisory lock by which `open_tie` can find
+  -- this session. The server's lock table is small, so all ties after the 16th share the key 0.
+  PERFORM set_config('distributed_lock.ties', (ties + 1)::text, true),
+    pg_try_advisory_xact_lock_shared(1819239277,
+      CASE WHEN ties < 16 THEN hashtext(lease_token::text) ELSE 0 END);
   IF request ? 'result' THEN
     PERFORM pg_advisory_xact_lock(distributed_lock.result_lock(lock_name));
     IF distributed_lock.store_result(lock_name, request) IS DISTINCT FROM request->>'result' THEN
@@ -85,6 +92,25 @@ BEGIN
   -- idle.
   PERFORM set_config('tcp_user_timeout', least(lease_ms, 2147483647)::text, true);
   RETURN true;
+END $$;
+
+-- Describes the tied transaction that has kept this lock the longest after the end of its lease.
+-- Returns NULL if there is none.
+CREATE OR REPLACE FUNCTION distributed_lock.open_tie(lock_name text, clock timestamptz)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  ended record;
+BEGIN
+  SELECT token, value, until INTO ended FROM holders(lock_name)
+  WHERE until <= clock ORDER BY until LIMIT 1;
+  RETURN (
+    SELECT jsonb_build_object('pid', pid, 'value', ended.value,
+      'overdue_ms', to_ms(clock - ended.until))
+    FROM pg_locks
+    WHERE locktype = 'advisory' AND classid = 1819239277 AND objsubid = 2
+      AND objid IN (hashtext(ended.token::text)::oid, 0)
+      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    ORDER BY objid DESC LIMIT 1);
 END $$;
 
 -- Returns how long a waiter keeps its position without polling once the lock is available. Waiters
@@ -175,6 +201,7 @@ BEGIN
     'value', coalesce((SELECT value FROM holders(lock_name) ORDER BY fence LIMIT 1), ahead.value),
     'remaining_ms', remaining_ms(CASE WHEN held.excludes THEN held.last_end
       ELSE coalesce(held.first_end, ahead.first_end) END, clock),
+    'tie', CASE WHEN held.first_end <= clock THEN open_tie(lock_name, clock) END,
     'is_full', held.first_end > clock
       AND (held.is_exclusive OR (NOT held.excludes AND held.count >= room)));
 END $$;

@@ -118,6 +118,7 @@ impl VoteCount {
                 value: String::from_utf8_lossy(holder).into_owned(),
                 remaining: self.time_until_majority_free(),
                 key_index: 0,
+                tie: None,
             }))
         } else {
             VoteResult::Split
@@ -351,6 +352,7 @@ mod tests {
             value: holder.to_owned(),
             remaining: seconds.map(|seconds| SECOND * seconds),
             key_index: 0,
+            tie: None,
         }))
     }
 
@@ -535,6 +537,7 @@ mod tests {
                     value: value.to_owned(),
                     remaining: seconds.map(|seconds| SECOND * seconds),
                     key_index: 0,
+                    tie: None,
                 },
                 holders: 1,
                 waiting: Vec::new(),
