@@ -22,6 +22,7 @@
 //! | [`troubleshooting`] | error messages, log lines and behaviour: what they mean, what to do |
 //! | [`events`] | all spans and events |
 //! | [`migration`] | for users of Redisson, ShedLock and rslock |
+//! | [`advisory_locks`] | coming from PostgreSQL's advisory locks: when to keep them, and how to port them |
 //!
 //! All examples run as tests; the sqlx and diesel-async ones run in `examples/accounts`.
 
@@ -103,3 +104,8 @@ pub mod events {}
 #[doc(alias = "rslock")]
 #[doc = include_str!("migration.md")]
 pub mod migration {}
+
+#[doc(alias = "pg_advisory_lock")]
+#[doc(alias = "pg_advisory_xact_lock")]
+#[doc = include_str!("advisory_locks.md")]
+pub mod advisory_locks {}

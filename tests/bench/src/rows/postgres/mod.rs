@@ -1,6 +1,7 @@
 //! Rows `postgres-*`: what a lock costs on PostgreSQL, beside statements by hand over the same
 //! client.
 
+mod advisory;
 mod by_hand;
 
 use std::time::{Duration, Instant};
@@ -34,6 +35,7 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
     let mut server = PostgresServer::start();
     server.set("fsync", "on");
     server.sql(by_hand::TABLE);
+    server.sql(advisory::TABLE);
     let proxy = bench.rtt().map(|rtt| Proxy::with_rtt(server.port(), rtt));
     let url = url(&server, proxy.as_ref());
     let version = server.sql("SHOW server_version");
@@ -52,6 +54,10 @@ pub(crate) fn run(bench: &Bench) -> Result<()> {
         .figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")])
         .check(Check::ratio("throughput against prepared statements", OURS, BY_HAND, "calls").at_least(1.0));
     own_keys(bench, many, &url, 64)?;
+    for (name, what, tasks, keys) in advisory::CASES {
+        let row = row(17, name, what).figures(&[("calls", "/s"), ("p50", "µs"), ("p99", "µs")]);
+        advisory::run(bench, row, &url, tasks, keys)?;
+    }
     let handoff = row(18, "handoff", "from a release to the body of another manager")
         .figures(&[("p50", "ms"), ("p99", "ms"), ("mean", "ms")])
         .samples("ms from the start of the release to the body")
