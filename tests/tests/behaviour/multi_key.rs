@@ -112,7 +112,8 @@ async fn three_calls_for_pairs_of_locks_do_not_refuse_each_other_forever() {
             });
             let waiters = async |key| two.inspect(key).await.unwrap().unwrap().waiters();
             let waiting = async || waiters("a").await + waiters("b").await + waiters("c").await;
-            eventually("all wait", SOON, async || waiting().await == 4).await;
+            // A call can be counted for two locks until the next poll, which is 50 s away here.
+            eventually("all wait", SOON, async || waiting().await >= 4).await;
             drop(holders);
             for call in calls {
                 soon("both locks", call).await.unwrap();
