@@ -300,9 +300,9 @@ impl<'a> Acquisition<'a> {
             return task.refuse(&NotGranted::Busy(task.with_queue(|queue| queue.holder(now))));
         }
         // The waiter for which the claim was created may have left. The lock's value must describe
-        // the waiter that will get the lock, or operators could take a stuck call for a leader.
-        // The value must not change while the claim holds a lock, because Redis finds a holder by
-        // its value.
+        // the waiter that will get the lock, or operators could take a stuck call for a leader. The
+        // value must not change while the claim holds a lock, because Redis finds a holder by its
+        // value.
         if !self.claim.was_granted
             && self.reservation.until().is_none()
             && let Some(receiver) = self.receiver()
@@ -313,6 +313,8 @@ impl<'a> Acquisition<'a> {
             Ok(granted) => return self.admit(granted).await,
             Err(not_granted) => not_granted,
         };
+        task.acquirer
+            .report_open_tie(&self.waiter.keys, &not_granted, &self.waiter.telemetry);
         task.refuse(&not_granted)?;
         if self.claim.is_stored && self.turn.as_ref().is_some_and(|turn| !turn.has_come()) {
             return Continue(());
@@ -403,6 +405,7 @@ impl<'a> Acquisition<'a> {
                     value: self.claim.claim.value.text(),
                     remaining: Some(self.claim.ttl),
                     key_index: 0,
+                    tie: None,
                 }),
                 Err(NotGranted::Busy(holder) | NotGranted::Queued(holder)) => holder.clone(),
                 Err(NotGranted::Failed(_) | NotGranted::ShutDown) => None,

@@ -11,6 +11,7 @@
 mod connecting;
 mod like_psql;
 mod load;
+mod open_ties;
 mod outages;
 mod prepared_jobs;
 mod schema;

@@ -120,8 +120,8 @@ impl Encryption {
         let verify = match (mode, &tls.ca) {
             (Mode::VerifyFull, _) => Verify::ChainAndName,
             (_, Some(_)) => Verify::Chain,
-            // Anybody can get a certificate from a public authority, so the chain alone would
-            // prove nothing.
+            // Anybody can get a certificate from a public authority, so the chain alone would prove
+            // nothing.
             (Mode::VerifyCa, None) if builder.is_some() => Verify::ChainAndName,
             (Mode::VerifyCa, None) => {
                 let problem = "is `verify-ca`, which needs a root certificate; add `sslrootcert=FILE`, or write `verify-full` to trust the authorities of the system";

@@ -2,8 +2,8 @@
 //! those of libpq: see "Connection Strings" and "Environment Variables" in the PostgreSQL manual.
 //!
 //! The parser of tokio-postgres does not fit, because it rejects many of the parameters, and does
-//! not tell which ones were left out. No error of this module quotes a value, because a
-//! password with an unescaped character can end up in any part of the URL.
+//! not tell which ones were left out. No error of this module quotes a value, because a password
+//! with an unescaped character can end up in any part of the URL.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
