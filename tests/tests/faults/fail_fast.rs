@@ -23,9 +23,10 @@ fn fails_fast(locks: &LockManager) -> bool {
 
 /// Makes one call after another, until a call fails without a request.
 async fn until_open(locks: &LockManager, key: &str) {
+    // The ttl is short, because the release after a lost reply is retried for one ttl.
     let began = Instant::now();
     within(LATE * 2, "a call that is not sent", async {
-        let call = async || locks.lock(key).try_acquire().await.unwrap_err().to_string();
+        let call = async || locks.lock(key).ttl(SOON).try_acquire().await.unwrap_err().to_string();
         while !call().await.contains("so this one was not sent") {}
     })
     .await;
