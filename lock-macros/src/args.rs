@@ -37,7 +37,8 @@ pub(crate) const OPTIONS: [&str; 22] = [
     "crate",
 ];
 
-/// The parsed options. An option with an invalid value appears only in `written`.
+/// The parsed options. If an option has an invalid value, its field stays empty, and only its name
+/// is recorded, in `written`.
 #[derive(Default)]
 pub(crate) struct Args {
     /// The keys from the `key` option, which is one key or a list.
@@ -66,11 +67,11 @@ pub(crate) struct Args {
     pub(crate) krate: Option<Given<Path>>,
     /// The names of all options in source order, including options with an invalid value.
     pub(crate) written: Vec<Ident>,
-    /// All variables that appear in the options' values.
+    /// All variables that appear in the options' values, such as `id` in `compensate = refund(id)`.
     pub(crate) variables: Vec<Ident>,
 }
 
-/// An option with a correct value.
+/// The value of an option that was written in the attribute and parsed without error.
 pub(crate) struct Given<T> {
     /// The tokens of the value. Errors point at them.
     pub(crate) at: TokenStream,
@@ -172,8 +173,8 @@ fn option_value(input: ParseStream<'_>, name: &Ident) -> syn::Result<Value> {
     if input.peek(Token![>]) || input.peek(Token![=]) {
         return Err(input.error(format!("expected a single `=`: write `{name} = ...`")));
     }
-    // Parse the list on a fork of `input` first. If parsing failed on `input` itself, syn would
-    // report the rest of the list as a second error.
+    // Try a `[..]` value on a fork (a copy) of `input` first. If parsing failed on `input` itself,
+    // syn would report the unparsed tokens in the brackets as a second error.
     if input.peek(token::Bracket)
         && let Err(error) = input.fork().parse::<Expr>()
     {
@@ -222,7 +223,7 @@ fn set(args: &mut Args, name: &Ident, value: &Value, errors: &mut Errors) {
         "crate" => args.krate = given(name, value, option_value::path, errors),
         other => errors.at(
             name.span(),
-            format!("`{other}` is listed as an option but is not read by the parser"),
+            format!("`#[distributed_lock]` has a bug: the option `{other}` is known but is not read by the parser; please report this"),
         ),
     }
 }

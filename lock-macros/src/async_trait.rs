@@ -9,11 +9,11 @@ use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
 use syn::parse::Parser;
 use syn::{GenericArgument, Pat, PathArguments, ReturnType, Signature, Type, TypeParamBound};
 
-/// `Box::pin(async move { statements })`
+/// The method body that `#[async_trait]` generates: `Box::pin(async move { statements })`.
 pub(crate) struct BoxedBlock {
     /// `Box::pin`
     box_pin: TokenStream,
-    /// `( .. )`
+    /// The parentheses after `Box::pin`, with their content.
     argument: Group,
     /// `async move`
     async_move: TokenStream,
@@ -22,7 +22,7 @@ pub(crate) struct BoxedBlock {
 }
 
 impl BoxedBlock {
-    /// Output: `Box::pin(async move { wrapped })`
+    /// Rebuilds the method body with new statements: `Box::pin(async move { wrapped })`.
     pub(crate) fn with_statements(&self, wrapped: TokenStream) -> TokenStream {
         let mut async_block = self.async_move.clone();
         async_block.extend([TokenTree::Group(replace_content(&self.block, wrapped))]);
@@ -46,10 +46,12 @@ pub(crate) fn is_rewritten(sig: &Signature) -> bool {
         .any(|param| param.lifetime.ident == "async_trait")
 }
 
-/// Returns the statements of the boxed async block, or `None` if the function has another form.
+/// Extracts the user's statements from a method body of the form `Box::pin(async move { .. })`.
+/// Returns `None` if the body or the return type is not what `#[async_trait]` generates.
 ///
 /// `#[async_trait]` has replaced each parameter pattern by a name, and moved the pattern into the
-/// block. This function restores the patterns in `params`, so that the key can use their variables.
+/// block. This function restores the patterns in `params`, so that the lock key can use their
+/// variables.
 pub(crate) fn unwrap(sig: &Signature, statements: TokenStream, params: &mut [Param]) -> Option<Body> {
     let output = boxed_output(sig)?;
     let (box_pin, argument) = split_last_group(statements, Delimiter::Parenthesis)?;
@@ -75,9 +77,11 @@ pub(crate) fn unwrap(sig: &Signature, statements: TokenStream, params: &mut [Par
     })
 }
 
-/// Input: `.. let (a, b) = { let __arg1 = __arg1; __arg1 }; ..`
+/// Removes the statements with which `#[async_trait]` destructures parameters, and records their
+/// patterns in `params`. Returns the remaining statements.
 ///
-/// Output: the statements without that `let`. Its pattern `(a, b)` is recorded in `params`.
+/// For a parameter `(a, b): T`, the removed statement is
+/// `let (a, b) = { let __arg1 = __arg1; __arg1 };`.
 fn take_patterns(statements: TokenStream, params: &mut [Param]) -> TokenStream {
     let mut rest: Vec<TokenTree> = Vec::new();
     let mut statement: Vec<TokenTree> = Vec::new();
@@ -142,10 +146,7 @@ fn split_last_group(tokens: TokenStream, delimiter: Delimiter) -> Option<(TokenS
     }
 }
 
-/// Input: `-> ::core::pin::Pin<Box<dyn ::core::future::Future<Output = Ret> + Send +
-/// 'async_trait>>`
-///
-/// Output: `Ret`
+/// Returns the return type that the user wrote: the `Ret` in `Pin<Box<dyn Future<Output = Ret>>>`.
 fn boxed_output(sig: &Signature) -> Option<Type> {
     let ReturnType::Type(_, pinned) = &sig.output else {
         return None;
@@ -168,9 +169,7 @@ fn boxed_output(sig: &Signature) -> Option<Type> {
     })
 }
 
-/// Input: `path::Name<T>`
-///
-/// Output: `T`
+/// Returns the first type argument of `ty`: the `T` in `path::Name<T>`.
 fn type_argument(ty: &Type) -> Option<&Type> {
     let Type::Path(path) = ty else { return None };
     let PathArguments::AngleBracketed(arguments) = &path.path.segments.last()?.arguments else {

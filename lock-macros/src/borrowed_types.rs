@@ -48,8 +48,8 @@ impl VisitMut for Borrowed {
     fn visit_attribute_mut(&mut self, _: &mut Attribute) {}
 }
 
-/// Returns the type without parentheses, and without the group that a `macro_rules!` macro puts
-/// around it.
+/// Returns the type without parentheses, including the invisible ones that `macro_rules!` puts
+/// around a `$name:ty` argument.
 pub(crate) fn ungrouped(ty: &Type) -> &Type {
     match ty {
         Type::Group(group) => ungrouped(&group.elem),

@@ -16,7 +16,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use syn::{Ident, LitStr, Type};
 
-/// Runs all checks. Returns a plan if they found no error.
+/// Runs all checks, and adds their findings to `errors`. The returned plan may be used only if
+/// there are no errors.
 pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Option<Plan> {
     check_key_is_given(&args, errors);
     check_ttl(&args, errors);
@@ -71,7 +72,8 @@ pub(crate) fn check(args: Args, item: Option<&Item>, errors: &mut Errors) -> Opt
     })
 }
 
-/// Returns the tokens and value of a duration literal. Expressions are checked at run time.
+/// Returns the tokens and value of a duration option that is a literal, such as `"10s"`. Returns
+/// `None` for an expression, which can only be checked at run time.
 fn constant(given: Option<&Given<Time>>) -> Option<(&TokenStream, Duration)> {
     given.and_then(|given| given.value.constant().map(|duration| (&given.at, duration)))
 }
@@ -86,12 +88,13 @@ fn check_key_is_given(args: &Args, errors: &mut Errors) {
     if args.has("key") && args.has("keys") {
         errors.at(
             later(args, ["key", "keys"]),
-            "`keys` takes the place of `key`: put all keys into `keys`, or leave `keys` out",
+            "the options `key` and `keys` cannot be combined: put all lock keys into one of them, and remove the other",
         );
     }
 }
 
-/// Reports a `ttl` below 100 ms: a renewal over a network would arrive too late.
+/// Reports a `ttl` below 100 ms, because the lease could expire before a renewal reaches the
+/// server.
 fn check_ttl(args: &Args, errors: &mut Errors) {
     if let Some((at, ttl)) = constant(args.ttl.as_ref())
         && ttl < MIN_TTL
@@ -134,9 +137,7 @@ fn check_max_hold(args: &Args, errors: &mut Errors) {
         let ttl = display(ttl);
         errors.over(
             at,
-            format!(
-                "`max_hold` is shorter than the ttl: write at least the ttl, `max_hold = \"{ttl}\"`, or a shorter `ttl`"
-            ),
+            format!("`max_hold` must not be shorter than `ttl`: write at least `max_hold = \"{ttl}\"`, or lower `ttl`"),
         );
     }
 }
@@ -145,7 +146,7 @@ fn check_max_hold(args: &Args, errors: &mut Errors) {
 fn check_options_of_a_policy(args: &Args, errors: &mut Errors) {
     let written = match &args.on_conflict {
         Some(given) => given.at.to_string(),
-        // The invalid value has already been reported.
+        // `on_conflict` has an invalid value, which the parser has already reported.
         None if args.has("on_conflict") => return,
         None => "\"fail\"".to_owned(),
     };
@@ -186,8 +187,7 @@ fn check_compensate_needs_abort(args: &Args, errors: &mut Errors) {
     {
         errors.at(
             later(args, ["on_lost", "compensate"]),
-            "`compensate` runs after an aborted body, but `on_lost = \"continue\"` never aborts the body: remove one of \
-             them",
+            "`compensate` would never run: it cleans up after the body is aborted, and `on_lost = \"continue\"` never aborts the body; remove one of the two options",
         );
     }
 }
@@ -205,13 +205,11 @@ fn later(args: &Args, options: [&str; 2]) -> Span {
 const EXCLUSIVE: [([&str; 2], &str); 11] = [
     (
         ["once", "keys"],
-        "`once` caches one result for one key, but `keys` is a list: put `once` on a wrapper function with a request id as its key, \
-         `key = \"transfer:<request_id>\"`, and call this function from the wrapper",
+        "`once` cannot be combined with `keys`, because it caches one result for one key: move `once` to a wrapper function that has a single key, such as `key = \"transfer:<request_id>\"`, and call this function from the wrapper",
     ),
     (
         ["on_conflict", "keys"],
-        "jobs with the same key run one after the other, so `on_conflict = \"queue\"` needs one key, but `keys` is a list: write \
-         `key`, or `on_conflict = \"retry\"`",
+        "`on_conflict = \"queue\"` needs one key, because jobs are ordered per key: replace `keys` with a single `key`, or write `on_conflict = \"retry\"`",
     ),
     (
         ["shared", "permits"],
@@ -219,8 +217,7 @@ const EXCLUSIVE: [([&str; 2], &str); 11] = [
     ),
     (
         ["once", "key"],
-        "`once` caches one result for one key, but `key` is a list: put `once` on a wrapper function with a request id as its key, \
-         `key = \"transfer:<request_id>\"`, and call this function from the wrapper",
+        "`once` cannot be combined with a list of keys, because it caches one result for one key: move `once` to a wrapper function that has a single key, such as `key = \"transfer:<request_id>\"`, and call this function from the wrapper",
     ),
     (
         ["once", "on_conflict"],
@@ -229,32 +226,28 @@ const EXCLUSIVE: [([&str; 2], &str); 11] = [
     ),
     (
         ["once", "shared"],
-        "with `once` one call runs and the others get its result, but with `shared` they run at the same time: remove one of \
-         them",
+        "`once` cannot be combined with `shared`: with `once`, only one call runs and the others get its result; remove one of the two options",
     ),
     (
         ["once", "permits"],
-        "with `once` one call runs and the others get its result, but with `permits` several run at the same time: remove one of \
-         them",
+        "`once` cannot be combined with `permits`: with `once`, only one call runs and the others get its result; remove one of the two options",
     ),
     (
         ["once", "reentrant"],
-        "`once` caches one result for one key, but with `reentrant` a nested call for the same key would produce a second result: remove \
-         one of them",
+        "`once` cannot be combined with `reentrant`, because a nested call would produce a second result to cache for the same key: remove one of the two options",
     ),
     (
         ["on_conflict", "key"],
-        "jobs with the same key run one after the other, so `on_conflict = \"queue\"` needs one key, but `key` is a list: write one \
-         key, or `on_conflict = \"retry\"`",
+        "`on_conflict = \"queue\"` needs one key, because jobs are ordered per key: replace the list with a single key, or write `on_conflict = \"retry\"`",
     ),
     (
         ["on_conflict", "shared"],
-        "jobs with the same key run one after the other, but with `shared` they would run at the same time: write \
+        "`on_conflict = \"queue\"` cannot be combined with `shared`, because jobs with the same key run one after the other: write \
          `on_conflict = \"retry\"`, or leave `shared` out",
     ),
     (
         ["on_conflict", "permits"],
-        "jobs with the same key run one after the other, but with `permits` several would run at the same time: write \
+        "`on_conflict = \"queue\"` cannot be combined with `permits`, because jobs with the same key run one after the other: write \
          `on_conflict = \"retry\"`, or leave `permits` out",
     ),
 ];
@@ -268,7 +261,7 @@ fn check_exclusive_options(args: &Args, errors: &mut Errors) {
             .as_ref()
             .is_some_and(|given| given.value == Policy::Queue),
         "shared" => args.shared.as_ref().is_some_and(|given| given.value),
-        // `permits = 1` is a plain lock, so it conflicts with no other option.
+        // `permits = 1` is the default (one holder), so it can be combined with any option.
         "permits" => args
             .permits
             .as_ref()
@@ -284,8 +277,8 @@ fn check_exclusive_options(args: &Args, errors: &mut Errors) {
     }
 }
 
-/// Reports return types that are certainly not a `Result`. The compiler checks the rest, because
-/// the macro cannot resolve type aliases.
+/// Reports return types that are certainly not a `Result`. Any other type may be an alias for a
+/// `Result`, which a macro cannot see, so it is left to the compiler.
 fn check_output(item: &Item, errors: &mut Errors) {
     let name = &item.sig.ident;
     let example = "write `-> Result<T, E>` with an `E: From<LockError>`";
@@ -328,8 +321,8 @@ fn check_keys(keys: Vec<KeyOption>, item: Option<&Item>, used: &[Ident], errors:
     keys.filter(|keys| !keys.is_empty())
 }
 
-/// Parses a key template and resolves its placeholders. `used` lists the variables that the options
-/// use.
+/// Parses a key template and resolves its placeholders. `used` lists the variables that appear in
+/// the attribute's options.
 fn check_template(literal: &LitStr, item: Option<&Item>, used: &[Ident], errors: &mut Errors) -> Option<Key> {
     if !literal.suffix().is_empty() {
         errors.over(literal, "a key cannot have a literal suffix: remove the suffix");

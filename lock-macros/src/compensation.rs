@@ -10,7 +10,7 @@ use quote::{ToTokens, format_ident};
 use syn::Expr;
 use syn::spanned::Spanned;
 
-/// The name of the variable for the `LostReason`.
+/// The variable through which a `compensate` expression learns why the lease was lost.
 const REASON: &str = "reason";
 
 /// Finds the parameters that the `compensate` expression (`call`) uses. Reports an error for each
@@ -35,8 +35,7 @@ pub(crate) fn check(call: &Expr, item: &Item, errors: &mut Errors) -> Compensati
                 Passing::Exclusive => errors.at(
                     name.span(),
                     format!(
-                        "the body borrows `{name}` by `&mut`, so the compensation cannot use it: pass the values \
-                         that it needs from `{name}` as separate parameters"
+                        "`compensate` cannot use `{name}`, because the body borrows `{name}` by `&mut`: pass the values that `compensate` needs as separate parameters"
                     ),
                 ),
                 Passing::Shared | Passing::Owned if param.is_receiver() => {
@@ -56,7 +55,8 @@ pub(crate) fn check(call: &Expr, item: &Item, errors: &mut Errors) -> Compensati
     }
 }
 
-/// Replaces `self` with the name of its clone, because a variable cannot be named `self`.
+/// Replaces each `self` in `tokens` with `this`, the variable that holds the clone of `self`. The
+/// clone needs another name, because `let self = ..` is not valid Rust.
 fn rename_self(tokens: TokenStream, this: &Ident) -> TokenStream {
     tokens
         .into_iter()

@@ -8,13 +8,15 @@ use quote::{quote, quote_spanned};
 use syn::punctuated::Punctuated;
 use syn::{Attribute, FnArg, Ident, Pat, PatType, Signature, parse_quote};
 
-/// Input: `(_: T, (a, _): U, Point { x, .. }: V, d: W)`
+/// Returns the signature with a generated ("hidden") name for each unnamed value, so that the value
+/// can be moved into the body. Otherwise it would be dropped when the function returns, after the
+/// lock is released.
 ///
-/// Output: `(#[cfg(doc)] _: T, #[cfg(not(doc))] (__arg0): T, (a, (__arg1_0)): U, (__arg2): V, d:
-/// W)`
-///
-/// Unnamed values get a hidden name, so that they can be moved into the body. Otherwise they would
-/// be dropped when the function returns, after the lock is released.
+/// ```text
+/// _: T                becomes  #[cfg(doc)] _: T, #[cfg(not(doc))] (__arg0): T
+/// (a, _): U           becomes  (a, (__arg1_0)): U
+/// Point { x, .. }: V  becomes  (__arg2): V
+/// ```
 ///
 /// The `#[cfg(doc)]` copy makes rustdoc show `_` instead of the hidden name. Other patterns get no
 /// copy, because rustdoc shows them as `__argN` in any async function.
@@ -60,7 +62,8 @@ fn is_named(typed: &PatType, name: &Ident) -> bool {
 
 fn rename(typed: &PatType, hidden: &Ident) -> PatType {
     let mut renamed = typed.clone();
-    // Remove lint attributes: `destructure_parameters` moves them to the pattern's `let`.
+    // Lint attributes such as `#[allow]` are meant for the original pattern.
+    // `destructure_parameters` puts them on the `let` that now contains that pattern.
     renamed.attrs.retain(|attr| !is_lint_level(attr));
     *renamed.pat = patterns::in_parentheses(hidden);
     renamed
@@ -72,8 +75,8 @@ fn is_lint_level(attr: &Attribute) -> bool {
         .any(|level| attr.path().is_ident(level))
 }
 
-/// Returns true for built-in and tool attributes. Any other may be a macro that reads the
-/// signature.
+/// Returns true if `attr` is certainly not a macro, such as `#[inline]` or `#[rustfmt::skip]`. Any
+/// other attribute may be a macro that reads the signature.
 pub(crate) fn is_inert(attr: &Attribute) -> bool {
     const INERT: [&str; 15] = [
         "doc",
@@ -107,10 +110,11 @@ pub(crate) fn has_patterns(item: &Item) -> bool {
         .any(|param| matches!(param.kind, ParamKind::Pattern { .. }))
 }
 
-/// Output: `let __rest = __arg1; let (a, _) = __rest;`
+/// Generates two statements for each parameter whose pattern was moved out of the signature, such
+/// as `let __arg1_rest = __arg1; let (a, _) = __arg1_rest;`.
 ///
-/// The first statement moves the parameter into the block. Otherwise the parts that the pattern
-/// does not bind would be dropped when the function returns, after the lock is released.
+/// The first statement moves the whole value into the block that ends before the lock is released.
+/// Without it, the parts that the pattern does not bind would live until the function returns.
 pub(crate) fn destructure_parameters(item: &Item) -> TokenStream {
     let statements = item.params.iter().map(|param| {
         let ParamKind::Pattern { hidden, pat, .. } = &param.kind else {
@@ -131,7 +135,8 @@ pub(crate) fn destructure_parameters(item: &Item) -> TokenStream {
     statements.collect()
 }
 
-/// Output: `let _ = &last; .. let _ = &first;`, which makes the async block capture all parameters.
+/// Generates `let _ = &parameter;` for each parameter, last one first, so that the async block
+/// captures all of them.
 pub(crate) fn capture_parameters(item: &Item) -> TokenStream {
     item.params.iter().rev().map(capture).collect()
 }

@@ -10,14 +10,17 @@ pub(crate) const MIN_TTL: Duration = Duration::from_millis(100);
 
 const EXAMPLES: &str = "write for example \"250ms\", \"10s\" or \"1m 30s\"";
 
-/// Parses a duration, which must be above zero and at most 100 years. The error is a message.
+/// Parses a duration, which must be above zero and at most 100 years. The error is the text of the
+/// compile error.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text).map_err(|error| explain(text, &error))?;
     if duration.is_zero() {
-        return Err(format!("`{text}` is zero: {EXAMPLES}"));
+        return Err(format!(
+            "`{text}` is zero, but the duration must be positive: {EXAMPLES}"
+        ));
     }
     if duration > MAX_DURATION {
-        return Err(format!("`{text}` is too long: at most \"100years\""));
+        return Err(format!("`{text}` is too long: write at most \"100years\""));
     }
     Ok(duration)
 }
@@ -46,7 +49,7 @@ fn explain(text: &str, error: &humantime::DurationError) -> String {
     use humantime::DurationError as Error;
     match error {
         Error::Empty => format!("the duration is empty: {EXAMPLES}"),
-        Error::NumberOverflow => format!("`{text}` is too long: at most \"100years\""),
+        Error::NumberOverflow => format!("`{text}` is too long: write at most \"100years\""),
         Error::UnknownUnit { unit, .. } if unit.is_empty() => {
             format!("`{text}` lacks a unit of time: {EXAMPLES}")
         }

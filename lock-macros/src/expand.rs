@@ -16,6 +16,8 @@ use proc_macro2::{Delimiter, Group, Literal, Span, TokenStream};
 use quote::{ToTokens, quote, quote_spanned};
 use syn::{Expr, UnOp};
 
+/// Generates the annotated function with the locking code around its statements.
+///
 /// Input:
 ///
 /// ```text
@@ -45,9 +47,9 @@ pub(crate) fn expand(plan: &Plan, item: &Item) -> TokenStream {
     quote! { #(#attrs)* #vis #sig #block }
 }
 
-/// Input: the statements of an async body.
+/// Generates the new function body, which runs the user's statements under the lock.
 ///
-/// Output, for most functions:
+/// For most functions, the generated code is:
 ///
 /// ```text
 /// let mut __call = call::<Ret>(&const { CallOptions::retry().site(..) });
@@ -59,8 +61,8 @@ pub(crate) fn expand(plan: &Plan, item: &Item) -> TokenStream {
 /// ```
 ///
 /// The body's locals and the parameters must be dropped before the lock is released. On
-/// cancellation, the declaration order guarantees this: `__call` owns the lock and is declared
-/// before the body. On completion, `Complete` drops the body before it releases the lock.
+/// cancellation, `__call`, which owns the lock, is dropped last because it is declared first. On
+/// completion, `Complete` drops the body before it releases the lock.
 ///
 /// The body is passed as `Pin<&mut _>`, because passing it by value would store it twice in the
 /// function's future. Few statements, few types and a single `await` keep compile times low.
@@ -82,8 +84,8 @@ fn wrap(plan: &Plan, item: &Item) -> TokenStream {
         #set_keys
         #set_durations
         #set_permits
-        // `return` is needed: before edition 2024, the temporaries of a last expression are dropped
-        // after the locals.
+        // `return` is needed: before edition 2024, the temporaries of a tail expression are dropped
+        // after the locals, so the body would outlive the lock.
         return #private::Complete {
             call: &mut #call,
             body: ::core::pin::pin!(::core::option::Option::Some(#future)),
@@ -114,12 +116,10 @@ fn wrap(plan: &Plan, item: &Item) -> TokenStream {
 /// let __output = Call::end(&mut __call, __ended).await;
 /// return __output;
 /// ```
+/// The inner block ensures that the body is dropped before `Call::end` releases the lock.
 ///
-/// With `once`, [`run_once`] generates the call in the last statement of the block. With
-/// `on_conflict = "queue"`, the type is `__private::queue::JobCall`, and [`queue_expand::enter`]
-/// generates the last two statements of the block.
-///
-/// The block drops the body before `Call::end` releases the lock.
+/// With `once`, `Call::run_once` replaces `Call::run`. With `on_conflict = "queue"`, `JobCall`
+/// replaces `Call`, and [`queue_expand::enter`] generates the statements that run the body.
 fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
     let private = Private::of(plan);
     let queue = plan.queue.as_ref();
@@ -183,24 +183,27 @@ fn wrap_in_steps(plan: &Plan, item: &Item) -> TokenStream {
             #set_permits
             #run
         }
-        // `return` is needed: before edition 2024, the temporaries of a last expression are dropped
-        // after the locals.
+        // Do not make this a tail expression: before edition 2024, its temporaries would be dropped
+        // after the locals that they borrow.
         let #output = #end;
         #[allow(clippy::let_and_return, clippy::needless_return)]
         return #output;
     }
 }
 
-/// Output: `Call::run_once(&mut __call, result_codec::<Ret, _>(), Once { ttl: Duration::new(86400,
-/// 0), .. }, __body)`
+/// Generates the call that runs the body of a function with the `once` option:
 ///
-/// If the result cannot be cached, the compiler reports the error at the return type.
+/// ```text
+/// Call::run_once(&mut __call, result_codec::<Ret, _>(), Once { ttl, .. }, __body)
+/// ```
 fn run_once(private: &Private<'_>, once: &OncePlan, item: &Item, [call, body]: [&TokenStream; 2]) -> TokenStream {
     let ty = erased_return_type::erased(item);
+    // Use the return type's span, so that the compiler points there if the type cannot be cached.
     let span = item.body.output.as_ref().map_or_else(mixed_site, located);
     let result_codec = quote_spanned!(span=> #private::result_codec::<#ty, _>());
-    // `set_durations` declares `__once`, and `hash_fingerprint` declares `__fingerprint`, before
-    // the body takes the parameters.
+    // The `once` and `fingerprint` expressions may use parameters, which have moved into the body
+    // by this point. So earlier generated statements store their values in `__once` and
+    // `__fingerprint`.
     let ttl = once.ttl.constant().map_or_else(|| mixed("__once"), constant);
     let fingerprint = match once.fingerprint {
         Some(_) => quote_spanned!(mixed_site()=> Some(__fingerprint)),
@@ -221,7 +224,8 @@ fn run_once(private: &Private<'_>, once: &OncePlan, item: &Item, [call, body]: [
     quote_spanned!(mixed_site()=> #private::Call::run_once(&mut #call, #result_codec, #once, #body))
 }
 
-/// Output: `let __fingerprint = fingerprint(&(request.body));`
+/// Generates the statement that hashes the value of the `fingerprint` option, such as
+/// `let __fingerprint = fingerprint(&(request.body));`.
 fn hash_fingerprint(private: &Private<'_>, plan: &Plan) -> Option<TokenStream> {
     let expr = plan.once.as_ref()?.fingerprint.as_ref()?;
     let span = located(expr);
@@ -230,7 +234,7 @@ fn hash_fingerprint(private: &Private<'_>, plan: &Plan) -> Option<TokenStream> {
     Some(quote_spanned!(mixed_site()=> let __fingerprint = #hash;))
 }
 
-/// Output:
+/// Generates the async block that contains the user's statements:
 ///
 /// ```text
 /// async move {
@@ -270,7 +274,8 @@ fn body_future(private: &Private<'_>, item: &Item) -> TokenStream {
     }
 }
 
-/// Output:
+/// Generates the code that ends the call, and runs the `compensate` expression if the lease was
+/// lost. For `compensate = refund(id, &reason)`:
 ///
 /// ```text
 /// match Call::end_or_lost(&mut __call, __ended).await {
@@ -329,7 +334,7 @@ fn end_or_compensate(
     }
 }
 
-/// Output: `Call::manager(&mut __call, &(manager));`
+/// Generates `Call::manager(&mut __call, &(manager));` if the `manager` option is given.
 fn set_manager(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> Option<TokenStream> {
     plan.manager.as_ref().map(|manager| {
         let span = located(manager);
@@ -341,10 +346,11 @@ fn set_manager(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> Option
     })
 }
 
-/// Output: `call::<Ret>(&const { CallOptions::retry().site(..) })`
+/// Generates the expression that creates the `Call`, such as
+/// `call::<Ret>(&const { CallOptions::retry().site(..) })`.
 ///
-/// `Ret` appears only once, so that the compiler reports only one error if the `on_conflict` policy
-/// needs a different return type.
+/// The return type `Ret` is named only once. If it does not suit the `on_conflict` policy, the user
+/// then gets only one compile error.
 fn new_call(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let options = call_options(private, plan, item);
     if plan.error.is_some() {
@@ -360,7 +366,8 @@ fn new_call(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     quote_spanned!(mixed_site()=> #constructor(#options))
 }
 
-/// Output: `Call`, or `queue::JobCall` with `on_conflict = "queue"`.
+/// Returns the path of the type that manages a call: `queue::JobCall` with `on_conflict = "queue"`,
+/// otherwise `Call`.
 fn call_path(private: &Private<'_>, plan: &Plan) -> TokenStream {
     let span = private.span();
     match plan.queue {
@@ -369,8 +376,13 @@ fn call_path(private: &Private<'_>, plan: &Plan) -> TokenStream {
     }
 }
 
-/// Output: `returns::<Ret>()`, or `returns_by::<Ret, _, _>(|__error| failed(convert(__error,
-/// to_status)))` with `error = to_status`.
+/// Generates the argument that tells the runtime how to turn a `LockError` into the function's
+/// return type `Ret`:
+///
+/// ```text
+/// returns::<Ret>()                                            // by default
+/// returns_by::<Ret, _, _>(|e| failed(convert(e, to_status)))  // with `error = to_status`
+/// ```
 fn returns(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let ty = erased_return_type::erased(item);
     // If `on_conflict` needs a different return type, the compiler reports that at this span.
@@ -395,8 +407,8 @@ fn returns(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     }
 }
 
-/// Output: the statements of [`set_key`] for each key, with `Call::next_key(&mut __call);` between
-/// two keys.
+/// Generates the statements that build all lock keys. `Call::next_key(&mut __call);` separates one
+/// key from the next.
 fn set_keys(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> TokenStream {
     let mut tokens = TokenStream::new();
     for (position, key) in plan.keys.iter().enumerate() {
@@ -408,8 +420,12 @@ fn set_keys(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> TokenStre
     tokens
 }
 
-/// Output: `Call::part(&mut __call, "order:", &id);` for each placeholder and the text before it,
-/// and `Call::text(&mut __call, ":x");` for the text after the last placeholder.
+/// Generates the statements that build one lock key. For the template `"order:<id>:items"`:
+///
+/// ```text
+/// Call::part(&mut __call, "order:", &id);
+/// Call::text(&mut __call, ":items");
+/// ```
 fn set_key(private: &Private<'_>, key: &Key, call: &TokenStream) -> TokenStream {
     let (span, parts) = match key {
         Key::Expression(expr) => {
@@ -441,7 +457,8 @@ fn set_key(private: &Private<'_>, key: &Key, call: &TokenStream) -> TokenStream 
     tokens
 }
 
-/// Output: `Call::keys(&mut __call, keys(&(self.ids)));`
+/// Generates the statement for the `keys` option, such as
+/// `Call::keys(&mut __call, keys(&(self.ids)));`.
 ///
 /// A variable or a field is borrowed, so that the body can still use it. Any other expression is
 /// passed by value, because it may be an iterator.
@@ -456,7 +473,7 @@ fn set_key_list(private: &Private<'_>, expr: &Expr, call: &TokenStream) -> Token
     quote_spanned!(mixed_site()=> #private::Call::keys(&mut #call, #list);)
 }
 
-/// Returns true for what the Rust reference calls a place expression.
+/// Returns true if `expr` names an existing value, such as `ids`, `self.ids`, `lists[0]` or `*ids`.
 fn is_place(expr: &Expr) -> bool {
     match look_through(expr.clone()) {
         Expr::Path(_) | Expr::Field(_) | Expr::Index(_) => true,
@@ -466,7 +483,8 @@ fn is_place(expr: &Expr) -> bool {
     }
 }
 
-/// Output, unless `permits` is a number or a constant:
+/// Generates the statements that evaluate the `permits` option in each call. Returns `None` for a
+/// number or a constant, which needs no evaluation.
 ///
 /// ```text
 /// let __permits: u32 = settings.exports;
@@ -484,8 +502,9 @@ fn set_permits(private: &Private<'_>, plan: &Plan, item: &Item, call: &TokenStre
     })
 }
 
-/// Returns true for a path that does not name a parameter. Such a value goes into the constant
-/// options, which saves an allocation in each call.
+/// Returns true if `expr` is a name such as `MAX` that is not a parameter, and is therefore treated
+/// as a constant. A constant can be stored in the `const` `CallOptions`, which saves an allocation
+/// in each call.
 fn is_constant(expr: &Expr, item: &Item) -> bool {
     let Expr::Path(path) = expr else {
         return false;
@@ -503,7 +522,8 @@ fn is_constant(expr: &Expr, item: &Item) -> bool {
 /// Call::set(&mut __call, CallOptions::ttl, __ttl);
 /// ```
 ///
-/// `once` gets only the `let`, because [`run_once`] reads that variable.
+/// For the `once` option, only the `let` is generated: its variable is passed to `Call::run_once`
+/// instead of `Call::set`.
 fn set_durations(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> TokenStream {
     let options = &plan.options;
     let wait = match &options.wait {
@@ -552,8 +572,11 @@ fn set_durations(private: &Private<'_>, plan: &Plan, call: &TokenStream) -> Toke
         .collect()
 }
 
-/// Output: `&const { CallOptions::retry().site("order:<id>", concat!(module_path!(), "::",
-/// "ship")).ttl(..) }`
+/// Generates a constant with all options that are known at compile time:
+///
+/// ```text
+/// &const { CallOptions::retry().site("order:<id>", concat!(module_path!(), "::", "ship")).ttl(..) }
+/// ```
 fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream {
     let options = &plan.options;
     let constructor = match options.policy {
@@ -568,7 +591,7 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
     });
     let name = templates.collect::<Vec<_>>().join(" + ");
     let path = function_path(item);
-    // Durations that are expressions are handled by `set_durations`.
+    // Only literal durations go into the constant. `set_durations` sets the others at run time.
     let duration_setter = |name: &str, time: Option<&Time>| {
         let name = mixed(name);
         time.and_then(Time::constant)
@@ -596,7 +619,7 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
         let permits = match permits {
             Permits::Number(number) => Literal::u32_unsuffixed(*number).into_token_stream(),
             Permits::Expression(expr) if is_constant(expr, item) => expr.into_token_stream(),
-            // `set_permits` handles it.
+            // The value is known only at run time, so `set_permits` generates the code for it.
             Permits::Expression(_) => return None,
         };
         Some(quote_spanned!(mixed_site()=> permits(#permits)))
@@ -620,7 +643,7 @@ fn call_options(private: &Private<'_>, plan: &Plan, item: &Item) -> TokenStream 
     quote_spanned!(mixed_site()=> &const { #private::CallOptions::#constructor().site(#name, #path) #setters })
 }
 
-/// Output: `concat!(module_path!(), "::", "ship")`
+/// Generates the function's full path, such as `concat!(module_path!(), "::", "ship")`.
 pub(crate) fn function_path(item: &Item) -> TokenStream {
     let name = plain(&item.sig.ident);
     quote_spanned!(mixed_site()=> ::core::concat!(::core::module_path!(), "::", #name))

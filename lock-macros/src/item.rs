@@ -15,7 +15,7 @@ pub(crate) struct Item {
     pub(crate) vis: Visibility,
     pub(crate) sig: Signature,
     pub(crate) params: Vec<Param>,
-    /// The braces around the function's body, kept for their span.
+    /// The braces around the function's body. The generated body reuses their span.
     pub(crate) braces: Group,
     pub(crate) body: Body,
 }
@@ -31,11 +31,12 @@ pub(crate) struct Body {
 pub(crate) enum Form {
     /// `async fn`
     AsyncFn,
-    /// `fn f(..) -> Pin<Box<dyn Future<..>>> { Box::pin(async move { .. }) }`
+    /// A method that `#[async_trait]` has rewritten to `fn f(..) -> Pin<Box<dyn Future<..>>> {
+    /// Box::pin(async move { .. }) }`
     AsyncTrait(async_trait::BoxedBlock),
 }
 
-/// Parses the function. Returns `None` after an error.
+/// Parses the function. If it cannot be locked, adds the reason to `errors` and returns `None`.
 pub(crate) fn parse(tokens: TokenStream, errors: &mut Errors) -> Option<Item> {
     let tokens = without_group(tokens);
     let head = match head.parse2(tokens.clone()) {
@@ -78,8 +79,7 @@ pub(crate) fn parse(tokens: TokenStream, errors: &mut Errors) -> Option<Item> {
             None => {
                 errors.at(
                     sig.ident.span(),
-                    "the output of `#[async_trait]` has a form that `#[distributed_lock]` does not recognize: \
-                     put the attribute on a separate `async fn` and call it from this method",
+                    "`#[distributed_lock]` does not recognize the code that `#[async_trait]` generated for this method: move `#[distributed_lock]` and the body to a separate `async fn`, and call it from this method",
                 );
                 return None;
             }
@@ -137,15 +137,15 @@ fn check_signature(sig: &Signature, asynchronous: bool, has_body: bool, errors: 
         errors.at(
             sig.ident.span(),
             format!(
-                "`{}` has no body to put under a lock: write the attribute on the functions that implement it",
+                "`{}` has no body to put under a lock: move the attribute to the implementations of this method",
                 sig.ident,
             ),
         );
     }
 }
 
-/// Returns the body. If a `macro_rules!` macro passes it as `$body:block`, it is inside a group
-/// without delimiters.
+/// Returns the `{ .. }` block that follows the signature, if any. Looks inside the invisible group
+/// that `macro_rules!` puts around a `$body:block` argument.
 fn body_group(rest: TokenStream) -> Option<Group> {
     let mut rest = rest.into_iter();
     match (rest.next()?, rest.next()) {
@@ -158,8 +158,8 @@ fn body_group(rest: TokenStream) -> Option<Group> {
     }
 }
 
-/// Returns the content of a group without delimiters. A `macro_rules!` macro passes `$item:item` in
-/// such a group.
+/// Removes the invisible group that `macro_rules!` puts around an `$item:item` argument. Other
+/// tokens are returned unchanged.
 pub(crate) fn without_group(tokens: TokenStream) -> TokenStream {
     let mut trees = tokens.clone().into_iter();
     match (trees.next(), trees.next()) {
@@ -168,8 +168,9 @@ pub(crate) fn without_group(tokens: TokenStream) -> TokenStream {
     }
 }
 
-/// Moves the body's inner attributes (`#![..]`) to the function, where they mean the same. Inner
-/// attributes must come first in a body, so they cannot follow the generated statements.
+/// Splits off the body's inner attributes (`#![..]`), and returns them as equivalent outer
+/// attributes for the function. They cannot stay in the body, because Rust does not allow them
+/// after the generated statements.
 fn split_inner_attributes(body: TokenStream) -> (Vec<Attribute>, TokenStream) {
     let split = |input: ParseStream<'_>| {
         let inner = input.call(Attribute::parse_inner)?;

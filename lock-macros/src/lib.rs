@@ -1,13 +1,13 @@
 //! The `#[distributed_lock]` attribute. Use it through `lock-runtime`, which re-exports it.
 //!
-//! `args` parses the options and `item` the function. `check` compares them and returns a `plan`.
-//! `expand` converts the plan to tokens.
+//! `args` parses the options and `item` the function. `check` validates both and returns a `Plan`.
+//! `expand` generates the code from that plan.
 //!
 //! For `on_conflict = "queue"`, `param_attributes` parses `#[state]` and `#[serde(…)]`,
 //! `queue_check` checks that a worker can call the function, and `queue_expand` generates the code
 //! for the worker.
 //!
-//! Everything uses `proc_macro2`, so that unit tests can call it.
+//! The modules use `proc_macro2` instead of `proc_macro`, which is not available in unit tests.
 
 #![cfg_attr(
     test,
@@ -71,8 +71,9 @@ fn attribute(args: proc_macro2::TokenStream, item: proc_macro2::TokenStream) -> 
     let plan = check::check(args, function.as_ref(), &mut errors);
     match (errors.finish(), plan, function) {
         (Ok(()), Some(plan), Some(function)) => expand::expand(&plan, &function),
-        // `check` has a bug. Fail the build instead of silently emitting a function without a lock.
-        (Ok(()), _, _) => macro_panic::bug("no plan, and no error says why", &item),
+        // `check` returned neither a plan nor an error, which is a bug. Fail the build instead of
+        // silently emitting a function without a lock.
+        (Ok(()), _, _) => macro_panic::bug("the validation failed without reporting an error", &item),
         (Err(mut tokens), _, _) => {
             tokens.extend(param_attributes::without(item));
             tokens

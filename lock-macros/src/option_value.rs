@@ -1,5 +1,5 @@
-//! Parses the value of each option. On error, these functions return only the message, and the
-//! caller attaches the span of the value.
+//! Parses the value of each option. On error, these functions return only the message; `args` turns
+//! it into a compile error that points at the value.
 
 use crate::duration;
 use crate::suggest::{list, suggest};
@@ -51,7 +51,7 @@ pub(crate) enum Renew {
 
 pub(crate) enum Permits {
     Number(u32),
-    /// A constant or an expression that is evaluated for each call.
+    /// Either the name of a constant, or an expression that is evaluated for each call.
     Expression(Expr),
 }
 
@@ -62,7 +62,7 @@ pub(crate) enum OnLost {
 }
 
 pub(crate) enum Value {
-    /// An option without a value. Contains the option's name.
+    /// An option that is written without `= value`, such as `shared`. Contains the option's name.
     Flag(Ident),
     Expr(Expr),
 }
@@ -91,7 +91,8 @@ impl Value {
     }
 }
 
-/// Returns the expression without the groups that `macro_rules!` puts around a metavariable.
+/// Returns the expression without the invisible groups that `macro_rules!` puts around an argument
+/// such as `$ttl:expr`.
 pub(crate) fn look_through(expr: Expr) -> Expr {
     match expr {
         Expr::Group(group) => look_through(*group.expr),
@@ -128,10 +129,9 @@ pub(crate) fn key_list(_: &Ident, value: &Value) -> Result<Expr, String> {
              `keys = order.lock_keys()`; for a template, write `key = \"order:<id>\"`"
                 .to_owned(),
         ),
-        Value::Expr(Expr::Array(list)) if list.elems.is_empty() => Err(
-            "this list is always empty, so no call would lock anything: write the keys, or remove the attribute"
-                .to_owned(),
-        ),
+        Value::Expr(Expr::Array(list)) if list.elems.is_empty() => {
+            Err("`keys = []` would lock nothing: list the keys to lock, or remove the attribute".to_owned())
+        }
         Value::Expr(expr) => Ok(expr.clone()),
     }
 }
@@ -140,8 +140,8 @@ pub(crate) fn duration(name: &Ident, value: &Value) -> Result<Time, String> {
     time(value).unwrap_or_else(|| Err(as_string(name, value, "10s", "a duration")))
 }
 
-/// Parses a duration option. Returns `None` if the value is neither a string nor an expression that
-/// may be a duration.
+/// Parses a duration option. Returns `None` if the value is missing or is a non-string literal,
+/// such as `7`.
 fn time(value: &Value) -> Option<Result<Time, String>> {
     match value {
         Value::Expr(Expr::Lit(_)) => value.string().map(|text| duration::parse(&text).map(Time::Constant)),
@@ -166,7 +166,7 @@ pub(crate) fn backoff(name: &Ident, value: &Value) -> Result<(Duration, Duration
 
 pub(crate) fn once(name: &Ident, value: &Value) -> Result<Time, String> {
     let time = time(value).unwrap_or_else(|| Err(as_string(name, value, "24h", "a duration")))?;
-    // The condition includes `test`, because unit tests use `once` even if its feature is off.
+    // This crate's unit tests may use the `once` option even if the Cargo feature is off.
     needs_feature("once", "once", cfg!(any(feature = "once", test)))?;
     Ok(time)
 }
@@ -175,8 +175,7 @@ pub(crate) fn renew(name: &Ident, value: &Value) -> Result<Renew, String> {
     match value.literal() {
         Some(Lit::Bool(literal)) if !literal.value => Ok(Renew::Never),
         Some(Lit::Bool(_)) => Err(
-            "`renew = true` has no effect: renewal is on by default, three times per ttl; leave `renew` out, or write an interval, \
-                 `renew = \"3s\"`"
+            "`renew = true` has no effect: by default, the lease is already renewed every third of the ttl; leave `renew` out, or write an interval such as `renew = \"3s\"`"
                 .to_owned(),
         ),
         _ => match time(value) {
@@ -201,8 +200,7 @@ pub(crate) fn policy(name: &Ident, value: &Value) -> Result<Policy, String> {
     }
     let policy = one_of(name, value, "policy", "policies", &policies)?;
     if policy == Policy::Queue {
-        // The condition includes `test`, because unit tests use `"queue"` even if its feature is
-        // off.
+        // This crate's unit tests may use `"queue"` even if the Cargo feature is off.
         needs_feature("\"queue\"", "queue", cfg!(any(feature = "queue", test)))?;
     }
     Ok(policy)
@@ -213,7 +211,7 @@ fn needs_feature(what: &str, feature: &str, is_on: bool) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "`{what}` needs the feature `{feature}` of `lock-runtime`: write `features = [\"{feature}\"]` for it in `Cargo.toml`"
+        "`{what}` needs the feature `{feature}` of `lock-runtime`: add `features = [\"{feature}\"]` to that dependency in `Cargo.toml`"
     ))
 }
 
@@ -271,7 +269,7 @@ pub(crate) fn texts(name: &Ident, value: &Value) -> Result<Vec<LitStr>, String> 
     };
     texts.filter(|texts| !texts.is_empty()).ok_or_else(|| {
         format!(
-            "`{name}` needs an earlier path of the function: write `{name} = \"shop::old_name\"`, or a list of them"
+            "`{name}` needs an earlier path of the function, from before it was renamed or moved: write `{name} = \"shop::old_name\"`, or a list of them"
         )
     })
 }
@@ -285,7 +283,9 @@ pub(crate) fn flag(name: &Ident, value: &Value) -> Result<bool, String> {
     match (value, value.literal()) {
         (Value::Flag(_), _) => Ok(true),
         (_, Some(Lit::Bool(literal))) => Ok(literal.value),
-        _ => Err(format!("write `{name}` alone, `{name} = true` or `{name} = false`")),
+        _ => Err(format!(
+            "`{name}` is a flag: write `{name}` alone, `{name} = true` or `{name} = false`"
+        )),
     }
 }
 
@@ -300,8 +300,8 @@ pub(crate) fn expression(name: &Ident, value: &Value) -> Result<Expr, String> {
 
 pub(crate) fn bytes(name: &Ident, value: &Value) -> Result<Expr, String> {
     match value {
-        // Reject a literal, because all calls would get the same value. Only keys have
-        // placeholders.
+        // Reject a literal, because all calls would get the same fingerprint: placeholders such as
+        // `<id>` are expanded only in `key`.
         Value::Expr(Expr::Lit(_)) | Value::Flag(_) => Err(format!(
             "`{name}` needs an expression that uses the parameters and implements `AsRef<[u8]>`, for example `{name} = amount.to_be_bytes()`"
         )),
@@ -329,7 +329,9 @@ pub(crate) fn call(name: &Ident, value: &Value) -> Result<Expr, String> {
     let example = format!("write a call, `{name} = refund(id, &reason)`");
     match value {
         Value::Expr(expr @ (Expr::Call(_) | Expr::MethodCall(_))) => Ok(expr.clone()),
-        Value::Expr(Expr::Await(_)) => Err("the library awaits the compensation itself: leave `.await` out".to_owned()),
+        Value::Expr(Expr::Await(_)) => {
+            Err("the `compensate` call is awaited automatically: leave `.await` out".to_owned())
+        }
         Value::Expr(Expr::Path(path)) => {
             let path = path.to_token_stream().to_string().replace(' ', "");
             Err(format!(
@@ -343,7 +345,9 @@ pub(crate) fn call(name: &Ident, value: &Value) -> Result<Expr, String> {
 }
 
 pub(crate) fn path(name: &Ident, value: &Value) -> Result<Path, String> {
-    let example = format!("write the path to the `lock_runtime` crate, for example `{name} = ::my_locks`");
+    let example = format!(
+        "`{name}` needs a module path: write the path to the `lock_runtime` crate, for example `{name} = ::my_locks`"
+    );
     match value {
         Value::Expr(Expr::Path(path)) if path.qself.is_none() && is_plain(&path.path) => Ok(path.path.clone()),
         _ => match value.string() {
@@ -375,8 +379,8 @@ fn one_of<T: Copy>(name: &Ident, value: &Value, one: &str, several: &str, allowe
     }
 }
 
-/// Returns the message for an unquoted value. Rust lexes `10s` as a number with a suffix, so the
-/// message can suggest `"10s"`.
+/// Returns the error message for a value that should be a string. If the user only forgot the
+/// quotes, as in `ttl = 5s`, the message suggests `"5s"`; otherwise it suggests `example`.
 fn as_string(name: &Ident, value: &Value, example: &str, what: &str) -> String {
     let quoted = match value.literal() {
         Some(Lit::Int(number)) if !number.suffix().is_empty() => number.to_string(),

@@ -1,5 +1,5 @@
-//! Parses the parameter attributes `#[state]` and `#[serde(..)]`. The compiler rejects them on
-//! parameters, so they are always removed from the signature, even if there are errors.
+//! Parses the parameter attributes `#[state]` and `#[serde(..)]`. The compiler would reject them on
+//! parameters, so the macro always removes them from the signature, even when it reports an error.
 
 use crate::error::Errors;
 use crate::plan::Missing;
@@ -75,7 +75,7 @@ pub(crate) fn without(item: TokenStream) -> TokenStream {
     tokens
 }
 
-const SUPPORTED: &str = "write `#[serde(default)]`, `#[serde(default = \"path\")]` or `#[serde(alias = \"former name\")]`; put other serde attributes on the definition of the parameter's type";
+const SUPPORTED: &str = "write `#[serde(default)]`, `#[serde(default = \"path\")]` or `#[serde(alias = \"former name\")]`; other serde attributes belong on the definition of the parameter's type";
 
 /// Reads `#[serde(default)]`, `#[serde(default = "path")]` and `#[serde(alias = "name")]`.
 pub(crate) fn serde(attrs: &[Attribute], errors: &mut Errors) -> Serde {
@@ -84,7 +84,7 @@ pub(crate) fn serde(attrs: &[Attribute], errors: &mut Errors) -> Serde {
         if attr.meta.require_list().is_err() {
             errors.over(
                 attr,
-                format!("`#[serde]` is not supported on a parameter in this form: {SUPPORTED}"),
+                format!("`#[serde]` on a parameter needs an option in parentheses: {SUPPORTED}"),
             );
         } else if let Err(error) = attr.parse_nested_meta(|meta| parse_serde_option(&meta, &mut serde)) {
             errors.push(error);
@@ -109,7 +109,7 @@ fn parse_serde_option(meta: &ParseNestedMeta<'_>, serde: &mut Serde) -> syn::Res
             Missing::Default(meta.path.span())
         };
         if serde.default.replace(default).is_some() {
-            return Err(meta.error("a second default is not allowed: remove one"));
+            return Err(meta.error("this parameter has a second default: keep only one `#[serde(default)]`"));
         }
         return Ok(());
     }

@@ -9,7 +9,8 @@ use syn::ext::IdentExt;
 use syn::{Attribute, FnArg, Ident, Pat, ReceiverKind, Signature, Type};
 
 pub(crate) struct Param {
-    /// All attributes except for `queue_attrs`.
+    /// The parameter's attributes, except `#[state]` and `#[serde(..)]`, which are in
+    /// `queue_attrs`.
     pub(crate) attrs: Vec<Attribute>,
     pub(crate) queue_attrs: QueueAttributes,
     pub(crate) kind: ParamKind,
@@ -20,19 +21,20 @@ pub(crate) enum ParamKind {
     Receiver { this: Ident, passing: Passing },
     /// `id: u64`, `mut id: u64`
     Named { name: Ident, passing: Passing },
-    /// `_: T`: the parameter gets a hidden name, so that it can be dropped before the lock is
-    /// released.
+    /// `_: T`: the parameter gets a generated (`hidden`) name, so that it can be moved into the
+    /// body and dropped before the lock is released.
     Unnamed { hidden: Ident },
-    /// `Path(id): T`: the pattern stays in the signature, because other attributes may use the name
-    /// `id`. In `(a, _): T`, the `_` gets a hidden name, so that its value can be dropped before
-    /// the lock is released.
+    /// A pattern that stays in the signature, such as `Path(id): T`, because other attribute macros
+    /// may use the name `id`. A `_` inside the pattern gets a generated (`hidden`) name, so that
+    /// its value can be dropped before the lock is released.
     Complete {
         pat: Box<Pat>,
         bindings: Vec<Ident>,
         hidden: Vec<Ident>,
     },
-    /// `Point { x, .. }: T`: the fields skipped by `..` cannot be named, so the whole parameter
-    /// gets a hidden name and the body destructures it.
+    /// A pattern that is moved into the body, such as `Point { x, .. }: T`. The whole parameter
+    /// gets a generated (`hidden`) name, so that the fields skipped by `..` are also dropped before
+    /// the lock is released.
     Pattern {
         hidden: Ident,
         pat: Box<Pat>,
@@ -139,14 +141,14 @@ fn pattern(pat: &Pat, passing: Passing, hidden: Ident, used: &[Ident], has_other
     let complete = match passing {
         // Keep the pattern: drop order is irrelevant for a borrowed value.
         Passing::Shared | Passing::Exclusive => Some((pat.clone(), Vec::new())),
-        // Destructure in the body, since no other macro needs the names. A pattern in the signature
-        // cannot move fields out of a `Drop` type, so such a value would be dropped after the
-        // release.
+        // No other macro needs the pattern's names, so destructure in the body. That drops the
+        // value before the lock is released even if its type implements `Drop`; left in the
+        // signature, such a value would live until the function returns.
         Passing::Owned if !has_other_macros => None,
         Passing::Owned => patterns::complete(pat, &hidden),
     };
-    // If another macro uses a name from this pattern, the pattern must stay in the signature. Its
-    // unnamed values are then dropped after the lock is released.
+    // If another macro uses a name from this pattern, the pattern must stay in the signature. The
+    // cost is that the parts skipped by `..` or `_` are dropped only after the lock is released.
     let is_used = || bindings.iter().any(|name| used.contains(name));
     match complete.or_else(|| is_used().then(|| (pat.clone(), Vec::new()))) {
         Some((pat, hidden)) => ParamKind::Complete {

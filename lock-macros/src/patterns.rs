@@ -33,23 +33,23 @@ fn collect(pat: &Pat, names: &mut Vec<Ident>) {
     }
 }
 
-/// Returns true for a name like `Unit`. In a pattern, it may be a unit struct or a constant, which
-/// binds nothing.
+/// Returns true if `name` starts with an uppercase letter. In a pattern, such a name is probably a
+/// unit struct or a constant, not a new variable.
 fn may_be_constant(name: &Ident) -> bool {
     params::plain(name).starts_with(char::is_uppercase)
 }
 
-/// Replaces each `_` by a hidden name, so that the pattern moves the whole value. Returns the new
-/// pattern and the hidden names, or `None` if a part of the value would still have no name, as with
-/// `..`.
+/// Replaces each `_` by a generated name, so that every part of the value can be moved into the
+/// body. Returns the new pattern and the generated names, or `None` if some part cannot be named,
+/// such as the fields skipped by `..`.
 pub(crate) fn complete(pat: &Pat, prefix: &Ident) -> Option<(Pat, Vec<Ident>)> {
     let mut pat = pat.clone();
     let mut hidden = Vec::new();
     name_wildcards(&mut pat, prefix, &mut hidden).then_some((pat, hidden))
 }
 
-/// Replaces each `_` in `pat`, and adds the new names to `hidden`. Returns false if a part of the
-/// value has no name.
+/// Replaces each `_` in `pat`, and adds the new names to `hidden`. Returns false if some part of
+/// the value is still not moved into a variable, as with `..` or `ref`.
 fn name_wildcards(pat: &mut Pat, prefix: &Ident, hidden: &mut Vec<Ident>) -> bool {
     match pat {
         Pat::Wild(_) => {
@@ -73,8 +73,8 @@ fn name_wildcards(pat: &mut Pat, prefix: &Ident, hidden: &mut Vec<Ident>) -> boo
                     .iter_mut()
                     .all(|field| name_wildcards(&mut field.pat, prefix, hidden))
         }
-        // Fail if an alternative contains `_`: its hidden name would be missing from the other
-        // alternatives, which Rust rejects.
+        // Return false if an alternative of `a | b` contains `_`. Rust requires all alternatives to
+        // bind the same names, and the generated name would appear in only one.
         Pat::Or(pat) => {
             let hidden_before = hidden.len();
             pat.cases.iter_mut().all(|pat| name_wildcards(pat, prefix, hidden)) && hidden.len() == hidden_before
@@ -83,8 +83,8 @@ fn name_wildcards(pat: &mut Pat, prefix: &Ident, hidden: &mut Vec<Ident>) -> boo
     }
 }
 
-/// Returns the pattern `(name)`. The parentheses keep `#[tracing::instrument]` from recording the
-/// hidden name.
+/// Returns the pattern `(name)`. The parentheses keep `#[tracing::instrument]` from recording this
+/// generated parameter as a span field.
 pub(crate) fn in_parentheses(name: &Ident) -> Pat {
     let name = PatIdent {
         attrs: Vec::new(),

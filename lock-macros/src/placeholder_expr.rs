@@ -11,7 +11,7 @@ use quote::{quote, quote_spanned};
 use syn::LitStr;
 
 /// Converts each placeholder to an expression such as `parameter.field`, with the span of the
-/// literal. Returns `None` after an error.
+/// template literal. If a placeholder names no parameter, adds an error and returns `None`.
 pub(crate) fn resolve(parts: Vec<Part>, literal: &LitStr, item: &Item, errors: &mut Errors) -> Option<Vec<KeyPart>> {
     let mut resolved = Vec::new();
     let mut complete = true;
@@ -57,9 +57,11 @@ fn value(placeholder: &Placeholder, span: Span, params: &[Param]) -> Result<Toke
 
 /// Returns the parameter's name, located at the template literal so that errors point there.
 ///
-/// The name keeps the parameter's hygiene, so a template in a `macro_rules!` macro can use a
-/// parameter from the macro's caller. If both the macro and its caller declare this name, the name
-/// gets the literal's hygiene. It then means the parameter of whichever wrote the template.
+/// Normally the name is resolved where the parameter was declared. So a template inside a
+/// `macro_rules!` macro can use a parameter that the macro's caller wrote.
+///
+/// Macro hygiene allows two parameters with the same name, one from the macro and one from its
+/// caller. In that case, the name is resolved where the template was written.
 fn at_literal<'a>(binding: &Ident, literal: Span, bindings: impl Iterator<Item = &'a Ident>) -> Ident {
     let same_name_count = bindings
         .filter(|other| params::plain(other) == params::plain(binding))
@@ -86,8 +88,7 @@ pub(crate) fn reject_templates(tokens: TokenStream, item: &Item, errors: &mut Er
             errors.over(
                 literal,
                 format!(
-                    "`keys` does not expand templates, so `<{text}>` is literal text and all calls would share one lock: for \
-                     templates, write `key = [\"account:<from>\", \"account:<to>\"]`; or build the key with `Key::from_segments`"
+                    "`keys` does not expand templates, so `<{text}>` is literal text and all calls would share one lock: move the templates to `key`, as in `key = [\"account:<from>\", \"account:<to>\"]`, or build each key with `Key::from_segments`"
                 ),
             );
         }
@@ -109,8 +110,11 @@ fn parameter_placeholder(text: &str, item: &Item) -> Option<String> {
 /// a parameter. Other languages write placeholders this way, but here it is literal text, so all
 /// values of `id` would share one lock.
 ///
-/// `{id}` may also be an intended Redis Cluster hash tag. It is accepted if a placeholder uses `id`
-/// too, or if the key has placeholders and `id` is in `used` (the variables in all options).
+/// `{id}` may also be meant literally, as a Redis Cluster hash tag. So it is accepted in two cases:
+///
+/// - The key also has the real placeholder `<id>`.
+/// - The key has some other placeholder, and an option uses `id`. `used` lists the variables that
+///   the options use.
 pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident]) -> Vec<String> {
     let roots: Vec<&str> = parts
         .iter()
@@ -125,8 +129,8 @@ pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident])
             .iter()
             .flat_map(Param::bindings)
             .any(|binding| params::plain(binding) == written.root);
-        // `{self.id}` never counts as a Redis Cluster hash tag. Neither does `{id}` in a key
-        // without placeholders, because all calls would share that key.
+        // Only a plain name can be an intended Redis Cluster hash tag; `{self.id}` cannot. The key
+        // must also have a real placeholder, because otherwise all calls would share one lock.
         let is_hash_tag = written.accesses.is_empty()
             && !roots.is_empty()
             && used.iter().any(|name| params::plain(name) == written.root);
@@ -187,11 +191,13 @@ fn unknown<'a>(placeholder: &Placeholder, bindings: impl Iterator<Item = &'a Ide
         .collect();
     let names = || names.iter().map(String::as_str);
     if root == "self" {
-        return format!("`<{text}>` names `self`, but the function is not a method: use a parameter");
+        return format!(
+            "`<{text}>` names `self`, but the function is not a method: use one of its parameters in the placeholder"
+        );
     }
     if names().next().is_none() {
         return format!(
-            "`<{text}>` names no parameter: the function has none; add one, or write `<<` and `>>` for literal brackets"
+            "`<{text}>` must name a parameter, but the function has none: add the parameter, or write `<<` and `>>` for literal angle brackets"
         );
     }
     format!(

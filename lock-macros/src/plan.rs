@@ -7,13 +7,14 @@ use syn::{Expr, ExprPath, Ident, LitStr, Path, Type};
 
 /// Everything that the expansion needs, apart from the function itself.
 pub(crate) struct Plan {
-    /// Defaults to `::lock_runtime`.
+    /// The `crate` option: the path to the runtime crate. `None` means `::lock_runtime`.
     pub(crate) krate: Option<Path>,
     pub(crate) options: LockOptions,
-    /// Never empty.
+    /// The keys to lock. There is always at least one.
     pub(crate) keys: Vec<Key>,
     pub(crate) manager: Option<Expr>,
-    /// The user's function that converts a `LockError` (`error = …`). The default is `From`.
+    /// The user's function that converts a `LockError` (`error = …`). If `None`, the error is
+    /// converted with `From`.
     pub(crate) error: Option<Expr>,
     pub(crate) compensation: Option<Compensation>,
     pub(crate) once: Option<OncePlan>,
@@ -40,7 +41,8 @@ pub(crate) enum Key {
     /// The template as written, and its parts.
     Template(LitStr, Vec<KeyPart>),
     Expression(Expr),
-    /// The `keys` option. A plan with this variant has no other key.
+    /// The `keys` option: an expression that gives all keys at run time. It is always the only
+    /// element of `Plan::keys`.
     List(Expr),
 }
 
@@ -53,12 +55,13 @@ pub(crate) enum KeyPart {
 /// The `compensate` expression, and the parameters that it uses.
 pub(crate) struct Compensation {
     pub(crate) call: TokenStream,
-    /// Where the compiler reports type errors in `call`.
+    /// The span of the `compensate` expression, so that type errors point at it.
     pub(crate) span: Span,
     /// The parameters to clone before the body starts, as (parameter name, name of the clone). The
     /// names differ only for `self`, which is not a valid variable name.
     pub(crate) kept: Vec<(Ident, Ident)>,
-    /// The variable `reason` (the `LostReason`), if `call` uses it.
+    /// The variable `reason`, which tells why the lease was lost. `None` if the `compensate`
+    /// expression does not use it.
     pub(crate) reason: Option<Ident>,
 }
 
@@ -83,7 +86,7 @@ pub(crate) struct QueuePlan {
 
 /// Where a worker gets an argument when it runs a job.
 pub(crate) enum Argument {
-    /// `#[state]`: the worker's value of this type.
+    /// A `#[state]` parameter: the value of this type that was passed to `worker.state(..)`.
     State(Box<Type>),
     /// The value stored in the job.
     Stored(Box<Stored>),

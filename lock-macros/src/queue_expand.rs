@@ -10,7 +10,7 @@ use crate::tokens::{Private, constant, located, mixed, mixed_site};
 use proc_macro2::{Delimiter, Group, Literal, TokenStream};
 use quote::{format_ident, quote_spanned};
 
-/// Output:
+/// Generates the items that register the function for workers:
 ///
 /// ```text
 /// const __DISTRIBUTED_LOCK_PARAMETER_1: Parameter<String> = parameter::<String>("note").aliases(&["memo"]);
@@ -21,9 +21,9 @@ use quote::{format_ident, quote_spanned};
 /// submit! { Registered::new(&__DISTRIBUTED_LOCK_FUNCTION) }
 /// ```
 ///
-/// These items are placed inside the function, so that they cannot conflict with those of another
-/// function. Each parameter's type is checked in one constant, so that a type that cannot be stored
-/// causes only one error.
+/// These items are placed inside the annotated function, so that their names cannot conflict with
+/// those of another function. Only the parameter's constant requires that its type can be stored,
+/// so an unsuitable type causes one compile error instead of several.
 pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenStream {
     let function = function();
     let run = run_name();
@@ -68,8 +68,8 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
 
 /// Output: `.formerly(&["shop::send"])`
 ///
-/// The output has the span of the first path. If the user lists the function's current path, the
-/// compile error then points at `formerly`.
+/// The output has the span of the first path in `formerly`. Listing the function's current path
+/// there is a compile error, and this span makes the error point at that option.
 fn former_paths(queue: &QueuePlan) -> Option<TokenStream> {
     let paths = &queue.formerly;
     let span = located(paths.first()?);
@@ -102,7 +102,7 @@ fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
     quote_spanned!(mixed_site()=> #parameter #aliases #default)
 }
 
-/// Output:
+/// Generates the function that a worker calls to run a job:
 ///
 /// ```text
 /// macro_rules! on_conflict_queue_is_for_free_functions_only { () => { ship }; }
@@ -123,9 +123,10 @@ fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
 /// The worker calls the function by its name, as the user does, so that the lock and all other
 /// attributes of the function apply.
 ///
-/// This fails if the attribute is on an associated function, which has no bare name. Usually the
-/// compiler then reports an error at `"queue"`. If an unrelated free function has the same name,
-/// the worker calls it, and the runtime reports that the call did not request the lock.
+/// An associated function cannot be called by its name alone, so the attribute on one usually
+/// causes a compile error at `"queue"`. The exception is if an unrelated free function has the same
+/// name: the worker then calls that function, and reports at run time that it did not request the
+/// lock.
 fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenStream {
     let run = run_name();
     let job_run = mixed("__job_run");
@@ -167,7 +168,8 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
         let #output = #private::queue::JobRun::within(&#job_run, #call).await;
         #private::queue::JobRun::ended(&#job_run, (&&&&#private::queue::Shown(&#output)).result());
     };
-    // If the future is not `Send`, the compiler reports the error at the function's name.
+    // Give the block the span of the function's name, so that a "future is not `Send`" error points
+    // there.
     let mut block = Group::new(Delimiter::Brace, statements);
     block.set_span(name_span);
     let running = quote_spanned!(name_span=> #at_name::queue::run_by_worker(async move #block));
@@ -185,9 +187,8 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
     }
 }
 
-/// Input: the future of the body.
-///
-/// Output:
+/// Generates the code that runs the body (`future`) if the call gets the lock, and enqueues a job
+/// if the lock is held or earlier jobs are waiting for it:
 ///
 /// ```text
 /// __ended = match JobCall::enter(&mut __call).await {

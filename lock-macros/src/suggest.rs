@@ -1,7 +1,7 @@
 //! Suggestions for misspelled names.
 
-/// Returns the candidate that is most similar to `written`. At most a third of the candidate's
-/// letters may differ.
+/// Returns the candidate that is most similar to `written`, or `None` if all need too many edits.
+/// One edit is allowed for every three letters of the candidate, and at least one.
 pub(crate) fn nearest<'a>(written: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let written = written.to_lowercase();
     candidates
@@ -17,7 +17,9 @@ pub(crate) fn nearest<'a>(written: &str, candidates: impl IntoIterator<Item = &'
         .map(|(_, candidate)| candidate)
 }
 
-/// Returns ": did you mean `x`? The options are `x` and `y`", or ": the options are `x` and `y`".
+/// Returns the end of an error message about the unknown name `written`. If `what` is "options
+/// are", that is ": did you mean `x`? The options are `x` and `y`". The question is left out if no
+/// candidate is similar.
 pub(crate) fn suggest<'a>(written: &str, what: &str, candidates: impl IntoIterator<Item = &'a str> + Clone) -> String {
     let all = list(candidates.clone());
     match nearest(written, candidates) {

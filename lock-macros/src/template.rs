@@ -13,7 +13,8 @@ pub(crate) enum Part {
     Placeholder(Placeholder),
 }
 
-/// `<root.access.access>`.
+/// A placeholder such as `<order.customer.id()>`. Here `order` is the root, and `.customer` and
+/// `.id()` are the accesses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Placeholder {
     /// A parameter or `self`, without `r#`.
@@ -54,14 +55,14 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Part>, Vec<String>> {
             rest = after;
         } else if next == '>' {
             problems.push(format!(
-                "the `>` at {} has no `<` before it: write `>>` for the character itself",
+                "the `>` at {} has no `<` before it: write `>>` for a literal `>`",
                 describe_position(text, position),
             ));
             rest = &rest[1..];
         } else if next == '<' {
             let Some(end) = rest.find('>') else {
                 problems.push(format!(
-                    "the `<` at {} is never closed: write `<name>` for a placeholder, `<<` for the character itself",
+                    "the `<` at {} is never closed: write `<name>` for a placeholder, or `<<` for a literal `<`",
                     describe_position(text, position),
                 ));
                 break;
@@ -97,12 +98,12 @@ fn describe_position(text: &str, position: usize) -> String {
 /// Parses the text between `<` and `>`.
 pub(crate) fn placeholder(text: &str) -> Result<Placeholder, String> {
     if text.is_empty() {
-        return Err("`<>` is empty: write a parameter between the brackets, `<id>`".to_owned());
+        return Err("`<>` is empty: write a parameter name between the brackets, as in `<id>`".to_owned());
     }
     let malformed = |why: &str| {
         format!(
-            "`<{text}>` {why}: start with a parameter or `self`, optionally followed by fields or method calls \
-             without arguments, as in `<order.id>` or `<self.name()>`; for anything else write the key as an expression"
+            "`<{text}>` {why}: a placeholder must be a parameter or `self`, optionally followed by fields or method calls \
+             without arguments, as in `<order.id>` or `<self.name()>`; for anything else, write the key as an expression, such as `key = format!(..)`"
         )
     };
     let mut steps = text.split('.');
@@ -192,7 +193,7 @@ fn check_length(parts: &[Part]) -> Option<String> {
         })
         .sum();
     (literal > MAX_KEY_BYTES).then(|| {
-        format!("the key has {literal} bytes without its placeholders, but at most {MAX_KEY_BYTES} are allowed")
+        format!("the key is too long: it has {literal} bytes even without its placeholders, and the limit is {MAX_KEY_BYTES}; shorten it")
     })
 }
 

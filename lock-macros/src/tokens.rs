@@ -49,7 +49,8 @@ pub(crate) fn mixed_site() -> Span {
     Span::mixed_site()
 }
 
-/// Returns an identifier that cannot conflict with the user's names.
+/// Returns an identifier with `mixed_site` hygiene. A local variable with this name cannot conflict
+/// with the user's variables.
 pub(crate) fn mixed(name: &str) -> TokenStream {
     proc_macro2::Ident::new(name, Span::mixed_site()).into_token_stream()
 }

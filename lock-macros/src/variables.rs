@@ -1,5 +1,5 @@
-//! Finds the variables in an expression. Macros in it are not expanded yet, so their arguments are
-//! searched as tokens.
+//! Finds the variables that an expression uses. The search works on tokens instead of a syntax
+//! tree, because the expression may contain macro calls that are not expanded yet.
 
 use proc_macro2::{Ident, Literal, TokenStream, TokenTree};
 use quote::ToTokens;

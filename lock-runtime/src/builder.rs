@@ -20,8 +20,8 @@ use crate::key::Key;
 use crate::manager::{LockManager, ManagerInner};
 use crate::options::{MAX_DURATION, check_ttl};
 
-/// This must stay below 5 s, because [`LockManagerBuilder::connect`] promises to fail within that
-/// time.
+/// How long [`LockManagerBuilder::connect`] waits for the backend. This must stay below 5 s,
+/// because that method's documentation promises to fail within 5 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The settings of a [`LockManager`], from [`LockManager::builder`].
@@ -99,8 +99,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets how many replicas must confirm a new lease before it is granted (Redis command `WAIT`).
-    /// Default: 0.
+    /// Sets how many Redis replicas must confirm a new lease before it is granted (Redis command
+    /// `WAIT`). Default: 0.
     ///
     /// If fewer confirm it in time, the lock is released, and the call returns
     /// [`LockError::Unavailable`].
@@ -114,9 +114,9 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets a `postgres://` URL that bypasses a transaction-mode pooler. It must lead to the same
-    /// database as [`url`](Self::url). The manager opens one connection with it, to be notified of
-    /// releases immediately.
+    /// Sets a second `postgres://` URL that bypasses a connection pooler in transaction mode, such
+    /// as PgBouncer. It must lead to the same database as [`url`](Self::url). The manager opens one
+    /// connection with it, to be notified of releases immediately.
     ///
     /// Behind a pooler and without this URL, waiters poll every 500 ms. Without a pooler you do not
     /// need it.
@@ -129,8 +129,9 @@ impl LockManagerBuilder {
     /// Sets the certificates for `rediss://` and `postgres://`. Default: the certificate
     /// authorities that the system trusts.
     ///
-    /// With `postgres://`, this requires verified TLS, whatever the `PG*` variables say. Without
-    /// it, the URL's `sslmode` decides: see [`postgres`](crate::guide::postgres).
+    /// With `postgres://`, calling this method makes TLS with a verified server certificate
+    /// mandatory, regardless of the `PG*` environment variables. If you do not call it, the URL's
+    /// `sslmode` decides: see [`postgres`](crate::guide::postgres).
     pub fn tls(mut self, tls: Tls) -> Self {
         self.settings.tls = Some(tls);
         self
@@ -161,10 +162,10 @@ impl LockManagerBuilder {
     /// renews the leases. Several of these futures may run at the same time, and the manager may
     /// drop one before it ends.
     ///
-    /// These credentials are used for a single server, the master behind Sentinel, each cluster
-    /// node and each Redlock server. Sentinels themselves use `sentinel_user` and
-    /// `sentinel_password` from the URL, and fall back to these credentials if the URL has none and
-    /// a sentinel requires a password. `memory://` does not call `credentials`.
+    /// The credentials are used for every server that stores locks. The sentinels of Redis Sentinel
+    /// use `sentinel_user` and `sentinel_password` from the URL instead; if the URL has neither and
+    /// a sentinel requires a password, these credentials are tried. `memory://` does not call
+    /// `credentials`.
     pub fn credentials<F, A, U, P>(mut self, credentials: F) -> Self
     where
         F: Fn() -> A + Send + Sync + 'static,
@@ -176,8 +177,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Opens a connection on each tokio runtime that uses this manager more than once. Default:
-    /// true, unless the application is built with `panic = "abort"`.
+    /// Sets whether each tokio runtime that uses this manager more than once gets its own
+    /// connection. Default: true, unless the application is built with `panic = "abort"`.
     ///
     /// Acquires and releases then run on the caller's runtime, which is faster than going through
     /// the manager's background thread. With Redlock, each runtime opens one connection per server.
@@ -191,13 +192,15 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Hands a lease off to the next waiter in this process, without a request to the backend.
-    /// Default: true.
+    /// Sets whether a released lease may pass directly to the next waiter in this process, without
+    /// a request to the backend. Default: true.
     ///
-    /// Each waiter gets a new fencing token, while the owner token in the backend stays the same. A
-    /// lease can be handed off only in the first 100 ms after the backend granted it. The number of
-    /// hand-offs is limited to the number of callers that were waiting at the grant, and to 63.
-    /// Redlock and PostgreSQL do not support hand-offs.
+    /// The waiter gets a new fencing token, but the owner token that identifies the holder in the
+    /// backend stays the same. Redlock and PostgreSQL do not support hand-offs.
+    ///
+    /// So that other processes get their turn, a lease is handed off only in the first 100 ms after
+    /// the backend granted it. It is handed off at most as many times as there were waiters at the
+    /// grant, and never more than 63 times.
     ///
     /// Set this to false if each caller needs its own owner token, or if processes must get the
     /// lock in order of arrival.
@@ -209,17 +212,17 @@ impl LockManagerBuilder {
     /// Periodically leaves a contended lock free, so that clients of other libraries can acquire
     /// it. Default: true if the [`namespace`](Self::namespace) is empty.
     ///
-    /// A release atomically passes the lock to the next waiter that uses this library, so a polling
-    /// client, such as redis-py's `Lock`, never finds it free. With this setting, an exclusive lock
-    /// that always has waiters is left free for 110 ms after every 1.6 s, which costs 7 % of its
-    /// throughput. This applies only to a single Redis server, Sentinel and Cluster: other backends
-    /// ignore it.
+    /// Normally, a release passes the lock directly to the next waiter that uses this library, so a
+    /// polling client, such as redis-py's `Lock`, never finds it free. With this setting, an
+    /// exclusive lock that always has waiters is left free for 110 ms after every 1.6 s, which
+    /// costs 7 % of its throughput. This applies only to a single Redis server, Sentinel and
+    /// Cluster: other backends ignore it.
     pub fn turns_for_pollers(mut self, turns: bool) -> Self {
         self.settings.turns_for_pollers = Some(turns);
         self
     }
 
-    /// Writes a hash in place of the key in spans and events. Default: false.
+    /// Replaces the lock key with a hash in `tracing` spans and events. Default: false.
     ///
     /// A key has the same hash until the process ends. Errors still contain the key itself.
     pub fn redact_keys(mut self, redact: bool) -> Self {
@@ -255,8 +258,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Configures a manager for the CLI, which never acquires locks. Such a manager needs fewer
-    /// permissions, and also works on Redlock servers that do not grant locks yet.
+    /// Configures a manager for the CLI, which never acquires locks. It needs fewer permissions on
+    /// the server, and can also use a Redlock server that may not grant locks yet after a restart.
     #[cfg(feature = "cli-core")]
     pub(crate) fn operator(mut self) -> Self {
         self.settings.is_operator = true;
@@ -300,9 +303,9 @@ impl LockManagerBuilder {
     /// Sets how long a lease lives without renewal, for calls that set no `ttl`. Default: 30 s. At
     /// least 100 ms.
     ///
-    /// This setting also affects Redlock, where a server that has lost its data grants no locks
-    /// until the longest ttl in use has elapsed. If the other servers cannot report that ttl, the
-    /// server grants no locks for at least `default_ttl`.
+    /// With Redlock, a server that has lost its data grants no locks until its forgotten leases
+    /// have expired. The length of this pause is the longest ttl in use, as reported by the other
+    /// servers. If too few of them can report it, the pause lasts at least `default_ttl`.
     pub fn default_ttl(mut self, ttl: Duration) -> Self {
         self.settings.default_ttl = ttl;
         self
@@ -346,13 +349,13 @@ impl LockManagerBuilder {
         if !has_complete_hash_tag(&self.settings.namespace) {
             return Err(invalid(
                 "namespace",
-                "it has a `{` without a complete hash tag; write `{shop}:`, or leave the `{` out",
+                "it has a `{` that does not start a Redis Cluster hash tag; write a complete, non-empty tag as in `{shop}:`, or remove the `{`",
             ));
         }
         let Some(address) = self.address else {
             return Err(invalid(
                 "url",
-                "it is missing; write `.url(\"redis://127.0.0.1:6379\")`",
+                "it is missing; set it on the builder, as in `.url(\"redis://127.0.0.1:6379\")`",
             ));
         };
         let (backend, clock_source) = url::open(&address, &self.settings)?;
@@ -373,9 +376,9 @@ impl LockManagerBuilder {
     ///
     /// # Errors
     ///
-    /// Fails within 5 s with [`LockError::InvalidOption`] or [`LockError::InvalidUrl`] if a setting
-    /// is wrong, or with [`LockError::Unavailable`] if the backend cannot be used. The message
-    /// gives the cause. A `connect_timeout` in a PostgreSQL URL can extend that time.
+    /// [`LockError::InvalidOption`] or [`LockError::InvalidUrl`] if a setting is wrong, or
+    /// [`LockError::Unavailable`] if the backend cannot be used. The message gives the cause. The
+    /// error is returned within 5 s, unless a PostgreSQL URL sets a longer `connect_timeout`.
     ///
     /// # Cancel safety
     ///
@@ -406,10 +409,10 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// Fails within 5 s with [`LockError::InvalidUrl`] if a part of the URL is wrong, such as the
-    /// user, the password or the database, or with [`LockError::Unavailable`] if no server replies.
-    /// The message names the part of the URL to check. A `connect_timeout` in a PostgreSQL URL can
-    /// extend that time.
+    /// [`LockError::InvalidUrl`] if a part of the URL is wrong, such as the user, the password or
+    /// the database, or [`LockError::Unavailable`] if no server replies. The message names the part
+    /// of the URL to check. The error is returned within 5 s, unless a PostgreSQL URL sets a longer
+    /// `connect_timeout`.
     ///
     /// # Cancel safety
     ///
@@ -434,9 +437,9 @@ impl LockManager {
     }
 }
 
-/// Returns true if the namespace has no `{`, or has a complete, non-empty hash tag (see the Redis
-/// Cluster specification). With any other namespace, a lock and its helper keys could end up in
-/// different slots.
+/// Returns true if the namespace has no `{`, or has a complete, non-empty Redis Cluster hash tag
+/// such as `{shop}`. With any other namespace, the Redis keys that belong to one lock could end up
+/// in different cluster slots.
 fn has_complete_hash_tag(namespace: &str) -> bool {
     match namespace.split_once('{') {
         None => true,

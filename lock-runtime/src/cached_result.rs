@@ -5,8 +5,8 @@
 //! {"function":"shop::charge","fingerprint":"9f86d0…","ttl_ms":86400000,"value":{"receipt":7}}
 //! ```
 //!
-//! The record has no timestamp, because PostgreSQL compares the records of one call, and they must
-//! be equal. The CLI computes the time of the call from `ttl_ms` and the record's expiry.
+//! The record has no timestamp. A call may send its record twice, with `Tie::with_result` and again
+//! with the release, and PostgreSQL compares the two for equality.
 
 use std::time::Duration;
 
@@ -34,8 +34,8 @@ pub fn fingerprint<T: AsRef<[u8]> + ?Sized>(request: &T) -> Fingerprint {
 pub(crate) struct Function {
     /// The function's module path and name, as they are shown to operators.
     pub(crate) path: &'static str,
-    /// The `type_name` of an item declared inside the function. Unlike `path`, it includes the type
-    /// that a method belongs to.
+    /// The `type_name` of a helper that the macro declares inside the function. Unlike `path`, it
+    /// includes a method's `Self` type.
     pub(crate) inner_item: &'static str,
     pub(crate) formerly: &'static [&'static str],
 }
@@ -59,13 +59,13 @@ impl Function {
 pub(crate) struct ResultSpec {
     /// The annotated function, or `None` for a [`LockRequest`](crate::LockRequest).
     pub(crate) function: Option<Function>,
-    /// The name of the `LockRequest`, or `None` for an annotated function. It is only for
-    /// operators: unlike the function, it is never compared.
+    /// The name of the `LockRequest`, or `None` for an annotated function. It is only shown to
+    /// operators: a request may read a result that was cached under another name.
     pub(crate) request: Option<&'static str>,
     pub(crate) fingerprint: Option<Fingerprint>,
     pub(crate) ttl: Duration,
-    /// Decodes a value as the function's return type, to check that the value survives a round
-    /// trip.
+    /// Decodes a serialized value as the function's return type. Used before a value is cached, to
+    /// check that later calls can read it.
     #[cfg_attr(
         not(feature = "postgres"),
         expect(dead_code, reason = "only `Tie::with_result` reads it")
@@ -135,13 +135,14 @@ impl ResultSpec {
                 .any(|former| *former == path || *former == qualified);
             if !is_former && qualified != own.qualified_path() {
                 return Some(format!(
-                    "it is the result of `{qualified}`; give each function its own key, or, if this function was renamed, write `formerly = \"{path}\"`"
+                    "it was cached by another function, `{qualified}`; give each function its own key, or if that is this function's old name, write `formerly = \"{path}\"`"
                 ));
             }
         }
         let own = self.fingerprint.as_ref().map(|hash| &*hash.0);
-        (field::<String>(fields, "fingerprint").as_deref() != own)
-            .then(|| "it has a different `fingerprint`; use a new key for a new request".to_owned())
+        (field::<String>(fields, "fingerprint").as_deref() != own).then(|| {
+            "it was cached by a call with a different `fingerprint`; use a new key for a new request".to_owned()
+        })
     }
 }
 
@@ -150,7 +151,7 @@ pub(crate) struct PendingResult {
     pub(crate) spec: ResultSpec,
     /// Set once the body has returned `Ok`.
     record: Mutex<Option<String>>,
-    /// Signals that the release, which also stores the record, has ended.
+    /// Cancelled when the request that stores the record and releases the lock has ended.
     pub(crate) released: CancellationToken,
 }
 
@@ -204,6 +205,7 @@ impl CachedResult {
             function: ["qualified", "function", "request"]
                 .into_iter()
                 .find_map(|name| field(&fields, name)),
+            // The record has no timestamp, so derive its age from the time that it has left.
             age: field(&fields, "ttl_ms").map(|ttl| Duration::from_millis(ttl).saturating_sub(remaining)),
             remaining,
             value: fields.get("value").map(ToString::to_string).ok_or_else(error),

@@ -32,9 +32,9 @@ pub enum LockError {
         /// that.
         holder: Option<Box<Holder>>,
     },
-    /// The backend did not reply, or it refused the request. It refuses if it is out of memory,
-    /// read-only or still loading, or if the user lacks a permission. If a call returns this, its
-    /// body did not run.
+    /// The backend did not reply, or it refused the request because it is out of memory, read-only
+    /// or still loading its data, or because the database user lacks a permission. The body did not
+    /// run.
     #[error("lock backend unavailable{}: {reason}", for_key(.key.as_ref()))]
     #[non_exhaustive]
     Unavailable {
@@ -48,7 +48,7 @@ pub enum LockError {
     /// The lease was lost before the body finished. The body was dropped or, if it finished after
     /// the loss, its result was discarded. Check the body's last writes.
     #[error(
-        "the lease on lock `{key}` was lost ({reason}); the body may have written after that: check its last writes, and protect them with the fencing token"
+        "the lease on lock `{key}` was lost ({reason}); the function may have written data without holding the lock: check its last writes, and use the fencing token to reject late writes"
     )]
     #[non_exhaustive]
     Lost {
@@ -57,8 +57,8 @@ pub enum LockError {
         /// Why it was lost.
         reason: LostReason,
     },
-    /// The surrounding body holds this lock already, so the call would wait for itself. Share the
-    /// lease with `reentrant`, or use another key.
+    /// This call is nested in a locked body that already holds the same lock, so waiting for it
+    /// would deadlock. Share the lease with `reentrant`, or use another key.
     #[error(
         "lock `{key}` is already held by the surrounding body, so this call would wait for itself; {}",
         after_reentry(*.wants_more)
@@ -84,7 +84,7 @@ pub enum LockError {
     },
     /// [`install`](crate::LockManager::install) was called a second time in this process.
     #[error(
-        "a lock manager is already installed in this process; call `install` only once, and name other managers with `manager = …`"
+        "a lock manager is already installed in this process; call `install` only once, and select any other manager with `manager = …` in the attribute"
     )]
     AlreadyInstalled,
     /// The key is empty, too long, or reserved for this library.
@@ -116,10 +116,10 @@ pub enum LockError {
         /// What is wrong, and how to fix it.
         reason: String,
     },
-    /// The backend already uses this key for a value whose data type is not that of a lock. The
-    /// value was not changed.
+    /// The backend already stores something other than a lock under this key. That value was not
+    /// changed.
     #[error(
-        "the backend holds a value of another type under the key of lock `{key}`, and it was not changed; use another key or another namespace"
+        "the backend holds a value of another type under the key of lock `{key}`, so the key cannot be used as a lock (the value was not changed); check whether another program uses this key, or use another key or namespace"
     )]
     #[non_exhaustive]
     WrongType {
@@ -141,7 +141,7 @@ pub enum LockError {
     /// The job was not enqueued, because its arguments are too large. The body did not run.
     #[cfg(feature = "queue")]
     #[error(
-        "the job for lock `{key}` was not enqueued: it has {bytes} bytes as JSON, and at most {limit} are allowed; pass an identifier instead of large data, or raise the limit with `LockManagerBuilder::max_call_size`"
+        "the job for lock `{key}` was not enqueued: its JSON is {bytes} bytes long, and the limit is {limit}; pass an identifier instead of large data, or raise the limit with `LockManagerBuilder::max_call_size`"
     )]
     #[non_exhaustive]
     CallTooLarge {
@@ -155,7 +155,9 @@ pub enum LockError {
     /// The job was not enqueued, because an argument does not survive serialization and
     /// deserialization unchanged. The body did not run.
     #[cfg(feature = "queue")]
-    #[error("the job for lock `{key}` was not enqueued: its argument `{argument}` cannot be serialized and read back")]
+    #[error(
+        "the job for lock `{key}` was not enqueued: its argument `{argument}` cannot be serialized and read back; check the argument's `Serialize` and `Deserialize` implementations"
+    )]
     #[non_exhaustive]
     Unstorable {
         /// The requested lock.
@@ -171,7 +173,7 @@ pub enum LockError {
     Unsupported {
         /// The requested lock, if the error is about one.
         key: Option<Key>,
-        /// The option, as it appears in the message.
+        /// The name of the unsupported option or feature, as the error message shows it.
         option: &'static str,
         /// The URL schemes of the backends that support the option.
         backends: &'static str,
@@ -191,7 +193,7 @@ pub enum LockError {
     /// could not be serialized. The body did not run.
     #[cfg(feature = "once")]
     #[error(
-        "the cached result of lock `{key}` cannot be read as the type that this function returns; if the body may run again, remove it with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key"
+        "the cached result of lock `{key}` cannot be read as the type that this function returns; if it is safe to run the function again, delete the cached result with `manager.forget(key)` or `distributed-lock forget {key}`, or use another key"
     )]
     #[non_exhaustive]
     UnreadableResult {
@@ -220,17 +222,17 @@ pub enum LockError {
 
 fn after_conflict(holder: Option<&Holder>) -> &'static str {
     if holder.is_some_and(Holder::has_open_tie) {
-        "if that is the caller's own transaction, the call waits for itself: commit before the call, or take the lock once around the whole transaction; otherwise retry later"
+        "if your code opened that transaction before this call, the two are waiting for each other: commit before the call, or take the lock once around the whole transaction. Otherwise, retry later"
     } else {
-        "retry later, or set a longer `wait` (which applies to `on_conflict = \"retry\"`)"
+        "retry later, or use `on_conflict = \"retry\"` with a longer `wait`"
     }
 }
 
 fn after_reentry(wants_more: bool) -> &'static str {
     if wants_more {
-        "it needs more than that body holds (another key, or exclusive access): lock all keys in the surrounding function, without `shared` or `permits`, and write `reentrant` on the inner function"
+        "the call cannot share the lease, because it needs more than that body holds (an additional key, or exclusive access). Make the outer function lock all the keys, without `shared` or `permits`, and add `reentrant` to the inner function"
     } else {
-        "write `reentrant` to share the lease, or use another key; if no function calls itself here, another attribute (`#[cached]` and `#[server]` do this) has copied the function together with `#[distributed_lock]`: write `#[distributed_lock]` above that attribute"
+        "add `reentrant` to the inner call to share the lease, or use another key. If your code has no nested call, a macro such as `#[cached]` or `#[server]` has copied the function and its lock: put `#[distributed_lock]` above that macro"
     }
 }
 
@@ -296,7 +298,7 @@ impl LockError {
         matches!(self, Self::Lost { .. })
     }
 
-    /// Returns true if the surrounding body holds this lock already.
+    /// Returns true if the call is nested in a locked body that already holds the same lock.
     #[must_use]
     pub fn is_reentered(&self) -> bool {
         matches!(self, Self::Reentered { .. })
@@ -390,7 +392,7 @@ impl fmt::Display for LostReason {
         f.write_str(match self {
             Self::Expired => "it expired before a renewal was confirmed",
             Self::Taken => "another caller holds it now",
-            Self::Missing => "its key is gone",
+            Self::Missing => "its key is gone from the server",
             Self::MaxHold => "`max_hold` was exceeded",
             Self::Shutdown => "the manager was shut down",
         })

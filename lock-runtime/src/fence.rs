@@ -39,8 +39,8 @@ impl From<Fence> for u64 {
     }
 }
 
-/// Converts to an SQL `BIGINT`. The tokens that this library issues are below 2^53; a larger value
-/// from [`Fence::from`] saturates.
+/// Converts to an SQL `BIGINT`. The tokens that this library issues are below 2^53; if you created
+/// a `Fence` above `i64::MAX` yourself, the result is `i64::MAX`.
 impl From<Fence> for i64 {
     fn from(fence: Fence) -> Self {
         Self::try_from(fence.0).unwrap_or(Self::MAX)

@@ -11,11 +11,12 @@ use crate::lease::release::{PendingRelease, ReleaseOutcome};
 /// Holds a lock until it is released or dropped. The lease is renewed in the background meanwhile.
 ///
 /// Dropping the guard releases the lock in the background. This works in a task, on a thread
-/// without a runtime, and while a runtime shuts down. An exiting thread waits up to 1 s for these
-/// releases. On Windows, no thread waits. With musl or on Android, the main thread does not wait.
-/// In those cases, exiting right after the drop may leave the lock held until its ttl expires. To
-/// prevent this, call [`release`](Self::release) or [`shutdown`](crate::LockManager::shutdown)
-/// before exiting.
+/// without a runtime, and while a runtime shuts down.
+///
+/// A thread that exits waits up to 1 s for these background releases. This wait is not available on
+/// Windows, nor for the main thread with musl or on Android. On those platforms, exiting right
+/// after the drop may leave the lock held until its ttl expires. To prevent this, call
+/// [`release`](Self::release) or [`shutdown`](crate::LockManager::shutdown) before exiting.
 ///
 /// Unlike a drop, [`release`](Self::release) reports whether the lock was still held.
 /// `std::mem::forget` keeps the lock forever, unless [`max_hold`](crate::LockRequest::max_hold) is
@@ -31,8 +32,8 @@ impl LockGuard {
         Self { handle }
     }
 
-    /// Returns the lease, with its key, fencing token and remaining time. A locked function has no
-    /// guard, and uses [`current()`](crate::current) instead.
+    /// Returns the lease, with its key, fencing token and remaining time. A function with
+    /// `#[distributed_lock]` has no guard; it gets its lease from [`current()`](crate::current).
     #[must_use]
     pub fn lease(&self) -> &Lease {
         self.handle.lease()
@@ -46,13 +47,14 @@ impl LockGuard {
 
     /// Releases the lock, and waits for the reply of the backend.
     ///
-    /// If the guard shares its lease with a surrounding body
-    /// ([`reentrant`](crate::LockRequest::reentrant)), the lock is released when both have ended.
+    /// A [`reentrant`](crate::LockRequest::reentrant) guard may share its lease with the locked
+    /// function in which it was acquired. The lock then stays held until the guard is released and
+    /// that function has finished.
     ///
     /// # Errors
     ///
     /// - [`LockError::Lost`] if the lock was no longer held. Another caller may have acquired it in
-    ///   the meantime, so check the last writes.
+    ///   the meantime, so your most recent writes may not have been protected by the lock.
     /// - [`LockError::Unavailable`] if the backend did not reply within 1 s. The release is retried
     ///   in the background until the ttl expires.
     ///
@@ -84,8 +86,8 @@ impl LockGuard {
 impl Drop for LockGuard {
     fn drop(&mut self) {
         if !std::thread::panicking() {
-            // Release explicitly. Merely dropping the handle would record the release as a
-            // cancellation.
+            // Release explicitly. If the handle were only dropped, the metrics would count this
+            // normal release as a cancelled call.
             drop(self.handle.release());
         }
     }

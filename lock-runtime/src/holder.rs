@@ -18,10 +18,9 @@ pub(crate) struct StoredLock {
     pub(crate) value: String,
     /// How long the lock stays held without a renewal, or `None` if it has no ttl.
     pub(crate) remaining: Option<Duration>,
-    /// In the reply to a multi-key claim, the index of this lock among the claim's keys.
-    /// Otherwise 0.
+    /// If a request for several keys was refused, the index of the key that is held. Otherwise 0.
     pub(crate) key_index: usize,
-    /// In the reply to a refused acquire, the transaction that keeps the lock held.
+    /// Set if an acquire was refused because an open PostgreSQL transaction keeps the lock held.
     pub(crate) tie: Option<Box<OpenTie>>,
 }
 
@@ -29,10 +28,11 @@ pub(crate) struct StoredLock {
 /// keeps the lock held until it commits or rolls back.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct OpenTie {
-    /// The server process of the transaction. `None` after `PREPARE TRANSACTION`.
+    /// The id of the PostgreSQL process that runs the transaction. `None` after
+    /// `PREPARE TRANSACTION`, because a prepared transaction has no process.
     pub(crate) pid: Option<u32>,
-    /// The stored value of the lease. If the lock has several holders, this lease need not be the
-    /// oldest.
+    /// The lock value of the lease that the transaction is tied to. If the lock has several
+    /// holders, it may differ from [`StoredLock::value`], which describes the oldest holder.
     pub(crate) value: String,
     /// The time since the lease ended.
     pub(crate) overdue: Duration,
@@ -54,7 +54,7 @@ impl OpenTie {
             .pid
             .map_or_else(|| "see `pg_prepared_xacts`".to_owned(), |pid| format!("pid {pid}"));
         format!(
-            "an open tied transaction ({process}), whose lease in `{}` of `{}` ended {:?} ago",
+            "an open tied transaction ({process}) that must commit or roll back first; its lease was acquired in `{}` of `{}` and ended {:?} ago",
             self.function(),
             self.owner(),
             self.overdue
@@ -67,8 +67,8 @@ impl OpenTie {
 pub(crate) struct HeldLock {
     /// The lock's full name, including the namespace.
     pub(crate) name: String,
-    /// The lock's stored value and remaining time. With several holders, they are those of the
-    /// oldest.
+    /// The lock's stored value and remaining time. If the lock has several holders, the value is
+    /// that of the oldest holder.
     pub(crate) lock: StoredLock,
     /// The number of concurrent holders, at least 1.
     pub(crate) holders: u64,
@@ -97,9 +97,9 @@ pub struct WaitingProcess {
 /// The options that make a call hold its lock for a long time on purpose. Operators need them to
 /// tell such a lock from a stuck one.
 ///
-/// The lock's value has them after the function, as in `shop::project [leader ttl_ms=30000]`. They
-/// are not a field of their own, because the Redis scripts recognize a lock's mode by the number of
-/// fields. A version that does not know them shows them as a part of the function.
+/// They are appended to the function name in the lock's value, as in
+/// `shop::project [leader ttl_ms=30000]`. They cannot have a tab-separated field of their own,
+/// because the Redis scripts count the fields to tell a shared lock from an exclusive one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct LongHold {
     pub(crate) is_leader: bool,
@@ -108,7 +108,8 @@ pub(crate) struct LongHold {
 }
 
 impl LongHold {
-    /// Returns the text that follows the function in the lock's value, or `None` for a plain call.
+    /// Returns the suffix for the function name in the lock's value, such as
+    /// ` [leader ttl_ms=30000]`. Returns `None` unless the call is a leader or has `hold_at_least`.
     #[inline]
     pub(crate) fn label(options: &LeaseOptions) -> Option<Arc<str>> {
         (options.is_leader || options.hold_at_least.is_some()).then(|| {
@@ -120,7 +121,8 @@ impl LongHold {
         })
     }
 
-    /// Splits a stored field into the function and its label. Returns `None` if there is no label.
+    /// Parses a field such as `shop::project [leader ttl_ms=30000]` into the function name and the
+    /// options. Returns `None` if the field has no such suffix.
     fn split(field: &str) -> Option<(&str, Self)> {
         let (function, label) = field.strip_suffix(']')?.rsplit_once(" [")?;
         let time = |name: &str| {
@@ -146,8 +148,9 @@ struct ValueParts<'a> {
 
 impl<'a> ValueParts<'a> {
     fn of(value: &'a str) -> Self {
-        // Show the owner and function only if this library wrote the value: another client's value
-        // could contain a secret.
+        // A value that this library wrote starts with a UUID and a space. Do not parse any other
+        // value: it may contain another client's secret, which would then be shown as the owner or
+        // function.
         let Some((token, label)) = value
             .split_once(' ')
             .filter(|(token, _)| Uuid::try_parse(token).is_ok())
@@ -174,8 +177,8 @@ impl<'a> ValueParts<'a> {
     }
 }
 
-/// Returns true if the claim that stored this value allows concurrent holders (see
-/// [`LockMode`](crate::options::LockMode)).
+/// Returns true if `value` belongs to a read lock or a semaphore. Only those values have a fourth
+/// tab-separated field, after the timestamp: `shared`, or the number of permits.
 pub(crate) fn is_shared(value: &[u8]) -> bool {
     let mut parts = value.split(|byte| *byte == b'\t').skip(2);
     let is_number = |part: &[u8]| !part.is_empty() && part.iter().all(u8::is_ascii_digit);
@@ -186,7 +189,8 @@ pub(crate) fn is_shared(value: &[u8]) -> bool {
         && parts.next().is_none()
 }
 
-/// Returns the number of semaphore permits in a stored value, if it has one.
+/// Returns the `permits` option that is stored in a lock's value, or `None` if the lock is not a
+/// semaphore.
 pub(crate) fn permits_of(value: &str) -> Option<u32> {
     is_shared(value.as_bytes())
         .then(|| value.rsplit('\t').next()?.parse().ok())
@@ -227,9 +231,9 @@ impl Holder {
         &self.key
     }
 
-    /// The owner label of the holder's manager: host and process, unless
-    /// [`owner`](crate::LockManagerBuilder::owner) was set. Empty if another client library holds
-    /// the lock.
+    /// The label of the process that holds the lock. It is the host name and process id, unless
+    /// that process has set its own label with [`owner`](crate::LockManagerBuilder::owner). Empty
+    /// if another client library holds the lock.
     #[must_use]
     pub fn owner(&self) -> &str {
         self.parts().owner
@@ -280,7 +284,8 @@ impl Holder {
         self.fence
     }
 
-    /// The holder's random owner token.
+    /// The random token that identifies the holder on the server. It is not the fencing token. If
+    /// another client library holds the lock, this is the whole value that it stored.
     #[must_use]
     pub fn token(&self) -> &str {
         self.parts().token
@@ -293,16 +298,17 @@ impl Holder {
         self.lock.remaining.unwrap_or(Duration::MAX)
     }
 
-    /// The number of concurrent holders, including this one, which is the oldest. It exceeds 1 only
-    /// with `shared` or `permits`. Always 1 if this `Holder` is part of a `LockError`.
+    /// The number of calls that hold the lock at the same time. It exceeds 1 only with `shared` or
+    /// `permits`; [`owner`](Self::owner) and [`function`](Self::function) then describe the oldest
+    /// holder. Always 1 if this `Holder` is part of a `LockError`.
     #[must_use]
     pub fn shared_by(&self) -> u64 {
         self.holders
     }
 
-    /// The number of calls that wait for the lock, across all processes. Each process reports its
-    /// count with every request, so the number lags by up to half a second, or more with a longer
-    /// [`backoff`](crate::LockRequest::backoff).
+    /// The number of calls that wait for the lock, across all processes. A waiting process updates
+    /// its count only when it requests the lock again, so the number lags by up to half a second,
+    /// or more with a longer [`backoff`](crate::LockRequest::backoff).
     ///
     /// With Redlock, this is the number of waiting processes. Always 0 if this `Holder` is part of
     /// a `LockError`.
@@ -354,7 +360,8 @@ impl WaitingProcess {
         ValueParts::of(&self.value).owner
     }
 
-    /// The function of the longest-waiting call, as in [`Holder::function`]. Empty with Redlock.
+    /// The function of the call that has waited longest in this process, as in
+    /// [`Holder::function`]. Empty with Redlock.
     #[must_use]
     pub fn function(&self) -> &str {
         ValueParts::of(&self.value).function

@@ -11,7 +11,8 @@ use crate::error::LockError;
 
 /// The maximum length of an encoded key, without the namespace.
 const MAX_KEY_BYTES: usize = 1_024;
-/// The prefix of this library's own keys and channels, after the namespace.
+/// The prefix of the Redis keys and channels that this library uses internally. It follows the
+/// namespace. Lock keys must not start with it.
 pub(crate) const RESERVED_PREFIX: &str = "distributed-lock:";
 
 /// The name of a lock, without the manager's namespace. A key has 1 to 1,024 bytes.
@@ -42,8 +43,8 @@ impl Key {
         Ok(key)
     }
 
-    /// Encodes each segment and joins them with `:`. Two different lists never produce the same
-    /// key.
+    /// Joins the segments with `:`. Separators inside a segment are percent-encoded, so two
+    /// different lists never produce the same valid key.
     ///
     /// ```
     /// # use lock_runtime::Key;
@@ -115,7 +116,7 @@ impl Key {
             ),
             1..=MAX_KEY_BYTES => return Ok(()),
             length => format!(
-                "it has {length} bytes after encoding, at most {MAX_KEY_BYTES} are allowed; use a shorter identifier or a hash"
+                "it has {length} bytes after percent-encoding, but at most {MAX_KEY_BYTES} are allowed; use a shorter identifier or a hash"
             ),
         };
         let key = self.shortened();
@@ -287,7 +288,8 @@ impl fmt::Display for Key {
 
 /// Appends `value` to `text`. Percent-encodes the characters that separate values in a key.
 pub(crate) fn encode_into(text: &mut String, value: &(impl Display + ?Sized)) {
-    // Ignore an error from the value's `Display`, and keep its partial output.
+    // Writing to a `String` cannot fail, so an error can only come from the value's `Display`. In
+    // that case, keep what it has written so far.
     let _ = write!(Encoder(text), "{value}");
 }
 
@@ -315,7 +317,8 @@ impl Write for Encoder<'_> {
     }
 }
 
-/// Returns true for key separators, `%`, Redis Cluster hash tag braces, and invisible characters.
+/// Returns true for the characters that are percent-encoded in a key: the separators `:/|#`, `%`
+/// itself, braces (Redis Cluster reads them as a hash tag), the space, and control characters.
 fn must_be_encoded(character: char) -> bool {
     matches!(character, '\0'..=' ' | '%' | ':' | '/' | '|' | '#' | '{' | '}' | '\u{7f}'..='\u{9f}')
 }

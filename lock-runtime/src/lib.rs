@@ -24,11 +24,11 @@
 //! | `tower` | no | `ShieldLayer`, for axum and tonic: [`guide::cancellation`] |
 //! | `metrics` | no | metrics through the `metrics` crate: [`guide::operating`] |
 //! | `postgres` | no | URLs with `postgres://`, and transactions that are tied to a lease: [`guide::postgres`] |
-//! | `tls-ring`, `tls-aws-lc-rs`, `tls` | no | URLs with `rediss://` or `sslmode`; `postgres` includes `tls`, which has no crypto provider: [`guide::servers`] |
+//! | `tls-ring`, `tls-aws-lc-rs`, `tls` | no | TLS, for URLs with `rediss://` or `sslmode`. The first two include a crypto provider; `tls`, which `postgres` enables, does not: [`guide::servers`] |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![cfg_attr(
     test,
-    allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test may")
+    allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests may panic")
 )]
 
 mod acquire;
@@ -37,11 +37,14 @@ mod acquire;
     allow(
         dead_code,
         unused_imports,
-        reason = "only workers watch releases, and only Redis needs every helper"
+        reason = "some items are used only by job workers or by the Redis backend"
     )
 )]
 mod backend;
-#[cfg_attr(not(feature = "redis"), allow(dead_code, reason = "only Redis needs every helper"))]
+#[cfg_attr(
+    not(feature = "redis"),
+    allow(dead_code, reason = "some items are used only by Redis")
+)]
 mod background;
 mod builder;
 #[cfg(feature = "once")]

@@ -46,12 +46,13 @@ pub(crate) enum OnLost {
     Continue,
 }
 
-/// Who may cancel a body. This decides whether a cancellation logs a warning.
+/// Who is expected to cancel a body. This decides whether a cancellation logs a warning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StoppedBy {
     /// The caller, by dropping the call. That is usually an accident, so it logs a warning.
     Caller,
-    /// Leader election, a periodic job or a worker, all of which drop bodies by design.
+    /// This library, which cancels the bodies of leaders, periodic jobs and queued jobs on purpose.
+    /// No warning is logged.
     Library,
 }
 
@@ -95,8 +96,8 @@ pub(crate) enum Renew {
     Never,
 }
 
-/// The code that requests a lock, as shown to operators. It contains no run-time keys, so it is
-/// safe as a metric label.
+/// Identifies the code that requests a lock, for operators. It holds the key template rather than
+/// the actual key, so it has few distinct values and is safe as a metric label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CallSite {
     /// The template of the key, such as `order:<id>`, or the name of a request.
@@ -228,21 +229,22 @@ impl CallOptions {
         Err(LockError::invalid_option(Some(key), option, reason))
     }
 
-    /// Adapts the options for a periodic job: the call waits for the backend, but not for a holder.
+    /// Adapts the options for a periodic job: the call skips its run if the lock is held, but waits
+    /// if the backend is unavailable.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] for an option that contradicts the schedule.
+    /// [`LockError::InvalidOption`] if an option is set that periodic jobs do not support.
     pub(crate) fn periodic(mut self, keys: &Keys) -> Result<Self, LockError> {
-        let one_at_a_time = "runs of a periodic job never overlap";
+        let one_at_a_time = "this option would let runs of a periodic job overlap";
         let has_wait = self.wait.is_some_and(|wait| wait != MAX_DURATION);
         let contradictions = [
-            ("lock_all", keys.are_several(), "a periodic job has a single key"),
+            ("lock_all", keys.are_several(), "a periodic job must have a single key"),
             ("wait", has_wait, "`every` always waits without a limit"),
             (
                 "hold_at_least",
                 self.hold_at_least.is_some(),
-                "`every` already runs each tick only once",
+                "`every` already prevents a second run in the same period",
             ),
             ("continue_when_lost", self.on_lost == OnLost::Continue, one_at_a_time),
             ("reentrant", self.reentrant, one_at_a_time),
@@ -329,8 +331,8 @@ pub(crate) struct ResolvedOptions {
     pub(crate) caller: Caller,
     /// True if the call has `once`: it stops waiting when another call caches a result.
     pub(crate) awaits_result: bool,
-    /// The part of its `wait` that the call has already used up, because a concurrency limit
-    /// delayed it.
+    /// How long the call has already waited for its turn to read the cache. This time counts
+    /// against its `wait`.
     pub(crate) delay: Duration,
 }
 
@@ -338,8 +340,9 @@ pub(crate) struct ResolvedOptions {
 pub(crate) struct WaitLimits {
     /// How long to wait for a held lock. `None` means no waiting.
     pub(crate) holder: Option<Duration>,
-    /// How long to wait for an unavailable backend. With `None`, the call retries only to learn
-    /// whether an unanswered request acquired the lock.
+    /// How long to keep retrying while the backend is unavailable. With `None`, the call does not
+    /// wait for the backend; it only repeats a request that got no reply, to find out whether that
+    /// request acquired the lock.
     pub(crate) backend: Option<Duration>,
 }
 
@@ -347,8 +350,8 @@ pub(crate) struct WaitLimits {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LeaseOptions {
     pub(crate) metrics: LockMetrics,
-    /// The function that holds the lease now. The claim is not updated by a hand-off, so it names
-    /// the function that first acquired the lock.
+    /// The function that holds the lease now. After a hand-off, this can differ from the function
+    /// in the lease's `Claim`, which still names the one that acquired the lock from the server.
     pub(crate) function: &'static str,
     pub(crate) stopped_by: StoppedBy,
     pub(crate) ttl: Duration,
@@ -364,8 +367,9 @@ impl CallOptions {
     fn wait_limits(&self, default_wait: Option<Duration>, ttl: Duration) -> WaitLimits {
         let (holder, backend) = match (self.on_conflict, self.wait.or(default_wait)) {
             (OnConflict::Fail | OnConflict::Queue, _) => (None, None),
-            // Wait for the backend even with `skip`: all replicas start a scheduled task together,
-            // so a short outage would make them all miss the run.
+            // `skip` does not wait for a holder, but it does wait for an unavailable backend. All
+            // replicas start a scheduled task at the same time, so a short outage would otherwise
+            // make them all miss the run.
             (OnConflict::Skip, _) => (None, Some(default_wait.unwrap_or(DEFAULT_WAIT))),
             (OnConflict::Retry, Some(wait)) => (Some(wait), Some(wait)),
             (OnConflict::Retry, None) => {
@@ -423,7 +427,7 @@ impl ResolvedOptions {
         if let Some(max_hold) = options.max_hold.filter(|max_hold| *max_hold < ttl) {
             return invalid(
                 "max_hold",
-                format!("{max_hold:?} is shorter than the ttl ({ttl:?}); write at least the ttl"),
+                format!("{max_hold:?} is shorter than the ttl ({ttl:?}); increase `max_hold` or reduce `ttl`"),
             );
         }
         let (min, max) = options.backoff;
@@ -437,7 +441,8 @@ impl ResolvedOptions {
             (true, Some(_)) => {
                 return invalid(
                     "permits",
-                    "`shared` allows any number of holders; leave out `shared` or `permits`".to_owned(),
+                    "`shared` allows any number of holders, but `permits` limits their number; remove one of them"
+                        .to_owned(),
                 );
             }
             (false, Some(0)) => {

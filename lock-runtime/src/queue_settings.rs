@@ -8,7 +8,7 @@ use tracing::Span;
 #[derive(Clone)]
 pub(crate) struct QueueSettings {
     pub(crate) max_payload_bytes: usize,
-    /// The maximum number of jobs, not counting dead letters.
+    /// The maximum number of jobs in the queue, not counting dead letters.
     pub(crate) max_calls: u64,
     pub(crate) propagation: Option<Arc<dyn TracePropagation>>,
 }
@@ -26,10 +26,10 @@ impl Default for QueueSettings {
 /// Propagates the distributed trace context from the caller that enqueues a job to the worker that
 /// runs it.
 ///
-/// `tracing` has no context that another process can use. Implement this trait for a system that
-/// has one. With OpenTelemetry, `inject` calls the propagator's `inject_context` with the current
-/// context. `extract` calls the propagator's `extract`, and makes the result the parent of the
-/// span, or links the span to it.
+/// `tracing` spans cannot be sent to another process, so implement this trait with a system that
+/// can do so. With OpenTelemetry, for example, implement `inject` by calling the propagator's
+/// `inject_context` with the current context. Implement `extract` by calling the propagator's
+/// `extract`, and make the returned context the parent of the job's span, or a link.
 ///
 /// ```
 /// use std::collections::BTreeMap;
@@ -60,8 +60,8 @@ impl Default for QueueSettings {
 /// # }
 /// ```
 pub trait TracePropagation: Send + Sync + 'static {
-    /// Writes the current context into `carrier`. Called in the caller's span when a job is
-    /// enqueued.
+    /// Writes the current trace context into `carrier`, which is stored with the job. Called in the
+    /// caller's span when a job is enqueued.
     fn inject(&self, carrier: &mut BTreeMap<String, String>);
 
     /// Connects `span`, the span of one run of a job, to the context in `carrier`. Called before

@@ -51,7 +51,8 @@ impl LockManager {
     /// Creates a request for several locks. It gets all of them, or none.
     ///
     /// The order of the keys does not matter: two requests cannot deadlock. Duplicate keys are
-    /// ignored. While the request waits, it holds none of the locks.
+    /// ignored. A waiting request normally holds none of the locks. Only if other callers overtake
+    /// it repeatedly does it keep some of them, for a limited time.
     ///
     /// ```
     /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), lock_runtime::LockError> {
@@ -69,7 +70,8 @@ impl LockManager {
     }
 
     fn request_for(&self, keys: Keys, caller: &'static Location<'static>) -> LockRequest {
-        // The default name is the caller's file. A line number would change with unrelated edits.
+        // By default, a request appears in metrics under the name of the calling source file. The
+        // line number is left out, because it would change with unrelated edits.
         let file = caller.file();
         LockRequest {
             manager: self.clone(),
@@ -82,9 +84,9 @@ impl LockManager {
 }
 
 impl LockRequest {
-    /// Sets the name under which the request appears in metrics and to operators
-    /// ([`Holder::function`](crate::Holder::function)). Annotated functions appear under their key
-    /// template and path. Default: the source file that calls [`lock`](LockManager::lock).
+    /// Sets the name under which the request appears in metrics and in
+    /// [`Holder::function`](crate::Holder::function). Default: the source file that calls
+    /// [`lock`](LockManager::lock).
     ///
     /// Use one name for all keys (`"order"`, not `"order:42"`), because each name creates a time
     /// series. The name is truncated at its first control character.
@@ -110,8 +112,8 @@ impl LockRequest {
     }
 
     /// Lets [`acquire`](Self::acquire) and [`run`](Self::run) wait without a limit for a held lock
-    /// or an unavailable backend. An outage is logged, together with the number of waiting
-    /// acquires.
+    /// or an unavailable backend. During an outage, the request does not fail, but the manager logs
+    /// warnings.
     pub fn wait_forever(mut self) -> Self {
         self.options = self.options.wait_forever();
         self
@@ -146,15 +148,15 @@ impl LockRequest {
     }
 
     /// Keeps the lock held for at least this long after the acquire, even if it is released
-    /// earlier. Use this for scheduled tasks on machines whose clocks differ. Default: a release
-    /// frees the lock immediately.
+    /// earlier. Use this for a scheduled task, so that a machine whose clock is behind does not run
+    /// the task again right after it has finished. Default: a release frees the lock immediately.
     pub fn hold_at_least(mut self, hold_at_least: Duration) -> Self {
         self.options = self.options.hold_at_least(hold_at_least);
         self
     }
 
-    /// Shares the lease if the surrounding body already holds this lock. Default: the request fails
-    /// with [`LockError::Reentered`].
+    /// If this request is made inside a body that already holds the same lock, shares that body's
+    /// lease. Default: such a request fails with [`LockError::Reentered`].
     pub fn reentrant(mut self) -> Self {
         self.options = self.options.reentrant();
         self
@@ -181,8 +183,9 @@ impl LockRequest {
         self
     }
 
-    /// Lets the body of [`run`](Self::run) continue when the lease is lost. The body can check
-    /// [`current()`](crate::current). Default: the body is dropped.
+    /// Lets the body of [`run`](Self::run) continue when the lease is lost. The body can detect the
+    /// loss through the lease that [`current()`](crate::current) returns. Default: the body is
+    /// dropped.
     pub fn continue_when_lost(mut self) -> Self {
         self.options = self.options.continue_when_lost();
         self
@@ -200,7 +203,8 @@ impl LockRequest {
         self
     }
 
-    /// Splits the request into its parts. Fails if it has a fingerprint, which needs `run_once`.
+    /// Splits the request into its parts, for the methods that cache no result. Fails if a
+    /// fingerprint is set, because only `run_once` uses it.
     pub(crate) fn without_result(self) -> Result<(LockManager, Keys, CallOptions), LockError> {
         #[cfg(feature = "once")]
         if self.fingerprint.is_some() {
@@ -218,8 +222,8 @@ impl LockRequest {
     /// # Errors
     ///
     /// - [`LockError::Conflict`] if the lock is still held when the wait ends.
-    /// - [`LockError::Unavailable`] if the backend has given no definite reply within the wait plus
-    ///   1 s: 11 s by default. With a wait of zero, the limit is 5 s.
+    /// - [`LockError::Unavailable`] if the backend is down or does not reply in time. The time
+    ///   limit is the wait plus 1 s (11 s by default), or 5 s if the wait is zero.
     /// - [`LockError::Lost`] if a [`reentrant`](Self::reentrant) request would share a lease that
     ///   is lost.
     /// - [`LockError::InvalidKey`], [`LockError::InvalidOption`], [`LockError::Unsupported`],
@@ -276,11 +280,15 @@ impl LockRequest {
     /// `result_ttl`. In that case, returns the cached result without running `body`.
     ///
     /// The key or the [`fingerprint`](Self::fingerprint) must cover everything that the result
-    /// depends on. The first `Ok` is cached for `result_ttl`, counted from the end of the call.
-    /// After an `Err`, a panic, a lost lease or a crash, nothing is cached, and the next call runs
-    /// its body. If that next call is already waiting, it starts immediately. The lock is held
-    /// until the result is stored. If storing does not succeed within one ttl, a warning is logged,
-    /// and the next call runs its body again. [`LockManager::forget`] removes a cached result.
+    /// depends on.
+    ///
+    /// The first `Ok` is cached for `result_ttl`, counted from the end of the call.
+    /// [`LockManager::forget`] removes it earlier. After an `Err`, a panic, a lost lease or a
+    /// crash, nothing is cached, and the next call runs its body, immediately if it is already
+    /// waiting.
+    ///
+    /// The lock is held until the result is stored. If storing does not succeed within the lock's
+    /// ttl, a warning is logged, and the next call runs its body again.
     ///
     /// Requires the feature `once`. Not supported with Redlock.
     ///
@@ -289,7 +297,7 @@ impl LockRequest {
     /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), Box<dyn std::error::Error>> {
     /// use std::time::Duration;
     ///
-    /// // On every replica, every night. One of them runs it to its end.
+    /// // Every replica calls this each night, but `close_books` succeeds only once for each date.
     /// let three_days = Duration::from_secs(3 * 24 * 60 * 60);
     /// let rows = locks.lock("nightly:2026-12-22").wait_forever().run_once(three_days, close_books()).await??;
     /// # Ok(())
@@ -338,7 +346,7 @@ impl LockRequest {
                 Some(&key),
                 option,
                 format!(
-                    "a cached result belongs to a single call and a single key; remove `{option}`, or do not use `run_once`"
+                    "`run_once` needs an exclusive lock on a single key that it acquires itself; remove `{option}`, or do not use `run_once`"
                 ),
             ));
         }

@@ -27,7 +27,8 @@ const QUEUE: &str = "`on_conflict = \"queue\"`";
 /// Returns the job options, or `None` if `on_conflict` is not `"queue"` or a check failed.
 pub(crate) fn check(args: &Args, item: &Item, errors: &mut Errors) -> Option<QueuePlan> {
     let Some(policy) = args.on_conflict.as_ref().filter(|given| given.value == Policy::Queue) else {
-        // Skip this check if `on_conflict` is invalid: the user may have meant "queue".
+        // If `on_conflict` is misspelled, the user may have meant "queue", so do not also report
+        // `#[state]` and `#[serde]`.
         if args.on_conflict.is_some() || !args.has("on_conflict") {
             check_no_queue_attributes(item, errors);
         }
@@ -85,11 +86,11 @@ fn check_no_queue_attributes(item: &Item, errors: &mut Errors) {
     }
 }
 
-/// Reports methods: a worker has no `self`.
+/// Reports an error unless the function is a free function: a worker has no `self` to call a method
+/// on.
 fn check_is_free(item: &Item, errors: &mut Errors) {
     let name = &item.sig.ident;
-    let advice = "a worker has no `self` to call a method on. Write a free function with all values as parameters (`#[state]` for values \
-         that the worker has), and call it from the method";
+    let advice = "a worker has no `self` to call a method on. Move the body and the attribute to a free function, pass the fields it needs as parameters, and call it from the method. Mark shared values, such as a connection pool, with `#[state]`";
     if async_trait::is_rewritten(&item.sig) {
         errors.at(
             name.span(),
@@ -257,7 +258,7 @@ fn state(pat: &TokenStream, ty: &Type, errors: &mut Errors) -> Option<Type> {
             errors.over(
                 ty,
                 format!(
-                    "a worker looks up its state by type, and that type must be `Sized`: write `&{owned}`, or a type of your own"
+                    "a worker looks up its state by type, and that type must be `Sized`: write `&{owned}`, or wrap the value in your own struct"
                 ),
             );
             return None;
@@ -269,7 +270,7 @@ fn state(pat: &TokenStream, ty: &Type, errors: &mut Errors) -> Option<Type> {
         Some(Found::Borrow(at)) => {
             errors.over(
                 at,
-                "a `#[state]` value outlives every job, so it cannot borrow: write a type that owns its values",
+                "the worker keeps a `#[state]` value across jobs, so it cannot borrow: use a type without references or lifetime parameters",
             );
             None
         }
@@ -310,12 +311,12 @@ fn check_is_owned(pat: &TokenStream, ty: &Type, errors: &mut Errors) -> bool {
 }
 
 fn no_opaque() -> String {
-    format!("with {QUEUE}, a job cannot store the type of an `impl Trait` parameter: write a concrete type")
+    format!("with {QUEUE}, a worker cannot know the type of an `impl Trait` parameter: write a concrete type")
 }
 
-/// Returns the paths in `formerly` (`crate_name::module::function`) and reports invalid ones. The
-/// function's current path is not allowed either. That check is in the generated code, because the
-/// macro does not know the module.
+/// Returns the paths in `formerly` (`crate_name::module::function`) and reports invalid ones.
+/// Listing the function's current path is also an error, but the generated code checks that,
+/// because a macro does not know which module it is in.
 pub(crate) fn former_paths(args: &Args, errors: &mut Errors) -> Vec<LitStr> {
     let paths = args
         .formerly
@@ -327,7 +328,7 @@ pub(crate) fn former_paths(args: &Args, errors: &mut Errors) -> Vec<LitStr> {
         let text = path.value();
         let segments: Vec<&str> = text.split("::").collect();
         let example =
-            "write it as `manager.queue()` lists it, with the crate and the modules, `formerly = \"shop::old_name\"`";
+            "write the crate name, the modules and the old function name, as in `formerly = \"shop::old_name\"`";
         if !segments.iter().all(|segment| is_name(segment)) {
             errors.over(path, format!("`{text}` is not the path of a function: {example}"));
         } else if segments.len() < 2 || ["crate", "self", "super", "Self"].contains(&segments[0]) {
@@ -378,8 +379,7 @@ fn check_states(arguments: &[Argument], errors: &mut Errors) {
             errors.over(
                 ty,
                 format!(
-                    "a second `#[state]` of the type `{name}` is not allowed, because a worker has one value per type: wrap one of the two in a \
-                     type of its own, `struct Other({name});`"
+                    "a second `#[state]` of the type `{name}` is not allowed, because a worker has one value per type: wrap one of the two in a newtype, such as `struct Other({name});`"
                 ),
             );
         }

@@ -20,11 +20,11 @@ use crate::lease::state::{HandOffBudget, NewLease, deadline, next_renewal};
 use crate::options::{Caller, LeaseOptions, LockMode, ResolvedOptions};
 use crate::telemetry::Telemetry;
 
-/// Failures count as an outage only once they last this long, because servers and proxies routinely
-/// close idle connections.
+/// Requests must keep failing for this long before an outage is reported. A brief failure is
+/// normal, because servers and proxies close idle connections.
 const SHORTEST_OUTAGE: Duration = Duration::from_millis(500);
-/// A single failed request counts as an outage if it took at least this long. Replacing a dead
-/// connection takes less time.
+/// A single request that fails after at least this long is reported as an outage. If only its
+/// connection had been dead, a new connection would have got a reply sooner.
 const LONG_SILENCE: Duration = Duration::from_secs(2);
 
 /// Creates a claim for a new lease. The owner token comes from the operating system's random number
@@ -65,7 +65,7 @@ pub(crate) enum NotGranted {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Granted {
     pub(crate) fences: Fences,
-    /// See [`Acquired::Granted`].
+    /// The number of semaphore permits that are still available, or 0 for other locks.
     pub(crate) free_permits: u32,
     /// When the request was sent. The lease's ttl counts from here.
     pub(crate) sent: BootInstant,
@@ -91,19 +91,20 @@ impl Granted {
 pub(crate) struct Attempt<'a> {
     acquirer: &'a Acquirer,
     caller: Caller,
-    /// The index of the held key that blocked the last request.
+    /// Which key was held by another claim at the last refusal, as an index into the claim's keys.
     pub(crate) busy_key: Option<usize>,
-    /// The indices of the keys, in the order in which the current [reservation](super::reservation)
-    /// locks them. Empty without a reservation.
+    /// The order in which a multi-key call acquires its keys while it keeps those that it already
+    /// has (a [reservation](super::reservation)), as indices into the claim's keys. Empty without a
+    /// reservation.
     pub(crate) reserves: Vec<usize>,
     pub(crate) latency: Duration,
-    /// The upper limit for a request's timeout. It doubles whenever a request fails after this
-    /// long.
+    /// The longest time that the next request may take. It doubles whenever a request uses all of
+    /// it and fails.
     timeout: Duration,
     /// When the current series of failures began. `None` if the last request did not fail.
     failing: Option<(BootInstant, FailureGuard)>,
-    /// Makes a shutdown wait for this attempt even after the grace period, because a request in
-    /// flight may still acquire a lock.
+    /// While these tokens exist, a shutdown waits for this attempt, even after its grace period. A
+    /// request in flight may still acquire a lock, which must then be released.
     _tokens: [TaskTrackerToken; 2],
 }
 
@@ -127,7 +128,7 @@ impl<'a> Attempt<'a> {
     ///
     /// # Errors
     ///
-    /// The reason why the lock was not granted.
+    /// [`NotGranted`] if the lock is held, the request failed, or the manager is shutting down.
     pub(crate) async fn request(
         &mut self,
         claim: &Claim,
@@ -239,8 +240,9 @@ impl Acquirer {
         Err(not_granted)
     }
 
-    /// Warns the caller, with rate limiting, if a tied transaction is the reason for `not_granted`.
-    /// The transaction may be the caller's own, and then waiting cannot help.
+    /// Logs a rate-limited warning if the lock was refused because a PostgreSQL transaction that is
+    /// tied to an earlier lease is still open. If the caller itself keeps that transaction open,
+    /// waiting for the lock cannot succeed.
     pub(crate) fn report_open_tie(&self, keys: &Keys, not_granted: &NotGranted, telemetry: &Telemetry) {
         if let NotGranted::Busy(Some(holder)) | NotGranted::Queued(Some(holder)) = not_granted
             && let Some(tie) = &holder.tie

@@ -1,9 +1,10 @@
-//! A circuit breaker: during an outage, calls that do not wait fail at once instead of after their
-//! timeout.
+//! A circuit breaker: during an outage, calls that do not wait for their lock fail at once instead
+//! of timing out.
 //!
 //! The breaker opens when all acquires have failed for five seconds. While calls keep arriving, a
 //! background task probes the backend, and the first reply closes the breaker. When calls stop
-//! arriving, the probes stop too. The outage may then end unnoticed, so the breaker forgets it.
+//! arriving, the probes stop and the breaker closes too, because it could no longer notice the end
+//! of the outage.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,21 +25,24 @@ use crate::mutex::Mutex;
 use crate::options::{Caller, LockMode};
 
 const OPENS_AFTER: Duration = Duration::from_secs(5);
-/// Probes start before the breaker opens. In a cluster, they then find the nodes that still work,
-/// and the breaker stays closed.
+/// Probes start this long after an outage began, which is before the breaker opens. If only some
+/// nodes of a cluster are down, a probe reaches a working node in time to keep the breaker closed.
 const PROBES_AFTER: Duration = Duration::from_secs(3);
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const PROBE_TTL: Duration = Duration::from_secs(2);
 /// The probes stop when no call has arrived or ended for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Without probes, a failure shows for this long that the outage is not over.
+/// When no probes are running, the outage is assumed to be over this long after the last failed
+/// request.
 const MAX_FAILURE_AGE: Duration = Duration::from_millis(600);
-/// The time of the last reply is stored with this precision, so that few calls write it.
+/// `last_reply` is updated at most once in this interval, so that concurrent calls rarely write to
+/// the same atomic.
 const REPLY_PRECISION: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(crate) struct CircuitBreaker {
-    /// True if `state` has an outage. Calls check this first, so that they need no mutex otherwise.
+    /// True if `state` has an outage. Calls check this flag first, so that they lock the mutex only
+    /// during an outage.
     is_failing: AtomicBool,
     /// When the backend last replied to an acquire, as the nanoseconds of a [`BootInstant`].
     last_reply: AtomicU64,
@@ -97,7 +101,8 @@ impl CircuitBreaker {
         self.is_failing.store(true, Ordering::Relaxed);
     }
 
-    /// Admits a call that does not wait, or fails it if the breaker is open.
+    /// Returns an error if the breaker is open. Only calls that do not wait for the backend are
+    /// checked here.
     pub(crate) fn admit(self: &Arc<Self>, leases: &ActiveLeases, key: &Key) -> Result<(), LockError> {
         if !self.is_failing.load(Ordering::Relaxed) {
             return Ok(());
@@ -109,12 +114,13 @@ impl CircuitBreaker {
             return Ok(());
         };
         if now.since(outage.since) < OPENS_AFTER {
-            // This call may take its whole timeout, and that time does not count as idle.
+            // Keep probing until this call's timeout. The call is waiting for the backend until
+            // then, even if no other call arrives.
             self.probe_until(&mut state, leases, now.plus(NO_WAIT_TIMEOUT));
             return Ok(());
         }
         let reason = format!(
-            "requests have been failing for {} s, so this one was not sent; the last failure: {}",
+            "requests to the lock server have been failing for {} s, so this one was not sent; the most recent failure was: {}",
             now.since(outage.since).as_secs(),
             outage.reason
         );
@@ -122,7 +128,8 @@ impl CircuitBreaker {
         Err(LockError::backend(Some(key.clone()), reason, None))
     }
 
-    /// Records that a call that does not wait has failed. Its caller may soon make the next one.
+    /// Keeps the probes running for [`IDLE_TIMEOUT`] after a call has failed, because the
+    /// application may soon try again.
     pub(crate) fn record_failed_call(self: &Arc<Self>, leases: &ActiveLeases) {
         let until = leases.background.clock.now().plus(IDLE_TIMEOUT);
         self.probe_until(&mut self.state.lock(), leases, until);
@@ -134,7 +141,8 @@ impl CircuitBreaker {
         };
         outage.probes_until = outage.probes_until.max(until);
         if !std::mem::replace(&mut state.is_probing, true) {
-            // The task does not own the runtime, so it does not keep a dropped manager alive.
+            // Pass only the context and the clock. If the task owned the runtime that it runs on,
+            // that runtime would outlive a dropped manager.
             let probes = Arc::clone(self).send_probes(Arc::clone(&leases.context), leases.background.clock);
             leases.background.spawn(probes);
         }
@@ -147,7 +155,8 @@ impl CircuitBreaker {
                 return;
             };
             if clock.now().since(since) >= PROBES_AFTER && !context.is_closed_to(Caller::Outside) {
-                // Each probe is a task, because an earlier probe may hang on a dead connection.
+                // Spawn each probe, so that one that hangs on a dead connection does not delay the
+                // next.
                 let probe = Arc::clone(&self).probe(Arc::clone(&context), clock);
                 tokio::spawn(crate::background::runtime::boxed(probe));
             }
@@ -193,8 +202,8 @@ impl CircuitBreaker {
     }
 }
 
-/// Returns true for the failures that make a call slow. Calls do not retry the other failures, or
-/// they concern only one key.
+/// Returns true for the failures that count toward opening the breaker: those that make a call
+/// slow. Any other failure either ends the call at once, or affects only one key.
 fn is_outage(failure: &BackendError) -> bool {
     matches!(
         failure.kind,

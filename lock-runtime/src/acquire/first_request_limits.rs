@@ -1,5 +1,6 @@
-//! Limits how many calls send their first request at the same time. The limit applies to `once`
-//! calls and to the readers of one lock, because these calls do not join a wait queue first.
+//! Limits how many calls send their first request at the same time. This applies to `once` calls
+//! and to the readers (`shared` calls) of one lock, because no wait queue holds back their first
+//! requests.
 //!
 //! Without a limit, a burst would build many requests that the backend then rejects as overload,
 //! which slows down other requests. A call waits here before it builds its request.
@@ -25,21 +26,22 @@ pub(super) const MAX_READER_REQUESTS: usize = if cfg!(test) { 256 } else { 8_192
 #[cfg(feature = "once")]
 pub(super) const MAX_RESULT_READS: usize = MAX_READER_REQUESTS / 4;
 
-/// The limit is lifted if no waiting call gets a permit for this long. Such a stall means that the
-/// server is unreachable, or that the calls with permits are not being polled.
+/// If no waiting call gets past the limit for this long, all waiting calls are let through. Such a
+/// stall means that the server is unreachable, or that nobody polls the futures of the calls ahead.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
 
 pub(crate) struct Limit {
     capacity: usize,
     /// To let all waiting calls through, `watch` replaces this semaphore and closes the old one.
     permits: Mutex<Arc<Semaphore>>,
-    /// Counts the calls that have waited for a permit and got it.
+    /// How many calls have got past the limit after waiting. `watch` detects a stall when this
+    /// stops growing.
     passed: AtomicU64,
     is_watched: AtomicBool,
 }
 
-/// Allows one call to send its first request. Keeps its `Limit` alive, because the map of limits
-/// has only weak references.
+/// Allows one call to send its first request. It also keeps its `Limit` alive, because
+/// `FirstRequestLimits::readers` has only weak references.
 pub(crate) struct Permit {
     _permit: OwnedSemaphorePermit,
     _limit: Arc<Limit>,
@@ -66,9 +68,9 @@ impl Limit {
         })
     }
 
-    /// Waits for a permit, and fails with an overload error if none is available by `until`.
-    /// Returns `None` if no call has received a permit for [`STUCK_AFTER`]. The caller then
-    /// continues without one.
+    /// Waits until the call may send its first request, and fails with an overload error at
+    /// `until`. Returns `Ok(None)` if no waiting call has got past the limit for [`STUCK_AFTER`];
+    /// the call then sends its request without a [`Permit`].
     pub(super) async fn pass(
         self: Arc<Self>,
         background: &BackgroundRuntime,
@@ -109,8 +111,8 @@ impl Limit {
 #[derive(Default)]
 pub(crate) struct FirstRequestLimits {
     readers: Mutex<HashMap<String, Weak<Limit>>>,
-    /// Limits how many `once` calls check for a cached result at the same time. It covers only a
-    /// call's first read, so no call holds a permit while it waits for a lock.
+    /// Limits how many `once` calls check for a cached result at the same time. Only a call's first
+    /// read counts, so calls that are waiting for a lock do not use up the limit.
     #[cfg(feature = "once")]
     result_reads: std::sync::OnceLock<Arc<Limit>>,
 }
@@ -121,8 +123,8 @@ impl FirstRequestLimits {
         self.result_reads.get_or_init(|| Limit::new(MAX_RESULT_READS))
     }
 
-    /// Returns the limit for readers of the lock `name`, or `None` if the manager has few pending
-    /// acquires.
+    /// Returns the limit for readers of the lock `name`. Returns `None` if the manager has too few
+    /// pending acquires for any lock to reach the limit.
     pub(super) fn readers(&self, name: &str, pending_acquires: usize) -> Option<Arc<Limit>> {
         if pending_acquires < MAX_READER_REQUESTS {
             return None;

@@ -36,10 +36,12 @@ use crate::lease::handle::LeaseHandle;
 use crate::options::{LockMode, ResolvedOptions, WaitLimits};
 use crate::telemetry::Telemetry;
 
-/// The total time for all requests of a call without `wait`. Such a call must return within 5 s.
+/// The total time for all requests and retries of a call that does not wait. It leaves a margin,
+/// because the call must return within 5 s.
 const NO_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
-/// `wait_for_entry` stops waiting for a permit this long before the call's deadline. About a
-/// thousand calls are ahead of such a call, so it is unlikely to get the lock in time.
+/// Only about a thousand multi-key calls of a process may wait for one key; further calls wait in
+/// `wait_for_entry` for a place. They stop this long before their deadline, because with so many
+/// calls ahead they are unlikely to get the lock in time.
 const MIN_TASK_WAIT: Duration = Duration::from_millis(100);
 pub(crate) const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
@@ -79,8 +81,8 @@ impl Acquirer {
         &self.active_leases.background
     }
 
-    /// Fails a call that does not wait for the backend, if the [circuit breaker](circuit_breaker)
-    /// is open.
+    /// Returns an error if the [circuit breaker](circuit_breaker) is open, unless the call is
+    /// willing to wait for an unavailable backend.
     pub(crate) fn admit(&self, key: &Key, wait: WaitLimits) -> Result<(), LockError> {
         match wait.backend {
             None => self.breaker.admit(&self.active_leases, key),
@@ -101,9 +103,9 @@ impl Acquirer {
         self.admit(keys.first(), options.wait)?;
         let telemetry = || Telemetry::capture(context.redact_keys);
         let started = self.clock().now().minus(options.delay);
-        // Skip the first request if one of the keys is known to be held, because it would only
-        // delay the next call in line. This applies only to exclusive multi-key calls that may
-        // wait. Calls in other modes may be able to share the lock.
+        // An exclusive multi-key call that may wait skips its first request if one of its keys is
+        // known to be held. That request would be refused, and would only delay the next call in
+        // line. Calls in other modes always send it, because they may be able to share the lock.
         let may_skip =
             keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
         let (_permit, entered) = if may_skip {
@@ -162,8 +164,8 @@ impl Acquirer {
         }
     }
 
-    /// Waits for a permit from `limit` to send a call's first requests. Gives up shortly before the
-    /// call must return, to leave time for the replies.
+    /// Waits until `limit` lets the call send its first request. Gives up shortly before the call
+    /// must return, to leave time for the reply.
     pub(crate) async fn pass_limit(
         &self,
         limit: Arc<Limit>,
@@ -172,15 +174,16 @@ impl Acquirer {
         started: BootInstant,
     ) -> Result<Option<Permit>, LockError> {
         let time = wait.backend.map_or(NO_WAIT_TIMEOUT, |wait| wait + REPLY_GRACE);
-        // No shutdown check is needed: a shutdown ends the calls that hold the permits, so this
-        // wait ends too.
+        // This wait needs no shutdown check: a shutdown ends the calls ahead, which lets this call
+        // through.
         let until = started.plus(time - REPLY_GRACE.min(time / 4));
         let passed = limit.pass(self.background(), until).await;
         passed.map_err(|failure| failure.into_lock_error(key))
     }
 
-    /// Waits for a permit if too many calls of this process are waiting for one of `keys`. The
-    /// caller must keep the permit while it waits for the locks.
+    /// Limits how many calls of this process wait for one of `keys`: if there are too many, waits
+    /// until one of them leaves. Keep the returned permit for as long as the call waits for its
+    /// locks.
     async fn wait_for_entry(
         &self,
         keys: &Keys,
@@ -190,8 +193,8 @@ impl Acquirer {
         let Some(entry) = self.waiters.turns.entry(keys, options.mode) else {
             return Ok(None);
         };
-        // A shutdown or an outage also ends this wait: the calls ahead fail and return their
-        // permits.
+        // A shutdown or an outage also ends this wait, because the calls ahead then fail and free
+        // their places.
         let deadline = started.plus(options.wait.holder.unwrap_or_default());
         let last_entry = deadline.minus(MIN_TASK_WAIT);
         if let Ok(permit) = self.background().timeout_at(last_entry, entry.acquire_owned()).await {
@@ -206,13 +209,14 @@ impl Acquirer {
         let now = self.clock().now();
         match self.waiters.turns.known_holder(keys, options.mode, now) {
             Some(holder) => Err(LockError::held_by(keys, now.since(started), Some(holder))),
-            // The call must send its own request to distinguish a conflict from an outage.
+            // No holder is known, so the server may be down. Let the call send a request, to find
+            // out whether to report a conflict or an outage.
             None => Ok(None),
         }
     }
 
-    /// Requests the lock, and retries after temporary backend failures for up to `wait.backend`,
-    /// counted from `entered`.
+    /// Requests the lock, and retries after temporary backend failures for up to `wait.backend`.
+    /// That time counts from `entered`, when the call got past `wait_for_entry`.
     async fn try_acquire(
         &self,
         keys: &Keys,
@@ -247,8 +251,9 @@ impl Acquirer {
                     return LeaseHandle::start(&self.active_leases, lease, options.lease, options.caller, telemetry)
                         .ok_or(NotGranted::ShutDown);
                 }
-                // The lock is held by an abandoned claim of this process, whose release is in
-                // flight. Treat that claim as a holder, so that this call waits for the release.
+                // The lock is still held by a claim that this process has abandoned and is
+                // releasing. Treat this as an ordinary conflict, so that the call waits for the
+                // release.
                 Err(NotGranted::Failed(failure))
                     if failure.kind == BackendErrorKind::Releasing && options.wait.holder > Some(Duration::ZERO) =>
                 {
@@ -262,8 +267,8 @@ impl Acquirer {
                 return Err(not_granted);
             }
             if now >= retries_until {
-                // If the last request merely ran out of time, report the previous failure as the
-                // cause.
+                // If the deadline cut the last request short, its timeout says little. Report the
+                // failure of the request before it instead.
                 let cause = previous.filter(|_| now >= replies_until);
                 return Err(cause.map_or(not_granted, |failure: Box<_>| NotGranted::Failed(*failure)));
             }
@@ -287,8 +292,8 @@ impl Acquirer {
     }
 }
 
-/// Returns true if the request should not be retried. An unavailable backend is retried even if the
-/// call does not wait for a holder, because a restart or failover is brief.
+/// Returns true if `try_acquire` should not retry the request. It retries an unavailable backend
+/// even for a call that does not wait for a held lock, because a restart or failover is brief.
 fn is_final(not_granted: &NotGranted, options: &ResolvedOptions) -> bool {
     match not_granted {
         NotGranted::Busy(_) | NotGranted::Queued(_) | NotGranted::ShutDown => true,

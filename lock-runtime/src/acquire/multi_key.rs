@@ -10,8 +10,8 @@ use crate::background::join_all::join_all;
 use crate::fence::Fence;
 use crate::lease::release::release_each;
 
-/// A release that takes longer than this may have been retried, so a duplicate may still be in
-/// flight. The threshold is raised for a slow server.
+/// A release that takes longer than this may have been sent twice, and one copy may still be on its
+/// way to the server. The threshold is raised for a slow server.
 const SLOW_RELEASE: Duration = Duration::from_millis(200);
 
 /// The locks that a claim holds while it requests the rest. Dropping this releases them in the
@@ -31,8 +31,12 @@ impl Drop for Taken<'_> {
 }
 
 /// Acquires all locks of `claim`, or none. Sends one request for each group of locks that the
-/// backend can grant atomically. `busy_key` is the index of the key that blocked the previous
-/// attempt. `reserves` is the key order of a [reservation](super::reservation), or empty.
+/// backend can grant atomically.
+///
+/// `busy_key` is the index of the key that blocked the previous attempt. `reserves` is empty unless
+/// the call has a [reservation](super::reservation). In that case it lists the key indices in the
+/// order in which to lock them, and the claim keeps the earlier locks while it waits for a later
+/// one.
 ///
 /// Cancel safe: after a drop, all locks are released in the background.
 pub(super) async fn acquire(
@@ -63,7 +67,8 @@ pub(super) async fn acquire(
             return Ok(reply);
         }
         // The claim now holds all locks. Request them once more, to get a common fencing token and
-        // the full ttl. A failure releases them.
+        // the full ttl. A request number of at least 2 marks the request as a repeat, so that a
+        // failure releases the locks that the claim already holds.
         whole.queue = Some(QueueRequest {
             request_number: queue.request_number.max(2),
             ..queue
@@ -85,8 +90,9 @@ enum Refusal {
 
 /// Acquires `steps` (groups of locks, one request each) in two rounds of parallel requests. The
 /// first round covers the groups up to the one with `busy_key`, or only the first group if there is
-/// no such key. The second round requests the rest, and runs only if the first round succeeds. So
-/// competing claims wait at their first common key, instead of each taking some keys.
+/// no such key. The second round requests the rest, but only if the first round succeeds.
+///
+/// With a single round, two competing claims could each get some of the keys, and both would fail.
 async fn in_steps(
     acquirer: &Acquirer,
     claim: &Claim,
@@ -96,8 +102,8 @@ async fn in_steps(
     timeout: &(dyn Fn() -> Duration + Sync),
 ) -> BackendResult<Acquired> {
     let backend = &acquirer.context().backend;
-    // Do not let a holder's release pass its lock to this claim, which would then hold only some of
-    // its locks.
+    // With a `grant_ttl` of zero, a holder's release only notifies this claim instead of granting
+    // it the lock. A grant would leave the claim holding only some of its locks.
     let queue = request.queue.map(|queue| QueueRequest {
         grant_ttl: Duration::ZERO,
         ..queue
@@ -107,8 +113,9 @@ async fn in_steps(
     let busy_step = steps
         .iter()
         .position(|step| busy_key.is_some_and(|key| step.keys.all().contains(key)));
-    // If the server is slow and the call does not wait, send the requests for all locks at once.
-    // Two rounds of requests, plus a third to raise the fencing tokens, could exceed the timeout.
+    // If the server is slow and the call does not wait, request all locks in the first round. The
+    // call could otherwise time out, because it may need three round trips: two to acquire the
+    // locks, and one to give them the same fencing token.
     let is_hurried = request.queue.is_none() && acquirer.background().latency.get() * 4 > timeout();
     let last_of_first = if is_hurried {
         steps.len() - 1
@@ -118,7 +125,8 @@ async fn in_steps(
     let (first, rest) = steps.split_at(last_of_first + 1);
     let mut taken = Taken {
         acquirer,
-        // A claim that has waited may have a position in the queue of each lock.
+        // If the claim has sent requests before, it may be in the server's wait queue of any of its
+        // locks, so a drop must clean up all of them.
         steps: if request.is_repeated() {
             steps.clone()
         } else {
@@ -137,8 +145,8 @@ async fn in_steps(
             Refusal::KeepsEarlier if is_queued => 0..index + 1,
             _ => index..index + usize::from(is_queued),
         };
-        // Select the groups of locks to release. The backend itself cleans up those that were busy
-        // or failed.
+        // Release the groups that the claim holds or is queued for, except those in `kept`. A group
+        // whose request was refused or failed needs no release, because the backend cleans it up.
         let is_left = |other: &usize| match replies.get(*other) {
             Some(reply) => !kept.contains(other) && matches!(reply, Ok(Acquired::Granted { .. } | Acquired::Queued(_))),
             None => request.is_repeated(),
@@ -156,7 +164,7 @@ async fn in_steps(
             // Return an error, so that the retry uses a new claim. If the retry reused this claim,
             // the unconfirmed release could arrive late and end the new lease.
             return Err(BackendError::transient(
-                "the server has not confirmed the release of a partly acquired set of locks",
+                "the call got only some of its locks and released them, but the server has not confirmed that release in time; check the server's load and the network",
             ));
         }
         return refusal.map(|refusal| for_claim(refusal, &steps[index], claim));
@@ -192,8 +200,8 @@ async fn acquire_each(
 /// Returns the index of the reply that decides the outcome of the whole claim, or `None` if all
 /// replies are grants.
 ///
-/// `Queued` has the lowest priority, because it lets the caller reuse the claim. Reuse is not
-/// allowed if any other reply is `Busy` or an error.
+/// `Queued` has the lowest priority. It tells the caller to send the same claim again, but after
+/// any `Busy` or error reply the caller must use a new claim.
 fn worst_refusal(replies: &[BackendResult<Acquired>]) -> Option<usize> {
     let ranked = replies.iter().enumerate().filter_map(|(index, reply)| match reply {
         Err(failure) if failure.kind.is_final() => Some((0, index)),
@@ -205,8 +213,8 @@ fn worst_refusal(replies: &[BackendResult<Acquired>]) -> Option<usize> {
     ranked.min().map(|(_, index)| index)
 }
 
-/// Converts the reply for a subset of a claim's locks (`step`) into a reply for the whole claim.
-/// Only the index of the held key changes.
+/// Converts the reply for a subset of a claim's locks (`step`) into a reply for the whole claim:
+/// the holder's `key_index` becomes an index into the keys of `claim` instead of those of `step`.
 fn for_claim(mut reply: Acquired, step: &Claim, claim: &Claim) -> Acquired {
     if let Acquired::Busy(Some(holder)) | Acquired::Queued(Some(holder)) = &mut reply {
         let busy = step.keys.all().get(holder.key_index);

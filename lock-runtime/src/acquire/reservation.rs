@@ -1,9 +1,9 @@
 //! Keeps a multi-key call from starving.
 //!
-//! Such a call waits for one lock at a time and holds none in the meantime. If all its locks are
-//! contended, it may find another one held whenever the awaited lock becomes free. So when a lock
-//! blocks the call for the second time, the call starts a reservation: it acquires the locks in a
-//! fixed order, and keeps the ones it has while it waits for the next.
+//! A multi-key call normally waits for one lock at a time and holds none in the meantime. Under
+//! contention, whenever that lock becomes free, another of its locks may be held. So when the same
+//! lock blocks the call for the second time, the call starts a reservation: it acquires the locks
+//! in a fixed order, and keeps the ones it has while it waits for the next.
 //!
 //! A reservation expires, to break deadlocks: the holder of the awaited lock may need a reserved
 //! lock in a nested call. The next reservation lasts longer and starts with the lock that blocked
@@ -14,7 +14,7 @@ use std::time::Duration;
 use crate::background::clock::BootInstant;
 use crate::key::Keys;
 
-/// How long the first reservation lasts. An allowance for the server's latency is added.
+/// How long a call's first reservation lasts, not counting the extra time for the server's latency.
 const FIRST_LENGTH: Duration = Duration::from_millis(400);
 
 /// The reservation state of one multi-key call. Keys are stored as indices into the call's key
@@ -43,8 +43,9 @@ impl Reservation {
         self.waited_for.retain(|key| *key != busy);
         self.waited_for.push(busy);
         if let Some(until) = &mut self.until {
-            // Extend the reservation, because acquiring each lock takes a few requests. Allow only
-            // one extension per key, so that the reservation eventually ends.
+            // The call now waits for a different key. Extend the reservation by the time of the few
+            // requests that each key takes. Allow only as many extensions as there are keys, so
+            // that the reservation eventually ends.
             if self.extensions < keys.all().len() {
                 (*until, self.extensions) = (until.plus(latency * 4), self.extensions + 1);
             }
@@ -54,7 +55,8 @@ impl Reservation {
             return;
         }
         if self.order.is_empty() {
-            // All calls use the same order, so that their reservations do not wait for each other.
+            // Sort the keys by name. If all calls lock them in the same order, two reservations
+            // cannot deadlock.
             self.order = (0..keys.all().len()).collect();
             self.order.sort_unstable_by_key(|index| keys.all()[*index].name());
         }
@@ -71,7 +73,8 @@ impl Reservation {
         if self.until.is_some() { &self.order } else { &[] }
     }
 
-    /// Returns true if the call has reserved a contended lock: one that it had to wait for earlier.
+    /// Returns true if the call's reservation holds a lock that the call had to wait for earlier.
+    /// Other calls probably want that lock too.
     pub(super) fn keeps_busy_key(&self) -> bool {
         let mut kept = self
             .order()

@@ -1,8 +1,8 @@
 //! The task that acquires a contended lock for all waiters of this process.
 //!
 //! The task runs on the background runtime and has its own claim. Each grant goes to the first of
-//! the [waiters](crate::acquire::wait_queues). If the backend has a wait queue, the tasks of all
-//! processes have positions in it.
+//! the [waiters](crate::acquire::wait_queues). If the backend has its own wait queue, the task
+//! joins it on behalf of these waiters.
 
 mod admission;
 
@@ -35,8 +35,8 @@ use crate::options::{Caller, LockMode};
 /// The initial ttl of a lock that a release passes to the next waiting process. The ttl is short in
 /// case that process has died. The server's latency is added to this value.
 const GRANT_TTL: Duration = Duration::from_millis(1_500);
-/// How long the task waits for a caller to finish its own requests or to pick up a cached result.
-/// The limit keeps a slow caller from blocking the other waiters.
+/// How long the task pauses while a caller sends its own first request or picks up a cached result.
+/// The pause is limited, so that a slow caller cannot block the other waiters.
 const CALLER_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long the task delays its next request after a grant to this process, so that a short body
 /// can release the lock first.
@@ -44,8 +44,8 @@ const SHORT_BODY: Duration = Duration::from_millis(2);
 /// How late the task's next poll may be before the backend drops its place in the wait queue.
 const QUEUE_POSITION_GRACE: Duration = Duration::from_secs(1);
 
-/// Acquires the lock `name` for one waiter after another, until none needs this task. `changed` is
-/// notified when waiters join or leave.
+/// Acquires the lock for each waiter of the wait queue `name` in turn, until none is left to serve.
+/// `changed` is notified when waiters join or leave.
 pub(crate) async fn run(acquirer: Acquirer, name: String, changed: Arc<Notify>) {
     let task = AcquireTask {
         acquirer,
@@ -104,8 +104,9 @@ impl AcquireTask {
         }
     }
 
-    /// Waits for the reply to the request that the first caller sends by itself. The wait is
-    /// limited, because a caller whose future is not polled must not block the others.
+    /// Pauses while the first waiter sends its own request, as it does before it relies on this
+    /// task. If that takes too long, for example because nobody polls its future, skips that waiter
+    /// so that it does not block the others.
     async fn wait_for_first_try(&self) {
         if !self
             .wait_for_change(self.acquirer.background().latency.at_least(CALLER_TIMEOUT))
@@ -141,7 +142,7 @@ impl Drop for AcquireTask {
         // If the task panicked or its runtime shut down, nothing else would serve these waiters.
         let abandoned = self.with_queue(|queue| queue.task_ended(&self.changed).then(|| queue.remove_if(|_| true)));
         for waiter in abandoned.unwrap_or_default() {
-            let reason = "the wait was interrupted: the background runtime has shut down, or the acquire task panicked";
+            let reason = "the wait for the lock was interrupted, because the lock manager's background task panicked or its runtime shut down; look for an earlier panic message";
             waiter.finish(Err(LockError::backend(Some(waiter.key().clone()), reason, None)));
         }
     }
@@ -156,10 +157,12 @@ struct TaskClaim<'a> {
     requests: u64,
     /// The send time of the most recent request that got a reply.
     replied_at: BootInstant,
-    /// The backend stores a wait queue position or the lock for this claim.
+    /// True if the backend has a lock or a wait queue position for this claim, which must be
+    /// released.
     is_stored: bool,
     position_ttl: Duration,
-    /// The backend has granted the lock to this claim, but with a ttl that did not suit the waiter.
+    /// True if the claim holds the lock, but must request it again because the waiter needs a
+    /// different ttl.
     was_granted: bool,
     /// A waiter in this process has received the claim's lease.
     is_held_here: bool,
@@ -186,8 +189,9 @@ impl<'a> TaskClaim<'a> {
     /// Releases the claim. The release completes even if the returned future is dropped. Returns
     /// `None` if the backend stores nothing for the claim.
     fn release(&mut self) -> Option<RunToEnd<()>> {
-        // Retry the release for `position_ttl` longer: while the claim is in the server's wait
-        // queue, the server can still grant it the lock.
+        // A failed release is retried for as long as the claim could hold the lock. The server may
+        // grant it the lock until its queue position expires, so that time is `position_ttl` plus
+        // `ttl`.
         let (acquirer, ttl) = (self.acquirer, self.ttl + self.position_ttl);
         let give_up = || release::give_up(acquirer.context(), acquirer.background(), self.claim.clone(), ttl);
         std::mem::take(&mut self.is_stored).then(give_up)
@@ -203,8 +207,8 @@ impl Drop for TaskClaim<'_> {
 /// The series of requests that leads to one grant.
 struct Acquisition<'a> {
     task: &'a AcquireTask,
-    /// The waiter that was first when this acquisition began. The claim keeps that waiter's place
-    /// in the backend's wait queue even if the waiter leaves.
+    /// The waiter that was first in the local queue when this acquisition began. Its start time
+    /// sets the claim's place in the backend's wait queue, even after the waiter has left.
     waiter: Arc<Waiter>,
     claim: TaskClaim<'a>,
     attempt: Attempt<'a>,
@@ -217,8 +221,9 @@ struct Acquisition<'a> {
 
 impl<'a> Acquisition<'a> {
     fn new(task: &'a AcquireTask, waiter: Arc<Waiter>) -> Self {
-        // Pose as a call from inside a locked body, so that the task may keep sending requests
-        // during a shutdown's grace period. The shutdown itself fails the waiters that must stop.
+        // Use `Caller::InBody`, because a shutdown lets those callers send requests during its
+        // grace period, and some waiters may be nested calls. The shutdown itself fails the other
+        // waiters.
         let mut attempt = Attempt::new(&task.acquirer, Caller::InBody);
         attempt.busy_key = waiter.busy_key.get().copied();
         Self {
@@ -269,8 +274,8 @@ impl<'a> Acquisition<'a> {
         let queue = match permission {
             Permission::Queue { calls_behind } => Some(self.queue_request(calls + calls_behind, check_delay)),
             Permission::TryOnce | Permission::Wait => {
-                // Leave the backend's wait queue. Otherwise this claim would block the task that
-                // currently polls the lock.
+                // It is another task's turn to poll this lock. Leave the backend's wait queue by
+                // replacing the claim, so that the other task does not have to wait behind it.
                 self.replace_claim();
                 None
             }
@@ -283,8 +288,8 @@ impl<'a> Acquisition<'a> {
             return Continue(());
         }
         let now = task.now();
-        // If another task recently saw the lock held, fail the timed-out waiters with that
-        // conflict. This saves a request for each timeout.
+        // A waiter has timed out. If another task recently saw the lock held, report that conflict
+        // to the timed-out waiters instead of sending a request.
         if permission == Permission::Wait
             && let Some(holder) =
                 task.acquirer
@@ -299,10 +304,10 @@ impl<'a> Acquisition<'a> {
         {
             return task.refuse(&NotGranted::Busy(task.with_queue(|queue| queue.holder(now))));
         }
-        // The waiter for which the claim was created may have left. The lock's value must describe
-        // the waiter that will get the lock, or operators could take a stuck call for a leader. The
-        // value must not change while the claim holds a lock, because Redis finds a holder by its
-        // value.
+        // The lock's value tells operators whether its holder is meant to keep it for long, as a
+        // leader is. Take that label from the waiter that will get the lock, because the waiter for
+        // which the claim was created may have left. Skip this while the claim holds a lock,
+        // because Redis identifies the holder by that value.
         if !self.claim.was_granted
             && self.reservation.until().is_none()
             && let Some(receiver) = self.receiver()
@@ -333,7 +338,8 @@ impl<'a> Acquisition<'a> {
         if !self.claim.is_stored {
             self.replace_claim();
         } else if self.reservation.until().is_none() {
-            // Refresh the timestamp, so that it shows when the lock was acquired.
+            // Operators see `since` as the time when the lock was acquired, so update it before the
+            // next request, which may get the lock.
             self.claim.claim.value.since = wall_time();
         }
         Continue(())
@@ -349,7 +355,8 @@ impl<'a> Acquisition<'a> {
 
     fn queue_request(&self, calls: u64, check_delay: Duration) -> QueueRequest {
         let latency = self.task.acquirer.background().latency.get();
-        // Readers get no hand-offs, because they would overtake waiting writers.
+        // A hand-off passes a lease directly to the next waiter of this process. Readers get none,
+        // because they would overtake waiting writers.
         let hands_off = self.task.acquirer.context().hand_off && self.waiter.options.mode != LockMode::Shared;
         QueueRequest {
             request_number: self.claim.requests + 1,
@@ -393,8 +400,9 @@ impl<'a> Acquisition<'a> {
             }
             Err(NotGranted::Failed(failure)) => {
                 task.with_queue(|queue| queue.record_missing_reply(sent, &failure.reason));
-                // Let the next task poll the lock. That task may use another server. If it uses the
-                // same server, its own request must fail before it can report the outage.
+                // Give up the turn, so that the next task polls the lock. Its keys may be on a
+                // server that still works. If not, it needs a failed request of its own to report
+                // the outage to its waiters.
                 self.turn = None;
             }
             Ok(_) | Err(NotGranted::ShutDown) => {}
@@ -417,8 +425,9 @@ impl<'a> Acquisition<'a> {
         reply
     }
 
-    /// Puts a multi-key call in line for a [`Turn`] to poll the key that blocked it. Does nothing
-    /// if the call is already in line for that key.
+    /// For a multi-key call, gets in line for a [`Turn`] to poll the key that blocked the last
+    /// request. Only one task of this process polls a key at a time. Does nothing if this task is
+    /// already in line for that key.
     fn queue_for_turn(&mut self) {
         let (task, keys) = (self.task, &self.waiter.keys);
         let Some(key) = self
@@ -431,8 +440,8 @@ impl<'a> Acquisition<'a> {
         };
         let name = turn_name(key, self.waiter.options.mode);
         if self.reservation.keeps_busy_key() {
-            // Poll without waiting for other tasks, because this call holds a lock that others are
-            // waiting for.
+            // Poll without waiting for a turn. This call has reserved a contended lock, so any
+            // delay would also delay the calls that wait for that lock.
             self.turn = None;
         } else if self.turn.as_ref().is_none_or(|turn| turn.name() != name) {
             self.turn = Some(
@@ -477,9 +486,9 @@ impl<'a> Acquisition<'a> {
             return None;
         };
         let (sent, now) = (self.claim.replied_at, self.task.now());
-        // Accept only a grant for the latest request, because an older grant may have expired. The
-        // exact time of the grant is unknown, so count its ttl from when that request was sent.
-        // Half of the ttl must remain, to leave time for the first renewal.
+        // Accept only a grant for the latest request, because an older grant may have expired. Also
+        // require that half of its ttl remains, to leave time for the first renewal. The exact time
+        // of the grant is unknown, so count the ttl from when the request was sent.
         (request_number == request.request_number && now < sent.plus(request.grant_ttl / 2)).then_some(Granted {
             fences: Fences {
                 first: fence,
@@ -497,16 +506,17 @@ impl<'a> Acquisition<'a> {
     #[cfg(feature = "once")]
     async fn load_result(&mut self) {
         let (task, context) = (self.task, self.task.acquirer.context());
-        // Skip this read if a waiter has timed out, because that waiter has time for only one more
-        // request. If it gets a conflict, it reads the result itself.
+        // Skip this read if a waiter has timed out: there is time for only one more request, which
+        // must be the acquire. If the lock is still held, that waiter reads the cached result
+        // itself.
         if !task.any(|waiter| waiter.options.awaits_result) || task.any(Waiter::is_overdue) {
             return;
         }
         let read = context.result_waiters.begin_read();
-        // Ignore a failed read: the first waiter reads the result again once it holds the lock.
         let Some(results) = &context.capabilities.results else {
             return;
         };
+        // Ignore a failed read: the first waiter reads the result again once it holds the lock.
         let Ok(Some(record)) = results.load(&task.name, crate::backend::REPLY_TIMEOUT).await else {
             return;
         };
@@ -515,8 +525,8 @@ impl<'a> Acquisition<'a> {
             // the lock.
             return context.result_waiters.publish(&task.name, read, &record);
         }
-        // Release the claim before the `once` calls return, because the claim may have been granted
-        // the lock by now.
+        // The server may have granted the claim the lock by now. Release it first, because the
+        // `once` calls return as soon as the result is published.
         if let Some(release) = self.claim.release() {
             release.await;
         }

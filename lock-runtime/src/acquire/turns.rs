@@ -1,8 +1,8 @@
 //! Lets only one task at a time poll a contended lock.
 //!
-//! Multi-key calls have one task per set of keys. If 1,000 sets shared one contended key, 1,000
-//! tasks would poll it, and each request would read 1,000 wait queue positions on the server. So
-//! the tasks take turns, oldest call first.
+//! A process has one acquire task for each set of keys that its calls wait for. If 1,000 sets
+//! shared one contended key, 1,000 tasks would poll it, and each request would read 1,000 wait
+//! queue positions on the server. So the tasks take turns, oldest call first.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -20,12 +20,13 @@ use crate::options::LockMode;
 /// interval of 500 ms, so the next reply arrives before the entry expires.
 const REPLY_LIFETIME: Duration = Duration::from_millis(700);
 
-/// If the server's latency is at least this high, a task requests a lock as soon as this process
-/// releases it. At a lower latency, waiting for the notification is just as fast.
+/// From this latency on, a task sends its request right behind a release by this process, without
+/// waiting for the server's notification. At a lower latency, that would save almost no time.
 const FAR_AWAY: Duration = Duration::from_millis(8);
 
-/// At most this many calls get an acquire task for one contended key. The rest wait for a permit.
-/// More tasks would overload the background thread, which also renews leases.
+/// At most this many calls may wait for one contended key with an acquire task. Further calls wait
+/// until one of them finishes. More tasks would overload the background thread, which also renews
+/// leases.
 const MAX_CALLS_WITH_TASKS: usize = 1_024;
 
 /// A call's start time, and a sequence number that breaks ties.
@@ -49,18 +50,20 @@ struct TurnQueue {
     /// The holder that the server last reported to one of the tasks, and when.
     holder: Option<(StoredLock, BootInstant)>,
     is_far_away: bool,
-    /// This process may be about to release the lock. A request sent right behind that release
-    /// saves a round trip.
+    /// True if this process may be about to release the lock. The polling task then sends its
+    /// request right behind that release, which saves a round trip.
     expects_release: bool,
     entry: Entry,
 }
 
-/// Limits how many calls for this key may start an acquire task. Dropping it lifts the limit.
-/// Otherwise calls could be stuck, because the permit holders may now be waiting for other keys.
+/// Limits how many calls for this key may start an acquire task. It is dropped when no task polls
+/// the key any more, which lets all waiting calls through. Otherwise they could be stuck behind
+/// calls that still count against the limit but now wait for other keys.
 struct Entry(Arc<Semaphore>);
 
 impl Entry {
-    /// Counts the calls waiting for a permit. Each call holds one reference to the semaphore.
+    /// Counts the calls that are waiting to get past the limit. Every call holds one reference to
+    /// the semaphore, so subtract this `Entry`'s own reference and the calls that are already past.
     fn waiting_calls(&self) -> u64 {
         let with_permit = MAX_CALLS_WITH_TASKS - self.0.available_permits();
         (Arc::strong_count(&self.0) - 1).saturating_sub(with_permit) as u64
@@ -88,8 +91,8 @@ struct WaitingTask {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Permission {
-    /// Join the backend's wait queue. The request includes the number of calls that wait behind
-    /// this task, so that operators can see it.
+    /// It is this task's turn, so it may join the backend's wait queue. `calls_behind` counts the
+    /// calls of this process that wait behind it, and is sent to the server for operators to see.
     Queue {
         calls_behind: u64,
     },
@@ -105,9 +108,9 @@ pub(super) struct Turn<'a> {
     priority: Priority,
 }
 
-/// Returns the name under which tasks take turns to poll `key`. The name includes the mode, so that
-/// a writer never waits for this process's readers to poll. During such a wait, later readers could
-/// overtake the writer.
+/// Returns the name under which tasks take turns to poll `key`. The name includes the mode, so
+/// readers and writers take turns separately. If a writer had to wait for a reader's turn to end,
+/// it would be missing from the server's wait queue, and later readers could overtake it.
 pub(super) fn turn_name(key: &Key, mode: LockMode) -> String {
     format!("{}\n{mode:?}", key.name())
 }
@@ -133,8 +136,8 @@ impl Turns {
         })
     }
 
-    /// Returns the semaphore that limits how many calls start an acquire task. Returns `None`
-    /// unless tasks already take turns to poll one of `keys`.
+    /// Returns the semaphore that limits how many calls start an acquire task, for the key in
+    /// `keys` with the most waiting tasks. Returns `None` if no task polls any of `keys` in turns.
     pub(super) fn entry(&self, keys: &Keys, mode: LockMode) -> Option<Arc<Semaphore>> {
         let by_name = self.by_name.lock();
         if by_name.is_empty() {

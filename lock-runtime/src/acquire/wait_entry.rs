@@ -13,8 +13,8 @@ use crate::error::LockError;
 use crate::holder::StoredLock;
 use crate::options::LockMode;
 
-/// How long a timed-out caller waits for the reply to its final attempt. The call must return
-/// within 1 s of its timeout.
+/// How long a call keeps waiting after its timeout, for the reply to its final acquire request.
+/// This leaves a margin, because a call must return within 1 s of its timeout.
 pub(crate) const REPLY_GRACE: Duration = Duration::from_millis(700);
 
 /// A caller's place in the wait queue. Dropping it leaves the queue, and passes on any lease that
@@ -23,10 +23,11 @@ pub(crate) struct WaitEntry<'a> {
     acquirer: &'a Acquirer,
     waiter: Arc<Waiter>,
     outcome: Option<oneshot::Receiver<Outcome>>,
-    /// This caller came first and sends its own requests. No requests are sent for the waiters
-    /// behind it in the meantime.
+    /// The caller makes its first attempt to get the lock itself, instead of leaving it to the
+    /// queue's background task.
     tries_itself: bool,
-    /// The caller is counted in the wait queue's `first_requests` (semaphores only).
+    /// The caller is counted in `WaitQueue::first_requests`, which limits a semaphore's concurrent
+    /// requests, and must still decrement that count.
     is_counted: bool,
 }
 
@@ -35,7 +36,7 @@ impl<'a> WaitEntry<'a> {
     ///
     /// # Errors
     ///
-    /// [`LockError::ShutDown`].
+    /// [`LockError::ShutDown`] if the manager is shutting down.
     pub(crate) fn join(
         acquirer: &'a Acquirer,
         (waiter, outcome): (Waiter, oneshot::Receiver<Outcome>),
@@ -58,12 +59,12 @@ impl<'a> WaitEntry<'a> {
         self.tries_itself
     }
 
-    /// Leaves further attempts to the acquire task. `holder` is the lock holder that blocked the
-    /// caller's own attempt.
+    /// Ends the caller's own attempt, which found the lock held by `holder`. From now on, the
+    /// queue's background task requests the lock for the caller.
     ///
     /// # Errors
     ///
-    /// [`LockError::ShutDown`].
+    /// [`LockError::ShutDown`] if the manager is shutting down.
     pub(crate) fn end_first_try(&mut self, holder: Option<StoredLock>) -> Result<(), LockError> {
         if let Some(holder) = &holder {
             self.waiter.busy_key.get_or_init(|| holder.key_index);
@@ -102,8 +103,8 @@ impl<'a> WaitEntry<'a> {
             if now >= deadline {
                 break;
             }
-            // Fail early if the backend has not replied for `wait.backend`, which may be shorter
-            // than `wait.holder`.
+            // A call has separate timeouts for a held lock (`deadline`) and for an unavailable
+            // backend. Fail now if requests have been failing for the whole backend timeout.
             let missing_reply = self.with_queue(|queue| queue.missing_reply());
             let backend_deadline = waiter.backend_deadline(missing_reply.as_ref().map_or(now, |(since, _)| *since));
             if let Some((_, reason)) = missing_reply
@@ -113,14 +114,15 @@ impl<'a> WaitEntry<'a> {
             }
             next = deadline.min(backend_deadline);
         }
-        // Timed out. Wait for the result of a final attempt, unless the lock is known to be held.
+        // The call has timed out. Wait briefly for one last acquire request, unless
+        // `request_last_reply` finds that the caller should give up now.
         if let Some(wake) = self.with_queue(|queue| queue.request_last_reply(&waiter, clock.now())) {
             self.wake(wake);
             if let Some(outcome) = self.outcome_until(deadline.plus(REPLY_GRACE)).await {
                 return outcome;
             }
-            // The final attempt got no reply in time. Report a backend error, unless the server is
-            // only slow and recently said that the lock is held.
+            // The last request got no reply in time, so report a backend error. The exception is a
+            // slow server that recently said that the lock is held: then report a conflict below.
             let (patience, now) = (acquirer.background().latency.at_least(Duration::ZERO), clock.now());
             if self.with_queue(|queue| queue.awaits_reply(&waiter) && !queue.was_busy_within(patience, now)) {
                 return Err(task::no_reply_error(waiter.key()));
@@ -138,7 +140,8 @@ impl<'a> WaitEntry<'a> {
             .await
             .ok()?;
         self.outcome = None;
-        // The waiter owns the sender, so receiving cannot fail.
+        // Receiving cannot fail, because `self.waiter` keeps the sender alive until it has sent the
+        // outcome.
         outcome.ok()
     }
 

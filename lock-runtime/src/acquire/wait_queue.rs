@@ -1,7 +1,7 @@
 //! A FIFO wait queue of the callers in this process that want the same locks in the same mode.
 //!
-//! The methods run under a mutex, so they never wake a task themselves. They return what the caller
-//! must wake or start.
+//! The methods run under a mutex, so they never wake a task themselves. Instead they return a
+//! [`Wake`], which is acted on after the mutex is unlocked.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,18 +24,18 @@ pub(super) struct WaitQueue {
     waiters: VecDeque<Arc<Waiter>>,
     /// The first waiter is still trying to acquire the lock by itself, without the acquire task.
     first_tries: bool,
-    /// The number of semaphore callers whose first requests are in flight. They are not in
-    /// `waiters`.
+    /// The number of semaphore callers that are making their first attempt themselves. They join
+    /// `waiters` only if that attempt finds no free permit.
     first_requests: u32,
-    /// A new caller may send its own request, because requests are in flight for all waiters and
-    /// the lock has room for more holders.
+    /// The batch of acquire requests in flight covers all waiters, and the lock has room for more
+    /// holders. A new caller may therefore send its own request instead of queueing.
     has_room: bool,
     /// The start time of the newest waiter in the current batch of acquire requests. `None` if no
     /// batch is in flight.
     batch_end: Option<BootInstant>,
-    /// The maximum number of acquire requests in one batch. The server refuses readers that arrived
-    /// after a waiting writer. Without a limit, they would all be requested again after each
-    /// writer, which takes quadratic time.
+    /// The maximum number of acquire requests in the next batch. The server refuses all readers
+    /// that arrived after a waiting writer. Without a limit, the task would resend the requests of
+    /// all those readers after each writer, which takes quadratic time.
     batch_limit: Option<usize>,
     position_delay: Duration,
     busy_at: Option<BootInstant>,
@@ -46,8 +46,9 @@ pub(super) struct WaitQueue {
     missing_reply: Option<(BootInstant, String)>,
     /// Notifies the acquire task. `None` if no task is running.
     task: Option<Arc<Notify>>,
-    /// Delays the return from the release of a handed-off lease until the task has left the
-    /// backend's wait queue. The guard is set when a hand-off empties this queue.
+    /// Set when the last waiter gets its lease by a hand-off. Until this guard is dropped,
+    /// releasing that lease does not return. This gives the acquire task time to leave the
+    /// backend's wait queue first.
     awaited_release: Option<DropGuard>,
 }
 
@@ -87,8 +88,9 @@ impl WaitQueue {
         self.waiters.is_empty() && self.task.is_none()
     }
 
-    /// Returns true if a new caller may send its own request. For a semaphore, at most one such
-    /// request per permit is in flight, because more would only be refused and delay the others.
+    /// Returns true if a new caller may send its own acquire request instead of queueing. A
+    /// semaphore allows at most as many of these requests in flight as it has permits. Further
+    /// requests would only be refused, and would delay the rest.
     pub(super) fn may_try(&self, mode: LockMode) -> bool {
         let is_at_limit = matches!(mode, LockMode::Permits(permits) if self.first_requests >= permits);
         (self.has_room || self.is_idle()) && !is_at_limit
@@ -106,7 +108,8 @@ impl WaitQueue {
         self.waiters.iter()
     }
 
-    /// The first waiter, unless it sends its own requests.
+    /// Returns the waiter that the acquire task serves next. Returns `None` if the queue is empty,
+    /// or if the first waiter is still requesting the lock itself.
     pub(super) fn first(&self) -> Option<Arc<Waiter>> {
         self.waiters.front().filter(|_| !self.first_tries).cloned()
     }
@@ -123,12 +126,13 @@ impl WaitQueue {
             self.first_tries = false;
         } else {
             let index = if waiter.is_plain() {
-                // `skip_first` removed this caller for being slow. Put it back at the front, or in
-                // second place if the current first waiter is sending its own requests.
+                // The caller's own attempt took so long that `skip_first` removed it from the front
+                // of the queue. Put it back there, or in second place if the new first waiter is
+                // requesting the lock itself.
                 usize::from(self.first_tries)
             } else {
-                // The caller was never in the queue. Insert it by start time, because replies to
-                // first requests arrive in any order.
+                // A shared, semaphore or multi-key call joins the queue only after its own attempt.
+                // Those attempts can end in any order, so insert the call by its start time.
                 let earlier = self
                     .waiters
                     .iter()
@@ -151,12 +155,13 @@ impl WaitQueue {
         self.wake_if(was_trying || !self.needs_task())
     }
 
-    /// Requests a final attempt for a timed-out caller, and marks it as overdue. Returns `None` if
-    /// the caller should give up now.
+    /// Marks a timed-out waiter as overdue, and wakes the acquire task to make one last attempt.
+    /// Returns `None` if the waiter should give up now instead.
     pub(super) fn request_last_reply(&mut self, waiter: &Arc<Waiter>, now: BootInstant) -> Option<Wake> {
         let goes_on = self.waiters.len() > 1;
-        // If a request is in flight for this waiter, wait for the reply, so that a grant is not
-        // wasted. Under high contention, most requests are for waiters about to time out.
+        // A waiter whose request is already in flight waits for the reply, even if the lock was
+        // just reported as held. Under high contention, most requests are for waiters that are
+        // about to time out, so giving up would waste most grants.
         let is_in_batch = self.batch_end.is_some_and(|end| waiter.started() <= end);
         if !self.awaits_reply(waiter) || (goes_on && !is_in_batch && self.is_busy_at(now)) {
             return None;
@@ -165,8 +170,8 @@ impl WaitQueue {
         Some(self.wake_if(true))
     }
 
-    /// Returns true if the caller is still queued, and the task or the first waiter is sending
-    /// requests.
+    /// Returns true if `waiter` can still get a reply: it is in this queue, and someone is
+    /// requesting the lock.
     pub(super) fn awaits_reply(&self, waiter: &Arc<Waiter>) -> bool {
         self.index_of(waiter).is_some() && (self.first_tries || self.task.is_some())
     }
@@ -183,13 +188,15 @@ impl WaitQueue {
         }
     }
 
-    /// Takes the guard that keeps a holder's release from returning. The task drops the guard after
-    /// leaving the backend's wait queue, or when a new waiter arrives.
+    /// Takes the guard that makes the release of a handed-off lease wait for the acquire task. The
+    /// task drops the guard once it has left the backend's wait queue, or when a new waiter needs
+    /// it to stay there.
     pub(super) fn take_awaited_release(&mut self) -> Option<DropGuard> {
         self.awaited_release.take()
     }
 
-    /// Records that `task` has ended. Returns true if it ended early, without [`NextStep::End`].
+    /// Records that `task` has ended. Returns true if it ended unexpectedly, for example in a
+    /// panic, before it got [`NextStep::End`].
     pub(super) fn task_ended(&mut self, task: &Arc<Notify>) -> bool {
         self.task.take_if(|current| Arc::ptr_eq(current, task)).is_some()
     }
@@ -212,12 +219,14 @@ impl WaitQueue {
         batch
     }
 
-    /// Returns how much to subtract from the waiting time that the task reports to the backend.
-    /// This is the latency of the first refused request in the last batch, or zero.
+    /// Returns how much to subtract from the waiting time that the acquire task reports to the
+    /// server, which moves the task back in the server's wait queue. This is the latency of the
+    /// first refused request in the last batch, or zero.
     ///
-    /// The server orders requests by arrival time minus waiting time. So if a batch of readers is
-    /// delayed, it can rank behind a writer that started slightly later. The task must rank behind
-    /// that writer too. Otherwise each of its grants would admit only one call.
+    /// The server ranks a request by its arrival time minus its waiting time. So a batch of readers
+    /// that is slow to arrive can rank behind a writer that started later, and be refused. If the
+    /// task stayed ahead of that writer, its own requests would be granted and its batches refused,
+    /// so readers would get the lock only one at a time.
     pub(super) fn position_delay(&self) -> Duration {
         self.position_delay
     }
@@ -231,8 +240,9 @@ impl WaitQueue {
         (self.has_room, self.batch_end) = (false, None);
     }
 
-    /// Removes `waiter`, which got the lock, and records `holder`. Returns how many other waiters
-    /// have not timed out (at most `max`), or `None` if `waiter` has already left.
+    /// Removes `waiter`, which got the lock, and records `holder` as the current holder. Returns
+    /// the number of remaining waiters that have not timed out, capped at `max`. Returns `None` if
+    /// `waiter` had already left.
     pub(super) fn take(
         &mut self,
         waiter: &Arc<Waiter>,
@@ -251,8 +261,9 @@ impl WaitQueue {
         )
     }
 
-    /// Removes and returns the first waiter if `can_use` accepts it. If no waiter is left, also
-    /// returns a token that is cancelled once the task has left the backend's wait queue.
+    /// Removes and returns the first waiter if `can_use` accepts it. If that empties the queue,
+    /// also returns a token that is cancelled once the acquire task has left the backend's wait
+    /// queue.
     pub(super) fn take_for_hand_off(
         &mut self,
         can_use: impl Fn(&Waiter) -> bool,
@@ -324,8 +335,9 @@ impl WaitQueue {
     }
 
     fn index_of(&self, waiter: &Arc<Waiter>) -> Option<usize> {
-        // Search outwards from a binary-search guess, because waiters are almost sorted by start
-        // time. A linear search would be quadratic overall.
+        // The waiters are only almost sorted by start time, so a binary search gives just a guess.
+        // Search outwards from there. Scanning from the front for every waiter would take quadratic
+        // time.
         let guess = self.waiters.partition_point(|other| other.started() < waiter.started());
         let is_at = |index: &usize| self.waiters.get(*index).is_some_and(|other| Arc::ptr_eq(other, waiter));
         (0..self.waiters.len())

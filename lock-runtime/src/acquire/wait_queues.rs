@@ -1,11 +1,14 @@
 //! The callers in this process that wait for locks, with one FIFO wait queue per [`queue_name`].
 //!
 //! One [task](super::task) per queue sends requests to the backend, and the first waiter gets each
-//! grant. When that lease ends, it is handed off to the next waiter without a request. The backend
-//! still sees a single claim. The new lease has the grant's next fencing token and the options of
-//! its own call. It keeps the deadline that the server confirmed. Because other processes are
-//! waiting too, hand-offs stop after [`HAND_OFF_PERIOD`], and go only to waiters that were present
-//! at the grant.
+//! grant. When that waiter's lease ends, the lock passes to the next waiter without a request to
+//! the backend. This is a *hand-off*.
+//!
+//! The backend does not notice a hand-off, so the new lease keeps the claim and the deadline of the
+//! old one. It gets the next fencing token, and uses the options of its own call.
+//!
+//! Hand-offs stop after [`HAND_OFF_PERIOD`], so that other processes get their turn. They go only
+//! to callers that were already waiting when the backend granted the lock.
 //!
 //! If the lock has room for more holders after a grant, the task sends a batch: one request for
 //! each waiter that fits, all in one write.
@@ -30,16 +33,18 @@ use crate::lease::state::{HandOffBudget, LeaseInner, NewLease, next_renewal};
 use crate::mutex::Mutex;
 use crate::options::{Caller, LockMode};
 
-/// How many fencing tokens a waiting claim requests. Each hand-off uses one.
+/// How many fencing tokens the acquire task reserves with one grant. The first lease uses one, and
+/// so does each hand-off to another waiter of this process.
 pub(crate) const FENCES_PER_GRANT: u64 = 64;
-/// A lease is handed off only within this time after its grant.
+/// How long after the backend's grant a lock may still be handed off between waiters of this
+/// process. The limit gives other processes their turn.
 const HAND_OFF_PERIOD: Duration = Duration::from_millis(100);
 const MIN_REMAINING_TTL: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(crate) struct WaitQueues {
-    /// A `BTreeMap` is cheaper than hashing for few entries, and keeps simulated runs
-    /// deterministic.
+    /// This is a `BTreeMap` because it is faster than a `HashMap` for few entries, and its fixed
+    /// order keeps simulation tests deterministic.
     by_name: Mutex<BTreeMap<String, WaitQueue>>,
     pub(super) turns: Turns,
     pub(crate) limits: FirstRequestLimits,
@@ -71,11 +76,12 @@ impl WaitQueues {
         output
     }
 
-    /// Adds a new caller. Returns `None` if the caller must send its own requests first.
+    /// Registers a new caller. Returns `None` if the caller must first try to get the lock itself.
+    /// Otherwise the caller is now queued, and the result says which task to wake.
     ///
     /// # Errors
     ///
-    /// [`LockError::ShutDown`].
+    /// [`LockError::ShutDown`] if the manager is shutting down.
     pub(super) fn join(&self, waiter: &Arc<Waiter>, context: &ManagerContext) -> Result<Option<Wake>, LockError> {
         let mut by_name = self.by_name.lock();
         check_open(waiter, context)?;
@@ -86,7 +92,9 @@ impl WaitQueues {
         {
             return Ok(Some(queue.push(Arc::clone(waiter))));
         }
-        // Only an exclusive single-key call makes later callers queue behind its first request.
+        // An exclusive single-key call takes the first place in the queue now, so that later
+        // callers wait behind it. Other calls join the queue only if their own attempt finds the
+        // lock held.
         if waiter.is_plain() {
             by_name.insert(
                 waiter.queue_name().to_owned(),
@@ -101,11 +109,11 @@ impl WaitQueues {
         Ok(None)
     }
 
-    /// See [`WaitQueue::end_first_try`].
+    /// Queues a waiter whose own attempt found the lock held, so that the acquire task takes over.
     ///
     /// # Errors
     ///
-    /// [`LockError::ShutDown`].
+    /// [`LockError::ShutDown`] if the manager is shutting down.
     pub(super) fn end_first_try(&self, waiter: &Arc<Waiter>, context: &ManagerContext) -> Result<Wake, LockError> {
         let mut by_name = self.by_name.lock();
         check_open(waiter, context)?;
@@ -148,11 +156,13 @@ impl HandOff for WaitQueues {
             && now < until
             && lease.options.hold_at_least.is_none()
             && !lease.context.is_closed_to(Caller::Outside);
-        // Hand off only to callers that started before the grant. The server may have lost the lock
-        // and granted it again since then, so a later caller may have seen a larger fencing token.
+        // Hand off only to callers that started before the grant. Since then, the server may have
+        // lost the lock and granted it to someone else. A later caller may have seen that holder's
+        // fencing token, and must not get a smaller one.
         let was_there = |waiter: &Waiter| waiter.started().plus(HAND_OFF_PERIOD) <= until;
-        // A hand-off keeps the lock's value, which tells operators whether the holder is a leader
-        // or has `hold_at_least`.
+        // The lock's value on the server tells operators whether the holder is a leader or has
+        // `hold_at_least`. A hand-off does not update that value, so it must be correct for the
+        // waiter too.
         let is_alike = |waiter: &Waiter| LongHold::label(&waiter.options.lease) == lease.claim.value.long_hold;
         let can_use = |waiter: &Waiter| was_there(waiter) && is_alike(waiter) && is_enough_for(lease, waiter, now);
         let take = |queue: &mut WaitQueue| queue.take_for_hand_off(can_use);
@@ -195,9 +205,9 @@ pub(crate) fn hand_off_budget(granted_at: BootInstant, fences: u64, others: usiz
     }
 }
 
-/// Returns true if the waiter can take over the lease for its remaining time. A waiter that never
-/// renews cannot, because it needs its full ttl. The waiter and the lease must also have the same
-/// ttl. Otherwise a renewal could shorten the lease.
+/// Returns true if the waiter can take over the lease with the time that is left on it. The waiter
+/// must renew its lease, or it would get less than its full ttl. It must also have the same ttl as
+/// the lease, or its renewal could move the expiry to an earlier time.
 fn is_enough_for(lease: &LeaseInner, waiter: &Waiter, now: BootInstant) -> bool {
     let min_remaining = (waiter.options.lease.ttl / 4).min(MIN_REMAINING_TTL);
     waiter.options.lease.ttl == lease.options.ttl

@@ -20,10 +20,11 @@ use crate::telemetry::Telemetry;
 
 pub(crate) struct Waiter {
     pub(crate) keys: Keys,
-    /// See [`queue_name`]. `None` if it equals the lock name.
+    /// The name of this caller's wait queue. `None` for an exclusive lock on a single key, whose
+    /// queue is named after the lock.
     queue_name: Option<String>,
     pub(crate) options: ResolvedOptions,
-    /// The index of the key that blocked the caller's own request.
+    /// The index in `keys` of the lock that was held when the caller made its first attempt.
     pub(crate) busy_key: OnceLock<usize>,
     pub(crate) telemetry: Telemetry,
     started: BootInstant,
@@ -106,8 +107,8 @@ impl Waiter {
 
     pub(crate) fn finish(&self, outcome: Outcome) {
         let sender = self.result.lock().take();
-        // If the caller was cancelled, the drop releases the lease or hands it off to the next
-        // waiter.
+        // If the caller was cancelled, `send` returns the outcome. Dropping it releases any lease
+        // in it, or hands the lease off to the next waiter.
         drop(sender.map(|sender| sender.send(outcome)));
     }
 
@@ -115,8 +116,8 @@ impl Waiter {
         self.overdue.store(true, Ordering::Release);
     }
 
-    /// Returns when the caller gives up on the backend. `silent` is when the backend stopped
-    /// replying.
+    /// Returns when the caller stops waiting for an unavailable backend. `silent` is the time at
+    /// which the backend stopped replying.
     pub(crate) fn backend_deadline(&self, silent: BootInstant) -> BootInstant {
         silent
             .max(self.started)

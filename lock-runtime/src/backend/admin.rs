@@ -15,14 +15,17 @@ pub(crate) trait Admin: Send + Sync {
     /// Reads the lock `name`. Returns `None` if it is free.
     fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<HeldLock>>;
 
-    /// Lists the locks whose names begin with `prefix`. Pages vary in size, and the time to read
-    /// one does not depend on the total number of locks. A lock that is acquired or released during
-    /// the listing may be missing.
+    /// Lists the locks whose names begin with `prefix`, in pages of varying size. The time to read
+    /// a page does not depend on the total number of locks. A lock that is acquired or released
+    /// during the listing may be missing.
     fn list(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>>;
 
     /// Releases the lock, whoever holds it, and notifies the waiters. Returns false if it was free.
-    /// `by` is the operator's owner label, for [`released_by`](Self::released_by). If `only` is set
-    /// and another owner token holds the lock, nothing is released and the result is false.
+    ///
+    /// `by` names the operator, and is what [`released_by`](Self::released_by) reports later.
+    ///
+    /// If `only` is set, the lock is released only if that owner token holds it. Otherwise the
+    /// result is false.
     fn force_release<'a>(
         &'a self,
         name: &'a str,
@@ -63,6 +66,6 @@ pub(crate) trait AllNamespaces: Send + Sync {
     /// Reads the named locks in `namespace`, omitting any that are now free.
     fn read<'a>(&'a self, namespace: &'a str, names: &'a [String]) -> BackendFuture<'a, Vec<HeldLock>>;
 
-    /// A backend for one namespace, over the same connections.
+    /// Returns a backend for `namespace` that shares this backend's connections.
     fn in_namespace(&self, namespace: &str) -> Arc<dyn Backend>;
 }

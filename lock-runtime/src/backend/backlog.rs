@@ -1,8 +1,10 @@
 //! Load shedding: acquires wait here while their connection has too many requests in flight.
 //!
 //! Without this backlog, every request of an overloaded client would reach the server just before
-//! its timeout, and would then need a release too. Keys are served round-robin, so a burst on one
-//! key does not delay the others.
+//! its timeout. The reply would come too late, and the client would have to send a release as well,
+//! which adds to the load.
+//!
+//! Lock keys are served round-robin, so a burst on one key does not delay the others.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{DefaultHasher, Hasher};
@@ -17,7 +19,8 @@ const MIN_SHED_LEN: usize = 256;
 
 #[derive(Clone, Copy)]
 pub(super) struct Sheddable {
-    /// A hash collision is harmless: the two keys then share one queue.
+    /// The hash of the lock key, which selects the request's queue in the backlog. A collision is
+    /// harmless: the two keys share one queue.
     key_hash: u64,
     clock: Clock,
     /// After this time, too little of the timeout is left for a reply.
@@ -79,8 +82,8 @@ impl<T> Backlog<T> {
             if requests.is_empty() {
                 self.by_key.remove(&key_hash);
             } else if is_shed {
-                // Serve this key again right away. After a whole round through the other keys, its
-                // next request would be too old as well.
+                // The request is dropped, so its key keeps its turn. If the key's next request had
+                // to wait for all other keys, it would be too old as well.
                 self.turns.push_front(key_hash);
             } else {
                 self.turns.push_back(key_hash);
@@ -94,7 +97,7 @@ impl<T> Backlog<T> {
 }
 
 pub(crate) fn overloaded() -> BackendError {
-    let reason = "the request was not sent in time, because this process makes more calls than the server can answer";
+    let reason = "the request was not sent in time, because this process makes more calls than the server can answer; limit the number of concurrent calls, or give the server more capacity";
     BackendError::new(BackendErrorKind::Transient, Applied::NotSent, reason)
 }
 

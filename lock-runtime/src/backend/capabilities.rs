@@ -27,13 +27,16 @@ pub(crate) struct Capabilities {
     pub(crate) has_shared_holders: bool,
     /// Locks and jobs can be used in the application's database transactions.
     pub(crate) has_transactions: bool,
-    /// The backend wakes a local waiter just before it sends a release, so that the waiter's
-    /// acquire goes in the same batch.
+    /// Just before it sends a release, the backend wakes the next waiter of this process. That
+    /// waiter's acquire then reaches the server in the same batch as the release.
     pub(crate) acquires_with_release: bool,
-    /// Overrides how long before its scheduled time a renewal may be sent.
+    /// How early a renewal may be sent to join a batch, if this backend allows more than the
+    /// default [`RENEWAL_WINDOW`].
     pub(crate) long_renewal_window: Option<Duration>,
-    /// Retries failed releases in the background. A shutdown waits for these retries. The manager
-    /// also uses this field to give the backend its background runtime.
+    /// Retries failed releases in the background. A shutdown waits for these retries.
+    ///
+    /// The backend also gets its background runtime from here, once the manager has called `start`
+    /// on this field.
     pub(crate) releases: ReleaseRetries,
 }
 

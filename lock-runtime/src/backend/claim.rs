@@ -15,8 +15,9 @@ pub(crate) struct Claim {
     /// The keys, including the namespace.
     pub(crate) keys: Keys,
     pub(crate) value: OwnerToken,
-    /// Other callers are probably waiting, because this claim had to wait or has held the lock for
-    /// a long time.
+    /// Other callers are probably waiting for the lock, so the release should look for waiters.
+    /// This is assumed if the claim had to wait itself, belongs to a leader, or has held the lock
+    /// for a long time.
     pub(crate) is_contended: bool,
 }
 
@@ -52,7 +53,8 @@ impl Claim {
 /// The value that the backend stores for a lease. To save memory, it is only formatted as a string
 /// when it is sent.
 ///
-/// The token alone identifies the claim. The rest is for operators.
+/// Only `token` is needed to identify the claim. The other fields describe the holder, mainly for
+/// operators.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct OwnerToken {
     /// Unique for each lease.
@@ -61,8 +63,8 @@ pub(crate) struct OwnerToken {
     pub(crate) owner: Arc<str>,
     /// The function that wants the lock.
     pub(crate) function: &'static str,
-    /// The label that follows the function if the call is a leader or has `hold_at_least`. See
-    /// [`LongHold::label`](crate::holder::LongHold::label).
+    /// A suffix for `function` in the stored value, such as ` [leader ttl_ms=30000]`. It is set if
+    /// the call is a leader or has `hold_at_least`.
     pub(crate) long_hold: Option<Arc<str>>,
     /// The time of the request, in Unix milliseconds.
     pub(crate) since: u64,

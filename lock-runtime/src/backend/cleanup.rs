@@ -23,22 +23,24 @@ pub(super) trait Server: Clone + Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = BackendResult<Released>> + Send;
 
-    /// Cancels an acquire. Returns `None` if `request` was never sent. Otherwise returns a function
-    /// that releases one lock. Such a release always reaches the server after `request`.
+    /// Cancels an acquire. Returns `None` if `request` was never sent. Otherwise the request may
+    /// still take its locks, so this returns a function that releases one of them. That release is
+    /// guaranteed to reach the server after `request`.
     fn cancel(&self, request: Self::Request) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>>;
 }
 
 /// What an acquire may have left on the server.
 pub(super) enum InFlight<R> {
     Nothing,
-    /// A position in the wait queue.
+    /// A position in the server's wait queue.
     Position,
     Request(R),
     /// An unanswered request that may still reach the server, even after a release.
     Lost,
 }
 
-/// Releases the claim in the background when dropped, unless the acquire's outcome is known.
+/// Cleans up after an acquire that was cancelled or failed. When dropped, it releases in the
+/// background any lock or wait queue position that the acquire may have left on the server.
 pub(super) struct AcquireGuard<'a, S: Server> {
     server: &'a S,
     claim: &'a Claim,
@@ -60,7 +62,8 @@ impl<'a, S: Server> AcquireGuard<'a, S> {
     pub(super) fn finish(mut self, reply: BackendResult<Acquired>) -> BackendResult<Acquired> {
         match &reply {
             Err(error) if error.applied == Applied::Unknown && !matches!(self.in_flight, InFlight::Nothing) => {}
-            // The claim may still be in the wait queue from an earlier request.
+            // This request did not get the lock, but an earlier request of the same claim may have
+            // left a position in the server's wait queue.
             Err(_) | Ok(Acquired::Busy(_)) if self.request.is_repeated() => self.in_flight = InFlight::Position,
             Ok(_) | Err(_) => self.in_flight = InFlight::Nothing,
         }
@@ -84,8 +87,9 @@ impl<S: Server> Drop for AcquireGuard<'_, S> {
                 release_behind => (false, release_behind),
             },
         };
-        // Add `position_ttl` to the time for retrying the release: while the claim is in the wait
-        // queue, the server can still grant it the lock.
+        // Retry the release for as long as the claim could hold the lock. The server can grant the
+        // lock until the claim's wait queue position expires, and the grant then lasts for up to
+        // one ttl.
         let ttl = self.request.ttl + self.request.queue.map_or(Duration::ZERO, |queue| queue.position_ttl);
         self.server.releases().record_released(self.claim.value.token);
         for part in self.claim.parts().iter() {

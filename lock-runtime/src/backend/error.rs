@@ -15,7 +15,8 @@ pub(crate) type BackendResult<T> = Result<T, BackendError>;
 pub(crate) struct BackendError {
     pub(crate) kind: BackendErrorKind,
     pub(crate) applied: Applied,
-    /// The last part of the error message: what happened, and what to do.
+    /// What happened, and what the user can do. This text becomes the end of the [`LockError`]
+    /// message.
     pub(crate) reason: String,
     pub(crate) source: Option<Box<dyn Error + Send + Sync>>,
 }
@@ -26,10 +27,11 @@ impl BackendError {
         Self::new(BackendErrorKind::Transient, Applied::No, reason)
     }
 
-    /// The error for a lock that is held only by an abandoned claim of this process. If this were
-    /// reported as a conflict, a `"skip"` call would skip although nobody runs the body.
+    /// The error for a lock that this process has given up, but whose release the server has not
+    /// confirmed yet. This is not reported as a conflict, because a call with
+    /// `on_conflict = "skip"` would then be skipped although nobody is running the body.
     pub(super) fn releasing() -> Self {
-        let reason = "an earlier request of this process has locked the key, and its release has no reply yet";
+        let reason = "this process is still releasing the lock after an earlier call, and the server has not confirmed the release yet; try again shortly";
         Self::new(BackendErrorKind::Releasing, Applied::No, reason)
     }
 
@@ -57,7 +59,8 @@ impl BackendError {
         Self::new(self.kind, self.applied, self.reason.clone())
     }
 
-    /// Marks the outcome as unknown, because an earlier request may have taken the lock.
+    /// Marks the outcome as unknown. Use it when a later request of a multi-request operation
+    /// fails, because the earlier requests may already have changed the lock.
     pub(crate) fn in_later_step(mut self) -> Self {
         self.applied = Applied::Unknown;
         self
@@ -75,17 +78,17 @@ impl BackendError {
 pub(crate) enum BackendErrorKind {
     /// The backend is unreachable or temporarily rejects requests. A retry may succeed.
     Transient,
-    /// The lock is still held by a claim that this manager abandoned. The release is in flight, so
-    /// a retry may succeed.
+    /// This manager has given up the lock, but the server has not confirmed the release yet. A
+    /// retry may succeed.
     Releasing,
     /// The Redlock servers' votes were split between several claims. A retry may succeed.
     Split,
     /// Too few replicas confirmed the lease in time, so it was released. A retry may succeed, but
-    /// can take just as long.
+    /// may have to wait for the replicas again.
     Unconfirmed,
     /// A configuration problem on either side, such as a wrong password or a missing permission.
     Permanent,
-    /// The key holds a value of another Redis type.
+    /// The lock's Redis key holds a value whose Redis type is not that of a lock.
     WrongType,
 }
 
@@ -122,7 +125,7 @@ pub(crate) fn if_transient() -> impl FnMut(&BackendError) -> Option<Duration> {
 }
 
 pub(crate) fn runtime_ended() -> BackendError {
-    BackendError::permanent("the manager has ended")
+    BackendError::permanent("the lock manager's background runtime has stopped; create a new `LockManager`")
 }
 
 pub(crate) fn invalid(part: &'static str, reason: impl Into<String>) -> LockError {

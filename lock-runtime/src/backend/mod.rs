@@ -1,11 +1,12 @@
 //! The interface between the library and the servers that store its locks.
 //!
-//! Each operation is one atomic step on the backend and is safe to send twice. It checks the
-//! claim's owner token before changing anything. The outcome is applied, not applied, or unknown
-//! ([`BackendError::applied`]).
+//! Each operation is one atomic step on the backend and is safe to send twice. It changes a lock
+//! only after checking the owner token, the random value that identifies the caller. After an
+//! error, [`BackendError::applied`] says whether the operation took effect, or that this is
+//! unknown.
 //!
-//! A backend knows nothing about conflict policies, waiting calls or bodies. To add one, implement
-//! [`Backend`] in a new folder here and add its scheme to `url.rs`.
+//! A backend knows nothing about `on_conflict` policies or the code that runs under a lock. To add
+//! a backend, implement [`Backend`] in a new folder here and add its scheme to `url.rs`.
 
 mod admin;
 pub(crate) mod backlog;
@@ -54,8 +55,8 @@ use crate::error::LockError;
 use crate::fence::Fence;
 pub(crate) use crate::holder::{HeldLock, StoredLock};
 
-/// The default request timeout. Requests on a dead connection fail sooner, because the backend
-/// detects it.
+/// How long a request waits for its reply by default. It fails sooner if the backend detects that
+/// the connection is dead.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_millis(4_500);
 
 pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -84,8 +85,9 @@ impl Acquired {
     }
 }
 
-/// The consecutive fencing tokens of one grant. The claim uses the first. The rest are for
-/// hand-offs to waiters in the same process.
+/// The consecutive fencing tokens that one successful acquire reserves. The new holder uses the
+/// first. The rest let this process pass the lock on to its own waiters without asking the server
+/// for new tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fences {
     pub(crate) first: Fence,
@@ -123,14 +125,15 @@ impl AcquireRequest {
         self.queue.map_or(1, |queue| queue.fences)
     }
 
-    /// Returns true if the claim may already be in the wait queue.
+    /// Returns true if the claim has sent an earlier request, which may have put it in the wait
+    /// queue.
     pub(crate) fn is_repeated(&self) -> bool {
         self.queue.is_some_and(|queue| queue.request_number > 1)
     }
 }
 
-/// The extra parameters of an acquire that waits. If the backend has a wait queue, the claim joins
-/// it or keeps its position.
+/// The extra parameters of an acquire whose caller will wait if the lock is held. The claim then
+/// joins the server's wait queue, if the backend has one. A repeated request keeps its position.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QueueRequest {
     /// 1 for the claim's first request, 2 for its second, and so on.
@@ -139,26 +142,28 @@ pub(crate) struct QueueRequest {
     pub(crate) fences: u64,
     /// How many calls of this process wait for the lock. Shown to operators.
     pub(crate) calls: u64,
-    /// The ttl that this claim starts with if a release grants it the lock. The ttl is short,
-    /// because this process may have died by then. If it is zero, a release only notifies the
-    /// claim.
+    /// The lock's initial ttl if the holder's release passes the lock directly to this claim. It is
+    /// short, so that the lock is soon free again if this process has died while waiting. Zero
+    /// means that a release only notifies this process, which must then request the lock itself.
     pub(crate) grant_ttl: Duration,
     /// How long the claim stays in the wait queue without another request.
     pub(crate) position_ttl: Duration,
-    /// How long the last request took.
+    /// How long the last request to the server took. The higher it is, the longer the server holds
+    /// a released lock for this claim before giving up on it.
     pub(crate) latency: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Renewed {
     Extended,
-    /// The key is gone. A renewal never creates it again.
+    /// Nobody holds the lock, for example because it has expired. A renewal does not acquire it
+    /// again.
     Missing,
-    /// The key has another value.
+    /// Another claim holds the lock.
     Taken,
 }
 
-/// The state of the lock after a release.
+/// Whether a release frees the lock immediately (`Nothing`) or after a delay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AfterRelease {
     Nothing,
@@ -169,9 +174,9 @@ pub(crate) enum AfterRelease {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Released {
     Done,
-    /// The key was gone.
+    /// Nobody held the lock, for example because it had expired.
     Missing,
-    /// The key has another value, and was not changed.
+    /// Another claim holds the lock, so it was not released.
     Taken,
 }
 
@@ -186,15 +191,16 @@ pub(crate) fn in_order(mut claims: Vec<Claim>) -> Vec<Claim> {
     claims
 }
 
-/// Stores locks.
+/// The lock operations that every backend (Redis, PostgreSQL, memory) implements.
 ///
 /// Every operation can be polled on any executor.
 pub(crate) trait Backend: Send + Sync + 'static {
-    /// Returns the optional parts of this backend for one namespace. The manager calls it once.
+    /// Returns the optional features that this backend supports, such as a job store for
+    /// `namespace`. The manager calls this method once.
     fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities;
 
-    /// Connects, and checks that the server can store locks. The error names the part of the URL
-    /// that is wrong.
+    /// Connects, and checks that the server can store locks. If the URL causes the failure, the
+    /// error says which part of it is wrong.
     fn check(&self, _timeout: Duration) -> BoxFuture<'_, Result<(), LockError>> {
         Box::pin(std::future::ready(Ok(())))
     }
@@ -202,8 +208,8 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// Grants the lock to `claim` unless another claim holds it. If `claim` already holds it, the
     /// ttl is reset.
     ///
-    /// Do not reuse the claim after an error or a dropped future: the backend releases in the
-    /// background whatever the request has locked or may still lock.
+    /// After an error or a dropped future, retry with a new claim. The failed request may still
+    /// have taken the lock, so the backend releases the old claim in the background.
     fn acquire<'a>(
         &'a self,
         claim: &'a Claim,
@@ -217,15 +223,16 @@ pub(crate) trait Backend: Send + Sync + 'static {
         in_order(claim.parts().into_owned())
     }
 
-    /// Makes future fencing tokens of the lock `name` larger than `fence`. It is called when the
-    /// locks of one claim were granted with different tokens. A backend whose locks all share one
-    /// counter need not implement it.
+    /// Makes future fencing tokens of the lock `name` larger than `fence`. A call that acquires
+    /// several locks in separate requests uses the largest of their tokens, so the counters of the
+    /// other locks must catch up. A backend whose locks all share one counter need not implement
+    /// this.
     fn raise_fence<'a>(&'a self, _name: &'a str, _fence: Fence, _timeout: Duration) -> BackendFuture<'a, ()> {
         Box::pin(std::future::ready(Ok(())))
     }
 
     /// Resets the ttl of each claim that still holds its lock, and returns one reply per claim, in
-    /// order. Here and in the methods below, each claim is for a single lock.
+    /// order. Each claim must have exactly one key.
     fn renew<'a>(
         &'a self,
         claims: &'a [(&'a Claim, Duration)],
@@ -233,8 +240,10 @@ pub(crate) trait Backend: Send + Sync + 'static {
     ) -> BoxFuture<'a, Vec<BackendResult<Renewed>>>;
 
     /// Releases the lock if `claim` holds it, removes the claim from the wait queue, and notifies
-    /// the waiters. Returns within a second, unless the server is known to be slower. After a
-    /// failure, the backend retries in the background until `ttl` has elapsed. Not cancel safe.
+    /// the waiters. The claim must have exactly one key.
+    ///
+    /// Returns within a second, unless the server is known to be slower. After a failure, the
+    /// backend retries in the background until `ttl` has elapsed. Not cancel safe.
     fn release<'a>(&'a self, claim: &'a Claim, after: AfterRelease, ttl: Duration) -> BackendFuture<'a, Released>;
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription>;

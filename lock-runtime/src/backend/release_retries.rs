@@ -1,7 +1,4 @@
 //! Retries releases in the background until a server confirms them.
-//!
-//! Each backend has one instance, and each release targets one server. With Redlock, each server
-//! has its own instance.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,13 +22,14 @@ use crate::mutex::Mutex;
 /// be slow.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
-/// How long to keep resending a confirmed release, in case a delayed acquire retakes the lock. TCP
-/// stops retransmitting after 5 s (`TCP_USER_TIMEOUT`).
+/// How long to keep resending a release after the server has confirmed it. An acquire that was
+/// delayed in the network could arrive after the release and take the lock again. This period
+/// outlasts the 5 s for which TCP retransmits that acquire (`TCP_USER_TIMEOUT`).
 pub(super) const LATE_REQUEST_PERIOD: Duration = Duration::from_secs(10);
 /// Limits concurrent retries, because a burst would keep a slow server overloaded.
 const MAX_RETRIES_IN_FLIGHT: usize = 256;
-/// How many owner tokens of released claims are remembered. The limit is meant to exceed the number
-/// of releases in flight.
+/// How many owner tokens [`ReleaseRetries::is_released`] remembers. This should exceed the number
+/// of releases in flight, so that a token is not forgotten before its release reaches the server.
 const MAX_RELEASED_TOKENS: usize = 1_024;
 
 #[derive(Clone, Default)]
@@ -41,8 +39,8 @@ pub(crate) struct ReleaseRetries(Arc<RetriesShared>);
 struct RetriesShared {
     runtime: RuntimeRef,
     tasks: TaskTracker,
-    /// This token is cancelled shortly before a shutdown ends. Each retry task then sends one more
-    /// release and exits.
+    /// Cancelled shortly before the manager's shutdown ends. Each retry task then sends its release
+    /// one last time and exits.
     last_call: CancellationToken,
     released_tokens: Mutex<VecDeque<Uuid>>,
     retry_permits: RetryPermits,
@@ -64,16 +62,19 @@ enum Try {
     Retry,
 }
 
-/// Whether an unanswered acquire may reach the server after the release.
+/// Whether an acquire that got no reply may still reach the server after its claim was released,
+/// and so take the lock again.
 pub(super) enum LateRequest {
     None,
     Possible,
-    /// A release was already sent after the acquire, on the same connection. The acquire can arrive
-    /// late only if that release fails.
+    /// Holds the pending reply to a release that was sent after the acquire, on the same
+    /// connection. If that release succeeds, the acquire reached the server before it. If it fails,
+    /// the acquire may still arrive.
     Before(BackendFuture<'static, Released>),
 }
 
-/// Sends one release, with a timeout for its reply.
+/// A function that sends one release request. Its `Duration` parameter is the timeout for the
+/// reply.
 pub(super) trait SendRelease:
     Fn(AfterRelease, Duration) -> BackendFuture<'static, Released> + Send + Sync + 'static
 {
@@ -121,9 +122,9 @@ impl ReleaseRetries {
         failure
     }
 
-    /// Releases a lock, with brief retries while the caller waits. On failure, also returns how
-    /// much longer the lock must stay held, which the caller passes to
-    /// [`release_later`](Self::release_later).
+    /// Releases a lock, with brief retries while the caller waits. On failure, returns the error
+    /// and `after` minus the time spent here. Pass both to [`release_later`](Self::release_later)
+    /// to continue in the background.
     pub(super) async fn release_now<F: Future<Output = BackendResult<Released>>>(
         &self,
         after: AfterRelease,
@@ -137,7 +138,8 @@ impl ReleaseRetries {
         let (mut elapsed, mut maybe_released) = (Duration::ZERO, false);
         loop {
             let failure = match send(after.later(elapsed), longest.saturating_sub(elapsed)).await {
-                // An earlier request whose reply was lost may have released the lock.
+                // An earlier request whose reply was lost may have released the lock. This reply
+                // would then wrongly report the lock as lost, so ignore it.
                 Ok(_) if maybe_released => return Ok(Released::Done),
                 Ok(reply) => return Ok(reply),
                 Err(failure) => failure,
@@ -152,7 +154,8 @@ impl ReleaseRetries {
         }
     }
 
-    /// Releases an abandoned claim in the background.
+    /// Releases, in the background, a claim whose acquire was cancelled or failed but may have
+    /// taken the lock.
     pub(super) fn give_up(&self, ttl: Duration, late: LateRequest, send: impl SendRelease) {
         let Some(runtime) = self.0.runtime.get() else {
             return;
@@ -202,7 +205,8 @@ impl ReleaseRetries {
         send: impl SendRelease,
     ) {
         let (retries, background) = (self.clone(), Arc::clone(runtime));
-        // Delays the exit of the calling thread until the first attempt ends.
+        // If the calling thread exits, make it wait until the release has been tried once, so that
+        // the process does not end with the lock held.
         let mut in_progress = Some(thread_exit::begin_release());
         let task = async move {
             let (clock, started) = (background.clock, background.clock.now());
@@ -215,14 +219,14 @@ impl ReleaseRetries {
                     permit = retries.0.retry_permits.0.acquire() => permit.ok(),
                 };
                 next = Try::Retry;
-                // Check before sending, so that a shutdown during the send still causes one more
-                // try.
+                // Read the shutdown signal before sending. If the signal arrives during this send,
+                // the loop then runs once more.
                 let is_last = retries.0.last_call.is_cancelled();
                 let reply = send(after.later(clock.now().since(started)), REPLY_TIMEOUT).await;
                 drop((permit, in_progress.take()));
                 let now = clock.now();
-                // Treat a `WrongType` error as a final reply, because a key of another type is not
-                // a lock.
+                // Stop retrying on `WrongType` too: the Redis key has another data type, so it
+                // contains no lock to release.
                 let is_over = reply.map_or_else(|failure| failure.kind == BackendErrorKind::WrongType, |_| true);
                 if is_over && !std::mem::replace(&mut has_reply, true) {
                     deadline = deadline.min(now.plus(longer));
@@ -244,22 +248,24 @@ impl ReleaseRetries {
         &self.0.tasks
     }
 
-    /// Records that this claim is released, although a server may still store it.
+    /// Records that the claim with this owner token is released, although the release may not have
+    /// reached the server yet. See [`is_released`](Self::is_released).
     pub(super) fn record_released(&self, token: Uuid) {
         let mut released = self.0.released_tokens.lock();
         released.truncate(MAX_RELEASED_TOKENS - 1);
         released.push_front(token);
     }
 
-    /// Returns true if this process has recently started to release the claim `holder`. `holder` is
-    /// the stored value: the owner token, a space, and the owner label.
+    /// Returns true if `holder` is a claim that this backend has recently released, or is still
+    /// releasing. `holder` is the lock's value on the server: the owner token, a space, and the
+    /// owner label.
     pub(super) fn is_released(&self, holder: &[u8]) -> bool {
         let token = holder.split(|byte| *byte == b' ').next().unwrap_or_default();
         Uuid::try_parse_ascii(token).is_ok_and(|token| self.0.released_tokens.lock().contains(&token))
     }
 
-    /// Waits for all background releases. When `last_call` is cancelled, each is sent one last
-    /// time. Cancel safe.
+    /// Waits until all background releases have ended. Cancelling `last_call` cuts their retries
+    /// short: each release is sent one last time. Cancel safe.
     pub(crate) async fn finish(&self, last_call: &CancellationToken) {
         let tasks = &self.0.tasks;
         tasks.close();

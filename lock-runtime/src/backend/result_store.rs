@@ -1,4 +1,4 @@
-//! The trait for backends that store the results of `once`.
+//! The trait for backends that cache the results of calls with the `once` option.
 
 use std::time::Duration;
 
@@ -6,9 +6,11 @@ use super::{AfterRelease, BackendFuture, Claim};
 use crate::cached_result::NewResult;
 
 pub(crate) trait ResultStore: Send + Sync {
-    /// Caches the result of a call, and releases the lock if `release` is set. Returns true if the
-    /// result is cached. Changes nothing if the claim no longer holds the lock. `ttl` is the
-    /// lease's ttl.
+    /// Caches the result of a call, and releases the lock if `release` is `Some`. Returns true if
+    /// the result is cached. Changes nothing if the claim no longer holds the lock.
+    ///
+    /// `ttl` is the lease's ttl, for a backend that renews the lease before it writes. The result's
+    /// own lifetime is `result.ttl`.
     fn store<'a>(
         &'a self,
         claim: &'a Claim,
@@ -21,14 +23,14 @@ pub(crate) trait ResultStore: Send + Sync {
     /// Returns the cached result for the lock `name`.
     fn load<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>>;
 
-    /// Like [`load`](Self::load), but the request has priority when the backend is overloaded,
-    /// because the call has already completed its acquire.
+    /// Like [`load`](Self::load), but the request has priority when the backend is overloaded. A
+    /// call uses this after its acquire, so that the work of that acquire is not wasted.
     fn load_after_acquire<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<String>> {
         self.load(name, timeout)
     }
 
     /// Returns the time until the cached result for the lock `name` expires, or `None` if there is
-    /// no result. A store that the CLI cannot connect to need not implement it.
+    /// no result. Only the CLI needs this method, so the in-memory backend keeps the default.
     #[cfg(feature = "cli-core")]
     fn remaining<'a>(&'a self, _name: &'a str, _timeout: Duration) -> BackendFuture<'a, Option<Duration>> {
         Box::pin(std::future::ready(Ok(None)))

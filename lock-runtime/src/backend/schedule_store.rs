@@ -9,8 +9,9 @@ pub(crate) trait ScheduleStore: Send + Sync {
     /// Reads the server's clock and the job's last success in one step.
     fn status<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, ScheduleStatus>;
 
-    /// Records a success, unless the same or a later tick is already recorded. The caller need not
-    /// hold the lock, because a late record can only prevent a repeated run.
+    /// Records a successful run, unless the run for the same or a later tick (due time) is already
+    /// recorded. This is safe even after the job's lock was lost: the run did succeed, so the
+    /// record only keeps other replicas from repeating it.
     fn record<'a>(&'a self, name: &'a str, success: &'a NewSuccess, timeout: Duration) -> BackendFuture<'a, ()>;
 
     /// Deletes the record. Returns true if there was one.
@@ -44,7 +45,7 @@ pub(crate) struct LastSuccess {
 }
 
 impl LastSuccess {
-    /// Parses a stored record, which has the four fields in order, separated by spaces.
+    /// Parses a stored record of the form `<tick_ms> <finished_ms> <period_ms> <owner>`.
     pub(crate) fn parse(record: &str) -> Option<Self> {
         let mut fields = record.splitn(4, ' ');
         let mut number = || fields.next()?.parse().ok();

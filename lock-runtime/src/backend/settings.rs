@@ -11,7 +11,7 @@ use crate::options::DEFAULT_TTL;
 
 #[derive(Clone)]
 pub(crate) struct BackendSettings {
-    /// The prefix of every key and channel.
+    /// The prefix of every key and notification channel on the server.
     pub(crate) namespace: String,
     /// The ttl for locks that do not set their own.
     pub(crate) default_ttl: Duration,
@@ -20,18 +20,19 @@ pub(crate) struct BackendSettings {
     /// certificates is slow.
     pub(super) tls_client: Arc<OnceLock<TlsClient>>,
     pub(crate) credentials: Option<Credentials>,
-    /// A direct PostgreSQL URL that bypasses the pooler.
+    /// A PostgreSQL URL that bypasses the connection pooler, used to listen for releases.
     pub(crate) notifications_url: Option<String>,
     pub(crate) min_replicas: usize,
-    /// Whether to leave a contended Redis lock free occasionally, so that clients that poll can
-    /// acquire it. `None` enables this only if the namespace is the empty string.
+    /// Whether to leave a contended Redis lock free occasionally, so that polling clients of other
+    /// libraries can acquire it. `None` means true if the namespace is empty, and false otherwise.
     pub(crate) turns_for_pollers: Option<bool>,
-    /// True if the backend opens a connection on each runtime that acquires locks.
+    /// True if the backend opens a separate connection on each of the application's tokio runtimes
+    /// that acquires locks.
     pub(crate) runtime_connections: bool,
-    /// True if the manager never acquires locks. Its server account may then have fewer permissions
-    /// than an application needs.
+    /// True for the CLI's manager, which never acquires locks. Its server account may therefore
+    /// have fewer permissions than an application needs.
     pub(crate) is_operator: bool,
-    /// If `None`, the operating system's network is used.
+    /// A simulated network for tests, or `None` to use the operating system's network.
     pub(crate) network: Option<Arc<dyn Network>>,
 }
 
@@ -46,8 +47,8 @@ impl Default for BackendSettings {
             notifications_url: None,
             min_replicas: 0,
             turns_for_pollers: None,
-            // Disable this with `panic = "abort"`, because connecting on a runtime that has no I/O
-            // driver panics, which would end the process.
+            // Connecting on a tokio runtime that has no I/O driver panics. The backend normally
+            // catches that panic, but cannot with `panic = "abort"`, so the default is false there.
             runtime_connections: cfg!(panic = "unwind"),
             is_operator: false,
             network: None,

@@ -12,7 +12,8 @@ pub(crate) enum SubscribeTo<'a> {
     Release(&'a str),
     /// The release of any of the claim's locks, or a grant to this claim.
     Grant(&'a Claim),
-    /// A channel of the [`JobStore`](super::job_store::JobStore).
+    /// The channel with this name, on which the [`JobStore`](super::job_store::JobStore) notifies
+    /// workers.
     #[cfg(feature = "queue")]
     Jobs(&'a str),
 }
@@ -37,7 +38,8 @@ pub(crate) trait Subscription: Send {
     fn notified(&mut self) -> BoxFuture<'_, Notification>;
 }
 
-/// Combines the subscriptions of a multi-lock claim.
+/// Combines one subscription for each lock of a claim. It is ready when all of them are, and
+/// notifies when any of them does.
 pub(crate) struct AnyOf(pub(super) Vec<Box<dyn Subscription>>);
 
 impl AnyOf {
@@ -69,8 +71,9 @@ impl Subscription for AnyOf {
 pub(crate) enum Notification {
     /// Something may have changed: the waiter should send another request.
     Changed,
-    /// The server granted the lock to the claim, with a ttl of [`QueueRequest::grant_ttl`] that
-    /// started at the grant. The lock may have been released since.
+    /// The server granted the lock to the claim. The grant is valid for
+    /// [`QueueRequest::grant_ttl`], counted from when the server made it. The lock may have been
+    /// released again before this notification arrived.
     Granted {
         fence: Fence,
         /// The [`QueueRequest::request_number`] of the claim's last request before the grant.

@@ -35,7 +35,8 @@ pub(crate) fn open(
     address: &BackendAddress,
     settings: &BackendSettings,
 ) -> Result<(Arc<dyn Backend>, ClockSource), LockError> {
-    // Discard the cached TLS client, because the builder's certificates may have changed.
+    // Start with an empty TLS client cache. Clones of a builder share that cache, so it may hold a
+    // client that was built with other certificates.
     let settings = &BackendSettings {
         tls_client: Arc::default(),
         ..settings.clone()
@@ -45,7 +46,7 @@ pub(crate) fn open(
         return Err(LockError::invalid_option(
             None,
             "notifications_url",
-            "it is for `postgres://` only; leave it out",
+            "only a `postgres://` backend supports this option; leave it out",
         ));
     }
     let backend = match address {
@@ -76,7 +77,9 @@ fn replace_valkey(url: &str) -> Cow<'_, str> {
 }
 
 fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, LockError> {
-    // Text such as libpq's `host=… password=…` is no scheme, and no error may quote it.
+    // If the text before `://` contains `=` or `@`, it may include a password, as in
+    // `password=… host=tcp://…`. Report the scheme as missing, because the error for an unknown
+    // scheme would quote that text.
     let Some((scheme, _)) = url.split_once("://").filter(|(scheme, _)| !scheme.contains(['=', '@'])) else {
         return Err(invalid(
             "scheme",
@@ -84,7 +87,8 @@ fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, L
         ));
     };
     let scheme = scheme.to_ascii_lowercase();
-    // PostgreSQL URLs follow the rules of libpq, which allow `?` and `#` in a password.
+    // `check_login` rejects an unescaped `?` or `#` in a password. Skip it for PostgreSQL, whose
+    // URLs (as in libpq) allow these characters.
     if !scheme.starts_with("postgres") {
         check_login(url)?;
     }
@@ -103,7 +107,7 @@ fn open_url(url: &str, settings: &BackendSettings) -> Result<Arc<dyn Backend>, L
             if !matches!(hosts.path.trim_matches('/'), "" | "0") {
                 return Err(invalid(
                     "database",
-                    "Redis Cluster only has database 0; leave the number out",
+                    "Redis Cluster only has database 0; remove the database number from the URL",
                 ));
             }
             Ok(Arc::new(RedisBackend::cluster(&hosts.urls()?, settings)?))
@@ -132,7 +136,7 @@ fn schemes() -> String {
         ("`redis://`", redis),
         ("`rediss://`", redis && tls),
         ("`redis+sentinel://`", redis),
-        ("`redis+cluster://` (or `valkey` for `redis` in each)", redis),
+        ("`redis+cluster://` (`valkey` is an alias of `redis`)", redis),
         ("`unix://`", redis),
         ("`redlock://`", redis),
         ("`postgres://`", cfg!(feature = "postgres")),
@@ -174,13 +178,13 @@ fn open_memory(url: &Url, settings: &BackendSettings) -> Result<Arc<dyn Backend>
         return Err(LockError::invalid_option(
             None,
             "min_replicas",
-            "`memory://` has no replicas; leave it out",
+            "`memory://` has no replicas; leave this option out",
         ));
     }
     if !url.path().trim_matches('/').is_empty() || url.query().is_some() || url.port().is_some() {
         return Err(invalid(
             "path",
-            "`memory://` accepts only a name; write `memory://` or `memory://name`",
+            "a `memory://` URL cannot have a path, a port or a query; write `memory://` or `memory://name`",
         ));
     }
     Ok(Arc::new(match url.host_str() {

@@ -52,10 +52,10 @@ pub(crate) enum Clock {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClockSource {
     Real,
-    /// The in-process backend uses tokio's clock if a test has paused it, and otherwise the real
-    /// one.
+    /// For `memory://`: tokio's clock if a test has paused it, and otherwise the real clock.
     PausedOrReal,
-    /// For a simulated network: everything uses the caller's runtime and clock.
+    /// For tests on a simulated network: the manager uses the test's tokio runtime and that
+    /// runtime's clock.
     Simulated,
 }
 
@@ -100,9 +100,9 @@ impl Clock {
 
     /// Waits until `moment` on this clock, with the timers of the current runtime.
     ///
-    /// Tokio's timers stop while the machine sleeps, but the lease clock does not. This method
-    /// therefore rereads the lease clock at least every two seconds. (`Instant` does not count a
-    /// suspend on Linux and macOS, rust-lang/rust#79462.)
+    /// Tokio's timers stop while the machine is suspended (rust-lang/rust#79462), so one long sleep
+    /// could end far too late. This method therefore sleeps for at most two seconds at a time, and
+    /// then reads this clock again.
     pub(crate) async fn sleep_until(self, moment: BootInstant) {
         const LONGEST: Duration = Duration::from_secs(2);
         if moment == BootInstant::NEVER {
@@ -146,11 +146,12 @@ fn real_now() -> BootInstant {
     BootInstant(seconds.saturating_mul(1_000_000_000).saturating_add(nanos))
 }
 
-/// On Windows, `Instant` keeps running during a suspend (QueryPerformanceCounter). FreeBSD has no
-/// clock that does.
+/// Reads `Instant` as a fallback. On Windows, it keeps running during a suspend. On FreeBSD it
+/// stops, but that system has no better clock.
 #[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
 fn real_now() -> BootInstant {
-    // Start the clock at one day, so that no subtraction underflows.
+    // Start at one day instead of zero, so that moments before the first reading can be represented
+    // too.
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     BootInstant(86_400_000_000_000).plus(START.elapsed())
 }

@@ -4,8 +4,9 @@ use std::pin::Pin;
 
 use futures_util::future::maybe_done;
 
-/// Like `futures_util::future::join_all`, but type-erased to reduce code size. With the generic
-/// version, its copies for each type made up a tenth of all functions in a debug build.
+/// Like `futures_util::future::join_all`, but polls the futures as trait objects to reduce code
+/// size. The original is compiled once for each type of future, and those copies made up a tenth of
+/// all functions in a debug build.
 pub(crate) fn join_all<F>(futures: impl IntoIterator<Item = F>) -> impl Future<Output = Vec<F::Output>>
 where
     F: Future<Output: Send> + Send,

@@ -6,11 +6,12 @@ use std::time::Duration;
 /// The minimum and maximum time to wait for a reply before suspecting a dead connection.
 /// [`Latency::stall_timeout`] may exceed the maximum if the server is slow.
 pub(crate) const STALL_TIMEOUT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
-/// How long to keep waiting for a reply on one connection after another connection has received
-/// one. A server that was only paused replies on both at about the same time.
+/// When a connection is silent and a second connection to the same server gets a reply, wait this
+/// much longer before treating the silent one as dead. If the server was only paused, it replies on
+/// both at about the same time.
 pub(crate) const STALL_GRACE: Duration = Duration::from_millis(50);
-/// A latency below this threshold affects no timeout. Such a latency is stored as zero, so that
-/// threads do not contend on the stored value.
+/// A latency below this threshold is too small to affect a timeout, and is stored as zero. The
+/// stored value then rarely changes, so threads do not contend for its cache line.
 const NEGLIGIBLE: Duration = Duration::from_millis(50);
 
 /// How long the server's most recent reply took.

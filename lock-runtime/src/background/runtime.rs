@@ -20,8 +20,9 @@ use crate::background::thread::BackgroundThread;
 use crate::background::thread_exit;
 use crate::background::timer::{DriverGuard, Timer, TimerKey};
 
-// Every call writes the reference count of the `Arc` around this struct. The alignment keeps that
-// count on a different cache line from the fields.
+// Every lock call clones the `Arc` around this struct, which writes to its reference count. The
+// alignment puts the fields on a different cache line, so that those writes do not slow down
+// threads that read the fields.
 #[repr(align(64))]
 pub(crate) struct BackgroundRuntime {
     pub(crate) clock: Clock,
@@ -80,8 +81,8 @@ impl BackgroundRuntime {
         self.handle.spawn(boxed(future))
     }
 
-    /// Waits for `future` until `limit`. Works on every executor: the caller's runtime may have no
-    /// timers, or a paused clock.
+    /// Waits for `future` until `limit`. The timeout is driven by the background runtime, so it
+    /// also works if the caller's executor has no timers or a paused clock.
     ///
     /// As cancel safe as `future`.
     pub(crate) async fn timeout_at<F: Future>(&self, limit: BootInstant, future: F) -> Result<F::Output, Elapsed> {
@@ -131,7 +132,8 @@ impl BackgroundRuntime {
 }
 
 impl Drop for BackgroundRuntime {
-    /// Stops [`wake_tasks`], which would otherwise run forever on the caller's runtime.
+    /// Stops the [`wake_tasks`] task. Without a background thread, that task runs on the caller's
+    /// runtime, where nothing else would end it.
     fn drop(&mut self) {
         self.wakers.stop();
     }
@@ -249,8 +251,8 @@ impl Deadline {
 pub(crate) struct RuntimeRef(Arc<OnceLock<Weak<BackgroundRuntime>>>);
 
 impl RuntimeRef {
-    /// Sets the runtime on the first call, and ignores later calls. Only simulations give a manager
-    /// more than one runtime.
+    /// Sets the runtime on the first call, and ignores later calls. Outside of tests, a manager has
+    /// only one background runtime.
     pub(crate) fn set(&self, runtime: &Arc<BackgroundRuntime>) {
         self.0.get_or_init(|| Arc::downgrade(runtime));
     }
@@ -300,7 +302,8 @@ impl<T: Send + 'static> Future for RunToEnd<T> {
 impl<T: Send + 'static> Drop for RunToEnd<T> {
     fn drop(&mut self) {
         if let Some(future) = self.future.take() {
-            // Delay the exit of this thread until the future completes.
+            // If this thread exits, make it wait briefly for the future, because the background
+            // thread dies with the process.
             let (in_progress, background) = (thread_exit::begin_release(), Arc::clone(&self.background));
             let task = async move {
                 drop(future.await);

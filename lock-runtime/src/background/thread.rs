@@ -1,9 +1,10 @@
 //! The background thread. It has its own tokio runtime for renewals, releases and connections.
 //!
-//! The application's runtime is not used, for three reasons. Blocking it would stop renewals (in a
-//! test, blocking both workers for 3 s stretched a 0.2 s renewal interval to 3.1 s). Connections
-//! die with their runtime, and an application may have several. A guard may be dropped outside any
-//! runtime.
+//! The application's runtime is not used, for three reasons:
+//!
+//! - Code that blocks that runtime would stop the renewals.
+//! - Connections die with their runtime, and an application may have several runtimes.
+//! - A guard may be dropped outside any runtime, and its lock must still be released.
 
 use std::sync::mpsc;
 use std::{io, thread};
@@ -24,7 +25,7 @@ impl BackgroundThread {
     ///
     /// # Errors
     ///
-    /// The operating system's error, if it cannot start a thread or make an event queue.
+    /// The operating system's error, if the thread or its tokio runtime cannot be created.
     pub(crate) fn start() -> io::Result<(Handle, Self)> {
         let stop = CancellationToken::new();
         let stopped = stop.clone();

@@ -1,10 +1,12 @@
 //! Makes an exiting thread wait for the releases that it left to the background thread.
 //!
 //! Without this, an application whose `main` returns right after dropping a guard would leave its
-//! lock held, because the background thread dies with the process. The main thread waits for the
-//! releases of all threads. The wait happens in a thread-local destructor, because the standard
-//! library runs nothing else after `main` returns or `std::process::exit` is called. With musl and
-//! on Android, the main thread does not run these destructors.
+//! lock held, because the background thread dies with the process. The main thread therefore waits
+//! for the releases of all threads.
+//!
+//! The wait happens in a thread-local destructor, because the standard library runs nothing else
+//! after `main` returns or `std::process::exit` is called. With musl and on Android, the main
+//! thread does not run these destructors, so it does not wait.
 
 use std::sync::{Arc, LazyLock, Weak};
 use std::thread;
@@ -26,7 +28,7 @@ struct UnfinishedReleases(Arc<()>);
 /// A release counts as unfinished until this guard is dropped.
 pub(crate) struct ReleaseInProgress {
     _of_all: Weak<()>,
-    /// This is `None` if the thread is already exiting and no longer waits for releases.
+    /// Counts the release for the thread that began it. `None` if that thread was already exiting.
     _of_thread: Option<Weak<()>>,
 }
 

@@ -10,9 +10,10 @@ use tokio::sync::Notify;
 use crate::background::clock::BootInstant;
 use crate::mutex::Mutex;
 
-/// An empty timer frees its memory if its capacity exceeds this.
+/// When a timer becomes empty, it frees its memory if it has room for more entries than this.
 const KEPT_CAPACITY: usize = 1_024;
-/// New entries are sorted once there are this many, or when the driver wakes.
+/// The maximum length of [`TimerState::unsorted`]. Its entries are sorted by due time when it is
+/// full, or when the driver task wakes.
 const MAX_UNSORTED: usize = 1_024;
 
 /// A set of values, each with a time at which it is due. A value is a lease or the waker of a task.
@@ -28,14 +29,15 @@ struct TimerState<T> {
     entries: Slab<Entry<T>>,
     /// The scheduled entries, ordered by due time.
     times: BTreeSet<(BootInstant, TimerKey)>,
-    /// Recent entries that are not in `times` yet. Under load, most are removed before they are
-    /// sorted.
+    /// New entries that are not in `times` yet. Inserting into `times` is deferred because, under
+    /// load, most entries are removed again almost immediately.
     unsorted: Vec<TimerKey>,
     last_id: u64,
     /// When the driver task wakes next. Removing an entry never changes this, so short-lived
     /// entries cause no extra wake-ups.
     next_wake: BootInstant,
-    /// True while a task drives this timer. That task ends when its runtime does.
+    /// True while the driver task, which sleeps until the next entry is due, is running. It becomes
+    /// false if the task's runtime shuts down.
     has_driver: bool,
 }
 
@@ -101,8 +103,9 @@ impl<T: Clone> Timer<T> {
         (key, !std::mem::replace(&mut state.has_driver, true))
     }
 
-    /// Reschedules entries, ignoring removed ones. `entries` is consumed while the mutex is held,
-    /// so a time that it computes cannot overwrite a newer one from a concurrent update.
+    /// Sets new due times for entries, ignoring entries that were removed. The iterator runs while
+    /// the timer's mutex is held. If it computes the times lazily, a stale time therefore cannot
+    /// overwrite a newer one from a concurrent `update`.
     pub(crate) fn update(&self, entries: impl IntoIterator<Item = (TimerKey, BootInstant)>) {
         let mut state = self.state();
         for (key, at) in entries {
@@ -112,8 +115,8 @@ impl<T: Clone> Timer<T> {
         }
     }
 
-    /// Replaces an entry's value and reschedules it. Returns the old value, which must be dropped
-    /// outside the mutex.
+    /// Replaces an entry's value and reschedules it. Returns the old value instead of dropping it
+    /// under the timer's mutex, because its destructor may lock that mutex.
     #[must_use]
     pub(crate) fn replace(&self, key: TimerKey, at: BootInstant, value: T) -> Option<T> {
         let mut state = self.state();
@@ -122,8 +125,8 @@ impl<T: Clone> Timer<T> {
         Some(former)
     }
 
-    /// Removes an entry and returns its value. The value must be dropped outside the mutex, because
-    /// dropping it may use this timer.
+    /// Removes an entry. Returns its value instead of dropping it under the timer's mutex, because
+    /// its destructor may lock that mutex.
     #[must_use]
     pub(crate) fn remove(&self, key: TimerKey) -> Option<T> {
         let mut state = self.state();
@@ -151,8 +154,8 @@ impl<T: Clone> Timer<T> {
             .collect()
     }
 
-    /// Returns the values of the entries that are due at `now`. The entries stay, but are not due
-    /// again until the next [`update`](Self::update).
+    /// Returns the values of the entries that are due at `now`. The entries stay in the timer, but
+    /// are not returned again until [`update`](Self::update) gives them a new due time.
     pub(crate) fn take_due(&self, now: BootInstant) -> Vec<T> {
         let mut state = self.state();
         state.sort();
@@ -169,8 +172,8 @@ impl<T: Clone> Timer<T> {
         due
     }
 
-    /// Returns when the driver must wake next, if nothing changes. `now` is when the driver last
-    /// woke.
+    /// Plans and returns the driver task's next wake-up: the earliest due time, or the previously
+    /// planned wake-up if that is earlier and still after `now`.
     pub(crate) fn next_wake(&self, now: BootInstant) -> BootInstant {
         let mut state = self.state();
         state.sort();

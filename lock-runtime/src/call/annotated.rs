@@ -31,13 +31,14 @@ pub struct Call<R> {
 
 /// The progress of a call.
 ///
-/// Large variants are boxed, because this type is part of the future of every annotated function
-/// and of all its callers. The manager is a trait object to save compile time (see [`AnyManager`]).
+/// Large variants are boxed to keep this type small, because it is part of the future of every
+/// annotated function.
 enum CallPhase<R> {
-    /// The key and the manager are being set.
+    /// The generated code is still setting the key, the manager and the options.
     NotStarted {
         key: Template,
-        /// If this is `None`, the call uses the installed manager.
+        /// If this is `None`, the call uses the installed manager. A trait object compiles faster
+        /// than `LockManager`.
         manager: Option<Arc<dyn AnyManager>>,
         rare: Option<Box<RareParts>>,
     },
@@ -54,7 +55,7 @@ enum CallPhase<R> {
 struct RareParts {
     /// The options, including the values computed at run time.
     options: CallOptions,
-    /// All keys except the last, for a multi-key call.
+    /// The earlier keys of a multi-key call. Its last key is the `key` of `CallPhase::NotStarted`.
     keys: Vec<Key>,
 }
 
@@ -93,7 +94,8 @@ impl<R> Call<R> {
         }
     }
 
-    /// Sets all keys. If there is none, the body runs without a lock and needs no manager.
+    /// Sets all keys of the call. If `keys` is empty, the body runs without a lock and needs no
+    /// manager.
     pub fn keys(&mut self, mut keys: Vec<Key>) {
         let Some(last) = keys.pop() else {
             self.phase = CallPhase::NothingToLock;
@@ -107,15 +109,16 @@ impl<R> Call<R> {
         }
     }
 
-    /// Appends literal text of a template to the key.
+    /// Appends a literal part of the key template, such as `:items` in `"order:<id>:items"`, to the
+    /// key.
     pub fn text(&mut self, text: &str) {
         if let Some(key) = self.template() {
             key.text(text);
         }
     }
 
-    /// Appends literal text and then an encoded placeholder value to the key. One method does both,
-    /// so that the generated code can build most keys with a single method call.
+    /// Appends `text` and then the percent-encoded `value` to the key. One method does both, so
+    /// that a typical template such as `"order:<id>"` expands to a single method call.
     pub fn part<V: KeyValue + ?Sized>(&mut self, text: &str, value: &V) {
         if let Some(key) = self.template() {
             key.part(text, value);
@@ -151,7 +154,7 @@ impl<R> Call<R> {
         }
     }
 
-    /// Sets the manager. Default: the installed one.
+    /// Sets the manager. Without this, the call uses the installed manager.
     pub fn manager<M: ManagerRef + ?Sized>(&mut self, manager: &M) {
         if let CallPhase::NotStarted { manager: chosen, .. } = &mut self.phase {
             let LockManager(inner) = manager.manager().clone();
@@ -167,7 +170,7 @@ impl<R> Call<R> {
         }
     }
 
-    /// Sets a number of permits that is computed at run time.
+    /// Sets the option `permits` to a value that is computed at run time.
     pub fn permits(&mut self, permits: u32) {
         if let Some(rare) = self.rare() {
             rare.options = rare.options.permits(permits);
@@ -202,8 +205,8 @@ impl<R> Call<R> {
         self.poll_release(context)
     }
 
-    /// Releases the lock after the body was dropped. If the call must wait for the release,
-    /// `output` is kept in `CallPhase::Releasing` until the release has finished.
+    /// Releases the lock after the body was dropped. If the call must wait for the release, this
+    /// moves the return value from `output` to `CallPhase::Releasing`, and leaves `output` pending.
     fn release_after(&mut self, end: BodyEnd, output: &mut Poll<R>) {
         let lost = match end {
             BodyEnd::Lost(reason) => self.lost(reason),
@@ -285,7 +288,7 @@ impl<R> Call<R> {
             let outcome = ready!(acquiring.as_mut().poll(context));
             self.phase = CallPhase::Running(LossWatch::New);
             self.handle = Some(outcome?);
-            // The lease may have expired before the task was polled again.
+            // The lease may have expired between the grant and this poll.
             return Poll::Ready(self.ensure_held());
         }
         match std::mem::replace(&mut self.phase, CallPhase::Done) {
@@ -374,8 +377,8 @@ impl<R> Call<R> {
         })
     }
 
-    /// Releases the lock, and returns the function's output. If the lease was lost, returns the
-    /// reason instead, and the caller must run the user's `compensate = …` call.
+    /// Releases the lock, and returns the function's output. If the lease was lost, returns `Err`
+    /// with the reason, so that the generated code can run the user's `compensate = …` call.
     pub fn end_or_lost(&mut self, outcome: BodyOutcome<R>) -> impl Future<Output = Result<R, LostReason>> {
         self.release(outcome, |outcome| match outcome {
             BodyOutcome::Finished(output) | BodyOutcome::Refused(output) => Ok(output),
@@ -434,11 +437,12 @@ fn no_key() -> LockError {
 /// A future that acquires the lock, runs the body, drops the body and its parameters, and releases
 /// the lock. If the lease was lost, the output is an error.
 ///
-/// The fields are public because a constructor would be compiled again for each body.
+/// The generated code builds this with a struct literal, because a generic constructor would be
+/// compiled again for each annotated function.
 pub struct Complete<'a, R, F> {
     /// The generated code must declare the call before the body, so that the body is dropped first.
     pub call: &'a mut Call<R>,
-    /// Set to `None` before the lock is released.
+    /// The function's body. It is set to `None` to drop it before the lock is released.
     pub body: Pin<&'a mut Option<F>>,
 }
 
@@ -451,8 +455,9 @@ impl<R, F: Future<Output = R>> Future for Complete<'_, R, F> {
     }
 }
 
-/// A body that can be dropped in place. As a trait object it erases the body's type, so the polling
-/// code is compiled only once per output type.
+/// A pinned `Option` that holds the function's body, so that the body can be dropped before the
+/// release. It is used as a trait object, so the polling code is compiled once per return type
+/// instead of once per function.
 pub(crate) trait BodySlot<R> {
     fn running(&mut self) -> Option<Pin<&mut dyn Future<Output = R>>>;
     fn clear(&mut self);

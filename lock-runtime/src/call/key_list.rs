@@ -16,16 +16,16 @@ pub fn keys<Kind, L: KeyList<Kind>>(list: L) -> Vec<Key> {
 
 /// A value that the user can pass as `keys = …`: a collection or an iterator.
 ///
-/// The compiler infers `Kind`. Without that parameter, it would reject the two implementations as
-/// overlapping.
+/// `Kind` is a marker type that the compiler infers. Without it, the blanket implementations for
+/// collections and for iterators would conflict.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a list of lock keys",
     label = "`keys` takes a `Vec`, slice, array, set, `Option` or iterator whose items are `Key`, `String` or `&str`",
     note = "if this is a `Result`, write `?` after it, so that an error cannot count as an empty list",
-    note = "convert other items, as in `keys = ids.iter().map(|id| format!(\"order:{{id}}\"))`; for one key, write `key = …`"
+    note = "if the items have another type, convert them to strings, as in `keys = ids.iter().map(|id| format!(\"order:{{id}}\"))`; for one key, write `key = …`"
 )]
 pub trait KeyList<Kind> {
-    /// Converts each item.
+    /// Converts each item to a [`Key`].
     fn into_keys(self) -> Vec<Key>;
 }
 
@@ -51,7 +51,7 @@ impl<I: Iterator<Item: Into<Key>>> KeyList<IsIterator> for I {
 
 /// A collection of keys, or a pointer to one.
 pub trait KeyCollection {
-    /// Clones and converts each item.
+    /// Clones each item, and converts it to a [`Key`].
     fn to_keys(&self) -> Vec<Key>;
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::key::{Key, encode_into};
 use crate::manager::{LockManager, ManagerInner};
 
-/// A key that is built from the literal text and the encoded values of a template.
+/// Builds a key from a template such as `"order:<id>"`, one part at a time.
 pub struct Template(Key);
 
 impl Template {
@@ -50,15 +50,15 @@ impl Default for Template {
     }
 }
 
-/// A value of a placeholder. Every type with `Display` implements this; the trait exists for its
-/// error message.
+/// A value that can fill a placeholder in a key template, such as `<id>`. Every type with `Display`
+/// implements this; the trait exists only to give a clear compile error.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be part of a lock key, because it does not implement `Display`",
     label = "this placeholder's value has no text form",
-    note = "name a field or call a method in the placeholder, as in `<order.id>` or `<path.display()>`, or, for a type of your own, implement `std::fmt::Display`"
+    note = "use a field or method in the placeholder, as in `<order.id>` or `<path.display()>`, or implement `std::fmt::Display` for the type"
 )]
 pub trait KeyValue {
-    /// Appends the encoded value to `text`.
+    /// Appends the value to `text`, and percent-encodes separators such as `:`.
     fn write_into(&self, text: &mut String);
 }
 
@@ -74,11 +74,11 @@ impl<T: Display + ?Sized> KeyValue for T {
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a lock key",
     label = "`key` takes a template such as \"order:<id>\", or an expression that is a `Key`, `String` or `&str`",
-    note = "write the template form `key = \"name:<parameter>\"`, or convert: `key = Key::from_segments([…])`, `key = format!(…)`",
+    note = "write a template, as in `key = \"name:<parameter>\"`, or build the key with `Key::from_segments([…])` or `format!(…)`",
     note = "for a `Vec`, slice, array, set or `Option` of keys, write `keys = …` in place of `key = …`"
 )]
 pub trait IntoKey {
-    /// Converts the value.
+    /// Converts the value to a [`Key`].
     fn into_key(self) -> Key;
 }
 
@@ -99,7 +99,7 @@ pub fn key<K: IntoKey>(key: K) -> Key {
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a lock manager",
     label = "`manager` takes an expression that is a `LockManager`, `&LockManager` or `AsRef<LockManager>`",
-    note = "name the manager itself, as in `manager = self.locks`; dereference a wrapper such as a framework's `State` or `Data`, as in `manager = *locks`; a type of your own may implement `AsRef<lock_runtime::LockManager>`"
+    note = "pass the manager itself, as in `manager = self.locks`; if it is wrapped in a web framework's `State` or `Data`, write `manager = *locks`; to pass your own type, implement `AsRef<lock_runtime::LockManager>` for it"
 )]
 pub trait ManagerRef {
     /// Returns the manager.
@@ -113,8 +113,9 @@ impl<M: AsRef<LockManager> + ?Sized> ManagerRef for M {
     }
 }
 
-/// A manager as a trait object, to save compile time. With the concrete type, the compiler would
-/// check all of the manager's fields for auto traits such as `Send` in each annotated function.
+/// Hides the type of a [`LockManager`], to save compile time. With the concrete type, the compiler
+/// would check all of the manager's fields for `Send` and other auto traits again for each
+/// annotated function.
 pub(crate) trait AnyManager: Send + Sync {
     fn manager(self: Arc<Self>) -> LockManager;
 }

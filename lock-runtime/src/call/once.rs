@@ -20,7 +20,7 @@ use crate::manager::run_once::ResultCodec;
 #[diagnostic::on_unimplemented(
     message = "a result of type `{Self}` cannot be cached",
     label = "`once` stores the result, so `{Self}` must be `serde::Serialize` and `serde::Deserialize`",
-    note = "write `#[derive(serde::Serialize, serde::Deserialize)]` on `{Self}`, if it is your own type, and on the types it contains; or return `Result<(), E>`"
+    note = "write `#[derive(serde::Serialize, serde::Deserialize)]` on your own types in `{Self}`, or return `Result<(), E>` if callers do not need the value"
 )]
 pub trait Cacheable: Sized {
     #[doc(hidden)]
@@ -46,13 +46,20 @@ impl<T: Serialize + DeserializeOwned> Cacheable for T {
     }
 }
 
-/// Creates the [`ResultCodec`] of a return type. `T` is a separate parameter, so that a return type
-/// that cannot be cached causes a single compile error.
+/// Creates the functions that serialize and deserialize the `Ok` value of the return type `R`.
+///
+/// `T` is the type of that value. With a bound on `R::Value` instead, a type that cannot be cached
+/// would cause several compile errors rather than one.
 #[must_use]
 pub const fn result_codec<R: Fallible<Value = T>, T: Cacheable>() -> ResultCodec<R> {
     ResultCodec {
         is_success: |output| output.value().is_some(),
-        write: |output| output.value().ok_or("it is an error")?.write(),
+        write: |output| {
+            output
+                .value()
+                .ok_or("the body returned `Err`, and only `Ok` values are cached")?
+                .write()
+        },
         read: |text| T::read(text).map(R::success),
         read_back: T::read_back,
     }
@@ -62,11 +69,12 @@ pub const fn result_codec<R: Fallible<Value = T>, T: Cacheable>() -> ResultCodec
 pub struct Once {
     /// How long a result is cached.
     pub ttl: Duration,
-    /// The `type_name` of an item declared in the function. It includes a method's `Self` type.
+    /// Identifies the annotated function, including a method's `Self` type. It is the `type_name`
+    /// of a helper that the macro declares inside the function.
     pub inner_item: &'static str,
     /// The paths that the function had before it was renamed or moved.
     pub formerly: &'static [&'static str],
-    /// `None` if the option `fingerprint` is not set.
+    /// The hash of the user's `fingerprint = …` value, or `None` if that option is not set.
     pub fingerprint: Option<Fingerprint>,
 }
 

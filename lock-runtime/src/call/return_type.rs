@@ -19,8 +19,8 @@ use crate::error::LockError;
 /// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` has no value for a call that was skipped",
-    label = "`on_conflict = \"skip\"` needs `Result<(), E>`, `Result<Option<T>, E>` or a `T` that is `Skipped`",
-    note = "write `Result<Option<{Self}>, E>`, or return a type of your own that has `impl lock_runtime::Skipped`, with `fn skipped() -> Self`"
+    label = "`on_conflict = \"skip\"` needs `Result<(), E>`, `Result<Option<T>, E>`, or `Result<T, E>` where `T: Skipped`",
+    note = "write `Result<Option<{Self}>, E>`, or implement `lock_runtime::Skipped` for your type to define what a skipped call returns"
 )]
 pub trait Skipped {
     /// The value of a call whose body did not run.
@@ -81,12 +81,12 @@ impl<T: Skipped, E: CarriesLockError> Skippable for Result<T, E> {
 /// implements this; the trait exists for its error message.
 #[diagnostic::on_unimplemented(
     message = "the error type `{Self}` cannot be made from a `LockError`",
-    label = "needs `{Self}: From<lock_runtime::LockError>`, or the option `error`",
+    label = "needs `{Self}: From<lock_runtime::LockError>`, or `error = …` in the attribute",
     note = "for a type from another crate: add `error = |error| …` to the attribute, with a function or closure from `LockError` to `{Self}`",
-    note = "for your own type: write `impl From<lock_runtime::LockError>` for it, or with thiserror a variant `Lock(#[from] lock_runtime::LockError)`"
+    note = "for your own type: write `impl From<lock_runtime::LockError>` for it, or if it uses thiserror, add the variant `Lock(#[from] lock_runtime::LockError)`"
 )]
 pub trait CarriesLockError {
-    /// Converts the error.
+    /// Converts the `LockError` with `From`.
     fn carry(error: LockError) -> Self;
 }
 
@@ -97,21 +97,22 @@ impl<E: From<LockError>> CarriesLockError for E {
     }
 }
 
-/// Implemented for every `Result<T, E>`, even if `E` cannot be made from a `LockError`.
+/// Lets generic code treat a function's return type as a `Result<T, E>`. Unlike [`Lockable`], it
+/// does not require `E: From<LockError>`.
 #[diagnostic::on_unimplemented(
     message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
     label = "this type cannot carry an error",
-    note = "write `Result<T, E>`, where `E` is the type that `error` returns"
+    note = "write `Result<T, E>`, where `E` is the return type of the function in `error = …`"
 )]
 pub trait Fallible: Sized {
-    /// `T`
+    /// The `T` of `Result<T, E>`.
     type Value;
-    /// `E`
+    /// The `E` of `Result<T, E>`.
     type Error;
-    /// Converts `by`, which returns a `Result`, to a function that returns `Self`. The two types
-    /// are identical, but generic code cannot prove that.
+    /// Returns `by` unchanged, but typed as a function that returns `Self`. Generic code needs
+    /// this, because it cannot prove that `Self` is `Result<Self::Value, Self::Error>`.
     fn refused(by: fn(LockError) -> Result<Self::Value, Self::Error>) -> fn(LockError) -> Self;
-    /// `Ok(value)`
+    /// Returns `Ok(value)`.
     fn success(value: Self::Value) -> Self;
     /// Returns the `Ok` value, or `None` for an error.
     fn value(&self) -> Option<&Self::Value>;
@@ -134,11 +135,12 @@ impl<T, E> Fallible for Result<T, E> {
     }
 }
 
-/// `Result<T, E>` with `T: Skipped` and any `E`, for functions that set `error = …`.
+/// The return type of a function that sets both `on_conflict = "skip"` and `error = …`:
+/// `Result<T, E>` with `T: Skipped` and any `E`.
 #[diagnostic::on_unimplemented(
     message = "a function with #[distributed_lock] must return a `Result`, but `{Self}` is not one",
     label = "this type cannot carry an error",
-    note = "write `Result<(), E>` or `Result<Option<T>, E>`, where `E` is the type that `error` returns"
+    note = "write `Result<(), E>` or `Result<Option<T>, E>`, where `E` is the return type of the function in `error = …`"
 )]
 pub trait FallibleOrSkipped: Fallible {
     /// The value of a call that was skipped because the lock is held.
@@ -156,8 +158,9 @@ pub fn convert<E>(error: LockError, by: impl FnOnce(LockError) -> E) -> E {
     by(error)
 }
 
-/// Returns `Err(error)`. The generated code calls this instead of writing `Err(…)`, because a type
-/// error there would quote the source of `core` if `rust-src` is installed.
+/// Returns `Err(error)`. The generated code calls this instead of writing `Err(…)`, so that type
+/// errors look the same on every machine. With `Err(…)`, the compiler would quote the source of
+/// `core` where `rust-src` is installed.
 pub fn failed<T, E>(error: E) -> Result<T, E> {
     Err(error)
 }
@@ -191,8 +194,10 @@ pub const fn returns_or_skips<R: Skippable>() -> Returns<R> {
     }
 }
 
-/// Like [`returns`], for functions that set `error = …`. `T` and `E` are separate parameters, so
-/// that a return type other than `Result` causes a single compile error.
+/// Like [`returns`], for functions that set `error = …`.
+///
+/// The signature uses `T` and `E` instead of `R::Value` and `R::Error`, so that an `R` that is not
+/// a `Result` causes one compile error rather than several.
 pub fn returns_by<R: Fallible<Value = T, Error = E>, T, E>(refused: fn(LockError) -> Result<T, E>) -> Returns<R> {
     Returns {
         refused: R::refused(refused),
@@ -210,7 +215,9 @@ pub fn returns_or_skips_by<R: FallibleOrSkipped<Value = T, Error = E>, T, E>(
     }
 }
 
-/// Tells the compiler the return type of a body, in a branch that never runs.
+/// Produces an `R` for type inference only. The generated body starts with
+/// `if false { return never::<R>(); }`, which tells the compiler the return type of its async
+/// block.
 #[allow(clippy::empty_loop, reason = "nothing calls it")]
 pub const fn never<R>() -> R {
     loop {}

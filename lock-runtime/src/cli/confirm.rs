@@ -4,7 +4,8 @@ use std::io::{self, IsTerminal, Write};
 
 use super::CliError;
 
-/// Fails if nobody can answer a question. `action` is what `--yes` would do.
+/// Fails if stdin is not a terminal, because the operator then cannot confirm. `action` completes
+/// the hint "pass `--yes` to …".
 pub(super) fn require_terminal(action: &str) -> Result<(), CliError> {
     if io::stdin().is_terminal() {
         return Ok(());

@@ -44,12 +44,15 @@ impl Held {
         Self::new(namespace, Holder::new(key, held, |_| None))
     }
 
-    /// Returns false if this entry is probably not a lock. That is the case if it has no
-    /// acquisition time, and one of these applies:
+    /// Returns false if this entry is probably other data on the server, and not a lock. `is_named`
+    /// is true if the operator chose the namespace.
     ///
-    /// - It is in the empty namespace, and the operator did not ask for that namespace
-    ///   (`!is_named`).
-    /// - Its key contains `RESERVED_PREFIX`, so it may be an internal key of a nested namespace.
+    /// An entry with an acquisition time is always a lock. Any other entry counts as another
+    /// client's lock, except in two cases:
+    ///
+    /// - Its namespace is empty, which matches every key, and the operator did not choose it.
+    /// - Its key contains `distributed-lock:`, so it may be this library's internal data for
+    ///   another namespace.
     pub(super) fn is_lock(&self, is_named: bool) -> bool {
         let is_any_text = self.namespace.is_empty() && !is_named;
         let may_be_text = is_any_text || self.holder.key().as_str().contains(RESERVED_PREFIX);
@@ -177,7 +180,7 @@ pub(super) async fn forget(target: &Target, key: &str, output: &mut Output) -> R
     for namespace in target.namespaces().await? {
         if target.in_namespace(&namespace)?.forget(key).await? {
             outcome = Outcome::Done;
-            let line = format!("the cached result of {key:?} was deleted; the next call runs");
+            let line = format!("the cached result of {key:?} was deleted; the next call runs the body again");
             output.report(&json!({"namespace": namespace, "key": key}), &line)?;
         }
     }

@@ -87,7 +87,7 @@ enum Command {
         /// The key, without the namespace
         key: String,
     },
-    /// Count the jobs, and list the unfinished ones and the dead letters with their errors
+    /// Show job counts, unfinished jobs, and dead letters (jobs that failed permanently)
     Queue {
         #[command(subcommand)]
         change: Option<QueueChange>,
@@ -116,14 +116,14 @@ enum QueueChange {
         #[arg(long, conflicts_with = "ticket")]
         all: bool,
     },
-    /// Delete a job or a dead letter. A running job is left alone
+    /// Delete a job or a dead letter, unless the job is running
     Cancel {
         /// The ticket of the job
         ticket: Ticket,
     },
     /// Delete the dead letters
     Purge {
-        /// Only those that died longer ago than this, such as 7days
+        /// Only jobs that have been dead letters for longer than this, such as 7days
         #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "0s")]
         older_than: Duration,
         /// Do not ask for confirmation
@@ -135,7 +135,7 @@ enum QueueChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     Done,
-    /// Nothing was found or changed.
+    /// The command found nothing to act on, or the operator declined. The exit code is 1.
     Nothing,
 }
 

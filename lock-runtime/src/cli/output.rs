@@ -90,7 +90,8 @@ fn push_row(text: &mut String, cells: &[impl AsRef<str>], widths: &[usize]) {
     text.push('\n');
 }
 
-/// Escapes terminal control characters, because keys and labels may contain anything.
+/// Escapes control characters, so that text read from the server cannot manipulate the operator's
+/// terminal.
 pub(super) fn printable(text: &str) -> String {
     let mut printable = String::with_capacity(text.len());
     for char in text.chars() {

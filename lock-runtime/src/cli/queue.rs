@@ -14,8 +14,8 @@ use crate::queue::Job;
 
 /// The maximum number of dead letters listed per namespace.
 const DEAD_LETTERS: u32 = 100;
-/// The maximum number of unfinished jobs listed per namespace and state. The limit is per state, so
-/// that the due jobs behind a failing job cannot push that job out of the list.
+/// The maximum number of unfinished jobs listed per namespace and state. With one limit for all
+/// states, many due jobs could hide the delayed job that is blocking them.
 const JOBS_PER_STATE: u32 = 100;
 
 pub(super) async fn show(target: &Target, output: &mut Output) -> Result<Outcome, CliError> {
@@ -57,7 +57,8 @@ pub(super) async fn show(target: &Target, output: &mut Output) -> Result<Outcome
         let letters = queue.dead_letters(0, DEAD_LETTERS).await?;
         dead.extend(letters.into_iter().map(|call| (name.clone(), call)));
     }
-    // A job that changed its state between two requests was listed twice.
+    // Each state is read with its own request, so a job that changed state meanwhile may appear
+    // twice. Remove the duplicates.
     unfinished.sort_by_key(|(_, job)| (job.stored_at(), job.ticket().to_string()));
     unfinished.dedup_by_key(|(_, job)| job.ticket());
     dead.sort_by_key(|(_, call)| Reverse(call.died_at()));
@@ -78,7 +79,8 @@ pub(super) async fn show(target: &Target, output: &mut Output) -> Result<Outcome
     Ok(Outcome::Done)
 }
 
-/// Prints a table of unfinished jobs, if there are any. `count` includes those that are not listed.
+/// Prints a table of unfinished jobs, if there are any. `count` is the total number, which may be
+/// larger than the number of `jobs`.
 pub(super) fn print_jobs<'a>(
     title: &str,
     jobs: impl Iterator<Item = &'a Job>,
@@ -140,7 +142,7 @@ pub(super) async fn change(target: &Target, change: QueueChange, output: &mut Ou
             QueueChange::Cancel { ticket } => match queue.cancel(*ticket).await? {
                 Cancellation::Cancelled => 1,
                 Cancellation::Running => {
-                    eprintln!("the job is running, so it was not cancelled");
+                    eprintln!("the job is running, so it was not cancelled; try again when this attempt has ended");
                     return Ok(Outcome::Nothing);
                 }
                 Cancellation::NotFound => 0,
@@ -161,8 +163,8 @@ pub(super) async fn change(target: &Target, change: QueueChange, output: &mut Ou
 
 /// Asks whether to delete the dead letters. Returns `None` if the operator declines.
 ///
-/// Otherwise returns the server's time at which each namespace was counted. The purge uses that
-/// time, so it spares a job that dies while the operator reads the question.
+/// Otherwise returns, for each namespace, the server time at which its dead letters were counted.
+/// The purge uses that time as "now", so it does not delete jobs that die while the prompt is open.
 async fn confirm_purge(
     target: &Target,
     namespaces: &BTreeSet<String>,

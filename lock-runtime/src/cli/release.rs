@@ -21,10 +21,11 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Outp
         }
     };
     if yes && held.holder.key().as_str() != key {
-        // With `--yes`, refuse a key that includes the namespace, because it is ambiguous: `shop:1`
-        // may mean the key `1` in `shop:`, or the key `shop:1`.
+        // The lock was found only by reading the start of `key` as a namespace: `shop:1` as the key
+        // `1` in `shop:`. That guess may be wrong, and with `--yes` the operator gets no prompt to
+        // check it.
         return Err(CliError::Usage(format!(
-            "{key:?} includes the namespace; use `--namespace {:?} release {:?}`",
+            "{key:?} includes the namespace, which is ambiguous with `--yes`; use `--namespace {:?} release {:?}`",
             held.namespace,
             held.holder.key().as_str()
         )));
@@ -42,7 +43,7 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Outp
     }
     let owner = owner_and_others(&held.holder);
     let line = format!(
-        "{:?} is released; {owner} notices that at its next renewal, and may write until then",
+        "{:?} is released; {owner} may keep writing until its next renewal detects the loss",
         key.as_str()
     );
     output.report(&held.json(), &line)?;

@@ -45,15 +45,18 @@ const MOST_DEAD_LETTERS: u32 = 100;
 /// The minimum pause between reads of the page's data from the backend. After a slow read, the
 /// pause is ten times as long as the read, to limit the load on the backend.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a request waits for fresh data before it returns the cached data.
+/// How long a browser's request waits for fresh data from the backend. After that, it gets the
+/// previous data.
 const STATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Site {
     target: Target,
     allow_changes: bool,
-    /// Hashes owner tokens into ids for the page, so that the tokens never reach the browser.
+    /// Turns each holder's owner token into an id, so that the page can refer to a holder without
+    /// seeing its token.
     hasher: RandomState,
-    /// The number of changes made through the page.
+    /// Counts the release and retry requests from the page. `refresh` uses it to detect a change
+    /// during its read.
     changes: AtomicU64,
     /// A task holds this mutex while it reads the page's data from the backend, so that one read
     /// serves all browsers.
@@ -102,13 +105,14 @@ pub(super) async fn run(
     Ok(Outcome::Done)
 }
 
-/// Rejects foreign host names and cross-site requests, and adds the security headers.
+/// Rejects requests for any host but `localhost` or `127.0.0.1`, and cross-site requests. Adds
+/// security headers to the response.
 async fn protect(request: Request, next: Next) -> Response {
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
     // Accept any port, because ssh and kubectl may forward from a different one.
     let name = host.map(|host| host.rsplit_once(':').map_or(host, |(name, _)| name));
     if !matches!(name, Some("127.0.0.1" | "localhost")) {
-        let refused = "open this page as http://localhost or http://127.0.0.1, for example through `ssh -L`\n";
+        let refused = "this host name is not allowed; open this page as http://localhost or http://127.0.0.1, for example through `ssh -L`\n";
         return (StatusCode::FORBIDDEN, refused).into_response();
     }
     let asked_by = request.headers().get("sec-fetch-site").map(HeaderValue::as_bytes);
@@ -248,7 +252,10 @@ async fn release(State(site): State<Arc<Site>>, Json(shown): Json<Value>) -> Res
 async fn retry(State(site): State<Arc<Site>>, Json(shown): Json<Value>) -> Result<Response, Refusal> {
     let queue = site.change(shown["namespace"].as_str().unwrap_or_default())?.queue();
     let Ok(ticket) = shown["ticket"].as_str().unwrap_or_default().parse::<Ticket>() else {
-        return Err((StatusCode::BAD_REQUEST, "invalid ticket\n".to_owned()));
+        return Err((
+            StatusCode::BAD_REQUEST,
+            "the field `ticket` is not a valid job ticket\n".to_owned(),
+        ));
     };
     let retried = queue.retry(ticket).await.map_err(failed)?;
     if retried {

@@ -1,17 +1,22 @@
-//! Names the server of a URL for messages and for the web page, without any credentials.
+//! Builds the name under which messages and the web page show the server: its URL without
+//! credentials.
 
 /// The query parameters that say which server and database a URL means. All others are left out,
 /// because they may be secret.
 const ADDRESS_PARAMETERS: [&str; 6] = ["service", "host", "hostaddr", "port", "dbname", "db"];
 
-/// Returns `url` without its user, its password and most of its query. The URL must be one that the
-/// CLI has connected to. `variable` reads the environment, which completes a PostgreSQL URL.
+/// Returns `url` without its user, its password and most of its query. Pass only a URL that the CLI
+/// has connected to, because the credentials of a malformed URL may not be recognized.
+///
+/// `variable` looks up an environment variable. Parts that a PostgreSQL URL omits are filled in
+/// from `PGHOST` and similar variables.
 pub(super) fn of(url: &str, variable: impl Fn(&str) -> Option<String>) -> String {
     let Some((scheme, mut rest)) = url.split_once("://") else {
         return "the server".to_owned();
     };
     let is_postgres = scheme.to_ascii_lowercase().starts_with("postgres");
-    // libpq ends the password at the first `@`, so its passwords may contain `?` and `#`.
+    // Strip PostgreSQL credentials before splitting off the query. In libpq's syntax, the password
+    // extends to the first `@`, so it may contain `?` and `#`.
     if is_postgres
         && let Some((login, after)) = rest.split_once('@')
         && !login.contains('/')
@@ -33,7 +38,8 @@ pub(super) fn of(url: &str, variable: impl Fn(&str) -> Option<String>) -> String
         ("port", "PGPORT", hosts.contains(':')),
         ("dbname", "PGDATABASE", path.len() > 1),
     ] {
-        // A service file takes precedence over the other variables.
+        // Ignore the environment variable if the query sets this parameter, or if a `service` is
+        // set: the service file takes precedence over `PGHOST`, `PGPORT` and `PGDATABASE`.
         let is_set = parameters.iter().any(|(other, _)| [name, "service"].contains(other));
         if is_postgres && !is_in_address && !is_set {
             parameters.extend(variable(variable_name).map(|value| (name, value)));

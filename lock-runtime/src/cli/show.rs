@@ -24,7 +24,8 @@ const SEARCHED_DEAD_LETTERS: u32 = 1_000;
 const JOBS_PART: &str = "jobs";
 const DEAD_LETTERS_PART: &str = "dead letters";
 
-/// What one namespace has for the key.
+/// Everything that one namespace stores for the key: its holder, cached result, last periodic run
+/// and jobs.
 struct Report {
     candidate: Candidate,
     held: Option<Held>,
@@ -32,7 +33,7 @@ struct Report {
     last_success: Option<LastSuccess>,
     /// The first unfinished jobs, in the order in which they run.
     jobs: Vec<Job>,
-    /// The number of all unfinished jobs.
+    /// The total number of the key's unfinished jobs, including those that are not in `jobs`.
     job_count: u64,
     dead_letters: Vec<Job>,
 }
@@ -65,8 +66,9 @@ pub(super) async fn run(
         }
         is_found = true;
     }
-    // A Redis user of a service without jobs may lack the permissions for jobs, so such a failure
-    // is only a warning. After any other failure, `show` must not report the key as free.
+    // Never report the key as free if a read failed. The exception is a failure to read jobs or
+    // dead letters, which is only a warning: a service that uses no jobs may have a Redis user
+    // without permission to read them.
     let is_required = |(part, _): &(&str, LockError)| ![JOBS_PART, DEAD_LETTERS_PART].contains(part);
     if let Some(index) = failures.iter().position(is_required).filter(|_| !is_found) {
         return Err(failures.swap_remove(index).1.into());
@@ -81,8 +83,8 @@ pub(super) async fn run(
     Ok(Outcome::Nothing)
 }
 
-/// Returns the part that was read, or an empty one. Adds an error to `failures`, unless the backend
-/// cannot have such a part.
+/// Returns the value in `read`, or an empty value if reading failed. The error is added to
+/// `failures`, unless it only says that the backend does not support this part of the report.
 fn or_empty<T: Default>(read: Result<T, LockError>, part: &'static str, failures: &mut Failures) -> T {
     read.unwrap_or_else(|error| {
         if !matches!(error, LockError::Unsupported { .. }) {
@@ -131,7 +133,8 @@ impl Report {
             && self.dead_letters.is_empty()
     }
 
-    /// Returns one JSON object. If the lock is held, the object has all the fields of `list`.
+    /// Returns the report as one JSON object. If the lock is held, the object includes all fields
+    /// that the `list` command prints.
     fn json(&self, with_value: bool) -> String {
         let Candidate { namespace, key, .. } = &self.candidate;
         let not_held = || json!({"namespace": namespace, "key": key.as_str(), "status": "not_held"});
@@ -186,7 +189,7 @@ fn print_holder(held: &Held, output: &mut Output) -> Result<(), CliError> {
     }
     if holder.shared_by() > 1 {
         output.line(&format!(
-            "  {} calls hold it at the same time; this is the oldest",
+            "  {} calls hold it at the same time; the holder shown above is the oldest",
             holder.shared_by()
         ))?;
     }
@@ -236,7 +239,7 @@ fn print_result(result: &CachedResult, with_value: bool, output: &Output) -> Res
         (Ok(value), true) => format!("  value: {}", printable(value)),
         (Ok(_), false) => "  pass `--value` to see the value".to_owned(),
         (Err(error), true) => format!("  the value could not be stored: {}", printable(error)),
-        // The error may quote the value.
+        // The error message may quote the cached value, so it is also hidden without `--value`.
         (Err(_), false) => "  the value could not be stored; pass `--value` to see why".to_owned(),
     })?)
 }
@@ -252,7 +255,8 @@ fn result_json(result: &CachedResult, with_value: bool) -> String {
     });
     match &result.value {
         _ if !with_value => fields.to_string(),
-        // JSON has line breaks only between its tokens, so a space can replace them.
+        // Keep the output on one line. Replacing line breaks is safe, because JSON has them only
+        // between tokens, never inside a string.
         Ok(value) => with_raw_field(&fields, "value", &value.replace(['\r', '\n'], " ")),
         Err(error) => with_raw_field(&fields, "error", &json!(error).to_string()),
     }
@@ -289,8 +293,8 @@ fn success_json(success: &LastSuccess) -> Value {
     })
 }
 
-/// Counts the ticks after `success` whose period has ended, by the local clock. The current tick is
-/// not counted, because it can still succeed.
+/// Returns how many runs of the periodic job were missed since `success`, by the local clock. The
+/// current period does not count, because its run can still succeed.
 fn missed_ticks(success: &LastSuccess) -> u64 {
     let periods = millis(age(system_time(success.tick_ms))).checked_div(success.period_ms);
     periods.unwrap_or_default().saturating_sub(1)

@@ -1,4 +1,4 @@
-//! Tells the locks that are held for a long time on purpose from those that may be stuck.
+//! Distinguishes locks that are intentionally held for a long time from locks that may be stuck.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::holder::{Holder, LongHold, WaitingProcess};
 /// Why a lock is held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Status {
-    /// A call holds the lock. If that lasts, the call may be stuck.
+    /// An ordinary call holds the lock. If it has done so for a long time, it may be stuck.
     Held,
     /// A leader holds the lock, and renews it.
     Leader,
@@ -33,11 +33,14 @@ impl Status {
         if let Some(hold_at_least) = hold_at_least {
             let left = hold_at_least.saturating_sub(held_for);
             let is_kept = if holders > 1 {
-                // `remaining` may belong to another holder, so it says nothing about this one.
+                // With several holders, `remaining` may be the lease time of another holder. Check
+                // only whether the `hold_at_least` period is still running.
                 !left.is_zero()
             } else {
-                // A renewal leaves at most one ttl, so more than that proves that the call has
-                // finished. During the last ttl, a finished call looks like a running one.
+                // A running call's lease never has more than one ttl remaining. If more remains,
+                // the call has finished and `hold_at_least` has extended the lease. In the last ttl
+                // of the `hold_at_least` period, finished and running calls look the same, so
+                // assume a finished call unless the holder is a leader.
                 remaining > ttl || (!left.is_zero() && left <= ttl && !is_leader)
             };
             if is_kept {
@@ -47,8 +50,9 @@ impl Status {
         if !is_leader {
             return Self::Held;
         }
-        // A lease is renewed when at least half of its ttl is left. A new lease is exempt, because
-        // a waiter's grant has a short ttl until the first renewal.
+        // A healthy leader renews while at least half of its ttl remains, so less than a third
+        // means that it missed a renewal. A new lease is exempt: a lock that was granted to a
+        // waiter has a short ttl until its first renewal.
         if remaining < ttl / 3 && held_for > ttl / 2 {
             Self::LeaderNotRenewing
         } else {
@@ -67,10 +71,12 @@ impl Status {
     }
 }
 
-/// Returns true if `process` waits to succeed the leader `holder`. Standbys behind any other holder
-/// count as plain waiters, because that holder keeps the service from having a leader.
+/// Returns true if `holder` is a leader and `process` is waiting to become the next leader. If the
+/// holder is not a leader, the process counts as an ordinary waiter, because it is being blocked
+/// while the service has no leader.
 pub(super) fn is_standby(holder: &Holder, process: &WaitingProcess) -> bool {
-    // Redlock knows nothing about a waiting process, so assume the usual case.
+    // Redlock stores no details about waiting processes, so their owner is empty. Assume that they
+    // are standbys, like most processes that wait for a leader's lock.
     holder.is_leader() && (process.is_standby() || process.owner().is_empty())
 }
 

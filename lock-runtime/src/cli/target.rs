@@ -54,7 +54,7 @@ impl TargetArgs {
         };
         if url.starts_with("memory:") {
             return Err(CliError::Usage(
-                "the locks of memory:// are inside one process, so the CLI cannot see them; pass the URL of a server"
+                "memory:// locks exist only inside one process, so the CLI cannot see them; pass the URL of a server"
                     .to_owned(),
             ));
         }
@@ -62,7 +62,8 @@ impl TargetArgs {
         let manager = LockManager::builder()
             .url(&url)
             .namespace(named.as_deref().unwrap_or(DEFAULT_NAMESPACE))
-            // After a force-release, the former holder logs this label.
+            // If the operator force-releases a lock, its former holder logs this label to show who
+            // did it.
             .owner(format!("{}@{}", user(), host()));
         let first = manager.operator().connect().await?;
         let server = server_name::of(&url, variable);
@@ -73,9 +74,11 @@ impl TargetArgs {
 }
 
 impl Target {
-    /// Catches a mistyped namespace: fails if it does not exist but is a prefix of one that does,
-    /// such as `shop` for `shop:`. The check scans all keys, so it runs only for names that end in
-    /// a letter or digit.
+    /// Catches a namespace that was typed incompletely, such as `shop` for `shop:`. Fails if the
+    /// given namespace does not exist but is a prefix of an existing one.
+    ///
+    /// The check scans all keys, so it runs only if the name looks incomplete: if it ends in a
+    /// letter or digit instead of a separator.
     async fn check_namespace(&self) -> Result<(), CliError> {
         let named = self.named.as_deref();
         let Some(named) = named.filter(|name| name.ends_with(char::is_alphanumeric)) else {
@@ -101,7 +104,7 @@ impl Target {
 
     fn all(&self) -> Result<Box<dyn AllNamespaces>, CliError> {
         let all = self.first.0.context.capabilities.admin(None)?.all_namespaces();
-        all.ok_or_else(|| CliError::Usage("the locks at this URL cannot be inspected from another process".to_owned()))
+        all.ok_or_else(|| CliError::Usage("the locks at this URL cannot be inspected from another process; pass the URL of a Redis or PostgreSQL server".to_owned()))
     }
 
     pub(super) async fn namespaces(&self) -> Result<BTreeSet<String>, CliError> {
@@ -119,9 +122,10 @@ impl Target {
     /// Scans the server, and calls `visit` for each held lock whose key starts with `prefix`. The
     /// first locks are visited before the scan has finished.
     ///
-    /// If a namespace is not found in the first `FIRST_KEYS` keys, its locks are visited last. But
-    /// if it is nested in a namespace that was found there, as `a:b:` is in `a:`, its locks are
-    /// reported under the outer namespace.
+    /// Namespaces are discovered during the scan. If a namespace does not appear in the first
+    /// `FIRST_KEYS` keys, a second scan visits its locks at the end. The exception is a namespace
+    /// nested in one that did appear, such as `a:b:` in `a:`: its locks are reported as locks of
+    /// the outer namespace.
     pub(super) async fn visit_held(
         &self,
         prefix: &str,
@@ -166,8 +170,8 @@ impl Target {
                 locks.visit(page.names, &found).await?;
             }
         }
-        // Report errors only for namespaces that the scan found. The default namespace is always
-        // tried, and the user may lack permission for it.
+        // Report errors only for namespaces that the scan found. The default namespace is read even
+        // if it was not found, and the database user may have no permission for it.
         let failure = locks
             .failures
             .into_iter()
@@ -192,7 +196,8 @@ impl Target {
         }
     }
 
-    /// Returns the locks that `key` may mean. The key may include the namespace prefix.
+    /// Returns every lock that `key` could refer to: `key` within each namespace, and `key` as a
+    /// full name if it already starts with a namespace.
     pub(super) async fn candidates(&self, key: &str) -> Result<Vec<Candidate>, CliError> {
         let used = self.namespaces().await?;
         let namespaces = match self.named {
@@ -222,13 +227,14 @@ impl Target {
     }
 }
 
-/// A lock that the operator's key may mean.
+/// A namespace and key that the key on the command line could refer to.
 pub(super) struct Candidate {
     pub(super) locks: LockManager,
     pub(super) namespace: String,
     pub(super) key: Key,
-    /// False for the default namespace if the scan did not find it. Errors in that namespace are
-    /// ignored, because the user may lack access to it.
+    /// True if the operator specified this namespace or the scan found it. Otherwise it is the
+    /// default namespace, which is tried just in case. Its errors are ignored, because the database
+    /// user may have no permission for it.
     pub(super) is_used: bool,
 }
 
@@ -270,8 +276,9 @@ impl<V: FnMut(Held) -> Result<(), CliError>> AllLocks<'_, V> {
     }
 }
 
-/// Adds the default namespace to `found`. A scan recognizes a namespace by its fencing tokens, so
-/// it misses a namespace that only other client libraries use.
+/// Returns `found` plus the default namespace, which a scan can miss. A scan recognizes a namespace
+/// by the fencing tokens that this library stores in it, and other lock libraries do not store
+/// them.
 fn with_default(found: &BTreeSet<String>) -> BTreeSet<String> {
     let default = [DEFAULT_NAMESPACE.to_owned()];
     found.iter().cloned().chain(default).collect()

@@ -8,12 +8,13 @@ use super::target::Target;
 use super::{CliError, Outcome};
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Moves the cursor to the beginning, and clears what is below (ECMA-48).
+/// The ANSI escape sequence that moves the cursor to the top left corner and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[J";
 
 pub(super) async fn run(target: &Target, prefix: &str, output: &mut Output) -> Result<Outcome, CliError> {
     if output.json || output.terminal_lines().is_none() {
-        let instead = "`watch` needs a terminal; use `list` for a file or a script";
+        let instead =
+            "`watch` needs a terminal and does not support `--json`; use `list` to write to a file or a script";
         return Err(CliError::Usage(instead.to_owned()));
     }
     let mut interval = tokio::time::interval(INTERVAL);
@@ -30,7 +31,7 @@ pub(super) async fn run(target: &Target, prefix: &str, output: &mut Output) -> R
     }
 }
 
-/// Returns the `most` longest-held locks, and the total number of held locks.
+/// Returns up to `most` locks, longest-held first, and the total number of held locks.
 pub(super) async fn oldest(target: &Target, prefix: &str, most: usize) -> Result<(Vec<Held>, usize), CliError> {
     let (mut oldest, mut count) = (Vec::new(), 0);
     let visited = target.visit_held(prefix, |held| {

@@ -23,17 +23,17 @@ use crate::telemetry;
 
 /// The minimum interval between warnings about cancelled bodies of the same function.
 const CANCELLED_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// A tied transaction may commit shortly after its lease has ended. It is logged only if it is
-/// still open after this long.
+/// It is normal for a transaction that is tied to a lease to commit shortly after the lease has
+/// ended. A warning is logged only if the transaction is still open this long afterwards.
 const OPEN_TIE_GRACE: Duration = Duration::from_millis(500);
 /// The minimum interval between warnings about the same tied transaction.
 const OPEN_TIE_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// The maximum number of tied transactions that are logged within that interval.
+/// The maximum number of tied transactions that get a warning within one `OPEN_TIE_LOG_INTERVAL`.
 const MAX_LOGGED_TIES: usize = 100;
 
 /// The state that all clones of a manager and its leases share.
-// Each call writes the `Arc`'s reference count. The alignment keeps that count on a different cache
-// line from the fields, which other threads read.
+// Every lock call updates the reference count of the `Arc` around this struct. The alignment keeps
+// that count on its own cache line, so the updates do not slow down threads that read the fields.
 #[repr(align(64))]
 pub(crate) struct ManagerContext {
     pub(crate) backend: Arc<dyn Backend>,
@@ -58,7 +58,8 @@ pub(crate) struct ManagerContext {
     differing_permits: Mutex<LogThrottle>,
     /// For each function, the earliest time of the next warning that its body was cancelled.
     cancelled_bodies: Mutex<HashMap<&'static str, BootInstant>>,
-    /// When each open tied transaction was logged, by the owner token of its lease.
+    /// When the last warning about each open tied transaction was logged. The map key is the owner
+    /// token of the transaction's lease.
     logged_ties: Mutex<HashMap<String, BootInstant>>,
     /// Cancelled when a shutdown begins.
     pub(crate) shutdown_started: CancellationToken,
@@ -105,8 +106,8 @@ impl ManagerContext {
         }
     }
 
-    /// Returns true if `caller` may no longer acquire locks because of a shutdown. Must be cheap:
-    /// each call checks it several times.
+    /// Returns true if a shutdown forbids new acquires by this kind of caller. Keep this cheap:
+    /// every lock call checks it several times.
     pub(crate) fn is_closed_to(&self, caller: Caller) -> bool {
         match caller {
             Caller::Outside => self.held_leases.is_closed(),
@@ -145,7 +146,8 @@ impl ManagerContext {
         is_due
     }
 
-    /// Returns true if a call that `tie` blocks should log a warning.
+    /// Returns true if a warning should be logged that the open transaction `tie` is blocking a
+    /// lock call. The warnings are rate-limited.
     pub(crate) fn must_report_tie(&self, now: BootInstant, tie: &OpenTie) -> bool {
         if tie.overdue < OPEN_TIE_GRACE {
             return false;
@@ -175,7 +177,7 @@ impl ManagerContext {
     }
 }
 
-/// Returns `host:process`.
+/// Returns the default owner label, `<host name>:<process id>`.
 pub(crate) fn default_owner() -> String {
     format!("{}:{}", host(), std::process::id())
 }

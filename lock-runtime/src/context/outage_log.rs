@@ -15,8 +15,8 @@ use crate::telemetry::{Telemetry, millis, shown};
 
 /// The initial and the maximum interval between two events about the same problem.
 const LOG_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
-/// The longest time for which rate limiting may delay the first log event of an outage that begins
-/// soon after the previous one.
+/// If a new outage begins soon after the previous one, rate limiting delays its first log event by
+/// at most this long.
 const MAX_DELAY_AFTER_OUTAGE: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
@@ -26,7 +26,7 @@ pub(crate) struct Outage {
     failing: [AtomicUsize; 3],
     /// Whether an operation has failed since the end of the last outage.
     has_failures: AtomicBool,
-    /// Nothing is logged while this mutex is held.
+    /// Do not log while holding this mutex.
     state: Mutex<OutageState>,
 }
 
@@ -121,14 +121,15 @@ impl ManagerContext {
         };
         if let Some(since) = since {
             let (lasted_ms, held_leases) = (millis(now.since(since)), self.held_leases.len());
-            // Logged as a warning, like the outage itself, so that the same subscribers get both
-            // events.
+            // Log the recovery as a warning too, so that a log filter that shows the outage also
+            // shows its end.
             telemetry.in_subscriber(|| warn!(lasted_ms, held_leases, "the lock backend is available again"));
         }
     }
 }
 
-/// While this guard exists, one operation counts as failing.
+/// Counts one operation as failing until it is dropped. An outage does not end while any of these
+/// guards exists.
 pub(crate) struct FailureGuard {
     context: Arc<ManagerContext>,
     operation: FailingOperation,
@@ -153,8 +154,10 @@ impl Drop for FailureGuard {
     }
 }
 
-/// Rate-limits the log events about a persistent problem, with growing intervals. The field holds
-/// the earliest time of the next event and the current interval. It is `None` before the first
+/// Rate-limits the log events about a persistent problem. The interval doubles after each event, up
+/// to a maximum.
+///
+/// The field is `(earliest time of the next event, current interval)`, or `None` before the first
 /// event.
 #[derive(Debug, Default)]
 pub(crate) struct LogThrottle(Option<(BootInstant, Duration)>);

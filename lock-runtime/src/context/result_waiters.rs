@@ -1,5 +1,5 @@
-//! The `once` calls that wait for a cached result. When one of them reads the result from the
-//! backend, they all return it.
+//! Shares a cached result among the `once` calls of this process that wait for it. When one call
+//! reads the result from the backend, the others return it too.
 
 use std::collections::HashMap;
 
@@ -9,7 +9,7 @@ use crate::mutex::Mutex;
 
 #[derive(Default)]
 pub(crate) struct ResultWaiters {
-    /// No task is woken while this mutex is held.
+    /// Do not wake tasks while holding this mutex.
     state: Mutex<State>,
 }
 
@@ -32,9 +32,11 @@ struct Found {
     read: Read,
 }
 
-/// Records when a read of a cached result began, as the number of calls that had subscribed by
-/// then. A call that subscribed later ignores what this read returns, because `forget` may have
-/// deleted the result before that call began.
+/// The logical time at which a backend read of a cached result began: the number of calls that had
+/// subscribed by then.
+///
+/// A call ignores the result of a read that began before the call subscribed. That result may be
+/// stale, because `forget` may have deleted it in between.
 #[derive(Default, Clone, Copy, PartialEq, PartialOrd)]
 pub(crate) struct Read(u64);
 
@@ -101,7 +103,8 @@ impl ResultWaiter<'_> {
             let record = found.map(|found| found.record.clone()).ok();
             match record {
                 Some(record) => record,
-                // The subscription has ended.
+                // The `ResultWaiter` was dropped and the channel is closed, so no result can
+                // arrive.
                 None => std::future::pending().await,
             }
         }

@@ -27,9 +27,9 @@ impl LockRequest {
     /// several parts of a service need to know whether this replica is the leader. To run a single
     /// future on the leader, use [`lead`](Self::lead).
     ///
-    /// The campaign waits without a limit, also while the backend is unavailable, and starts again
-    /// after the lease is lost. It ends with [`Leadership::resign`], when the last clone of the
-    /// [`Leadership`] is dropped, or with a shutdown.
+    /// The campaign waits for the lock indefinitely, even while the backend is unavailable, and
+    /// starts again after the lease is lost. It ends when [`Leadership::resign`] is called, the
+    /// last clone of the [`Leadership`] is dropped, or the manager shuts down.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -45,8 +45,9 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// - [`LockError::InvalidOption`] with [`wait`](Self::wait) or
-    ///   [`continue_when_lost`](Self::continue_when_lost), which have no meaning here.
+    /// - [`LockError::InvalidOption`] if [`wait`](Self::wait) or
+    ///   [`continue_when_lost`](Self::continue_when_lost) is set. They do not apply to leader
+    ///   election.
     /// - [`LockError::InvalidKey`], [`LockError::InvalidOption`], [`LockError::Unsupported`] and
     ///   [`LockError::ShutDown`], as for [`acquire`](Self::acquire).
     ///
@@ -95,9 +96,9 @@ pub struct Leadership {
 impl Leadership {
     /// Returns true if this replica is the leader now. Sends no request.
     ///
-    /// The result is false from the lease's local deadline on, even if the backend does not reply
-    /// or this process was paused. It can change a moment later, so protect writes with the
-    /// [fencing token](Lease::fence).
+    /// Returns false as soon as the lease has expired by the local clock, even if the backend does
+    /// not reply or this process was paused. Leadership can be lost right after this method returns
+    /// true, so protect writes with the [fencing token](Lease::fence).
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.lease().is_some()
@@ -117,8 +118,8 @@ impl Leadership {
     /// the method returns `true` twice in a row, and [`lease`](Self::lease) has a larger fencing
     /// token.
     ///
-    /// After a resignation or a shutdown has been reported, nothing changes any more, and the
-    /// future never completes.
+    /// A resignation or a shutdown is final. Once this method has reported the resulting loss of
+    /// leadership, further calls never complete.
     ///
     /// # Cancel safety
     ///
@@ -178,7 +179,8 @@ impl fmt::Debug for Leadership {
     }
 }
 
-/// Counts only the clones of a [`Leadership`], and not the background task.
+/// Resigns when the last clone of a [`Leadership`] is dropped. `Campaign` cannot do that in its own
+/// `Drop`, because the background task also keeps it alive.
 struct ResignOnDrop(Arc<Campaign>);
 
 impl Drop for ResignOnDrop {
@@ -190,8 +192,8 @@ impl Drop for ResignOnDrop {
 /// The state that the background task shares with the clones of a [`Leadership`].
 struct Campaign {
     context: Arc<ManagerContext>,
-    /// Holds the lock. The handle is here and not in the task, so that `resign` can release it
-    /// directly.
+    /// The lease handle while this replica holds the lock. It is stored here instead of in the
+    /// background task, so that `resign` can release the lock directly.
     handle: Mutex<Option<LeaseHandle>>,
     /// Notified when `handle` changes.
     changed: Notify,

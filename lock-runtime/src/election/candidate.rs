@@ -52,8 +52,9 @@ impl Candidate {
         self.keys.first()
     }
 
-    /// Acquires the lock. Keeps retrying if the login is refused or a permission is missing, so
-    /// that this replica recovers without a restart once that is fixed. Cancel safe.
+    /// Acquires the lock, and retries for as long as the backend is unavailable. That includes a
+    /// refused login or a missing permission, so this replica recovers without a restart once an
+    /// operator fixes the problem. Cancel safe.
     pub(super) async fn acquire(&mut self, options: &CallOptions) -> Result<LeaseHandle, LockError> {
         loop {
             match self.manager.acquire(self.keys.clone(), options).await {

@@ -18,8 +18,9 @@ impl LockRequest {
     /// fencing token. When `work` finishes, `lead` returns its output, and another replica becomes
     /// the leader.
     ///
-    /// Because `work` is dropped, its code after a loop does not run when the leadership ends. Do
-    /// not keep an "I am the leader" flag in `work`; [`campaign`](Self::campaign) provides one.
+    /// When the leadership is lost, the future of `work` is dropped at its current `await`, so
+    /// cleanup code at its end does not run. An "I am the leader" flag set by `work` would
+    /// therefore stay set; use [`campaign`](Self::campaign) if you need such a flag.
     ///
     /// ```
     /// # async fn project(_lease: &lock_runtime::Lease) {}
@@ -41,14 +42,15 @@ impl LockRequest {
     /// - [`LockError::ShutDown`] as soon as [`shutdown`](crate::LockManager::shutdown) begins. A
     ///   leader gets no grace period, because its work may never finish. The future of `work` is
     ///   dropped, and the next replica takes over immediately.
-    /// - [`LockError::InvalidOption`] with [`wait`](Self::wait) or
-    ///   [`continue_when_lost`](Self::continue_when_lost), which have no meaning here.
+    /// - [`LockError::InvalidOption`] if [`wait`](Self::wait) or
+    ///   [`continue_when_lost`](Self::continue_when_lost) is set. They do not apply to leader
+    ///   election.
     /// - Any error of [`acquire`](Self::acquire) that waiting cannot fix, which is returned
     ///   immediately.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, first the future of `work` is dropped, then the lock is released.
+    /// Dropping the returned future first drops the future of `work`, and then releases the lock.
     pub async fn lead<F: Future>(self, mut work: impl FnMut(Lease) -> F) -> Result<F::Output, LockError> {
         let (manager, keys, options) = self.without_result()?;
         let options = options.lead(keys.first())?;

@@ -1,9 +1,10 @@
 //! `every`: periodic jobs that succeed once per tick, on any one replica.
 //!
-//! The server stores the last tick that succeeded. Each replica sleeps until the next tick, and
-//! then tries the lock. The replica that gets the lock reads the record again, runs the job, and
-//! records the success before it releases the lock. The other replicas poll until they see that
-//! record, and take over if the lock becomes free without one.
+//! A tick is a time at which the job is due. The server stores the last tick that succeeded. Each
+//! replica sleeps until the next tick, and then tries to acquire the lock. The replica that gets it
+//! checks that the tick has still not succeeded, runs the job, and records the success before it
+//! releases the lock. The other replicas poll until they see that success, and run the job
+//! themselves if the lock becomes free before then.
 
 use std::fmt::Display;
 use std::future::{Future, poll_fn};
@@ -29,17 +30,19 @@ use crate::options::{CallOptions, Caller, MAX_DURATION, OnLost};
 use crate::request::LockRequest;
 use crate::telemetry::{self, millis};
 
-/// The limits of the interval at which a replica polls while another replica runs the job.
+/// The minimum and maximum interval at which a replica polls while another replica runs the job.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
-/// How long a replica polls for the lock before it joins the wait queue. Polling comes first,
-/// because a killed waiter blocks the wait queue for longer than a short period. The wait queue
-/// prevents starvation if other calls keep the lock busy.
+/// How long a replica polls for the lock before it joins the lock's wait queue.
+///
+/// It polls first, because a process that is killed in the wait queue blocks the waiters behind it,
+/// which could make a frequent job miss ticks. It joins the queue eventually, because polling alone
+/// may never get a lock that other calls keep busy.
 const MAX_POLLING: Duration = Duration::from_secs(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// A sleeping replica reads the server's clock again after this long, because clocks drift.
 const MAX_SLEEP: Duration = Duration::from_secs(60);
-/// The server keeps the last success for two periods plus this long, so that operators can see when
-/// a job stopped.
+/// The server keeps the record of the last successful run for two periods plus this duration, so
+/// that operators can see when a job stopped running.
 const RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 impl LockRequest {
@@ -58,26 +61,29 @@ impl LockRequest {
     /// # }
     /// ```
     ///
-    /// - The current tick runs at the start, unless it has succeeded already. Older ticks are left
-    ///   out, and so are ticks that pass during a long run or an outage.
+    /// - When `every` starts, it runs the most recent tick, unless that tick has already succeeded.
+    ///   Older ticks are skipped, and so are ticks that pass during a long run or an outage.
     /// - Runs never overlap, and no tick runs after a later one has succeeded. A run holds the lock
     ///   as the body of [`run`](Self::run) does, and is dropped if the lease is lost.
     /// - After an `Err`, a panic, a lost lease or a crash, some replica retries with backoff until
     ///   the next tick is due. Failures are logged as warnings.
-    /// - A crash after the end of a run, but before the success is recorded, repeats that run.
+    /// - If a replica crashes after a run but before it has recorded the success, the run is
+    ///   repeated.
     /// - A shutdown starts no new run, and gives the current run its grace period.
     ///
-    /// A crashed run is noticed after one ttl, so choose a period of at least three times the ttl
-    /// if no tick may be left out. [`guide::periodic_jobs`](crate::guide::periodic_jobs) has more.
+    /// The lock of a crashed replica stays held for up to one ttl. If no tick may be skipped,
+    /// choose a period of at least three times the ttl, so that another replica has time to retry.
+    /// See [`guide::periodic_jobs`](crate::guide::periodic_jobs) for details.
     ///
     /// # Errors
     ///
     /// These errors are returned before `job` is called. An outage is not an error.
     ///
     /// - [`LockError::InvalidOption`] if `period` is zero, over 100 years, or not a whole number of
-    ///   milliseconds. Also with several keys, and with [`wait`](Self::wait),
-    ///   [`shared`](Self::shared), [`permits`](Self::permits), [`reentrant`](Self::reentrant),
-    ///   [`hold_at_least`](Self::hold_at_least) or
+    ///   milliseconds.
+    /// - [`LockError::InvalidOption`] if the request has several keys, or sets
+    ///   [`wait`](Self::wait), [`shared`](Self::shared), [`permits`](Self::permits),
+    ///   [`reentrant`](Self::reentrant), [`hold_at_least`](Self::hold_at_least) or
     ///   [`continue_when_lost`](Self::continue_when_lost).
     /// - [`LockError::Unsupported`] with Redlock, which has no single clock.
     /// - Any error of [`acquire`](Self::acquire) that waiting cannot fix.
@@ -98,10 +104,11 @@ impl LockRequest {
                 None | Some(Err(LockError::ShutDown { .. })) => return Ok(()),
                 Some(next) => next?,
             };
-            // Declared before the run, so that the run is dropped before the lock is released.
+            // Declare `handle` before `body`. If this future is dropped, the job is then cancelled
+            // before the lock is released.
             let mut handle = Some(handle);
-            // The outcome is kept here, so that a success counts even if the lease has just
-            // expired.
+            // Store the job's result outside `body`. `run_while_held` discards the body's output if
+            // the lease has just expired, but a successful run must still be recorded.
             let mut outcome = None;
             let lost = {
                 let body = pin!(async {
@@ -154,10 +161,10 @@ struct Schedule {
     /// The key with the namespace.
     key: Key,
     period: Duration,
-    /// The last tick that was due.
+    /// The most recent tick that this replica found due. It preserves `noticed` across retries.
     tick: Option<Tick>,
-    /// When this replica began to find the lock held. `None` if the last attempt got the lock, or
-    /// if no tick is due.
+    /// When this replica started polling for the lock. Reset to `None` when it gets the lock, or
+    /// when no tick is due.
     polling_since: Option<BootInstant>,
     clock_warnings: LogThrottle,
 }
@@ -167,7 +174,9 @@ impl Schedule {
         let (manager, keys, options) = request.without_result()?;
         let options = options.periodic(&keys)?;
         if period.is_zero() || period > MAX_DURATION || period != Duration::from_millis(millis(period)) {
-            let reason = format!("{period:?} cannot be used; write whole milliseconds, from 1 ms to 100 years");
+            let reason = format!(
+                "{period:?} cannot be used; the period must be a whole number of milliseconds between 1 ms and 100 years"
+            );
             return Err(LockError::invalid_option(Some(keys.first()), "period", reason));
         }
         let candidate = Candidate::new(manager, keys, &options)?;
@@ -195,7 +204,8 @@ impl Schedule {
 
     /// Waits until a tick is due and this replica holds the lock. Cancel safe.
     async fn next_run(&mut self) -> Result<(LeaseHandle, Tick), LockError> {
-        // After a shutdown every sleep returns at once, so the loop would never yield.
+        // Check for a shutdown on each iteration. After a shutdown, `sleep` returns immediately, so
+        // the loop would otherwise spin without yielding.
         while !self.candidate.context().is_closed_to(Caller::Outside) {
             match self.try_start().await {
                 Ok(Ok(run)) => return Ok(run),
@@ -207,7 +217,8 @@ impl Schedule {
         Err(LockError::ShutDown { key: None })
     }
 
-    /// Acquires the lock if a tick is due. The inner error is the delay before the next attempt.
+    /// Acquires the lock if a tick is due. Returns `Ok(Err(delay))` if no tick is due or the lock
+    /// is held; try again after `delay`.
     async fn try_start(&mut self) -> Result<Result<(LeaseHandle, Tick), Duration>, LockError> {
         if let Next::Sleep(delay) = self.read().await? {
             self.polling_since = None;
@@ -225,7 +236,8 @@ impl Schedule {
             acquired => acquired?,
         };
         self.polling_since = None;
-        // Read again under the lock, because the previous holder may have just succeeded.
+        // Check the schedule again under the lock, because the previous holder may have just
+        // completed this tick.
         let not_run = match self.read().await {
             Ok(Next::Run(tick)) => return Ok(Ok((handle, tick))),
             Ok(Next::Sleep(delay)) => Ok(Err(delay)),
@@ -275,8 +287,8 @@ impl Schedule {
                 deadline,
                 handle.take(),
             );
-            // Spawned, so that dropping the caller does not lose the success. The task is only
-            // cancelled at the end of a shutdown.
+            // Store the success in a background task, so that it is recorded even if the `every`
+            // future is dropped. Only the end of a shutdown cancels that task.
             let Ok(Err(failure)) = unconstrained(self.candidate.background.spawn(recording)).await else {
                 return;
             };
@@ -295,8 +307,8 @@ impl Schedule {
     async fn back_off(&mut self, tick: Tick, handle: Option<LeaseHandle>, lost: Option<LostReason>, error: &str) {
         let (context, background) = (self.candidate.context(), &self.candidate.background);
         let (now, poll_interval) = (self.now(), self.poll_interval());
-        // The delay grows with the time since the tick was due. This gives all replicas about the
-        // same exponential backoff, without a shared counter.
+        // Wait half as long as this tick has been due so far. The delays then grow exponentially
+        // and are about the same on all replicas, without a shared count of attempts.
         let delay = (now.since(tick.noticed) / 2).clamp(poll_interval, MAX_RETRY_DELAY);
         telemetry::periodic_run_failed(&self.key, context.redact_keys, tick.ms, error);
         let sleep = |delay: Duration| until_shutdown(context, background.sleep(delay.min(tick.ends.since(self.now()))));
@@ -309,7 +321,8 @@ impl Schedule {
     }
 }
 
-/// Retries the record until `deadline`, and then releases the lock of `handle`.
+/// Records `success` on the server, retrying until `deadline`. Then releases the lock, even if
+/// recording failed.
 async fn store_success(
     store: Arc<dyn ScheduleStore>,
     key: Key,

@@ -6,9 +6,9 @@
 //! Patch { note: Some(None) }    {"$ron":"{\"note\":Some(None)}"}
 //! ```
 //!
-//! The user's value is converted to a [`Value`] before it is written as RON. Without that step, RON
-//! would fail on field names such as `@type` and on newtypes in tagged enums (see the README of ron
-//! 0.12).
+//! The user's value is first converted to a [`Value`], which is then written as RON. Serializing it
+//! directly would fail for field names such as `@type` and for newtypes in tagged enums (see the
+//! README of ron 0.12).
 
 mod to_value;
 mod value;
@@ -29,7 +29,8 @@ pub(crate) type EncodingError = Box<dyn std::error::Error + Send + Sync>;
 /// round large integers.
 pub(crate) type Fields = BTreeMap<String, Box<RawValue>>;
 
-/// A pointer to [`read_back`], instantiated for the type that the value will be decoded as.
+/// A function that decodes encoded text as the user's type, so that [`encode`] can check the round
+/// trip. It is [`read_back`] for that type.
 pub(crate) type ReadBack = fn(&str) -> Result<Value, EncodingError>;
 
 /// The only field of a JSON object that wraps RON text.
@@ -39,7 +40,9 @@ const RON_FIELD: &str = "$ron";
 pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> Result<Box<RawValue>, EncodingError> {
     let checked = |text: Box<RawValue>| Ok::<_, EncodingError>((read_back(text.get())?, text));
     let as_json = || match to_raw_value(&value)? {
-        text if is_ron(text.get()) => Err(format!("its first field is named `{RON_FIELD}`").into()),
+        text if is_ron(text.get()) => {
+            Err(format!("the value's first field is named `{RON_FIELD}`, which is reserved").into())
+        }
         text => checked(text),
     };
     let as_ron = || checked(to_raw_value(&json!({ RON_FIELD: ron::to_string(&to_value(value)?)? }))?);
@@ -48,19 +51,22 @@ pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, read_back: ReadBack) -> R
         Ok((found, text)) if found == expected => return Ok(text),
         json => json,
     };
-    // The JSON round trip failed or changed the value. A change is acceptable, because some types
-    // always change, such as those with `skip_deserializing`. It is not acceptable if the whole
-    // value became null, or if it lost a part that JSON writes as `null`, such as `Some(None)` or
-    // NaN.
+    // The JSON round trip failed or changed the value, so try RON too. Some types change in every
+    // format, such as those with `skip_deserializing`, so a changed value is accepted with two
+    // exceptions:
+    // - The whole value was read back as null.
+    // - A part that JSON writes as `null`, such as `Some(None)` or NaN, was lost.
     let is_intact = |found: &Value| found.ambiguous_nulls() == expected.ambiguous_nulls() && !found.is_null();
     match (json, as_ron()) {
         (Ok((found, text)), Ok((same, _))) if found == same && is_intact(&found) => Ok(text),
         (_, Ok((found, text))) if found == expected || is_intact(&found) => Ok(text),
         (Ok((found, text)), Err(_)) if is_intact(&found) => Ok(text),
         (json, ron) => {
-            let [json, ron] =
-                [json, ron].map(|read| read.err().unwrap_or_else(|| "it changes when it is read back".into()));
-            Err(format!("as JSON: {json}; as RON: {ron}").into())
+            let [json, ron] = [json, ron].map(|read| {
+                read.err()
+                    .unwrap_or_else(|| "the value is different after deserialization".into())
+            });
+            Err(format!("storing it as JSON failed: {json}; the fallback to RON failed too: {ron}").into())
         }
     }
 }

@@ -5,7 +5,7 @@ use serde_json::Error;
 
 use super::value::Value;
 
-/// Converts `value`. Fails only if its `Serialize` implementation does.
+/// Converts `value` to a [`Value`]. Fails only if its `Serialize` implementation fails.
 pub(super) fn to_value<T: Serialize + ?Sized>(value: &T) -> Result<Value, Error> {
     value.serialize(ValueSerializer)
 }
@@ -107,7 +107,7 @@ impl Compound {
         let entries = std::iter::from_fn(|| Some(Some(parts.next()?).zip(parts.next())));
         let entries = entries
             .collect::<Option<_>>()
-            .ok_or_else(|| Error::custom("a key has no value"))?;
+            .ok_or_else(|| Error::custom("a `Serialize` implementation wrote a map key without a value"))?;
         Ok(in_variant(self.variant, Value::Map(entries)))
     }
 }

@@ -1,4 +1,4 @@
-//! A value as serde sees it, without the names of its types.
+//! [`Value`]: an in-memory form of any serializable value, without type names.
 
 use std::fmt;
 
@@ -16,8 +16,8 @@ pub enum Value {
     Unit,
     /// `None`.
     None,
-    /// A `Some` that contains `Unit`, `None` or another `Some`. Any other `Some(x)` is stored as
-    /// just `x`.
+    /// A `Some` around `Unit`, `None` or another `Value::Some`, which JSON could not tell from
+    /// `None`. Any other `Some(x)` is stored as just `x`.
     Some(Box<Value>),
     /// A `bool`.
     Bool(bool),
@@ -58,7 +58,8 @@ impl Value {
         matches!(self, Self::Unit | Self::None | Self::Some(_))
     }
 
-    /// Counts the parts that JSON writes as `null` but reads back as something else.
+    /// Counts the parts that a JSON round trip would lose because JSON writes them as `null`:
+    /// `Some(None)`, `Some(())`, NaN and infinities.
     pub(super) fn ambiguous_nulls(&self) -> usize {
         match self {
             Self::Some(inner) => 1 + inner.ambiguous_nulls(),
@@ -198,8 +199,8 @@ impl<'de> Deserializer<'de> for Value {
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Result<V::Value, Error> {
-        // Handle serde_json's `RawValue` specially. Its `Deserialize` asks for a newtype named
-        // `$…`, but expects the one-entry map that its `Serialize` wrote.
+        // Special case for serde_json's `RawValue`: it deserializes as a newtype struct whose name
+        // starts with `$`, but its visitor expects a map with that name as the only key.
         if name.starts_with('$')
             && let Self::Map(entries) = &self
             && matches!(&entries[..], [(Self::String(field), _)] if field == name)

@@ -39,7 +39,7 @@ pub struct Gate {
 /// A fencing token was rejected, because the resource has seen a larger one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "fencing token {fence} is stale: the resource has seen {seen}, so a later holder has already written; do not write, and acquire the lock again"
+    "fencing token {fence} is stale: a later holder of the lock has already used the resource with token {seen}; do not write with this token, and acquire the lock again to get a new one"
 )]
 #[non_exhaustive]
 pub struct StaleFence {
@@ -85,8 +85,8 @@ impl Gate {
         }
     }
 
-    /// Forgets a resource that no longer exists. If the resource is recreated later, the gate
-    /// starts afresh, so it may accept a fencing token that it would have rejected before.
+    /// Forgets a resource that no longer exists. The next [`admit`](Self::admit) for this name
+    /// accepts any fencing token, even one that was stale before.
     pub fn forget(&self, resource: &str) {
         self.seen.lock().remove(resource);
     }

@@ -25,7 +25,8 @@
 //! | [`migration`] | for users of Redisson, ShedLock and rslock |
 //! | [`advisory_locks`] | coming from PostgreSQL's advisory locks: when to keep them, and how to port them |
 //!
-//! All examples run as tests; the sqlx, diesel-async and croner ones run in `examples/accounts`.
+//! All code examples in the guide run as tests. Those that use sqlx, diesel-async or croner are
+//! tested in `examples/accounts`.
 
 // This import lets the guide's pages link to public items without a full path.
 use crate::*;

@@ -14,8 +14,9 @@ use crate::lease::state::LeaseInner;
 use crate::lease::timer::LeaseTimer;
 use crate::telemetry::metrics::HoldEnd;
 
-// The alignment avoids false sharing: each call writes the `Arc`'s reference count, while other
-// threads read these fields.
+// This struct lives in an `Arc`, whose reference count changes with every locked call. The
+// alignment puts the fields on a different cache line, so those writes do not slow down threads
+// that read the fields.
 #[repr(align(64))]
 pub(crate) struct ActiveLeases {
     pub(crate) context: Arc<ManagerContext>,
@@ -26,13 +27,15 @@ pub(crate) struct ActiveLeases {
 
 /// Finds the next holder of a lease among the waiters of this process.
 pub(crate) trait HandOff: Send + Sync {
-    /// Hands the lease off to the next waiter. Returns false if the caller must release it instead.
-    /// A lease with a `loss` is never handed off.
+    /// Hands the lease off to the next waiter. Returns false if there was no hand-off, in which
+    /// case the lease must be released on the server. Always returns false if `loss` is `Some`,
+    /// which means that the lease is or may be lost.
     fn hand_off(&self, lease: &LeaseInner, active_leases: &Arc<ActiveLeases>, loss: Option<LostReason>) -> bool;
 }
 
 impl Drop for ActiveLeases {
-    /// Stops the renewal task, which would otherwise run forever on the caller's runtime.
+    /// Stops the renewal task. If it was spawned on the application's runtime instead of the
+    /// background thread, it would otherwise run forever.
     fn drop(&mut self) {
         self.timer.inner.stop();
     }
@@ -58,8 +61,10 @@ impl ActiveLeases {
             let driver = renewal::run(Arc::clone(&self.timer), &self.background, &self.context);
             self.background.spawn(driver);
         }
-        // Renew at once if the backend may have lost its data. This check must come after the
-        // insert, or else both it and a concurrent `renew_all` could miss the lease.
+        // If the backend may have lost its data since the grant, renew at once to find out whether
+        // the lock still exists. Check only after the insert: `renew_all` handles the leases that
+        // are already in the timer, so a data loss between an earlier check and the insert would go
+        // unnoticed.
         if self.timer.may_be_lost(lease) {
             lease.renew_now(self.background.clock.now());
             self.timer.update([lease]);
@@ -98,7 +103,8 @@ impl ActiveLeases {
         }
         self.timer.remove(lease);
         let lost = lease.loss();
-        // A lease that the backend may have lost is not handed off.
+        // If the backend may have lost its data, the lock may be gone. Pass that to `hand_off` as a
+        // loss, so that no waiter receives this lease.
         let loss = lost.or_else(|| self.timer.may_be_lost(lease).then_some(LostReason::Missing));
         let pending = if let Some(storing) = release::start_with_result(lease, &self.background, lost) {
             storing
@@ -109,7 +115,7 @@ impl ActiveLeases {
         };
         lease.release_started();
         lease.metrics.released(|| lease.held_until_release(), end, lost);
-        // Log last, because the tracing subscriber may panic.
+        // Log last, so that a panic in the tracing subscriber cannot prevent the release.
         lease
             .telemetry
             .released(lease.key(), || lease.held_until_release(), lost);

@@ -19,9 +19,9 @@ pub(crate) struct LeaseHandle {
     lease: Lease,
     active_leases: Arc<dyn AnyActiveLeases>,
     kind: HandleKind,
-    /// If the call runs inside a `shield`, this token keeps the shielded future running from the
-    /// start of the body to the end of the call. That includes the `compensate` function, which
-    /// runs after the lease has ended.
+    /// Set when the body starts, if the call runs inside `shield(…)`. While this token exists, the
+    /// shielded future keeps running even if its caller drops it. The handle outlives the lease, so
+    /// the token also covers the `compensate` function.
     shield: Option<ShieldToken>,
 }
 
@@ -32,7 +32,7 @@ enum HandleKind {
     /// The handle of the call that acquired the lease, after its body has started.
     Running,
     Reentered,
-    /// A released handle, which is no longer counted.
+    /// A handle that was already released, and no longer keeps the lease held.
     Released,
 }
 
@@ -63,8 +63,8 @@ impl LeaseHandle {
         }
     }
 
-    /// Creates the lease for a grant and starts renewing it. If a shutdown bars `caller` from
-    /// acquiring locks, this releases the lease and returns `None`.
+    /// Creates the lease for a grant and starts renewing it. If the manager is shutting down and no
+    /// longer accepts this kind of `caller`, releases the lease and returns `None`.
     pub(crate) fn start(
         active_leases: &Arc<ActiveLeases>,
         grant: NewLease,
@@ -76,8 +76,8 @@ impl LeaseHandle {
         let lease = Arc::new(LeaseInner::new(grant, options, context, clock, telemetry));
         let handle = Self::new(Arc::clone(&lease), Arc::clone(active_leases));
         active_leases.watch(&lease);
-        // Check again for a shutdown. If one began before the call to `watch`, it did not see this
-        // lease and will not end it.
+        // A shutdown ends only the leases that `watch` has registered. If it began before the line
+        // above, it may have missed this lease, so end the lease here.
         if lease.context.is_closed_to(caller) {
             lease.mark_lost(LostReason::Shutdown);
             return None;
@@ -85,7 +85,8 @@ impl LeaseHandle {
         Some(handle)
     }
 
-    /// Returns true for the call that acquired the lease.
+    /// Returns true if this handle belongs to the call that acquired the lease. Returns false for a
+    /// re-entered call, and after the release.
     pub(crate) fn is_first(&self) -> bool {
         matches!(self.kind, HandleKind::First | HandleKind::Running)
     }
@@ -107,8 +108,9 @@ impl LeaseHandle {
         &self.lease
     }
 
-    /// Releases the lease if this is its last handle. Otherwise only caches the body's result, if
-    /// any. Returns `None` if there is nothing to wait for.
+    /// Releases the lease if this is its last handle. If other handles remain, the lock stays held,
+    /// but the body's result is still cached if the call has `once`. Returns `None` if there is
+    /// nothing to wait for.
     pub(crate) fn release(&mut self) -> Option<PendingRelease> {
         self.release_after(HoldEnd::Completed)
     }
@@ -154,8 +156,8 @@ impl Clone for LeaseHandle {
 impl Drop for LeaseHandle {
     fn drop(&mut self) {
         let is_cancelled = self.kind == HandleKind::Running && !std::thread::panicking();
-        // If the handle is not released yet, the caller was cancelled or the body panicked. The
-        // release continues in the background.
+        // After a normal return, the handle is already released and this does nothing. After a
+        // cancellation or a panic, this starts the release, which continues in the background.
         drop(self.release_after(HoldEnd::of_drop()));
         let lease = self.inner();
         let LeaseOptions {

@@ -77,8 +77,8 @@ impl Lease {
         self.inner().fence()
     }
 
-    /// Returns how much longer the lease is valid if no renewal is confirmed. Zero if it was lost
-    /// or released.
+    /// Returns the time until the lease expires, unless it is renewed first. Zero if it was lost or
+    /// released.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.inner().remaining()
@@ -111,7 +111,8 @@ impl Lease {
 
     /// Waits until the lease is lost. Never returns if the lease is released while it is valid.
     ///
-    /// A lease is lost at its deadline at the latest, even if the backend does not reply.
+    /// This also works if the backend stops replying: the lease then counts as lost when it expires
+    /// by the local clock.
     ///
     /// # Cancel safety
     ///

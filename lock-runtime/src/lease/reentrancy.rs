@@ -17,8 +17,9 @@ thread_local! {
     static HELD_LEASES: RefCell<HeldLeases> = const { RefCell::new(HeldLeases { handles: Vec::new(), tasks: Vec::new() }) };
 }
 
-/// The leases of the bodies that this thread is polling. It uses two parallel lists, because one
-/// list of pairs caused a store-forwarding stall in each poll of a body.
+/// The leases of the bodies that this thread is polling. `handles[i]` and `tasks[i]` describe the
+/// same body. A single list of pairs was slower, because it caused a CPU stall (failed store
+/// forwarding) in every poll.
 struct HeldLeases {
     handles: Vec<LeaseHandle>,
     /// The task in which each body was polled. An executor inside a body (for example a `LocalSet`)
@@ -48,15 +49,16 @@ impl HeldLeases {
 /// Returns the lease of the innermost locked body that encloses the caller. That is the body of an
 /// annotated function or of [`run`](crate::LockRequest::run).
 ///
-/// Returns `None` outside such a body. A task that a body spawns and a `compensate` call are
-/// outside too, because their futures are not nested in the body.
+/// Returns `None` outside such a body. It also returns `None` in a task that the body has spawned
+/// and in a `compensate` function, because neither runs as part of the body's future.
 #[must_use]
 pub fn current() -> Option<Lease> {
     let task = task::try_id();
     HELD_LEASES.with_borrow(|held| held.held_in(task).next().map(|handle| handle.lease().clone()))
 }
 
-/// Moves `handle` into the list of held leases, calls `poll`, and moves the handle back.
+/// Calls `poll` with the lease of `handle` visible to [`current`] and to nested locked calls. The
+/// handle is moved into `HELD_LEASES` for that time, and moved back afterwards.
 pub(crate) fn enter<T>(handle: &mut Option<LeaseHandle>, poll: impl FnOnce() -> T) -> T {
     /// A guard that moves the handle back even if `poll` panics. The call needs the handle so that
     /// it can release the lock after the body is dropped.
@@ -85,14 +87,17 @@ pub(crate) fn enter<T>(handle: &mut Option<LeaseHandle>, poll: impl FnOnce() -> 
 pub(crate) enum SurroundingLease {
     /// The lease holds everything that the call wants, so the call can re-enter it.
     Covers(LeaseHandle),
-    /// The lease holds this lock, but the call also needs other locks or exclusive access. If the
-    /// call waited, it would deadlock with its enclosing body.
+    /// The lease holds the lock with this key, but the nested call also needs other locks, or needs
+    /// this lock in an incompatible mode. If the call waited, it would deadlock with its enclosing
+    /// body.
     Overlaps(Key),
 }
 
 /// Finds the innermost enclosing lease that holds one of `keys`, ignoring the leases of other
-/// managers. The second value is [`Caller::InBody`] if there is any enclosing lease, whatever its
-/// keys.
+/// managers.
+///
+/// Also returns whether the call is nested in any locked body of this manager, whatever its keys. A
+/// shutdown still admits such nested calls during its grace period.
 pub(crate) fn find_held(
     context: &Arc<ManagerContext>,
     keys: &Keys,

@@ -40,7 +40,8 @@ impl PendingRelease {
     pub(crate) async fn wait(self) -> ReleaseOutcome {
         match self {
             Self::Done(outcome) => outcome,
-            // Opt out of tokio's cooperative budget; see `LockManager::acquire_unless`.
+            // Opt out of tokio's cooperative budget. An executor nested in a tokio task never
+            // refills the budget, so the release could stay pending forever.
             Self::Running(release) => unconstrained(release).await,
         }
     }
@@ -73,8 +74,8 @@ pub(crate) fn start_with_result(
 ) -> Option<PendingRelease> {
     let pending = lease.result.get()?;
     let (result, released) = (pending.get()?, pending.released.clone().drop_guard());
-    // While these tracker tokens exist, a shutdown waits for this release as long as it would for a
-    // running body.
+    // Count this release as a held lease too. A shutdown then gives it the whole grace period to
+    // cache the result, as it would for a running body.
     let tokens = [&lease.context.held_leases, &lease.context.releases].map(|tracker| tracker.token());
     let (releases, lease, owned) = (&lease.context.releases, Arc::clone(lease), Arc::clone(background));
     let release = async move {
@@ -123,7 +124,8 @@ pub(crate) fn start_with_result(
     None
 }
 
-/// Caches the result. Retries for up to one ttl, and keeps the lock in the meantime.
+/// Caches the result, and releases the lock in the same request if `must_release` is set. Retries
+/// for up to one ttl, and keeps the lock in the meantime. Returns whether the result was stored.
 #[cfg(feature = "once")]
 async fn store_result(
     lease: &LeaseInner,
@@ -141,8 +143,9 @@ async fn store_result(
         let release = must_release.then(|| after_release(lease));
         let stored = results.store(claim, result, release, ttl, timeout()).await;
         if stored.is_err() && lease.options.renew_every.is_some() {
-            // Renew the lock before the retry: a server that is out of memory rejects the result
-            // but accepts renewals. If the lock is lost, the retry detects it.
+            // Renew the lock so that it does not expire during the retries. This can succeed
+            // although storing failed: a server that is out of memory still accepts renewals.
+            // Ignore the reply, because the next attempt detects a lost lock.
             drop(backend.renew(&[(claim, ttl)], timeout()).await);
         }
         stored
@@ -150,9 +153,10 @@ async fn store_result(
     .await
 }
 
-/// Returns the claim to send in the release request. A leader's claim, and a claim that was held
-/// for [`LONG_HOLD`], are flagged as contended, so that the first request already checks for
-/// waiters.
+/// Returns the claim to send in the release request. Sets `is_contended` if the holder is a leader
+/// or has held the lock for at least [`LONG_HOLD`], because waiters are then likely. With that
+/// flag, the Redis backend skips the quick delete, which fails if anyone waits, and runs the
+/// release script directly.
 fn claim_to_release(lease: &LeaseInner) -> Cow<'_, Claim> {
     let mut claim = Cow::Borrowed(&lease.claim);
     if !claim.is_contended && (lease.options.is_leader || lease.held_until_release() >= LONG_HOLD) {
@@ -171,8 +175,10 @@ async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: 
     let claim = claim_to_release(lease);
     let reply = release_each(&lease.context, &claim, after_release(lease), lease.options.ttl).await;
     if let (Ok(_), Some(released)) = (&reply, &lease.hand_offs.position_released) {
-        // Wait until this process has left the backend's wait queue. Otherwise the caller's next
-        // call could find the lock granted to the process's leftover queue entry.
+        // This lease was handed off to the last waiter of this process, so the process is being
+        // removed from the server's wait queue. Wait for that removal. Until then, the server may
+        // grant the lock to the obsolete queue entry, and the application's next call would find
+        // the lock held.
         let limit = lease.clock.now().plus(background.latency.at_least(STALL_TIMEOUT.1));
         let _released_or_slow = Box::pin(background.timeout_at(limit, released.cancelled())).await;
     }
@@ -237,10 +243,12 @@ pub(crate) fn explain_loss(lease: &Arc<LeaseInner>, background: &BackgroundRunti
     });
 }
 
-/// Releases the lock a second time, because a renewal that completed after the first release may
-/// have extended its ttl.
+/// Repeats the release of a lease that was released while a renewal was in flight. With
+/// `hold_at_least`, a release leaves the lock on the server, so the late renewal may have extended
+/// it beyond that time.
 pub(crate) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) {
-    // Without `hold_at_least` the release has deleted the key, and a renewal never creates one.
+    // Without `hold_at_least` there is nothing to undo: the release has deleted the lock, and a
+    // renewal never recreates it.
     if lease.options.hold_at_least.is_none() {
         return;
     }

@@ -16,12 +16,14 @@ use crate::lease::release;
 use crate::lease::state::LeaseInner;
 use crate::lease::timer::LeaseTimer;
 
-/// The maximum number of leases per renewal request. 250 keys block Redis for about 0.5 ms.
+/// The maximum number of leases per renewal request. Renewing 250 locks blocks Redis for about 0.5
+/// ms.
 const LEASES_PER_RENEWAL: usize = 250;
 
-/// Renews the leases of `timer` until its runtime ends or the manager is shut down.
-/// [`ActiveLeases::watch`](crate::lease::active_leases::ActiveLeases::watch) starts this task for
-/// the first lease.
+/// Returns the renewal task. It renews the leases in `timer` until the manager is shut down or the
+/// background runtime ends.
+/// [`ActiveLeases::watch`](crate::lease::active_leases::ActiveLeases::watch) spawns it when the
+/// first lease is acquired.
 pub(crate) fn run(
     timer: Arc<LeaseTimer>,
     background: &Arc<BackgroundRuntime>,
@@ -37,7 +39,8 @@ pub(crate) fn run(
     async move {
         let _driver = DriverGuard(Arc::clone(&renewals.timer.inner));
         loop {
-            // Run in a separate task, so that renewals continue after a panic (Redisson#6483).
+            // Run the loop in its own task, so that it can be restarted after a panic. Otherwise
+            // one panic would stop all renewals, as in Redisson issue 6483.
             match tokio::spawn(boxed(run_loop(renewals.clone()))).await {
                 Err(error) if error.is_panic() => {
                     // Log from another task, because the tracing subscriber may have caused the
@@ -76,8 +79,8 @@ async fn run_loop(renewals: Renewals) {
     let Renewals {
         timer, clock, backend, ..
     } = &renewals;
-    // Reschedule all leases, in case this loop was restarted after a panic in the middle of a
-    // renewal.
+    // If this loop was restarted after a panic, some leases may still be marked as being renewed,
+    // and would never be renewed again. Clear that mark and reschedule them.
     let leases = timer.inner.values();
     for lease in &leases {
         lease.end_renewal();
@@ -87,8 +90,9 @@ async fn run_loop(renewals: Renewals) {
     let mut data_loss = backend.data_loss_epoch();
     while !timer.inner.is_stopped() {
         let now = clock.now();
-        // Put leases with similar request timeouts (the same power of two) into one batch, so that
-        // a lease with a short ttl does not shorten the timeout of the others.
+        // A batch uses the shortest timeout of its leases. So group the leases by timeout, with one
+        // batch per power of two. Otherwise a lease with a short ttl would shorten the timeout of
+        // all others.
         let mut batches: Vec<RenewalBatch> = Vec::new();
         for lease in timer.inner.take_due(now.plus(renewals.window)) {
             if !lease.begin_renewal(now) {
@@ -96,8 +100,8 @@ async fn run_loop(renewals: Renewals) {
                 continue;
             }
             let timeout = renewals.retry_after(&lease, now);
-            // Reschedule the lease now only if it may expire during this renewal, so that the timer
-            // notices the expiry. All other leases are rescheduled when their batch ends.
+            // The lease is normally rescheduled when its batch ends. If it may expire before that,
+            // reschedule it now, so that this loop wakes in time to report the loss.
             if lease.next_event() < now.plus(timeout * 2) {
                 timer.update([&lease]);
             }
@@ -157,7 +161,8 @@ async fn renew_batch(batch: RenewalBatch) {
         .zip(parts.iter().map(|parts| &**parts))
         .flat_map(with_ttl)
         .collect();
-    // Read the clock before sending, so that the lease never ends later locally than on the server.
+    // The new local deadline counts from `sent`. Read the clock before sending, so that this
+    // deadline is never later than the lock's expiry on the server.
     let sent = clock.now();
     let retry_after = leases.iter().map(|lease| renewals.retry_after(lease, sent)).min();
     let (Some(retry_after), Some(last_deadline)) = (retry_after, leases.iter().map(|lease| lease.deadline()).max())
@@ -176,7 +181,8 @@ async fn renew_batch(batch: RenewalBatch) {
         claims.iter().map(|_| Err(no_reply_yet())).collect(),
     );
     drop(batch);
-    // A late reply is still accepted until the deadline, because the server may only be slow.
+    // Dropping the batch has scheduled a retry. Still wait for the first request, because the
+    // server may only be slow, and a late reply can still extend the leases.
     let replies = request.await;
     if replies.iter().any(Result::is_ok) {
         apply_replies(&renewals, &leases, sent, replies);
@@ -190,7 +196,8 @@ fn no_reply_yet() -> BackendError {
     BackendError::unknown(reason)
 }
 
-/// Updates the leases from a renewal's replies, one per lock.
+/// Applies the replies of a renewal request to `leases`. There is one reply per lock, so a lease
+/// with several locks consumes several replies.
 fn apply_replies(
     renewals: &Renewals,
     leases: &[Arc<LeaseInner>],
@@ -203,21 +210,24 @@ fn apply_replies(
         let Some(reply) = first_loss(replies.by_ref().take(lease.claim.keys.all().len())) else {
             break;
         };
-        // A key of the wrong type affects only its own lease and is not a backend outage.
+        // Remember the first failure for the outage log. Ignore `WrongType`, which means that one
+        // Redis key was overwritten with another type, not that the backend is down.
         if let (None, Err(failure)) = (&failed, &reply)
             && failure.kind != BackendErrorKind::WrongType
         {
             failed = Some((lease, failure.reason.clone()));
         }
-        // Read `is_released` before applying the reply: a loss wakes the body, which may release
-        // the lease immediately.
+        // If the lock is gone although this process has not released it, log who force-released it.
+        // Check `is_released` before `apply_reply`, which wakes the body, and the body may release
+        // the lease at once.
         let is_gone = matches!(reply, Ok(Renewed::Missing | Renewed::Taken)) && !lease.is_released();
         lease.apply_reply(sent, now, reply);
         if is_gone && let Some(background) = renewals.background.upgrade() {
             release::explain_loss(lease, &background);
         }
     }
-    // Log after the loop, so that one event counts all failing leases.
+    // Log the outage only after the loop, so that the number of failing leases in the log line
+    // includes this whole batch.
     match (failed, leases.first()) {
         (Some((lease, reason)), _) => {
             let key = Some(lease.key());
@@ -228,8 +238,9 @@ fn apply_replies(
     }
 }
 
-/// Releases a lease again if it ended while it was being renewed. The renewal may have extended its
-/// locks past `hold_at_least`.
+/// Repeats the release of each lease that was released while its renewal was in flight. With
+/// `hold_at_least`, a released lock stays on the server for a while, and the renewal may have
+/// extended that time.
 fn undo_if_released(renewals: &Renewals, leases: &[Arc<LeaseInner>]) {
     if let Some(background) = renewals.background.upgrade() {
         for lease in leases.iter().filter(|lease| lease.is_released()) {
@@ -238,7 +249,8 @@ fn undo_if_released(renewals: &Renewals, leases: &[Arc<LeaseInner>]) {
     }
 }
 
-/// Combines the replies for a multi-key lease, which is lost as soon as one of its locks is lost.
+/// Returns the worst of the replies for the locks of one lease, because the lease is lost as soon
+/// as one of its locks is lost.
 fn first_loss(replies: impl Iterator<Item = BackendResult<Renewed>>) -> Option<BackendResult<Renewed>> {
     // Rank a loss above a failed request, so that a failure cannot hide a lost lock.
     let severity = |reply: &BackendResult<Renewed>| match reply {

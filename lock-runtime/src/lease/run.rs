@@ -12,13 +12,13 @@ use crate::lease::reentrancy;
 use crate::lease::release::PendingRelease;
 use crate::options::OnLost;
 
-/// Registers the task of a body, so that a loss of the lease wakes it.
+/// Records how the task that polls a body will be woken if the lease is lost.
 pub(crate) enum LossWatch {
     New,
     /// The task's waker is registered with the lease.
     Registered,
-    /// A re-entrant call waits for the loss with this future. It is boxed to keep the futures of
-    /// annotated functions small.
+    /// A re-entrant call waits for the loss with this future, because the lease stores only the
+    /// outermost call's waker. The box keeps the futures of annotated functions small.
     Waiting(BoxFuture<'static, ()>),
 }
 
@@ -44,8 +44,8 @@ pub(crate) async fn run_while_held<F: Future>(
     .await
 }
 
-/// Polls `body` once, like [`run_while_held`]. Returns `Ready(None)` if the body has finished, and
-/// `Ready(Some(_))` if the lease was lost.
+/// Performs one poll of [`run_while_held`]. Returns `Ready(None)` if the body has finished, and
+/// `Ready(Some(reason))` if the lease was lost and the body must be dropped.
 ///
 /// The body's result is written to `output`, to avoid moving a large value. `body` is a
 /// `dyn Future` so that this function is compiled only once per output type.
@@ -83,7 +83,8 @@ pub(crate) fn poll<T>(
         // Check the lease again: the body may have blocked its thread past the deadline.
         Poll::Ready(_) => {
             if let LossWatch::Registered = watch {
-                // Drop the waker, or a long-lived clone of the lease would keep the task alive.
+                // Remove this task's waker from the lease. User code may keep a clone of the
+                // `Lease`, which would otherwise keep the task's memory allocated.
                 drop(lease.body_waker.take());
             }
             let lost = lease.finish().filter(|_| aborts);
@@ -163,7 +164,7 @@ pub(crate) fn release_to_await(pending: Option<PendingRelease>, end: BodyEnd) ->
     match (pending, end) {
         // Do not wait if the lease expired, because the backend may be hanging.
         (_, BodyEnd::Lost(LostReason::Expired))
-        // The body did not run, so the caller has no reason to wait.
+        // The call failed before its body ran, so there is no release to wait for.
         | (_, BodyEnd::Refused)
         | (Some(PendingRelease::Done(_)) | None, _) => None,
         (pending, _) => pending,

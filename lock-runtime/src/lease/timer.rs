@@ -42,8 +42,9 @@ impl LeaseTimer {
 
     /// Schedules an immediate renewal of every lease, because the backend may have lost its data.
     pub(crate) fn renew_all(&self, now: BootInstant) {
-        // Store the time first, so that `may_be_lost` returns true for a lease that is inserted
-        // concurrently.
+        // Store the time before listing the leases. A lease that is inserted concurrently may be
+        // missing from the list, but then `may_be_lost` returns true for it, which also triggers a
+        // renewal.
         self.data_loss_at.store(now.as_nanos(), Ordering::SeqCst);
         let leases = self.inner.values();
         for lease in &leases {

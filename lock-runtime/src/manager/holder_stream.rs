@@ -18,9 +18,9 @@ use crate::key::Key;
 use crate::manager::LockManager;
 use crate::options::Caller;
 
-/// The held locks, from [`LockManager::holders`]. Implements [`Stream`], so it works with the
-/// combinators of the `futures` crate.
-#[must_use = "nothing is read before the first `next`"]
+/// A stream of the holders of locks, returned by [`LockManager::holders`]. It implements
+/// [`Stream`], so it works with the combinators of the `futures` crate.
+#[must_use = "this stream does nothing until you call `next`"]
 pub struct Holders {
     holders: BoxStream<'static, Result<Holder, LockError>>,
 }
@@ -32,12 +32,13 @@ impl Holders {
             if context.is_closed_to(Caller::InBody) {
                 return Err(LockError::ShutDown { key: None });
             }
-            // Start the background runtime: the backend needs it.
+            // Start the background thread if necessary, because the backend runs its own tasks
+            // there.
             manager.0.background(&Key::from(&prefix))?;
             let namespace = context.namespace.clone();
             let pages = context.capabilities.admin(None)?.list(&format!("{namespace}{prefix}"));
-            // Collect the fencing tokens once for all pages, because the manager may hold many
-            // leases.
+            // A lock that this manager holds is listed with the fencing token of its lease. Build
+            // that lookup table once, not for each page, because there may be many leases.
             let fences = Arc::new(manager.own_fences());
             let holders = pages.map_ok(move |page| {
                 let (namespace, fences) = (namespace.clone(), Arc::clone(&fences));
@@ -61,7 +62,8 @@ impl Holders {
     ///
     /// Cancel safe: no holder is missed.
     pub async fn next(&mut self) -> Option<Result<Holder, LockError>> {
-        // See `LockManager::acquire_unless` for why this is unconstrained.
+        // Opt out of tokio's cooperative budget. An executor nested in a tokio task never refills
+        // the budget, so the stream could stay pending forever.
         unconstrained(StreamExt::next(self)).await
     }
 }

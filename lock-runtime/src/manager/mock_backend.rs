@@ -29,7 +29,8 @@ pub(crate) type Reply<T> = (Duration, BackendResult<T>);
 
 pub(crate) const AT_ONCE: Duration = Duration::ZERO;
 
-/// Requests without a scripted reply time out.
+/// Answers acquires, releases and cache reads with the replies that the test has queued. If no
+/// reply is queued, the request times out.
 #[derive(Default)]
 pub(crate) struct MockBackend {
     acquires: Mutex<VecDeque<Reply<Acquired>>>,
@@ -37,12 +38,13 @@ pub(crate) struct MockBackend {
     #[cfg(feature = "once")]
     pub(crate) results: Mutex<VecDeque<Reply<Option<String>>>>,
     requests: Mutex<Vec<(Instant, Request)>>,
-    /// The number of leases and the timeout of each renewal. Every lease is extended.
+    /// For each renewal request so far, its number of locks and its timeout. Renewals always
+    /// succeed.
     pub(crate) renewed: Mutex<Vec<(usize, Duration)>>,
     pub(crate) renewed_at: Mutex<Vec<Instant>>,
-    /// The delay of a reply to a renewal.
+    /// How long the backend takes to answer a renewal.
     pub(crate) renewal_takes: Mutex<Duration>,
-    /// Incremented when the backend may have lost data.
+    /// A test increments this to tell the manager that the backend may have lost its data.
     pub(crate) data_loss: watch::Sender<u64>,
     /// How many more times the renewal task will panic.
     pub(crate) panics: AtomicUsize,
@@ -59,12 +61,12 @@ pub(crate) fn failed<T>(kind: BackendErrorKind, applied: Applied) -> BackendResu
     Err(BackendError::new(kind, applied, "as scripted"))
 }
 
-/// A request that did not reach the server.
+/// Returns the error for a request that did not reach the server.
 pub(crate) fn unsent<T>() -> BackendResult<T> {
     failed(BackendErrorKind::Transient, Applied::No)
 }
 
-/// A request whose reply was lost.
+/// Returns the error for a request whose reply was lost.
 pub(crate) fn unknown<T>() -> BackendResult<T> {
     failed(BackendErrorKind::Transient, Applied::Unknown)
 }
@@ -115,7 +117,8 @@ impl MockBackend {
     fn times(&self, began: Instant, which: impl Fn(&Request) -> bool) -> Vec<u128> {
         let request = self.requests.lock().unwrap();
         let request = request.iter().filter(|(_, request)| which(request));
-        // Rounded, because delays are calculated in floats and may be a little too long.
+        // Round down to 10 ms, because retry delays are calculated with floats and may be slightly
+        // longer than a test expects.
         request
             .map(|(at, _)| at.duration_since(began).as_millis() / 10 * 10)
             .collect()
@@ -133,7 +136,7 @@ impl MockBackend {
     }
 }
 
-/// Makes a lease of the lock `k`, which is renewed.
+/// Creates a lease on the lock `k` without an acquire request, and starts to renew it.
 pub(crate) fn lease(manager: &ManagerInner, options: &CallOptions) -> Arc<LeaseInner> {
     let lease = unwatched(manager, options);
     active_leases(manager).watch(&lease);
@@ -258,7 +261,7 @@ impl Backend for MockBackend {
     }
 
     fn data_loss_epoch(&self) -> Option<watch::Receiver<u64>> {
-        assert!(!self.takes_panic(), "the test wants it");
+        assert!(!self.takes_panic(), "deliberate panic, requested by the test");
         Some(self.data_loss.subscribe())
     }
 

@@ -59,15 +59,17 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(4);
 #[derive(Clone)]
 pub struct LockManager(pub(crate) Arc<ManagerInner>);
 
-/// Shared by all clones of a manager, but not by its leases.
+/// The state that all clones of a manager share. Leases keep only its `context`, not this struct.
 // Aligned to avoid false sharing between these fields and the `Arc`'s reference count.
 #[repr(align(64))]
 pub(crate) struct ManagerInner {
     pub(crate) context: Arc<ManagerContext>,
     clock_source: ClockSource,
-    /// The acquirer on the background thread. The first call that needs it starts the thread.
+    /// Acquires locks, and runs its tasks on the background thread. It is created, and the thread
+    /// is started, on first use.
     background: OnceLock<Acquirer>,
-    /// For tests with a paused clock or a simulated network: one acquirer per calling runtime.
+    /// Replaces `background` in tests with a paused clock or a simulated network. Each test runtime
+    /// gets its own `Acquirer`, whose tasks run on that runtime and follow its clock.
     on_caller_runtimes: Mutex<HashMap<runtime::Id, Acquirer>>,
 }
 
@@ -92,7 +94,7 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// [`LockError::AlreadyInstalled`] if there is one already.
+    /// [`LockError::AlreadyInstalled`] if a manager has already been installed.
     pub fn install(&self) -> Result<(), LockError> {
         INSTALLED.set(self.clone()).map_err(|_| LockError::AlreadyInstalled)
     }
@@ -110,7 +112,7 @@ impl LockManager {
     /// # Errors
     ///
     /// [`LockError::Unavailable`] if the backend does not reply, after 5 s at most.
-    /// [`LockError::WrongType`] if the key has another type in the backend.
+    /// [`LockError::WrongType`] if the lock's Redis key holds a data type that locks do not use.
     /// [`LockError::InvalidKey`] if the key is invalid. [`LockError::ShutDown`] after a shutdown.
     pub async fn inspect(&self, key: impl Into<Key>) -> Result<Option<Holder>, LockError> {
         let key = key.into();
@@ -138,8 +140,8 @@ impl LockManager {
     /// # }
     /// ```
     ///
-    /// With the empty namespace, unrelated string keys in the Redis database are listed too,
-    /// because they are indistinguishable from held locks.
+    /// If the manager's namespace is empty, unrelated string keys in the Redis database are listed
+    /// too, because they cannot be told apart from held locks.
     ///
     /// # Errors
     ///
@@ -149,7 +151,7 @@ impl LockManager {
         Holders::new(self.clone(), prefix.into())
     }
 
-    /// Returns the last success of the periodic job with this key.
+    /// Returns the last successful run of the periodic job `key`, or `None` if none is recorded.
     #[cfg(feature = "cli-core")]
     pub(crate) async fn last_success(&self, key: Key) -> Result<Option<crate::backend::LastSuccess>, LockError> {
         let schedules = self.0.context.capabilities.schedules(&key)?;
@@ -175,8 +177,11 @@ impl LockManager {
     }
 
     /// Deletes the lock `key`, whoever holds it, and wakes its waiters. Returns true if the lock
-    /// was held. Use it with care: the holder only notices the loss at its next renewal, and may
-    /// keep writing until then. The holder's log names this manager's owner label as the cause.
+    /// was held.
+    ///
+    /// Use it with care: the holder only notices the loss at its next renewal, and may keep writing
+    /// until then. The holder then logs who released its lock, using this manager's owner label.
+    ///
     /// With PostgreSQL, a transaction that is already tied to the lease keeps the lock held until
     /// the transaction ends.
     ///
@@ -224,13 +229,14 @@ impl LockManager {
     /// stops, because a closed manager refuses new calls. A body that never finishes delays the
     /// shutdown by the whole `grace` period.
     ///
-    /// First, new and waiting calls get [`LockError::ShutDown`]. Calls made inside a body that
-    /// holds one of this manager's locks still work, because the body may need them to finish. Then
-    /// `shutdown` waits up to `grace` for running bodies and guards. Leases that are still held
-    /// after that are lost with the reason [`Shutdown`](crate::LostReason::Shutdown).
+    /// The shutdown has three steps:
     ///
-    /// Finally, all locks are released, which takes at most 2.5 s. If the backend does not reply in
-    /// that time, a lock stays held until its ttl expires.
+    /// 1. New and waiting calls fail with [`LockError::ShutDown`]. Calls made inside a body that
+    ///    holds one of this manager's locks still work, because the body may need them to finish.
+    /// 2. It waits up to `grace` for running bodies and guards. Leases that are still held after
+    ///    that are lost with the reason [`Shutdown`](crate::LostReason::Shutdown).
+    /// 3. It releases all locks, which takes at most 2.5 s. If the backend does not reply in that
+    ///    time, a lock stays held until its ttl expires.
     ///
     /// An acquire that timed out may still reach the server and lock a key. If an acquire timed out
     /// in the last few seconds, `shutdown` waits 1.5 s for it and deletes any lock it creates. If
@@ -238,8 +244,8 @@ impl LockManager {
     ///
     /// # Panics
     ///
-    /// If the manager uses the in-process backend, and the caller is not on a tokio runtime with
-    /// timers.
+    /// If the manager uses the in-memory backend, and the caller is not on a tokio runtime with
+    /// timers enabled.
     ///
     /// # Cancel safety
     ///
@@ -249,13 +255,15 @@ impl LockManager {
     }
 
     /// Starts to acquire a lock, or joins the enclosing body's lease if the call is re-entrant.
-    /// Call this in the caller's first poll.
+    /// Call this while the calling future is being polled, because the enclosing body's lease is
+    /// visible only during a poll.
     pub(crate) fn acquire(&self, keys: impl Into<Keys>, options: &CallOptions) -> PendingAcquire {
         self.acquire_unless(keys.into(), options, Duration::ZERO, None::<Pending<LockError>>)
     }
 
-    /// Like [`acquire`](Self::acquire), but if the future `result` completes first, returns its
-    /// output as `Err`. `delay` is the time that the call has already waited.
+    /// Like [`acquire`](Self::acquire), but gives up if the future `result` completes first, and
+    /// returns its output as `Err`. A call with `once` uses this to stop waiting when a cached
+    /// result appears. `delay` is the time that the call has already waited.
     fn acquire_unless<E: From<LockError> + Send + 'static>(
         &self,
         mut keys: Keys,
@@ -291,8 +299,8 @@ impl LockManager {
         // the budget, so tokio's channels could stay pending forever.
         Box::pin(unconstrained(async move {
             if scope::is_finished() {
-                // The surrounding shield is about to drop this call. Yield, so that the call is
-                // dropped before the acquire starts.
+                // This call is inside a `shield` that was dropped and has no work left. Yield, so
+                // that the shield can cancel the call before it acquires a lock.
                 tokio::task::yield_now().await;
             }
             let acquirer = manager.acquirer(keys.first())?;
@@ -329,7 +337,7 @@ impl LockManager {
         if context.is_closed_to(Caller::InBody) {
             return Err(LockError::ShutDown { key: Some(key) });
         }
-        // Start the background runtime: the backend needs it.
+        // Start the background thread if necessary, because the backend runs its own tasks there.
         self.0.acquirer(&key)?;
         let reply = unconstrained(request(key.name())).await;
         reply.map_err(|failure| failure.into_lock_error(&key))
@@ -363,7 +371,8 @@ impl ManagerInner {
         }
     }
 
-    /// Returns the runtime for requests that outlive their caller.
+    /// Returns the runtime for background tasks, and starts it if necessary. `key` is only used in
+    /// error messages.
     pub(crate) fn background(&self, key: &Key) -> Result<Arc<BackgroundRuntime>, LockError> {
         Ok(self.acquirer(key)?.active_leases.background.clone())
     }
@@ -393,7 +402,7 @@ impl ManagerInner {
         let background = BackgroundRuntime::on_own_thread().map_err(|error| {
             LockError::backend(
                 Some(key.clone()),
-                format!("the thread that renews leases could not be started: {error}"),
+                format!("the thread that renews leases could not be started: {error}; check the process's limits on threads, open files and memory"),
                 Some(error.into()),
             )
         })?;
@@ -418,9 +427,8 @@ impl ManagerInner {
 const BODY_DROP_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a shutdown waits for the final releases. Any remaining locks expire with their ttl.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a shutdown waits for timed-out acquires that may still reach the server. After that,
-/// each background release sends one last delete request, to remove any lock that those acquires
-/// created.
+/// How long a shutdown waits for acquire requests that timed out, but may still reach the server
+/// and create a lock. After this time, it sends one last release for each of them.
 const LAST_DELETION_AFTER: Duration = Duration::from_millis(1_500);
 
 pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
@@ -436,8 +444,8 @@ pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
         // make the timeouts fire at once.
         Some(acquirer) => {
             if let Err(error) = acquirer.active_leases.background.spawn(work).await {
-                // A concurrent shutdown has stopped the thread, so it has already done all the
-                // work.
+                // The task was cancelled because a concurrent `shutdown` call stopped the
+                // background thread. That call has already released the locks.
                 tracing::debug!(%error, "the shutdown was finished by a concurrent shutdown");
             }
         }
@@ -451,10 +459,12 @@ pub(crate) async fn shutdown(manager: &Arc<ManagerInner>, grace: Duration) {
     }
 }
 
-/// Refuses new and waiting calls of the kind `caller`, as a step of the shutdown.
+/// Makes new and waiting calls fail with `ShutDown`. A shutdown does this for `Caller::Outside` at
+/// its start, and for `Caller::InBody` after the grace period.
 pub(crate) fn close_to(manager: &ManagerInner, caller: Caller) {
     let context = &manager.context;
-    // Update the state before notifying, so that a woken task sees it.
+    // Close `leases` before cancelling `notified`, so that a woken task sees that the manager is
+    // closed.
     let (leases, notified) = match caller {
         Caller::Outside => (&context.held_leases, &context.shutdown_started),
         Caller::InBody => (&context.unreleased_leases, &context.grace_over),

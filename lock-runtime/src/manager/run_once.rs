@@ -28,9 +28,8 @@ use crate::telemetry::metrics::LockMetrics;
 /// How long a call waits for its first cache read before it also starts to acquire the lock.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Encodes and decodes a body's output `R` for the cache. The macro creates the codec with the
-/// source span of the return type. If that type cannot be cached, the user then gets a single
-/// compile error that points at the type.
+/// Encodes and decodes a body's output `R` for the cache. The macro creates this value, so that a
+/// return type that cannot be cached causes a single compile error, which points at that type.
 pub struct ResultCodec<R> {
     pub(crate) is_success: fn(&R) -> bool,
     /// Encodes the value inside `Ok`.
@@ -60,8 +59,9 @@ impl From<LockError> for NotAcquired {
 
 impl LockManager {
     /// Removes the cached result for `key`, so that the next call with `once` runs its body. If
-    /// `key` belongs to a [periodic job](crate::LockRequest::every), removes its last success, so
-    /// that the current tick runs again. Returns true if something was removed.
+    /// `key` belongs to a [periodic job](crate::LockRequest::every), removes the record of its last
+    /// successful run, so that the job runs again in the current period. Returns true if something
+    /// was removed.
     ///
     /// # Errors
     ///
@@ -90,18 +90,19 @@ impl LockManager {
             let Some(remaining) = results.remaining(name, INSPECT_TIMEOUT).await? else {
                 return Ok(None);
             };
-            // Unlike `load`, this read is not dropped when the backend is slow.
+            // No lock was acquired here, but `load_after_acquire` has priority on an overloaded
+            // backend, whereas a plain `load` may be dropped.
             let record = results.load_after_acquire(name, INSPECT_TIMEOUT).await?;
             Ok(record.map(|record| CachedResult::new(&record, remaining)))
         })
         .await
     }
 
-    /// Returns the cached result, or runs `body` under the lock. The inner error means that the
-    /// lease was lost.
+    /// Returns the cached result, or runs `body` under the lock. Returns `Ok(Err(_))` if the lease
+    /// was lost while the body ran.
     ///
-    /// The lease is placed in `handle`. If the body succeeded, its result is cached when the handle
-    /// is released or dropped.
+    /// If the lock is acquired, its lease is stored in `handle`. A successful body's result is
+    /// written to the cache when that handle is released or dropped.
     pub(crate) async fn run_once<R, F: Future<Output = R>>(
         &self,
         key: Key,
@@ -122,14 +123,14 @@ impl LockManager {
         };
         let pending = lease.inner().result.get_or_init(|| Box::new(PendingResult::new(spec)));
         let outcome = run_while_held(handle, options.on_lost, body).await;
-        // Do not await below: a cancellation there would lose the body's `Ok` before it is
-        // recorded.
+        // Do not await in the rest of this function. If the call were cancelled there, the body's
+        // success would not be cached, and the next call would run the body again.
         if let Ok(output) = &outcome
             && (result_codec.is_success)(output)
         {
-            // Record a placeholder result before serializing, so that the body does not run again
-            // even if `Serialize` panics.
-            pending.set(Err("its `Serialize` or `Deserialize` panicked"));
+            // Serializing runs user code, which may panic. So first store an error as the result.
+            // After a panic, later calls get that error instead of running the body again.
+            pending.set(Err("the result's `Serialize` or `Deserialize` implementation panicked"));
             let value = (result_codec.write)(output).map_err(|error| error.to_string());
             pending.set(value.as_deref().map_err(String::as_str));
             if let Err(reason) = value {
@@ -139,8 +140,8 @@ impl LockManager {
         Ok(outcome)
     }
 
-    /// Waits for a permit to read the cache, because the number of concurrent reads is limited.
-    /// Returns the permit and how long the call waited.
+    /// Waits until the call may read the cache, because a manager limits its concurrent cache
+    /// reads. Returns a `Permit` to keep during the read, and how long the call waited.
     async fn permit_to_read(&self, key: &Key, wait: WaitLimits) -> Result<(Option<Permit>, Duration), LockError> {
         // Bypass the limit if another call is already waiting for this key's result, so that a
         // burst of calls for one key does not delay calls for other keys.
@@ -228,8 +229,8 @@ impl LockManager {
                 Err(NotAcquired::Error(error)) => return Err(error),
             };
             // Read the cache again, because the previous holder may have just succeeded. If the
-            // read fails, keep the lock while retrying. Other replicas may have skipped their
-            // calls, and rely on this call to do the work.
+            // read fails, retry it without releasing the lock: other replicas may have skipped
+            // their calls because this call holds the lock, so it must do the work.
             let (look, read) = (
                 Deadline::after(background, timeout()),
                 context.result_waiters.begin_read(),

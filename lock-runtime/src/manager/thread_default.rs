@@ -6,7 +6,8 @@ use std::rc::Rc;
 use crate::manager::LockManager;
 
 thread_local! {
-    /// The managers of this thread's guards, from oldest to newest.
+    /// The managers of this thread's live `DefaultGuard`s, oldest first. The last one is the
+    /// current default.
     static DEFAULTS: RefCell<Vec<Rc<LockManager>>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -18,9 +19,9 @@ thread_local! {
 pub struct DefaultGuard(Rc<LockManager>);
 
 impl LockManager {
-    /// Makes annotated functions on this thread use this manager, until the guard is dropped. It
-    /// takes precedence over the [installed](Self::install) manager, but not over the option
-    /// `manager`.
+    /// Makes annotated functions on this thread use this manager instead of the
+    /// [installed](Self::install) one, until the guard is dropped. Functions whose attribute sets
+    /// the option `manager` are not affected.
     ///
     /// This is for tests that run on one thread, as `#[tokio::test]` and `#[sqlx::test]` do. Each
     /// test then has its own locks. **Tasks on other threads do not see this manager**, for example

@@ -1,9 +1,10 @@
-//! Features for your own transactions, when the locks are in the same PostgreSQL database. See
+//! Ties your own PostgreSQL transaction to a lease, or enqueues a job inside that transaction. The
+//! locks must be in the same database as your data. See
 //! [`guide::transactions`](crate::guide::transactions) and
 //! [`guide::postgres`](crate::guide::postgres).
 //!
-//! Each feature is a plain SQL statement with parameters, so it works with any version of any
-//! client library.
+//! Both are plain SQL statements with parameters, so they work with any version of any client
+//! library.
 
 mod tie;
 

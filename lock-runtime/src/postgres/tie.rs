@@ -12,26 +12,27 @@ use crate::key::Key;
 use crate::lease::Lease;
 use crate::lease::reentrancy::current;
 
-/// The two parameters of the statement that ties your transaction to a lease.
+/// Lets your PostgreSQL transaction commit only if no other holder has taken over the lock. A `Tie`
+/// holds the two parameters for the statement [`Tie::SQL`].
 ///
 /// Run [`Tie::SQL`] as the first statement of the transaction. If another holder has taken over the
 /// lock, the statement fails and the transaction cannot commit. Otherwise nobody can take over the
 /// lock until the transaction ends. [`guide::transactions`](crate::guide::transactions) has the
 /// code for sqlx, tokio-postgres and diesel-async.
 #[derive(Clone)]
-#[must_use = "a tie does nothing before `Tie::SQL` runs in the transaction"]
+#[must_use = "a tie has no effect until you run `Tie::SQL` in the transaction"]
 pub struct Tie {
     locks: String,
     lease: Lease,
 }
 
 impl Tie {
-    /// The statement. `$1` is [`locks`](Self::locks) (`text`), and `$2` is [`fence`](Self::fence)
-    /// (`bigint`).
+    /// The statement that ties a transaction to the lease. Bind [`locks`](Self::locks) to `$1`
+    /// (`text`), and [`fence`](Self::fence) to `$2` (`bigint`).
     pub const SQL: &str = "SELECT distributed_lock.tie($1, $2)";
 
-    /// The SQLSTATE with which the statement fails if the lease is lost. Under `REPEATABLE READ`
-    /// and `SERIALIZABLE` it can also fail with `40001`.
+    /// The SQLSTATE with which [`Tie::SQL`] fails if the lease is lost. Under `REPEATABLE READ` and
+    /// `SERIALIZABLE`, the statement can also fail with `40001` (serialization failure).
     pub const LOST: &str = "DL001";
 
     /// Returns the tie for the lease of the enclosing locked body. Shorthand for [`current`]
@@ -45,28 +46,28 @@ impl Tie {
             LockError::invalid_option(
                 None,
                 "tie",
-                "no locked body surrounds this code; call `Tie::current()` in the annotated function and not in a spawned task, or use `guard.lease().tie()`",
+                "`Tie::current()` was called outside of a locked body; call it in the annotated function itself, not in a spawned task. With a `LockGuard`, use `guard.lease().tie()`",
             )
         };
         current().ok_or_else(outside)?.tie()
     }
 
-    /// The value for `$1`. It contains the names of the lease's locks, and any value passed to
-    /// [`with_result`](Self::with_result).
+    /// Returns the value for `$1` in [`Tie::SQL`]. It contains the names of the lease's locks, and
+    /// any value passed to [`with_result`](Self::with_result).
     #[must_use]
     pub fn locks(&self) -> &str {
         &self.locks
     }
 
-    /// The value for `$2`: the [fencing token](Lease::fence) of the lease.
+    /// Returns the value for `$2` in [`Tie::SQL`]: the [fencing token](Lease::fence) of the lease.
     #[must_use]
     pub fn fence(&self) -> i64 {
         self.lease.fence().into()
     }
 
-    /// Returns a tie whose statement also caches `value` as the result of this `once` call. Run it
-    /// right before the commit. Your changes and the result are then committed atomically, even if
-    /// the process is killed.
+    /// Returns a tie that also caches `value` as the result of a function with the option `once`.
+    /// Run [`Tie::SQL`] with the returned tie right before the commit. Your changes and the cached
+    /// result are then committed atomically, even if the process is killed.
     ///
     /// `value` is the `T` that the function returns in `Ok`. Once the transaction has committed,
     /// later calls get `value`, whatever the body returns afterwards. The statement fails if this
@@ -80,13 +81,13 @@ impl Tie {
         let invalid = |reason| LockError::invalid_option(Some(self.lease.key()), "with_result", reason);
         let Some(pending) = self.lease.inner().result.get() else {
             return Err(invalid(
-                "this call has no `once`; add that option, or pass in the `Tie` of the calling function that has it"
+                "the function that holds this lock has no `once` option, so it has no result to cache; add `once`, or, if an outer function has `once`, use that function's `Tie`"
                     .to_owned(),
             ));
         };
         let value = encode(value, pending.spec.read_back).map_err(|error| {
             invalid(format!(
-                "the value is not the function's result: it cannot be read as its type ({error}); pass what the function returns in `Ok`"
+                "the function returns `Result<T, _>`, but this value cannot be read as its type `T` ({error}); pass the value that the function returns in `Ok`"
             ))
         })?;
         let (result, result_ms) = (&*pending.spec.record(Ok(&value)), json::millis(pending.spec.ttl));

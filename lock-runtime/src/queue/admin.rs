@@ -17,10 +17,12 @@ use crate::manager::LockManager;
 /// The most dead letters that one request moves or deletes. A long script would block the server.
 const DEAD_JOBS_PER_REQUEST: u32 = 200;
 const MAX_LISTED: u32 = 1_000;
-/// How often `Queue::wait` polls the job's state, because notifications can be lost.
+/// How often `Queue::wait` polls the job's state. It polls because the notification that the job
+/// has ended can be lost.
 const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The jobs of one manager's namespace, from [`LockManager::queue`].
+/// Lists, counts, cancels and retries the jobs in a manager's namespace. Returned by
+/// [`LockManager::queue`].
 ///
 /// On Redis, no method gets slower as the queue grows. On PostgreSQL, `counts` scans all jobs.
 ///
@@ -75,8 +77,8 @@ impl Queue {
     /// limit it to about 8 MiB of arguments. So a short page is not always the last one; only an
     /// empty page means that there are no more jobs.
     ///
-    /// Jobs are sorted by time, earliest first, except for dead letters, which are sorted latest
-    /// first.
+    /// Jobs are sorted by the time that belongs to their state, such as [`Job::next_attempt_at`],
+    /// earliest first. Dead letters are sorted by [`Job::died_at`], latest first.
     ///
     /// Pages are not a consistent snapshot: if jobs finish between two requests, the next page can
     /// skip some jobs.
@@ -207,7 +209,7 @@ impl Queue {
     }
 
     /// Returns the first `limit` unfinished jobs for the lock `key`, in the order in which they
-    /// run, and the number of all unfinished jobs for it.
+    /// will run. Also returns the total number of unfinished jobs for that lock.
     #[cfg(feature = "cli-core")]
     pub(crate) async fn unfinished(&self, key: &str, limit: u32) -> Result<(Vec<Job>, u64), LockError> {
         let key = key.to_owned();
@@ -221,17 +223,17 @@ impl Queue {
         self.sweep_dead_at(self.timed_counts().await?.now, action, age).await
     }
 
-    /// Returns the counts, together with the time on the store's clock.
+    /// Returns the number of jobs in each state, and the current time on the server's clock.
     pub(crate) async fn timed_counts(&self) -> Result<JobCounts, LockError> {
         self.request(|store, timeout| store.count(timeout)).await
     }
 
-    /// Applies `action` to the dead letters that had at least this `age` at the time `now`, in Unix
-    /// milliseconds on the store's clock.
+    /// Applies `action` to the dead letters that died at least `age` before `now`, and returns
+    /// their number. `now` is in Unix milliseconds on the server's clock.
     pub(crate) async fn sweep_dead_at(&self, now: u64, action: DeadJobAction, age: Duration) -> Result<u64, LockError> {
         let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-        // Sweep only jobs that died by `until`, so that a retried job that dies again is not
-        // retried twice.
+        // Fix the cutoff before the loop. Otherwise, if `action` retries jobs, a job that dies
+        // again during the sweep would be retried a second time.
         let Some(until) = now.checked_sub(age) else {
             return Ok(0);
         };

@@ -1,4 +1,4 @@
-//! The arguments of jobs, by name.
+//! Serializes the arguments of a call into a job, and reads them back by parameter name.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -33,8 +33,10 @@ impl<T: Serialize + DeserializeOwned> Argument for T {
     }
 }
 
-/// A parameter of an annotated function. The generated code names `T` only in the constant that
-/// holds this value, so that an unstorable `T` causes one compile error instead of two.
+/// Describes how one parameter of an annotated function is stored in a job and read back.
+///
+/// The macro generates one `Parameter` constant per parameter and names `T` only there. A `T` that
+/// cannot be serialized therefore causes one compile error instead of two.
 pub struct Parameter<T> {
     name: &'static str,
     /// The parameter's names in earlier versions of the application.
@@ -72,7 +74,8 @@ impl<T> Parameter<T> {
         self
     }
 
-    /// Returns the value from the arguments of a job.
+    /// Deserializes this parameter's value from a job's `arguments`. If the job has no value for
+    /// it, returns the parameter's default, if there is one.
     ///
     /// # Errors
     ///
@@ -119,7 +122,7 @@ impl<T> Input for Parameter<T> {
     }
 }
 
-/// The arguments of a job by name.
+/// The serialized arguments of a job, keyed by parameter name.
 #[derive(Debug, Clone, Default)]
 pub struct Stored(pub(super) Fields);
 
@@ -156,7 +159,7 @@ impl Unreadable {
 #[must_use]
 pub struct Arguments(pub(super) Result<Fields, Unstorable>);
 
-/// An argument that does not survive a serialization round trip.
+/// An argument that cannot be serialized, or cannot be deserialized again afterwards.
 pub(super) struct Unstorable {
     pub(super) name: &'static str,
     pub(super) error: EncodingError,
@@ -169,7 +172,8 @@ impl Arguments {
         Self(Ok(Fields::new()))
     }
 
-    /// Adds the value of `parameter`.
+    /// Serializes `value` and adds it under the name of `parameter`. If that fails, `self` keeps
+    /// the error and ignores further arguments.
     pub fn with<T>(mut self, parameter: &Parameter<T>, value: &T) -> Self {
         if let Ok(arguments) = &mut self.0 {
             match (parameter.store)(value) {

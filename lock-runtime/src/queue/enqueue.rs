@@ -19,11 +19,12 @@ use crate::lease::reentrancy::find_held;
 use crate::manager::LockManager;
 use crate::options::CallOptions;
 
-/// If a caller never received its ticket, its job is withdrawn. That request is retried for this
-/// long.
+/// How long to keep retrying the request that withdraws a job. A job is withdrawn if its caller was
+/// cancelled or timed out before it received the ticket.
 const WITHDRAWAL_RETRY: Duration = Duration::from_secs(600);
 
-/// Returns the namespaced `key` if it has unfinished jobs. New calls must not overtake those jobs.
+/// Checks whether the lock `key` has unfinished jobs. If so, returns the key with its namespace
+/// added, and the call must be enqueued behind those jobs.
 pub(super) async fn key_with_unfinished_jobs(
     manager: &LockManager,
     mut key: Key,
@@ -34,8 +35,8 @@ pub(super) async fn key_with_unfinished_jobs(
     let resolved = context.resolve_options(options, &key)?;
     let client = JobStoreClient::new(manager, Some(&key))?;
     let (surrounding, caller) = find_held(context, &key.clone().into(), resolved.mode);
-    // Do not look for unfinished jobs if a surrounding body holds the lock, because that body may
-    // itself be one of them. Do not look either if a shutdown will reject the call.
+    // Skip the check for a nested call whose surrounding body holds the lock: that body may itself
+    // be the unfinished job. Also skip it if the manager is shutting down and will reject the call.
     if surrounding.is_some() || context.is_closed_to(caller) {
         return Ok(None);
     }
@@ -93,7 +94,8 @@ pub(super) async fn enqueue(
             |reply| reply,
         )
         .await;
-    // A request that was certainly not applied needs no withdrawal.
+    // The job must be withdrawn only if it is unknown whether the backend stored it. So a failure
+    // that certainly stored nothing counts as a reply.
     pending.has_reply = reply
         .as_ref()
         .map_or_else(|failure| failure.applied == Applied::No, |_| true);
@@ -143,7 +145,8 @@ pub(super) fn new_job(
         id: Ticket::random().0,
         group: key.as_str().to_owned(),
         payload,
-        // Use at least 1 ms: backends count whole milliseconds, and a backoff cannot double zero.
+        // Use at least 1 ms. Backends round to whole milliseconds, and a delay of zero would stay
+        // zero when it is doubled for each retry.
         delay: delay.unwrap_or(function.delay).max(Duration::from_millis(1)),
         max_attempts: function.attempts,
         limit: settings.max_calls,

@@ -12,12 +12,13 @@ use crate::key::Key;
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum JobOutcome {
-    /// The body returned `Ok`, or the compensation did.
+    /// The job's body returned `Ok`, or the lease was lost and the `compensate` function returned
+    /// `Ok`.
     Done,
     /// [`Queue::cancel`](crate::Queue::cancel) or [`Queue::purge`](crate::Queue::purge) deleted the
     /// job.
     Cancelled,
-    /// The job is a dead letter.
+    /// The job is a dead letter: it failed, and runs again only if you retry it.
     Dead {
         /// The machine-readable reason.
         cause: FailureReason,
@@ -42,9 +43,9 @@ pub enum FailureReason {
     Exhausted,
     /// For an hour, no worker had the job's function.
     UnknownFunction,
-    /// For an hour, no worker could read the job's arguments, or the payload is not a valid job.
+    /// No worker could deserialize the job's arguments for an hour, or the stored job is malformed.
     Unreadable,
-    /// For an hour, no worker had a value for each `#[state]` parameter of the function.
+    /// For an hour, no worker had all the values that the function's `#[state]` parameters need.
     MissingState,
     /// The lock cannot be acquired, and waiting does not help: for example, its key is invalid, or
     /// the key holds a value that is not a lock.
@@ -130,15 +131,17 @@ impl Job {
         &self.key
     }
 
-    /// Returns the path of the function, such as `shop::orders::ship`, or `None` if the payload
-    /// cannot be read.
+    /// Returns the path of the job's function, such as `shop::orders::ship`, or `None` if the
+    /// stored job cannot be decoded.
     #[must_use]
     pub fn function(&self) -> Option<&str> {
         self.function.as_deref()
     }
 
-    /// Returns the arguments as a JSON object keyed by name, or the whole payload if it cannot be
-    /// read. A value that JSON cannot represent exactly is written in RON:
+    /// Returns the arguments as a JSON object, keyed by parameter name. If the stored job cannot be
+    /// decoded, returns its raw text instead.
+    ///
+    /// An argument that JSON cannot represent exactly is written in [RON](https://docs.rs/ron):
     /// `{"note":{"$ron":"Some(None)"}}`.
     #[must_use]
     pub fn arguments(&self) -> &str {
@@ -169,8 +172,8 @@ impl Job {
         self.time_in_state(&[JobState::Running])
     }
 
-    /// Returns the time at which the first worker found that it cannot run the job. An hour later,
-    /// the job becomes a dead letter.
+    /// Returns the time at which a worker first found that it cannot run the job. If no other
+    /// worker can run it within an hour, the job becomes a dead letter.
     ///
     /// `None` unless the state is [`JobState::Unsupported`].
     #[must_use]
@@ -206,22 +209,22 @@ impl Job {
         self.record.max_attempts
     }
 
-    /// Returns the owner label of the worker's manager. `None` unless the state is
-    /// [`JobState::Running`].
+    /// Returns the owner label, such as `web-2:4711`, of the process that is running the job.
+    /// `None` unless the state is [`JobState::Running`].
     #[must_use]
     pub fn worker(&self) -> Option<&str> {
         self.record.worker.as_deref()
     }
 
-    /// Returns the reason why the job is a dead letter. For an unsupported job, returns the reason
-    /// why it will become one.
+    /// Returns the reason why the job is a dead letter. In the state [`JobState::Unsupported`],
+    /// returns the reason why no worker has been able to run it.
     #[must_use]
     pub fn cause(&self) -> Option<FailureReason> {
         self.record.cause.as_deref().map(FailureReason::of)
     }
 
-    /// Returns the error of the last attempt. For an unsupported job, returns the reason why the
-    /// worker could not run it.
+    /// Returns the error of the last attempt. In the state [`JobState::Unsupported`], returns a
+    /// text that explains why the worker could not run the job.
     #[must_use]
     pub fn last_error(&self) -> Option<&str> {
         self.record.error.as_deref()

@@ -20,14 +20,14 @@ use crate::key::Key;
 use crate::manager::LockManager;
 use crate::options::{CallOptions, MAX_DURATION};
 
-/// How long a worker waits for a job's lock once the job's scheduled time has come. The job
-/// occupies one of the worker's slots meanwhile.
+/// How long a worker waits for the lock of a job that is due. The wait is short, because the job
+/// counts towards the worker's concurrency meanwhile.
 const MAX_WAIT_IN_QUEUE: Duration = Duration::from_secs(1);
 
 /// One call of an annotated function, made by the user's code or by a worker.
 ///
-/// Like every [`Call`], it is declared before the body, so that the body is dropped before the lock
-/// is released.
+/// The generated code declares the `JobCall` before the body's future. Locals are dropped in
+/// reverse order, so the body is dropped before the lock is released.
 pub struct JobCall<R> {
     inner: Call<R>,
     returns: QueueReturns<R>,
@@ -42,7 +42,7 @@ pub struct JobCall<R> {
     taken: Option<Key>,
 }
 
-/// The result of [`JobCall::enter`]: what the expansion does next.
+/// The result of [`JobCall::enter`]. It tells the generated code what to do next.
 pub enum Entered<R> {
     /// The call holds the lock: run the body.
     Held,
@@ -68,7 +68,8 @@ impl<R> JobCall<R> {
         }
     }
 
-    /// Sets the manager to use instead of the installed one. Jobs always use the worker's manager.
+    /// Sets the manager to use instead of the installed one. Does nothing if a worker makes this
+    /// call, because a job always uses its worker's manager.
     pub fn manager<M: ManagerRef + ?Sized>(&mut self, manager: &M) {
         if self.job.is_none() {
             self.inner.manager(manager);
@@ -81,8 +82,8 @@ impl<R> JobCall<R> {
         self.delay = Some(delay);
     }
 
-    /// Tries to acquire the lock. If a worker runs a job whose scheduled time has come, the call
-    /// waits briefly for the lock. All other calls do not wait.
+    /// Tries to acquire the lock. Only a worker that runs a due job waits for the lock, and only
+    /// briefly. Any other call tries once.
     pub async fn enter(&mut self) -> Entered<R> {
         match Box::pin(self.try_enter()).await {
             Ok(entered) => entered,
@@ -99,8 +100,8 @@ impl<R> JobCall<R> {
         match &self.job {
             Some(job) => {
                 self.inner.manager(job.manager());
-                // Wait for the lock unless the job was started early. A job that never waited would
-                // starve on a busy lock.
+                // A job that is due waits briefly, because it could otherwise starve on a busy
+                // lock. A job that was started early, in case its lock is free, tries only once.
                 let wait = if job.lease().is_early {
                     Duration::ZERO
                 } else {
@@ -121,7 +122,7 @@ impl<R> JobCall<R> {
                 // Confirm the job lease: if it expired while we waited for the lock, another worker
                 // may have run the job.
                 if job.lease().start().await? {
-                    // The lock may have been lost while `start` was in flight.
+                    // The lock may have been lost while we waited for the reply to `start`.
                     self.inner.ensure_held()?;
                     return Ok(Entered::Held);
                 }
@@ -144,7 +145,7 @@ impl<R> JobCall<R> {
             return Err(LockError::invalid_option(
                 self.inner.requested_key(),
                 "delay",
-                format!("{delay:?} is out of bounds; write more than zero and at most 100 years"),
+                format!("{delay:?} is out of bounds; use a duration greater than zero and at most 100 years"),
             ));
         }
         Ok(())
@@ -160,16 +161,16 @@ impl<R> JobCall<R> {
         Ok(PreparedJob::of_job(key.namespace(), &job))
     }
 
-    /// Returns the key if it has unfinished jobs. The call must then be enqueued behind them, even
-    /// if the lock is free.
+    /// Returns this call's lock key if there are unfinished jobs for that lock. The call must then
+    /// be enqueued behind those jobs, even if the lock is free.
     fn key_with_unfinished_jobs(&self) -> impl Future<Output = Result<Option<Key>, LockError>> + use<R> {
         let manager = self.manager.clone().or_else(LockManager::current);
         let (key, options) = (self.inner.requested_key().cloned(), self.inner.options());
         async move {
             match manager.zip(key) {
                 Some((manager, key)) => enqueue::key_with_unfinished_jobs(&manager, key, &options).await,
-                // The call has no manager or no key. The acquire that follows will report that
-                // error.
+                // The call has no manager or no key. `try_enter` goes on to acquire the lock, which
+                // reports that error.
                 None => Ok(None),
             }
         }
@@ -186,7 +187,8 @@ impl<R> JobCall<R> {
         outcome
     }
 
-    /// Enqueues the call as a job. Returns the outcome with the ticket.
+    /// Enqueues the call as a job. Returns what the annotated function must return: a value built
+    /// from the job's ticket, or the error.
     pub async fn store(&mut self, arguments: Arguments) -> BodyOutcome<R> {
         #[cfg(feature = "postgres")]
         if prepared_job::is_wanted() {
@@ -220,8 +222,9 @@ impl<R> JobCall<R> {
         self.inner.end_or_lost(ended)
     }
 
-    /// Returns the output for a call whose body does not run. A worker gets the error through its
-    /// [`JobRun`] and ignores the output.
+    /// Returns the function's output for a call that failed with `error` before its body ran. If a
+    /// worker made the call, `error` is reported to the [`JobRun`] instead, and the output is a
+    /// placeholder that the worker ignores.
     fn refuse(&self, error: LockError) -> R {
         match &self.job {
             None => (self.returns.refused)(error),
@@ -233,7 +236,7 @@ impl<R> JobCall<R> {
     }
 }
 
-/// Lets the expansion set the key and durations on the inner call.
+/// Lets the generated code set the key and durations on the inner [`Call`].
 impl<R> Deref for JobCall<R> {
     type Target = Call<R>;
 

@@ -68,7 +68,8 @@ impl JobLeases {
         self.lease
     }
 
-    /// Records that this worker has stopped leasing jobs, so that `settle` notifies other workers.
+    /// Records that this worker has stopped leasing jobs. From now on, `settle` always notifies the
+    /// other workers, so that they pick up the next job.
     pub(super) fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
     }
@@ -85,7 +86,8 @@ impl JobLeases {
         self.finishing.load(Ordering::Acquire)
     }
 
-    /// Waits until a job whose body has succeeded frees its worker slot. Cancel safe.
+    /// Waits until a job's body has succeeded and the job no longer counts towards the worker's
+    /// concurrency, so that the worker can lease another job. Cancel safe.
     pub(super) async fn slot_freed(&self) {
         self.slot_freed.notified().await;
     }
@@ -95,7 +97,8 @@ impl JobLeases {
         self.settling.wait().await;
     }
 
-    /// Extends the leases every third of their TTL, which leaves time for two retries.
+    /// Extends the job leases every third of their TTL. If one extension fails, two thirds of the
+    /// TTL remain to try again.
     async fn heartbeat(self: Arc<Self>) {
         let clock = self.client.background().clock;
         loop {
@@ -121,7 +124,8 @@ impl JobLeases {
     /// accepted.
     async fn extend(&self, leases: Vec<(Uuid, Uuid)>) -> BackendResult<()> {
         let (sent, lease) = (leases.clone(), self.lease);
-        // Time out after two thirds of the TTL, because the job leases expire then.
+        // The heartbeat runs every third of the TTL, so the job leases have two thirds left. Wait
+        // no longer than that.
         let limits = lease * 2 / 3;
         let extended = self
             .client
@@ -142,7 +146,8 @@ impl JobLeases {
         Ok(())
     }
 
-    /// Removes the lease, unless the job has a newer one.
+    /// Stops extending the job lease with this `token`. Does nothing if this worker has since
+    /// leased the job again with another token.
     fn forget(&self, id: Uuid, token: Uuid) {
         let mut held = self.held.lock();
         if held.get(&id) == Some(&token) {
@@ -160,8 +165,10 @@ impl JobLeases {
         result: JobResult,
         has_left_slot: bool,
     ) -> oneshot::Receiver<BackendResult<SettleReply>> {
-        // Notify all workers, so that one of them polls for the next job. That is unnecessary if
-        // the job has ended for good (done or dead letter) and this worker is about to poll anyway.
+        // Storing the result may let another job run, so some worker must poll. This worker will
+        // poll anyway if the result frees one of its slots and it is not stopping. If, in addition,
+        // the job is done or dead and so needs no further run, the other workers need no
+        // notification.
         let gets_room = !has_left_slot && !self.stopping.load(Ordering::Acquire);
         let notify = !gets_room || !matches!(result, JobResult::Done | JobResult::Dead { .. });
         let (sender, receiver) = oneshot::channel();
@@ -191,12 +198,14 @@ pub(super) struct JobLease {
     /// The job's base retry delay. `drop` uses it to schedule a retry after a panic.
     delay: Duration,
     attempts_made: u32,
-    /// The job was leased before its scheduled time, because its lock may be free.
+    /// True if the job was leased before its scheduled time, because its lock may have been
+    /// released.
     pub(super) is_early: bool,
     has_succeeded: AtomicBool,
     has_left_slot: AtomicBool,
     settled: AtomicBool,
-    /// Makes a shutdown wait until the result is stored, which happens after the lock was released.
+    /// Makes the manager's shutdown wait for the job's result to be stored. Waiting for the lock's
+    /// release is not enough, because the result is stored afterwards.
     _unfinished: TaskTrackerToken,
 }
 
@@ -221,8 +230,9 @@ impl JobLease {
         Ticket(self.id)
     }
 
-    /// Tells the backend that the body is starting. From then on, an expiry of the job lease uses
-    /// up an attempt. Returns false if this worker has lost the job lease.
+    /// Tells the backend that the body is starting. If the job lease expires after this point, the
+    /// run counts as one of the job's attempts. Returns false if this worker has lost the job
+    /// lease.
     pub(super) async fn start(&self) -> Result<bool, LockError> {
         let (id, token, lease, client) = (self.id, self.token, self.leases.lease, &self.leases.client);
         let started = client.request(
@@ -234,8 +244,9 @@ impl JobLease {
     }
 
     /// Records that the body succeeded, so that the job counts as done even if its task is dropped.
-    /// If more jobs are due, also frees the job's worker slot now, before the lock is released and
-    /// the result is stored.
+    ///
+    /// If more jobs are due, the job also stops counting towards the worker's concurrency. The
+    /// worker can then lease the next job while this one releases its lock and stores its result.
     pub(super) fn record_success(&self) {
         if !self.has_succeeded.swap(true, Ordering::AcqRel) && self.leases.has_backlog() {
             self.has_left_slot.store(true, Ordering::Release);
@@ -259,8 +270,8 @@ impl JobLease {
 }
 
 impl Drop for JobLease {
-    /// Stores a result if `settle` was never called. If the thread is panicking, the job uses up an
-    /// attempt, because the panic would probably recur.
+    /// Stores a result if `settle` was never called. A panic counts as a failed attempt, because it
+    /// would probably recur and the job would otherwise be retried forever.
     fn drop(&mut self) {
         let has_left_slot = *self.has_left_slot.get_mut();
         self.leases.finishing.fetch_sub(has_left_slot.into(), Ordering::AcqRel);

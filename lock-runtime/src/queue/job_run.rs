@@ -1,9 +1,11 @@
 //! One run of a job: its input, and its result.
 //!
 //! A worker calls the annotated function itself, so that the function's other attributes apply. The
-//! worker passes the run to the function's [`JobCall`](super::job_call::JobCall) in a task-local. A
-//! nested call cannot take the run from the task-local by mistake, because the function creates its
-//! `JobCall` before any user code runs.
+//! worker passes the [`JobRun`] to the function's [`JobCall`](super::job_call::JobCall) in a
+//! task-local.
+//!
+//! A nested call cannot take the `JobRun` by mistake, because the function creates its `JobCall`
+//! before any user code runs.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -23,11 +25,11 @@ use crate::manager::LockManager;
 use crate::mutex::Mutex;
 
 tokio::task_local! {
-    /// Passes a run from the worker to the function's `JobCall`.
+    /// Passes a `JobRun` from the worker to the `JobCall` that the annotated function creates.
     static STARTING: RefCell<Option<JobRun>>;
 }
 
-/// One run of a job by a worker. Clones share it.
+/// One run of a job by a worker. All clones refer to the same run.
 #[derive(Clone)]
 pub struct JobRun(Arc<JobRunShared>);
 
@@ -90,7 +92,8 @@ impl JobRun {
         state.ok_or_else(|| Unreadable::state(self.0.function.path, std::any::type_name::<T>()))
     }
 
-    /// Awaits the annotated function's future, and passes this run to that function's `JobCall`.
+    /// Awaits `call`, the annotated function's future. Meanwhile, this `JobRun` is stored in a
+    /// task-local, from which the function's `JobCall` takes it.
     pub async fn within<F: Future>(&self, call: F) -> F::Output {
         let mut call = pin!(call);
         let mut pending_run = Some(self.clone());
@@ -100,8 +103,9 @@ impl JobRun {
             };
             STARTING.sync_scope(RefCell::new(Some(run)), || {
                 let polled = call.as_mut().poll(context);
-                // If no `JobCall` took the run, keep it for the next poll. Another attribute on the
-                // function may delay the call.
+                // If the function has not created its `JobCall` yet, offer the run again in the
+                // next poll. This happens if another attribute on the function awaits something
+                // first.
                 pending_run = STARTING.with(RefCell::take);
                 polled
             })
@@ -109,7 +113,8 @@ impl JobRun {
         .await
     }
 
-    /// Reports that this worker cannot run the call.
+    /// Reports that this worker cannot run the job, because it cannot read an argument or lacks a
+    /// `#[state]` value.
     pub fn unreadable(&self, unreadable: Unreadable) {
         self.set_report(RunReport::Unreadable(unreadable));
     }
@@ -125,7 +130,7 @@ impl JobRun {
         } else {
             let instead = output.err().map(|error| format!(" ({error})")).unwrap_or_default();
             Err(format!(
-                "the function did not run in the worker's task: an attribute or a wrapper around it returned without calling it, or moved it to another task{instead}"
+                "the function did not run in the worker's task, because another attribute or a wrapper skipped it or moved it to another task{instead}; check the function's other attributes"
             ))
         }));
     }
@@ -154,7 +159,7 @@ impl JobRun {
         self.0.lease.ticket()
     }
 
-    /// Sets the result, unless there is one already.
+    /// Records how the run ended. Only the first report is kept.
     pub(super) fn set_report(&self, report: RunReport) {
         self.0.report.lock().get_or_insert(report);
     }
@@ -167,17 +172,18 @@ impl JobRun {
 /// Converts a function's output to `Result<(), String>`. An error is formatted with `Display` if
 /// possible, otherwise with `Debug`, otherwise as its type name.
 ///
-/// The expansion calls `(&&&&Shown(&output)).result()`. The compiler then chooses the first of the
-/// four traits below that fits the type.
+/// The generated code calls `(&&&&Shown(&output)).result()`. Method resolution removes one `&` at a
+/// time, so it picks the first of the four traits below that is implemented for the output's type
+/// (autoref specialization).
 pub struct Shown<'a, R>(pub &'a R);
 
 /// Converts a `Result` whose error implements `Display`.
 pub trait ShownByDisplay {
-    /// Converts the output.
+    /// Returns `Ok(())` if the job's function returned `Ok`.
     ///
     /// # Errors
     ///
-    /// The error of the output as text.
+    /// The function's error, formatted with `Display`.
     fn result(&self) -> Result<(), String>;
 }
 
@@ -189,11 +195,11 @@ impl<T, E: Display> ShownByDisplay for &&&Shown<'_, Result<T, E>> {
 
 /// Converts a `Result` whose error implements `Debug`.
 pub trait ShownByDebug {
-    /// Converts the output.
+    /// Returns `Ok(())` if the job's function returned `Ok`.
     ///
     /// # Errors
     ///
-    /// The error of the output as text.
+    /// The function's error, formatted with `Debug`.
     fn result(&self) -> Result<(), String>;
 }
 
@@ -205,17 +211,22 @@ impl<T, E: Debug> ShownByDebug for &&Shown<'_, Result<T, E>> {
 
 /// Converts any `Result`, using the type name of its error as the text.
 pub trait ShownByType {
-    /// Converts the output.
+    /// Returns `Ok(())` if the job's function returned `Ok`.
     ///
     /// # Errors
     ///
-    /// The name of the error's type.
+    /// A text that names the type of the function's error.
     fn result(&self) -> Result<(), String>;
 }
 
 impl<T, E> ShownByType for &Shown<'_, Result<T, E>> {
     fn result(&self) -> Result<(), String> {
-        let describe = |_: &E| format!("an error of the type `{}`", std::any::type_name::<E>());
+        let describe = |_: &E| {
+            format!(
+                "the function returned an error of type `{}`",
+                std::any::type_name::<E>()
+            )
+        };
         self.0.as_ref().map(drop).map_err(describe)
     }
 }
@@ -223,11 +234,11 @@ impl<T, E> ShownByType for &Shown<'_, Result<T, E>> {
 /// The fallback for an output that is not a `Result`. Such a return type already causes a compile
 /// error, and this trait avoids a second one.
 pub trait ShownOtherwise {
-    /// Returns `Ok`.
+    /// Always returns `Ok(())`.
     ///
     /// # Errors
     ///
-    /// None.
+    /// Never fails.
     fn result(&self) -> Result<(), String>;
 }
 

@@ -34,7 +34,7 @@ pub use self::ticket::{InvalidTicket, Ticket};
 pub use self::worker::Worker;
 pub use crate::backend::job_store::{Cancellation, JobState, QueueCounts};
 
-/// The items that the expansion of `on_conflict = "queue"` uses.
+/// The items that the macro's generated code uses for `on_conflict = "queue"`.
 #[doc(hidden)]
 pub mod private {
     pub use linkme;

@@ -19,14 +19,14 @@ pub(super) enum Undecodable {
     /// A newer version of this library enqueued the job, so another worker may be able to decode
     /// it.
     Newer(String),
-    /// The payload is invalid in every version.
+    /// The payload is malformed, so no version of this library can decode it.
     Broken(String),
 }
 
 pub(super) struct Payload {
     pub(super) function: String,
     pub(super) arguments: Stored,
-    /// The values that `TracePropagation::inject` wrote.
+    /// The caller's trace context, as written by `TracePropagation::inject`.
     pub(super) trace: BTreeMap<String, String>,
 }
 

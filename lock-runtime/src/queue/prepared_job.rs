@@ -30,17 +30,17 @@ impl PreparedJob {
     /// The statement that enqueues the job. Bind [`value`](Self::value) to `$1`, as `text`.
     pub const SQL: &str = "SELECT distributed_lock.store_call($1)";
 
-    /// Prepares a job from a call that was not awaited: `PreparedJob::new(send_mail(id))`. The body
-    /// does not run, and nothing is sent.
+    /// Prepares a job from the future of an annotated function: `PreparedJob::new(send_mail(id))`,
+    /// without `.await`. The function's body does not run, and no request is sent.
     ///
-    /// Pass the annotated function itself. Any other code in `call` runs immediately, until it
-    /// first has to wait.
+    /// Pass the function's future directly. `call` is polled once, so any code that you wrap around
+    /// the function runs immediately.
     ///
     /// # Errors
     ///
-    /// - [`LockError::InvalidOption`] unless `call` makes exactly one call with
-    ///   `on_conflict = "queue"`, and waits for nothing.
-    /// - [`LockError::Unsupported`] if the URL of its manager is not `postgres://`.
+    /// - [`LockError::InvalidOption`] unless `call` calls exactly one function with
+    ///   `on_conflict = "queue"` and completes in its first poll.
+    /// - [`LockError::Unsupported`] if the URL of the function's manager is not `postgres://`.
     /// - [`LockError::NoManager`], [`LockError::InvalidKey`], [`LockError::Unstorable`] and
     ///   [`LockError::CallTooLarge`], as for every job.
     pub fn new<T: Queued, E>(call: impl Future<Output = Result<T, E>>) -> Result<Self, LockError> {
@@ -51,7 +51,7 @@ impl PreparedJob {
         prepared.unwrap_or_else(|| Err(not_one_call()))
     }
 
-    /// The value for `$1`.
+    /// Returns the encoded job, to bind to `$1` in [`PreparedJob::SQL`].
     #[must_use]
     pub fn value(&self) -> &str {
         &self.value
@@ -80,7 +80,8 @@ impl fmt::Debug for PreparedJob {
     }
 }
 
-/// Returns true if the caller is being polled by [`PreparedJob::new`].
+/// Returns true if [`PreparedJob::new`] is polling the current future. The annotated function must
+/// then prepare a job instead of acquiring its lock.
 pub(super) fn is_wanted() -> bool {
     PREPARED.try_with(|_| ()).is_ok()
 }
@@ -97,6 +98,6 @@ fn not_one_call() -> LockError {
     LockError::invalid_option(
         None,
         "on_conflict",
-        "`PreparedJob::new` takes one direct call of a function with `on_conflict = \"queue\"`",
+        "`PreparedJob::new` takes one direct call of a function with `on_conflict = \"queue\"`, but the future made no such call, made several, or waited for something else; write, for example, `PreparedJob::new(send_mail(id))`",
     )
 }

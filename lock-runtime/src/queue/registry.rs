@@ -13,7 +13,7 @@ use super::job_run::JobRun;
 use super::worker_state::WorkerState;
 use crate::error::LockError;
 
-/// The future of one run. It reports its result to its [`JobRun`].
+/// The future that runs one job. It reports the result to the job's [`JobRun`].
 pub type Running = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// An annotated function and everything a worker needs to run it.
@@ -51,15 +51,15 @@ impl Function {
     ///
     /// # Panics
     ///
-    /// Panics if `paths` contains the current path. The expansion calls this in a constant, where
-    /// the panic is a compile error.
+    /// Panics if `paths` contains the function's current path. The generated code calls this method
+    /// in a constant, so the panic is a compile error.
     #[must_use]
     pub const fn formerly(mut self, paths: &'static [&'static str]) -> Self {
         let mut index = 0;
         while index < paths.len() {
             assert!(
                 !is_same(paths[index], self.path),
-                "`formerly` names the present path of the function: list only its earlier paths"
+                "`formerly` contains the function's current path; list only its earlier paths"
             );
             index += 1;
         }
@@ -67,7 +67,8 @@ impl Function {
         self
     }
 
-    /// Checks that `arguments` and `state` supply every parameter.
+    /// Checks that every parameter of the function has a value, either in the job's `arguments` or
+    /// in the worker's `state`.
     pub(super) fn check(&self, arguments: &Stored, state: &WorkerState) -> Result<(), Unreadable> {
         self.inputs
             .iter()
@@ -83,7 +84,7 @@ impl Function {
     }
 }
 
-/// Compares strings; `==` is not `const`.
+/// Returns true if the strings are equal. `==` cannot be used in a `const fn`.
 const fn is_same(one: &str, other: &str) -> bool {
     let (one, other) = (one.as_bytes(), other.as_bytes());
     let mut index = 0;
@@ -93,7 +94,8 @@ const fn is_same(one: &str, other: &str) -> bool {
     index == one.len() && index == other.len()
 }
 
-/// A parameter that a worker can check before it runs the function.
+/// A parameter of an annotated function: a stored argument or a `#[state]`. A worker uses this
+/// trait to check that it has a value for the parameter.
 pub trait Input: Sync {
     /// Returns the type of a `#[state]` parameter, and `None` for others.
     fn state_type(&self) -> Option<StateType>;
@@ -112,12 +114,12 @@ pub fn run_by_worker<F: Future<Output = ()> + Send + 'static>(run: F) -> Running
     Box::pin(run)
 }
 
-/// A `#[state]` parameter. The generated code names `T` only in the constant that holds this value,
-/// to avoid duplicate compile errors.
+/// A `#[state]` parameter of type `&T`. The macro generates one `State` constant per parameter and
+/// names `T` only there, so that an invalid `T` causes only one compile error.
 pub struct State<T>(PhantomData<fn() -> T>);
 
-/// Describes a `#[state]` parameter of type `&T`. A `T: Sync` bound here would duplicate the
-/// compile error from `Worker::state`.
+/// Describes a `#[state]` parameter of type `&T`. There is no `T: Sync` bound, because
+/// `Worker::state` already has one, and the user would get the same compile error twice.
 #[must_use]
 pub const fn state<T: Any>() -> State<T> {
     State(PhantomData)
@@ -164,14 +166,16 @@ impl Registered {
     }
 }
 
-/// All annotated functions in the binary. The linker collects the entries from all crates.
+/// All functions with `on_conflict = "queue"` in the binary. The linker collects the entries from
+/// all crates.
 #[linkme::distributed_slice]
 pub static DISTRIBUTED_LOCK_FUNCTIONS: [Registered];
 
-/// Adds an entry to the list of functions.
+/// Adds an entry to `DISTRIBUTED_LOCK_FUNCTIONS`.
 ///
-/// Do not add a `cfg` here that names a platform unknown to the compiler. The user's crate would
-/// get a warning that only an `#[allow]` at its root can silence (rustc 1.95).
+/// This macro expands in the user's crate, so do not use a `cfg` here that names a platform unknown
+/// to the compiler. As of rustc 1.95, the user could silence the resulting warning only with an
+/// `#[allow]` at the crate root.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __submit {
@@ -211,7 +215,7 @@ impl Functions {
             }
             if let Some(repeated) = repeated_type(function.states()) {
                 return Err(invalid(format!(
-                    "`{path}` has two `#[state]` parameters of the type `{}`; a worker has one value of each type: wrap one of them in a type of its own",
+                    "`{path}` has two `#[state]` parameters of the type `{}`, but a worker has only one value per type; wrap one of the two in a newtype",
                     (repeated.name)()
                 )));
             }
@@ -219,10 +223,10 @@ impl Functions {
         Ok(Self(by_path))
     }
 
-    /// Returns a warning for each `#[state]` parameter without a value. This is not an error,
-    /// because other workers may have the value.
+    /// Returns a warning for each `#[state]` parameter for which this worker has no value. A
+    /// missing value is not an error, because other workers may be able to run the function.
     pub(super) fn missing_states<'a>(&'a self, state: &'a WorkerState) -> impl Iterator<Item = String> + 'a {
-        // Leave out the entries for former paths.
+        // Skip the entries for `formerly` paths, so that each function is reported only once.
         let functions = self.0.iter().filter(|(path, function)| **path == function.path);
         functions.flat_map(move |(path, function)| {
             let missing = function.states().filter(|input| !state.has((input.id)()));
@@ -249,7 +253,7 @@ fn same_path_text(path: &str, one: &Function, other: &Function) -> String {
     }
     let (one, other) = (one.path, other.path);
     format!(
-        "jobs enqueued under `{path}` could be for `{one}` or for `{other}`: one of them has this path, or both have `formerly = \"{path}\"`; remove `formerly` from one of them"
+        "jobs enqueued under `{path}` could be for `{one}` or for `{other}`, because both functions use that path, as their own or in `formerly`; remove it from `formerly` so that only one function uses it"
     )
 }
 

@@ -78,7 +78,7 @@ impl<T> Outcome<T> {
     note = "write `Result<(), E>` or `Result<Outcome<T>, E>` where `E: From<lock_runtime::LockError>`"
 )]
 pub trait Queueable: Sized {
-    /// Returns the error as a value of this type.
+    /// Returns `Err`, with `error` converted to the function's error type.
     fn from_lock_error(error: LockError) -> Self;
     /// Returns the value for an enqueued call.
     fn queued(ticket: Ticket) -> Self;
@@ -100,8 +100,8 @@ impl<T: Queued, E: CarriesLockError> Queueable for Result<T, E> {
     }
 }
 
-/// The functions that build the return value `R` from an error or a job's ticket, when the body
-/// does not run.
+/// What the runtime needs to know about a function's return type `R`: how to build it from a
+/// `LockError` or from a ticket when the body does not run, and whether a value is `Ok`.
 pub struct QueueReturns<R> {
     pub(super) refused: fn(LockError) -> R,
     pub(super) queued: fn(Ticket) -> R,

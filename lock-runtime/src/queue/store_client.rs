@@ -19,8 +19,8 @@ use crate::key::Key;
 use crate::manager::LockManager;
 use crate::telemetry::Telemetry;
 
-/// The timeout of a request that user code awaits. If the backend is unavailable, the call must
-/// fail within 5 s.
+/// The timeout of a job store request, including its retries. It is below 5 s, because a user's
+/// call must fail within that time if the backend is unavailable.
 pub(super) const CALLER_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone)]
@@ -58,14 +58,15 @@ impl JobStoreClient {
         &self.context.backend
     }
 
-    /// Logs the start of an outage, after a worker's request has failed.
+    /// Records that a worker's request failed. The manager logs this as a backend outage, with rate
+    /// limiting.
     pub(super) fn record_failure(&self, failure: &BackendError) {
         let now = self.background.clock.now();
         self.context
             .backend_failed(now, &Telemetry::DISABLED, None, &failure.reason);
     }
 
-    /// Logs the end of an outage.
+    /// Records that the backend replied. If that ends an outage, the manager logs the recovery.
     pub(super) fn record_reply(&self) {
         self.context
             .backend_replied(self.background.clock.now(), &Telemetry::DISABLED);
@@ -74,8 +75,8 @@ impl JobStoreClient {
     /// Retries `request` until there is a reply, a permanent failure, or a timeout. The request
     /// must be idempotent.
     ///
-    /// `read` converts the reply. With a server backend, `read` runs even if this future is
-    /// dropped.
+    /// `read` converts the reply. It runs in the background task that sends the request, so it runs
+    /// even if this future is dropped while it waits for the reply.
     pub(super) async fn request<T, R, Q>(
         &self,
         timeout: Duration,
@@ -88,22 +89,24 @@ impl JobStoreClient {
         Q: StoreRequest<T>,
     {
         let retrying = self.retry_request(timeout, request, read);
-        // Bypass tokio's cooperative budget, which is never refilled if the caller uses another
-        // executor's `block_on` in a tokio task.
+        // Opt out of tokio's cooperative budget. If the caller runs another executor's `block_on`
+        // inside a tokio task, the budget is never refilled, and this await could stay pending
+        // forever.
         unconstrained(self.background.spawn(retrying))
             .await
             .unwrap_or_else(|error| {
                 Err(BackendError {
                     kind: BackendErrorKind::Permanent,
                     applied: Applied::Unknown,
-                    reason: "the request was interrupted, because its runtime has ended or its code panicked"
+                    reason: "the job queue request was interrupted, because its background task panicked or its runtime shut down; look for an earlier panic message"
                         .to_owned(),
                     source: Some(error.into()),
                 })
             })
     }
 
-    /// Like [`request`](Self::request), but runs as a task of `tracker`.
+    /// Like [`request`](Self::request), but returns immediately. A background task, which `tracker`
+    /// tracks, sends the request and passes the reply or the final error to `read`.
     pub(super) fn request_in_background<T, Q>(
         &self,
         tracker: &TaskTracker,
@@ -153,7 +156,7 @@ impl JobStoreClient {
         }
         let reason = match failure.kind {
             BackendErrorKind::WrongType => format!(
-                "a key of the queue, `{}:…`, holds a value of another type; it was left alone",
+                "a Redis key of the job queue (`{}:…`) has an unexpected Redis type and was not changed; check whether another program writes keys with this prefix, or use another namespace",
                 self.store.channel()
             ),
             _ => failure.reason,

@@ -35,7 +35,8 @@ pub(super) fn run_span(manager: &LockManager, payload: &Payload, job: &LeasedJob
     span
 }
 
-/// Hides an error text when keys are redacted, because it may contain the key.
+/// Returns `error`, or a placeholder if lock keys are redacted, because an error text may contain a
+/// lock key.
 fn unless_redacted(error: &str, redact: bool) -> &str {
     if redact {
         "(hidden, because `redact_keys` is on)"
@@ -44,7 +45,8 @@ fn unless_redacted(error: &str, redact: bool) -> &str {
     }
 }
 
-/// Logs the stored result of a job. `run` is `None` if the job could not be decoded.
+/// Logs how a run of a job ended, and records the outcome in the run's span, `run`. There is no
+/// span if the job's payload could not be decoded.
 pub(super) fn run_settled(run: Option<&Span>, job: &LeasedJob, result: &JobResult, settled: SettleReply, redact: bool) {
     let ticket = job.id;
     let shown_error = |error| unless_redacted(error, redact);
@@ -92,7 +94,7 @@ pub(super) fn run_settled(run: Option<&Span>, job: &LeasedJob, result: &JobResul
 }
 
 pub(super) fn not_withdrawn(ticket: Ticket, reason: &str) {
-    warn!(%ticket, reason, "a job could not be withdrawn after a failed enqueue, so it may run although its caller got an error");
+    warn!(%ticket, reason, "an enqueue failed but may have stored its job, and the job could not be withdrawn; it may run although its caller got an error");
 }
 
 pub(super) fn not_settled(job: &LeasedJob, reason: &str) {
@@ -110,12 +112,12 @@ pub(super) fn dead_lettered(calls: &[Uuid]) {
 pub(super) fn evicted(dead_letters: u64) {
     error!(
         dead_letters,
-        "the Redis server has evicted a part of the queue; jobs that could not be restored are dead letters; set `maxmemory-policy noeviction`"
+        "the Redis server has evicted part of the job queue to free memory, and jobs that could not be restored became dead letters; set `maxmemory-policy noeviction`"
     );
 }
 
 pub(super) fn state_missing(missing: &str) {
-    warn!("{missing}; if no other worker can run its jobs, they become dead letters after an hour");
+    warn!("{missing}; if no other worker can run this function, its jobs become dead letters after an hour");
 }
 
 /// Warns that this worker cannot run a job of `function`. Called once per function.
@@ -127,7 +129,8 @@ pub(super) fn unsupported(function: &str, reason: &str, redact: bool) {
     );
 }
 
-/// Logs a panic of the library's own code in a job's task. A body's panic is caught earlier.
+/// Logs an error if a job's task panicked. That is a bug in this library, because panics of the
+/// job's body are caught inside the task.
 pub(super) fn run_ended(ended: &Result<(), tokio::task::JoinError>) {
     if let Err(error) = ended
         && error.is_panic()

@@ -36,7 +36,7 @@ impl FromStr for Ticket {
 
 /// The error for a string that is not a valid [`Ticket`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("this text is not a ticket: {0}; a ticket is a UUID, as `Ticket` prints it")]
+#[error("invalid job ticket: {0}; expected a UUID such as `67e55044-10b1-426f-9247-bb680e5fe0c8`")]
 pub struct InvalidTicket(#[source] uuid::Error);
 
 impl Serialize for Ticket {

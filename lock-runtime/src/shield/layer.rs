@@ -11,7 +11,8 @@ use super::{DEFAULT_LIMIT, Shield, shield};
 /// Wraps each request of a tower service in a [`shield`]. If the client disconnects, a handler that
 /// holds a lock keeps running until it has released the lock. Requires the `tower` feature.
 ///
-/// Add this layer before a timeout layer, so that the timeout is outside the shield:
+/// If you also use a timeout layer, add it after this layer, so that it wraps the shield. A timeout
+/// inside the shield would still cancel the handler.
 ///
 /// ```
 /// use axum::{Router, routing::post};

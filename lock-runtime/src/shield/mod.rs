@@ -45,7 +45,7 @@ const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
 /// # let locks = LockManager::in_memory();
 /// let owned = locks.clone();
 /// let shipping = shield(async move { ship(&owned, 42).await });
-/// // The timeout is outside the shield. It ends the wait, and the body continues under its lock.
+/// // The timeout drops the shield after 1 s, but the body continues and still holds its lock.
 /// assert!(tokio::time::timeout(Duration::from_secs(1), shipping).await.is_err());
 /// assert!(locks.inspect("order:42").await?.is_some());
 /// # Ok(())
@@ -57,9 +57,9 @@ const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
 /// `future` is polled in place, not spawned. What happens when the shield is dropped depends on the
 /// state of `future`:
 ///
-/// - If `future` holds a lease that it acquired, or is in a call whose body has started (including
-///   the call's compensation), it continues in a task on its tokio runtime, in the same span. It is
-///   dropped when neither is true any more, or after the [`limit`](Shield::limit).
+/// - If `future` holds a lease that it acquired, or is running the body or the compensation of a
+///   locked call, it moves to a new task on its tokio runtime, in the same span. It is dropped once
+///   that work has ended, or after the [`limit`](Shield::limit).
 /// - Otherwise `future` is dropped immediately, for example while it is still waiting for its first
 ///   lock. It is also dropped immediately if there is no tokio runtime.
 ///
@@ -88,8 +88,9 @@ pub struct Shield<F: Future + Send + 'static> {
     limit: Duration,
     /// Set by the first poll.
     scope: Option<Arc<Scope>>,
-    /// The caller's context, saved when the future first yields while working under a lock. `drop`
-    /// cannot capture it, because `drop` may run on another thread or outside the span.
+    /// The runtime and span in which the future continues if the shield is dropped. They are saved
+    /// the first time the future returns `Pending` while working under a lock, because `drop` may
+    /// run on another thread or outside the span.
     caller: Option<Caller>,
 }
 
@@ -155,7 +156,8 @@ impl<F: Future + Send + 'static> fmt::Debug for Shield<F> {
     }
 }
 
-/// Polls the future of a dropped shield for as long as it has work to finish.
+/// Polls the future of a dropped shield until it completes, no longer works under a lock, or has
+/// run for `limit`.
 async fn finish<F: Future>(mut future: Pin<Box<F>>, scope: Arc<Scope>, limit: Duration) {
     let work = poll_fn(|context| {
         if scope.enter(|| future.as_mut().poll(context)).is_ready() {
@@ -166,7 +168,7 @@ async fn finish<F: Future>(mut future: Pin<Box<F>>, scope: Arc<Scope>, limit: Du
     if timeout(limit, work).await.is_err() {
         warn!(
             limit_ms = millis(limit),
-            "a shielded future was dropped because it exceeded its `limit` after its caller was cancelled"
+            "a shielded future was dropped, because it kept running for longer than `limit` after its caller was cancelled; raise `limit` if the work needs more time"
         );
     }
 }

@@ -1,5 +1,5 @@
-//! Counts the work that keeps a shielded future running: the leases that it holds, and its calls
-//! whose bodies have begun.
+//! Counts the reasons to keep a shielded future running after its caller has dropped it: the leases
+//! that the future holds, and its locked calls whose bodies have started.
 
 use std::iter::successors;
 use std::sync::Arc;
@@ -14,10 +14,11 @@ tokio::task_local! {
 }
 
 pub(super) struct Scope {
-    /// The enclosing shield's scope, which also counts this scope's `ShieldToken`s.
+    /// The scope of the enclosing shield, if shields are nested. Each `ShieldToken` is counted in
+    /// its own scope and in all outer ones.
     outer: Option<Arc<Scope>>,
     tokens: AtomicUsize,
-    /// The caller has dropped the shield.
+    /// True once the caller has dropped the shield, and the future continues in a task of its own.
     is_detached: AtomicBool,
     /// Wakes the task that runs a dropped shield's future, once no `ShieldToken` is left.
     waker: AtomicWaker,
@@ -56,7 +57,8 @@ impl Scope {
     }
 }
 
-/// Keeps the futures of all enclosing shields running, even if their callers drop them.
+/// While this token exists, the futures of all enclosing shields keep running, even if their
+/// callers drop them.
 pub(crate) struct ShieldToken(Arc<Scope>);
 
 impl ShieldToken {
@@ -80,8 +82,9 @@ impl Drop for ShieldToken {
     }
 }
 
-/// Returns true if an enclosing shield was dropped and has no work left. In that case, do not start
-/// a new call, because the call would keep the shield's future alive.
+/// Returns true if an enclosing shield was dropped by its caller and has no `ShieldToken` left, so
+/// its future is about to be dropped. Do not acquire a lock then, because the new lease would keep
+/// that future running.
 pub(crate) fn is_finished() -> bool {
     let is_finished = |scope: &Scope| scope.is_detached.load(Ordering::Acquire) && scope.is_idle();
     CURRENT

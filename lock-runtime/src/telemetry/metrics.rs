@@ -6,8 +6,8 @@
 //! API is not used, because it has had a breaking release every three months, and its Prometheus
 //! exporter was discontinued.
 //!
-//! The label `lock` is known at compile time, so the number of time series does not grow with the
-//! number of keys.
+//! The label `lock` holds a name that is known at compile time, such as a key template, and never
+//! the lock key itself. So the number of time series does not grow with the number of lock keys.
 
 use std::time::Duration;
 
@@ -25,7 +25,8 @@ pub(crate) enum HoldEnd {
 }
 
 impl HoldEnd {
-    /// Returns `Panicked` or `Cancelled` for a handle that is dropped before its body has finished.
+    /// Returns how a lease ends if it is dropped before its body has finished: `Panicked` while the
+    /// thread is unwinding, otherwise `Cancelled`.
     pub(crate) fn of_drop() -> Self {
         if std::thread::panicking() {
             Self::Panicked
@@ -132,7 +133,7 @@ mod recorded {
         describe_histogram!(
             RENEWAL_MARGIN,
             Unit::Seconds,
-            "The time that was left of a lease when its renewal was confirmed."
+            "The time left before a lease would have expired when its renewal was confirmed."
         );
         #[cfg(feature = "queue")]
         {
@@ -161,10 +162,11 @@ mod recorded {
             .set(counts.map_or(f64::NAN, |(_, oldest_due)| oldest_due.as_secs_f64()));
     }
 
-    /// The metric keys that are used by every call for one lock name. They are built only once,
-    /// because building them costs more than using them.
+    /// The `metrics::Key`s (metric name and labels) that most calls need, for one value of the
+    /// label `lock`. They are cached, because building one costs more than recording a value.
     ///
-    /// Gauges and histograms are looked up on each use, because an exporter may delete idle series.
+    /// The gauges and histograms themselves are not cached, because an exporter may delete idle
+    /// series.
     #[derive(Debug)]
     pub(crate) struct Series {
         lock: &'static str,
@@ -241,7 +243,8 @@ mod recorded {
     }
 
     impl HoldMetrics {
-        /// Records a confirmed renewal, and the time that was left before the deadline.
+        /// Records a confirmed renewal. `margin` is the time that was left before the lease would
+        /// have expired.
         pub(crate) fn renewed(&self, margin: Duration) {
             histogram!(RENEWAL_MARGIN, "lock" => self.hold.series.lock).record(margin);
         }
@@ -303,7 +306,8 @@ mod recorded {
             Self { pending: Some(pending) }
         }
 
-        /// Ends the measurement without recording a duration; the caller records it instead.
+        /// Ends the measurement without recording a duration. Use this when the call's outcome is
+        /// recorded elsewhere, as for a waiting call that receives a cached result.
         pub(crate) fn discard(mut self) {
             if let Some(pending) = self.pending.take() {
                 pending.gauge.decrement(1.0);

@@ -23,15 +23,15 @@ use crate::key::Key;
 
 /// Emits the span and the events of one lease.
 pub(crate) struct Telemetry {
-    /// `None` if the process has no subscriber. The value is boxed to keep leases small in that
-    /// common case.
+    /// `None` if the process has no `tracing` subscriber. Boxed, so that a lease stays small when
+    /// there is none.
     subscriber: Option<Box<CallerSubscriber>>,
 }
 
 struct CallerSubscriber {
     dispatch: Dispatch,
     span: Span,
-    /// True if events have a hash in place of the key.
+    /// True if events show a hash instead of the lock key (`redact_keys`).
     redact: bool,
 }
 
@@ -53,9 +53,7 @@ impl Telemetry {
         }
     }
 
-    /// Opens the span of a newly granted lease. `waited` returns how long the acquire took. If the
-    /// subscriber panics, the panic is caught and the lease gets no span. Otherwise the lock would
-    /// stay held, because no handle exists yet to release it.
+    /// Opens the span of a newly granted lease. `waited` returns how long the acquire took.
     pub(crate) fn granted(&self, key: &Key, owner: &str, fence: Fence, waited: impl FnOnce() -> Duration) -> Self {
         let Some(subscriber) = &self.subscriber else {
             return Self::DISABLED;
@@ -76,6 +74,8 @@ impl Telemetry {
             span
         };
         let opened = || dispatcher::with_default(&subscriber.dispatch, open);
+        // If the subscriber panics, continue without a span. Unwinding from here would leave the
+        // lock held, because no `LeaseHandle` exists yet to release it.
         let Ok(span) = catch_unwind(AssertUnwindSafe(opened)) else {
             return Self::DISABLED;
         };
@@ -94,8 +94,8 @@ impl Telemetry {
         self.subscriber.as_ref().map(|subscriber| subscriber.span.clone())
     }
 
-    /// Closes the span after the lease was released or lost. `held` returns how long the lease was
-    /// held.
+    /// Logs the end of a lease, and records its outcome in its span. `held` returns how long the
+    /// lease was held.
     pub(crate) fn released(&self, key: &Key, held: impl FnOnce() -> Duration, lost: Option<LostReason>) {
         self.emit(|subscriber| {
             let outcome = if lost.is_some() { "lost" } else { "released" };
@@ -143,7 +143,7 @@ impl Telemetry {
     #[cfg(feature = "once")]
     pub(crate) fn not_cached(&self, key: &Key, reason: &str) {
         self.emit(|subscriber| {
-            warn!(key = %subscriber.shown(key), reason, "the result of the call was not cached, so the next call runs again");
+            warn!(key = %subscriber.shown(key), reason, "the result of the call was not cached, so the next call with this key runs the body again");
         });
     }
 
@@ -160,7 +160,8 @@ impl Telemetry {
         });
     }
 
-    /// Warns that `tie` keeps this caller from acquiring the lock.
+    /// Warns that the lock cannot be acquired, because a PostgreSQL transaction that is tied to an
+    /// earlier lease is still open.
     pub(crate) fn blocked_by_tie(&self, key: &Key, tie: &OpenTie) {
         self.emit(|subscriber| {
             let (pid, owner, function, overdue_ms) = (tie.pid, tie.owner(), tie.function(), millis(tie.overdue));
@@ -168,7 +169,7 @@ impl Telemetry {
         });
     }
 
-    /// Logs a forced release. `by` is the operator's owner label.
+    /// Logs that an operator released the lock by force. `by` identifies the operator.
     pub(crate) fn released_by_force(&self, key: &Key, by: &str) {
         self.emit(|subscriber| warn!(key = %subscriber.shown(key), by, "an operator released the lock by force"));
     }
@@ -178,7 +179,8 @@ impl Telemetry {
             return;
         };
         dispatcher::with_default(&subscriber.dispatch, || {
-            // Skip the span and the event if the subscriber ignores even errors.
+            // If even `ERROR` is disabled, no event can be logged, so save the cost of entering the
+            // span.
             if enabled!(Level::ERROR) {
                 subscriber.span.in_scope(|| event(subscriber));
             }
@@ -215,7 +217,7 @@ pub(crate) fn success_not_recorded(key: &Key, redact: bool, tick_ms: u64, reason
 }
 
 pub(crate) fn success_in_future(key: &Key, redact: bool, ahead_ms: u64) {
-    warn!(key = %shown(key, redact), ahead_ms, "the server's clock went back, so a periodic job pauses until the clock passes its last success; `distributed-lock forget` ends the pause");
+    warn!(key = %shown(key, redact), ahead_ms, "the server's clock went back, so a periodic job's last successful run is now in the future, and the job pauses until then; to resume it now, run `distributed-lock forget` with its key");
 }
 
 pub(crate) fn permits_differ(key: &Key, redact: bool, permits: u32, others: u32) {

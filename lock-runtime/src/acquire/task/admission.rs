@@ -21,15 +21,16 @@ use crate::options::{Caller, LockMode};
 /// The delay before the first renewal of a grant that arrived as a notification. A body that
 /// finishes sooner needs no renewal.
 const FIRST_RENEWAL_DELAY: Duration = Duration::from_millis(50);
-/// After a grant, the task requests the lock for at most this many additional waiters. All these
-/// requests must get a reply within one timeout.
+/// After a grant, the task requests the lock for at most this many additional waiters. The number
+/// is limited because the server must answer all these requests before they time out.
 const MAX_BATCH: u32 = 1_000;
 
 /// How a grant arrived.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Grant {
     ByReply,
-    /// Another holder's release granted the lock, with a short ttl.
+    /// The grant arrived as a notification, because the previous holder's release passed the lock
+    /// to this claim. It has only a short ttl.
     ByMessage,
     /// The grant arrived in a reply, while requests for other waiters were in flight.
     InBatch,
@@ -61,7 +62,8 @@ impl Acquisition<'_> {
         let replies: FuturesUnordered<_> = batch.iter().map(|waiter| task.request_for(waiter)).collect();
         let mut replies = pin!(replies.peekable());
         // Wait for the batch's first reply before giving the first waiter its lease. Otherwise that
-        // waiter's release could overtake the batch, and a later writer would get the lock.
+        // waiter might release the lock before the batch reaches the server, and a writer that came
+        // after the batch's waiters would get it first.
         let remaining = deadline(granted.sent, granted.ttl).since(granted.granted_at);
         let limit = granted.granted_at.plus(remaining / 4);
         let _arrived_or_slow = task
@@ -92,8 +94,9 @@ impl Acquisition<'_> {
         }
         task.with_queue(|queue| queue.end_batch(admitted, refused_after));
         if !self.is_shared() && batch.len() == room {
-            // The batch took the last permit, so fail the timed-out waiters now. Otherwise they
-            // would wait until the server refuses a request, which may never happen.
+            // The batch asked for all free permits of the semaphore, so treat the lock as held and
+            // fail the timed-out waiters now. Otherwise they would wait until the server refuses a
+            // request, which may never happen.
             let (now, holder) = (task.now(), task.with_queue(|queue| queue.holder(task.now())));
             task.with_queue(|queue| queue.record_busy(holder.as_ref(), now));
             let _whether_any_is_left = task.refuse(&NotGranted::Busy(holder));
@@ -105,8 +108,9 @@ impl Acquisition<'_> {
         self.claim.claim.value.mode == LockMode::Shared
     }
 
-    /// Returns the waiter that may receive the claim's lease. For a shared lock, this is only the
-    /// reader that the claim was created to serve. A later reader could overtake a waiting writer.
+    /// Returns the waiter that may receive the claim's lease, normally the first one. For a shared
+    /// lock, only the reader for which the claim was created may receive it. Giving it to a later
+    /// reader could let that reader overtake a waiting writer.
     pub(super) fn receiver(&self) -> Option<Arc<Waiter>> {
         self.task.with_queue(|queue| {
             if self.is_shared() {
@@ -126,7 +130,8 @@ impl Acquisition<'_> {
             let options = &waiter.options.lease;
             // Request the lock again if the waiter needs a different ttl. Even a grant with a
             // longer ttl is unsafe: a renewal would shorten the ttl on the server, while the holder
-            // still relies on the old deadline.
+            // still relies on the old deadline. A grant by notification has a short ttl, so it does
+            // not suit a waiter that never renews.
             if self.claim.ttl != options.ttl || (how == Grant::ByMessage && options.renew_every.is_none()) {
                 (self.claim.ttl, self.claim.was_granted) = (options.ttl, true);
                 return Continue(());

@@ -17,10 +17,11 @@
 //! Jobs that need the same lock form a *group* and run in the order in which they were enqueued.
 //! Only the first job of a group can be leased, and it stays first until it ends or dies.
 //!
-//! A job becomes *unsupported* if its worker does not have its function or cannot deserialize its
-//! arguments. It stays first in its group. Every worker checks it once without leasing it, and a
-//! worker that can run it leases it by id. The job dies once all workers have checked it and
-//! [`MAX_UNSUPPORTED_TIME`] has elapsed.
+//! A job becomes *unsupported* if the worker that leased it does not have its function or cannot
+//! deserialize its arguments. The job stays first in its group. Every worker then checks once,
+//! without leasing the job, whether it can run it. A worker that can run it leases it by id.
+//! Otherwise the job dies once all workers have checked it and [`MAX_UNSUPPORTED_TIME`] has
+//! elapsed.
 //!
 //! Every operation is atomic and idempotent, so a client may send it twice. All times use the
 //! store's clock.
@@ -36,13 +37,13 @@ use crate::backend::BackendFuture;
 
 /// The longest delay between two attempts, unless the first delay is longer.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// If its workers keep getting killed, a job gets at least this many attempts, even if `attempts`
-/// is lower. The reason is that a worker may die after [`JobStore::start`] but before the body
-/// runs.
+/// A job whose workers keep getting killed gets at least this many attempts, even if its `attempts`
+/// option is lower. An attempt counts from [`JobStore::start`], so a worker that dies right after
+/// that call uses up an attempt without running the body.
 pub(crate) const MAX_WORKER_DEATHS: u32 = 3;
-/// A job dies after this many stalls. A stall is a job lease that expires before
-/// [`JobStore::start`], and does not count as an attempt. Without this limit, a job whose arguments
-/// abort the process would kill workers forever.
+/// A job becomes a dead letter after this many stalls. A stall is a job lease that expires before
+/// the worker calls [`JobStore::start`]. Stalls do not count as attempts, so without this limit, a
+/// job whose arguments crash the process during deserialization would kill workers forever.
 pub(crate) const MAX_STALLS: u32 = 20;
 /// How long the store remembers an ended job. Waiting callers read the outcome from this record.
 /// The record also stops a late retry of `enqueue` from adding the job again.
@@ -50,9 +51,10 @@ pub(crate) const ENDED_JOB_MEMORY: Duration = Duration::from_secs(600);
 
 /// An unsupported job dies this long after the first worker reports it.
 pub(crate) const MAX_UNSUPPORTED_TIME: Duration = Duration::from_secs(3_600);
-/// The error prefix for a job that died after [`MAX_UNSUPPORTED_TIME`]. The first worker's error is
-/// appended.
-pub(crate) const UNSUPPORTED_ERROR: &str = "for an hour, no worker could run this call; the first one reported: ";
+/// The start of the error text of a job that stayed unsupported for [`MAX_UNSUPPORTED_TIME`]. The
+/// error of the worker that marked it as unsupported is appended.
+pub(crate) const UNSUPPORTED_ERROR: &str =
+    "for an hour, no worker could run this job; the first worker that tried reported: ";
 
 #[derive(Debug, Clone)]
 pub(crate) struct NewJob {
@@ -83,11 +85,12 @@ pub(crate) struct LeaseJobsRequest {
     /// A lease expires after this time, unless it is extended.
     pub(crate) lease: Duration,
     pub(crate) worker: String,
-    /// Which jobs to return in [`LeasedJobs::upcoming`]. Only applies if there are fewer due jobs
-    /// than tokens.
+    /// Which jobs that are not due yet to report in [`LeasedJobs::upcoming`]. They are reported
+    /// only if the worker gets fewer jobs than it asked for.
     pub(crate) upcoming: LookAhead,
     pub(crate) worker_id: Uuid,
-    /// The [`UnsupportedJob::position`] of the last job that this worker has checked.
+    /// A cursor into the list of unsupported jobs: the [`UnsupportedJob::position`] of the last job
+    /// for which this worker has checked whether it can run it.
     pub(crate) last_checked: u64,
     /// The reply lists at most this many unsupported jobs, starting after `last_checked`.
     pub(crate) check_limit: usize,
@@ -97,7 +100,8 @@ pub(crate) struct LeaseJobsRequest {
     pub(crate) max_unsupported_time: Duration,
 }
 
-/// Selects which upcoming jobs to report. Such a job is first in line for its lock, but not due.
+/// Selects which upcoming jobs to report to a worker. An upcoming job is the next job for its lock,
+/// but is scheduled for later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LookAhead {
     Nothing,
@@ -111,18 +115,19 @@ pub(crate) enum LookAhead {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LeasedJobs {
     pub(crate) leased: Vec<LeasedJob>,
-    /// Jobs that are waiting for their lock and are not due yet. [`LookAhead`] selects them.
+    /// Jobs that are scheduled for later, but can start early if their lock is released.
+    /// [`LookAhead`] selects them.
     pub(crate) upcoming: Vec<UpcomingJob>,
     /// The jobs that this request turned into dead letters, because their worker stopped during the
     /// last attempt or no worker could run them.
     pub(crate) dead: Vec<Uuid>,
     /// Unsupported jobs that the worker has not checked yet, sorted by position.
     pub(crate) unsupported: Vec<UnsupportedJob>,
-    /// The time until there may be another job to lease. `None` if no job will become due without a
-    /// new request.
+    /// The time until there may be another job to lease. `None` if waiting alone will not make any
+    /// job available.
     pub(crate) next: Option<Duration>,
-    /// `Some` if the server has evicted part of the store since the last request. Contains the
-    /// number of jobs that died as a result.
+    /// `Some` if the server has evicted some of the job queue's data since the last request.
+    /// Contains the number of jobs that became dead letters as a result.
     pub(crate) lost_to_eviction: Option<u64>,
 }
 
@@ -142,7 +147,8 @@ pub(crate) struct LeasedJob {
     pub(crate) age: Duration,
 }
 
-/// A job that is first in line for its lock, and is waiting for that lock.
+/// A job that is scheduled for later because its lock was held. It is the next job for that lock,
+/// so it can start as soon as the lock is released.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct UpcomingJob {
     pub(crate) id: Uuid,
@@ -185,8 +191,8 @@ pub(crate) enum JobResult {
     },
     /// The worker cannot run the job. Does not count as an attempt.
     Unsupported { cause: String, error: String },
-    /// The worker did not finish the job. Does not count as an attempt, and the scheduled time is
-    /// unchanged.
+    /// The worker returns the job unfinished, so that another worker can run it. This does not
+    /// count as an attempt, and the job keeps its scheduled time.
     HandedBack,
 }
 
@@ -195,9 +201,9 @@ pub(crate) enum SettleReply {
     Settled,
     /// The job is dead, because that was its last attempt.
     Exhausted,
-    /// The worker no longer holds the job lease, or the job has ended, so nothing changes. One
-    /// exception: if the expired lease was counted as an attempt, [`JobResult::Postponed`] gives
-    /// that attempt back.
+    /// The worker no longer holds the job lease, or the job has ended, so the result is ignored.
+    /// One exception: [`JobResult::Postponed`] shows that the body did not run, so if the store
+    /// counted the expired lease as an attempt, it undoes that.
     NotLeased,
 }
 
@@ -208,8 +214,8 @@ pub enum JobState {
     /// The next attempt is due. The job is waiting for a free worker, or for an earlier job that
     /// needs the same lock.
     Due,
-    /// The next attempt is not due yet. If the job is waiting for its lock, it starts early when
-    /// the lock is released.
+    /// The next attempt is scheduled for later. If the job was postponed because its lock was held,
+    /// it starts as soon as the lock is released.
     Delayed,
     /// A worker is running the job.
     Running,
@@ -272,7 +278,7 @@ pub(crate) struct JobRecord {
     pub(crate) error: Option<String>,
 }
 
-/// The first jobs of a group.
+/// The first jobs of a group, which consists of all jobs that need the same lock.
 #[cfg(feature = "cli-core")]
 #[derive(Debug, Default)]
 pub(crate) struct GroupPage {
@@ -312,8 +318,8 @@ pub(crate) enum DeadJobAction {
 ///
 /// Every operation returns a [`BackendError`] if there is no reply within `timeout`.
 pub(crate) trait JobStore: Send + Sync + 'static {
-    /// The channel for [`Backend::subscribe`](crate::backend::Backend::subscribe). A message means:
-    /// there may be jobs to lease.
+    /// Returns the channel that announces that there may be jobs to lease. Pass it to
+    /// [`Backend::subscribe`](crate::backend::Backend::subscribe).
     fn channel(&self) -> &str;
 
     /// Returns the channel that announces when the job `id` ends or dies.
@@ -330,15 +336,16 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Leases jobs to a worker: first those in `request.supported`, then jobs that are due or whose
     /// lock may be free.
     ///
-    /// Expired job leases are ended first. An expired lease counts as a failed attempt if the body
-    /// was [started](Self::start). Otherwise the job is handed back.
+    /// The store first ends all expired job leases. If the worker had [started](Self::start) the
+    /// job's body, this counts as a failed attempt. Otherwise the job waits again without losing an
+    /// attempt.
     ///
-    /// If the payloads are large, the reply has fewer jobs than there are tokens, and its `next` is
-    /// zero.
+    /// If the payloads are large, the reply may have fewer jobs than requested.
+    /// [`LeasedJobs::next`] is then zero, so that the worker asks again at once.
     fn lease<'a>(&'a self, request: &'a LeaseJobsRequest, timeout: Duration) -> BackendFuture<'a, LeasedJobs>;
 
-    /// Extends job leases, given as job id and token, to last `lease` from now. Returns whether
-    /// each was still valid.
+    /// Extends each job lease in `leases`, a pair of job id and lease token, so that it expires
+    /// `lease` from now. Returns for each pair whether the lease was still valid.
     fn extend<'a>(
         &'a self,
         leases: &'a [(Uuid, Uuid)],
@@ -354,8 +361,9 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// another job to lease.
     ///
     /// If the job ends or dies, the next job that is waiting for the same lock can be leased at
-    /// once. That job's due time is postponed to at least `delay` from now. Its worker therefore
-    /// sees that it is not due yet, and tries the lock without waiting.
+    /// once. The store also moves that job's due time to at least its [`NewJob::delay`] from now.
+    /// The job then counts as starting early, so it loses no attempt if the lock turns out to be
+    /// held.
     fn settle<'a>(
         &'a self,
         id: Uuid,
@@ -365,11 +373,12 @@ pub(crate) trait JobStore: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, SettleReply>;
 
-    /// Allows a job to be leased immediately, because its lock may be free. Does nothing unless the
-    /// job is waiting for that lock and is first in line.
+    /// Allows a job to be leased before its due time, because its lock may have been released. Does
+    /// nothing unless the job is waiting for that lock and is the first job of its group.
     fn make_due(&self, id: Uuid, timeout: Duration) -> BackendFuture<'_, ()>;
 
-    /// Tells all workers about an operator's change, so that they can log it.
+    /// Tells all workers that an operator has changed the job queue, so that they can log the
+    /// change.
     #[cfg(feature = "cli-core")]
     fn announce(&self, _change: String, _timeout: Duration) -> BackendFuture<'_, ()> {
         Box::pin(std::future::ready(Ok(())))
@@ -381,8 +390,9 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// shorter than `limit` if the payloads are large.
     fn list(&self, state: JobState, offset: u64, limit: u32, timeout: Duration) -> BackendFuture<'_, Vec<JobRecord>>;
 
-    /// Returns the first `limit` jobs of `group`, in the order in which they run. A store that the
-    /// CLI cannot connect to need not implement it.
+    /// Returns the first `limit` jobs of `group`, in the order in which they run. Only the CLI
+    /// calls this, so a store that the CLI cannot connect to can keep the default, which returns no
+    /// jobs.
     ///
     /// A long group may take several requests, and `timeout` applies to each.
     #[cfg(feature = "cli-core")]
@@ -401,7 +411,8 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Moves a dead job to the end of its group, resets its attempts, and makes it due immediately.
     /// Returns true if it was dead.
     ///
-    /// `request` is an idempotency key: a resent request does not retry a job that has died again.
+    /// `request` is an idempotency key. If the same request is sent again after the job has died a
+    /// second time, the job stays dead.
     fn retry(&self, id: Uuid, request: Uuid, timeout: Duration) -> BackendFuture<'_, bool>;
 
     /// Applies `action` to at most `limit` jobs that died at or before `until` (Unix milliseconds),

@@ -9,7 +9,8 @@ use crate::fence::Fence;
 pub(super) struct FenceCounter {
     /// The last fencing token issued for any lock.
     pub(super) last: u64,
-    /// The creation time, in Unix microseconds and on the lease clock, to convert between the two.
+    /// When this counter was created, as Unix microseconds and as a `BootInstant`. `unix_micros`
+    /// uses the pair to convert other instants to Unix time.
     origin: (u64, BootInstant),
 }
 
@@ -30,7 +31,8 @@ fn micros(duration: Duration) -> u64 {
 impl FenceCounter {
     pub(super) fn unix_micros(&self, now: BootInstant) -> u64 {
         let (wall, moment) = self.origin;
-        // A paused clock may be before `origin`.
+        // `now` can be earlier than `moment` if a test has paused its clock. `since` never goes
+        // below zero, so add the difference in one direction and subtract the other.
         (wall + micros(now.since(moment))).saturating_sub(micros(moment.since(now)))
     }
 

@@ -1,4 +1,4 @@
-//! The table of locks.
+//! The in-memory table of locks, with their holders and wait queues.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Bound;
@@ -29,9 +29,11 @@ pub(crate) struct LockTable {
 
 #[derive(Default)]
 struct LockTableState {
-    /// The held locks, and some expired ones. Sorted to allow pagination.
+    /// The locks by name, sorted so that `list` can return them in pages. Expired locks may stay
+    /// here until the next `sweep`.
     locks: BTreeMap<String, Lock>,
-    /// The notifiers by lock name or job channel. Some may have no subscribers left.
+    /// The notifier for each lock name or job channel. An entry without subscribers stays until the
+    /// next `sweep`.
     topics: HashMap<String, Weak<Notifier>>,
     fences: FenceCounter,
     /// The cached results and their expiry times.
@@ -57,20 +59,20 @@ struct LockHolder {
     expires: BootInstant,
 }
 
-/// A process that waits for a lock. Only exclusive claims can overtake this process, and they can
-/// do so at most [`MAX_PASSES`] times.
+/// An entry in a lock's wait queue. It stands for the calls of one process that wait for the lock.
 struct WaitEntry {
     value: OwnerToken,
     calls: u64,
     /// When the first call of this process started waiting.
     since: BootInstant,
     valid_until: BootInstant,
-    /// How many later calls have overtaken this process.
+    /// How many times the lock was granted to a call that started waiting later.
     passes: u32,
 }
 
-/// How often a waiter can be overtaken. If this were zero, a cancelled waiter's leftover entry
-/// would block a free lock.
+/// How many times later calls may take an exclusive lock ahead of an entry in the wait queue. Some
+/// overtaking is allowed because a cancelled waiter can leave its entry behind, which would
+/// otherwise block a free lock.
 const MAX_PASSES: u32 = 3;
 
 const LOCKS_PER_PAGE: usize = 500;
@@ -118,7 +120,8 @@ impl LockTable {
         };
         let refused_index = claim.keys.all().iter().position(refused);
         let refused_by = refused_index.map(|index| &claim.keys.all()[index]);
-        // A claim waits for one lock at a time, so remove it from the other locks' wait queues.
+        // A claim with several keys waits only in the queue of the key that blocks it. An earlier
+        // request may have queued it for another key, so remove it from those queues.
         let mut left = Vec::new();
         let others = claim.keys.all().iter().filter(|key| Some(*key) != refused_by);
         for key in others.take_while(|_| request.is_repeated()) {
@@ -316,7 +319,8 @@ impl LockTableState {
         }
     }
 
-    /// Returns the smallest number of free semaphore permits among the claim's locks.
+    /// Returns how many semaphore permits are still free, or 0 if the claim is not for a semaphore.
+    /// With several keys, the key with the fewest free permits counts.
     fn free_permits(&self, claim: &Claim) -> u32 {
         let LockMode::Permits(permits) = claim.value.mode else {
             return 0;
@@ -326,8 +330,8 @@ impl LockTableState {
         permits.saturating_sub(u32::try_from(holders).unwrap_or(u32::MAX))
     }
 
-    /// Refuses a claim that is blocked on the key at `key_index`. A waiting claim joins the wait
-    /// queue or keeps its position.
+    /// Builds the reply for a claim that cannot get its key at `key_index`. If `request.queue` is
+    /// set, also adds the claim to that key's wait queue, or refreshes its entry there.
     fn refuse(&mut self, claim: &Claim, key_index: usize, request: AcquireRequest, now: BootInstant) -> Acquired {
         let lock = self
             .locks
@@ -378,8 +382,8 @@ impl LockTableState {
         }
     }
 
-    /// Returns the notifier for `name`, or a new one if there are no subscribers. Release the mutex
-    /// before notifying, because wakers run executor code.
+    /// Returns the notifier for `name`, or a new one if there are no subscribers. Release the
+    /// table's mutex before calling `notify`, because waking a task runs executor code.
     fn topic(&self, name: &str) -> Arc<Notifier> {
         self.topics.get(name).and_then(Weak::upgrade).unwrap_or_default()
     }
@@ -453,8 +457,10 @@ impl Lock {
         })
     }
 
-    /// Describes the lock that blocks the claim with the owner token `value`. The result names the
-    /// oldest holder, and says how soon an expiry could make room for the claim.
+    /// Describes this lock for the reply to a refused claim, whose owner token is `value`. Returns
+    /// the oldest holder, and the time until the claim could get the lock if no holder renews:
+    /// until the first holder expires if the claim can share the lock, otherwise until the last one
+    /// does.
     fn in_the_way_of(&self, value: &OwnerToken, now: BootInstant) -> Option<StoredLock> {
         let oldest = self.stored(now)?;
         let shares = |holder: &&LockHolder| holder.value.mode.is_compatible(value.mode);

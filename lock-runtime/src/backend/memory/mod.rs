@@ -22,13 +22,13 @@ use crate::backend::{
 use crate::background::clock::Clock;
 use crate::mutex::Mutex;
 
-/// All operations complete immediately.
+/// The backend for `memory://` URLs. It does no I/O, so its futures are always ready.
 pub(crate) struct MemoryBackend {
     store: Arc<LockTable>,
     name: Option<String>,
 }
 
-/// The named tables, shared by all managers in this process.
+/// The lock tables of `memory://name` URLs. Managers that use the same name share one table.
 static NAMED: LazyLock<Mutex<NamedStores>> = LazyLock::new(Mutex::default);
 
 #[derive(Default)]
@@ -92,7 +92,8 @@ fn ready<'a, T: Send + 'a>(value: T) -> BoxFuture<'a, T> {
     Box::pin(std::future::ready(value))
 }
 
-// Uses the caller's clock, so that the locks follow the paused clock of a test.
+// The methods read the time from the calling task's runtime, so that in a test with a paused tokio
+// clock, locks expire by that clock.
 impl Backend for MemoryBackend {
     #[cfg_attr(not(feature = "queue"), expect(unused_variables, reason = "only jobs need it"))]
     fn capabilities(self: Arc<Self>, namespace: &str) -> Capabilities {

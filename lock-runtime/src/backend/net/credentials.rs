@@ -17,15 +17,17 @@ type Login = Result<(String, String), Box<dyn Error + Send + Sync>>;
 #[derive(Clone)]
 pub(crate) struct Credentials(Arc<dyn Fn() -> BoxFuture<'static, Login> + Send + Sync>);
 
-/// Why the callback returned no credentials. It contains no password, unless the callback's own
-/// error does.
+/// Why the callback returned no credentials. The message contains no password, unless the callback
+/// has put one in its own error.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CredentialsError {
     #[error("the `credentials` callback failed: {0}")]
     Failed(Box<dyn Error + Send + Sync>),
-    #[error("the `credentials` callback panicked")]
+    #[error("the `credentials` callback panicked; look for the panic message on stderr")]
     Panicked,
-    #[error("the `credentials` callback did not return within {0:?}")]
+    #[error(
+        "the `credentials` callback did not return within {0:?}; check the service that it gets the credentials from, or cache them"
+    )]
     Timeout(Duration),
 }
 

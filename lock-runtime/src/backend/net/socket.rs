@@ -26,9 +26,10 @@ pub(crate) struct Keepalive {
     pub(crate) idle: Option<Duration>,
     /// The time between probes. `None` is the system's default.
     pub(crate) interval: Option<Duration>,
-    /// How many probes may be lost. `None` is the system's default.
+    /// After this many unanswered probes, the connection is closed. `None` is the system's default.
     pub(crate) count: Option<u32>,
-    /// How long sent data may stay unacknowledged, on Linux. Zero is the system's default.
+    /// On Linux, the connection is closed if sent data stays unacknowledged for this long. Zero is
+    /// the system's default.
     pub(crate) user_timeout: Duration,
 }
 
@@ -49,7 +50,9 @@ pub(crate) async fn tcp(host: &str, port: u16, keepalive: Keepalive) -> Result<B
     let addresses = lookup_host((host, port)).await.map_err(TcpError::UnknownHost)?;
     let connecting: Vec<_> = addresses.map(|address| Box::pin(TcpStream::connect(address))).collect();
     if connecting.is_empty() {
-        return Err(TcpError::UnknownHost(io::Error::other("it has no address")));
+        return Err(TcpError::UnknownHost(io::Error::other(
+            "the host name resolved to no IP address",
+        )));
     }
     let (stream, _) = select_ok(connecting).await.map_err(TcpError::Unreachable)?;
     set_keepalive(&stream, keepalive).map_err(TcpError::Unreachable)?;

@@ -25,13 +25,13 @@ pub(crate) fn parse(url: &str) -> Result<Url, LockError> {
         ParseError::EmptyHost => invalid("host", "it is missing; write for example `redis://127.0.0.1:6379`"),
         ParseError::InvalidPort if url.contains(',') => invalid(
             "port",
-            "it is not a number; to list several servers, use `redis+sentinel://`, `redis+cluster://` or `redlock://`",
+            "it is not a number, probably because the URL contains a comma; to list several servers, use `redis+sentinel://`, `redis+cluster://` or `redlock://`",
         ),
         ParseError::InvalidPort => invalid("port", "it is not a number from 1 to 65535"),
         ParseError::IdnaError
         | ParseError::InvalidIpv4Address
         | ParseError::InvalidIpv6Address
-        | ParseError::InvalidDomainCharacter => invalid("host", format!("{error}; write a name or an address")),
+        | ParseError::InvalidDomainCharacter => invalid("host", format!("{error}; write a valid host name or IP address")),
         error => invalid(
             "URL",
             format!("{error}; write for example `redis://user:password@host:6379/0`"),

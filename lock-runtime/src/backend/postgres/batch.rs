@@ -24,15 +24,16 @@ pub(super) const STATEMENTS: [(&str, &[Type]); 2] = [
 
 #[derive(Default)]
 pub(super) struct Encoded {
-    /// The request as JSON. It is empty if the request only waits for the connection to open.
+    /// The request as JSON. It is empty for `Batcher::connect`, which only waits for the connection
+    /// to open and sends nothing.
     pub(super) json: String,
     /// The names of the advisory locks that the request takes.
     pub(super) names: Vec<String>,
     /// True for a release. The batcher then wakes the lock's waiters in this process, so that their
     /// acquires are sent in the same batch as the release.
     pub(super) is_release: bool,
-    /// The arguments for `run_one_lock`, if it can run this request: `(token, namespace, None)` for
-    /// a release, `(token, value, Some(ttl))` for an acquire.
+    /// The arguments for the fast-path SQL procedure `run_one_lock`, if it can run this request:
+    /// `(token, namespace, None)` for a release, `(token, value, Some(ttl))` for an acquire.
     parameters: Option<(String, String, Option<i64>)>,
 }
 
@@ -64,8 +65,8 @@ impl From<Request<'_>> for Encoded {
         let mut encoded = Self::new(&request, names);
         encoded.is_release = matches!(request, Request::Release(_));
         encoded.parameters = match request {
-            // `run_one_lock` takes unescaped parameters, so it cannot run a request that needs
-            // escaping.
+            // Names with NUL or U+0001 are stored in escaped form. Only the JSON is escaped, not
+            // the parameters of `run_one_lock`, so a request with these characters must use `run`.
             _ if encoded.json.contains(json::ESCAPE) => None,
             Request::Release(release) if release.keep_ms == Some(0) => {
                 Some((release.token.to_string(), release.namespace.to_owned(), None))
@@ -84,8 +85,8 @@ impl From<Request<'_>> for Encoded {
 pub(super) struct Batch {
     pub(super) len: usize,
     json: String,
-    /// The extra arguments for the SQL procedure `run_one_lock`, or `None` if it cannot run this
-    /// batch.
+    /// The extra arguments for the fast-path SQL procedure `run_one_lock`, or `None` if this batch
+    /// needs the general procedure `run`.
     one_lock: Option<([Option<String>; 5], Option<i64>)>,
 }
 
@@ -99,7 +100,8 @@ impl Batch {
         }
     }
 
-    /// Returns an index into [`STATEMENTS`], and the parameters.
+    /// Returns the index in [`STATEMENTS`] of the statement that runs this batch, and that
+    /// statement's parameters.
     pub(super) fn statement(&self) -> (usize, Vec<&(dyn ToSql + Sync)>) {
         let mut parameters: Vec<&(dyn ToSql + Sync)> = vec![&self.json];
         let Some((texts, ttl_ms)) = &self.one_lock else {
@@ -111,8 +113,9 @@ impl Batch {
     }
 }
 
-/// Builds the arguments for `run_one_lock`. Returns `None` unless the batch is a release, an
-/// acquire, or a release then an acquire, of one lock.
+/// Builds the arguments for the fast-path SQL procedure `run_one_lock`. Returns `None` unless the
+/// batch concerns a single lock, and holds one release, one acquire, or a release followed by an
+/// acquire.
 fn one_lock(requests: Vec<Encoded>) -> Option<([Option<String>; 5], Option<i64>)> {
     let (mut texts, mut ttl_ms) = ([const { None }; 5], None);
     for mut request in requests {

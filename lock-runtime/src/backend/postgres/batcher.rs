@@ -32,41 +32,46 @@ use crate::background::runtime::{Deadline, RuntimeRef};
 /// The maximum number of lock names in a batch. Each name takes an advisory lock, and by default
 /// the server has room for 64 of them per connection (`max_locks_per_transaction`).
 const MAX_BATCH_NAMES: usize = 64;
-/// The maximum number of requests in a batch. Further requests for the same lock stay in the
-/// [`Backlog`], where requests for other locks can overtake them.
+/// The maximum number of requests in a batch. During a burst for one lock, the excess stays in the
+/// [`Backlog`], where requests for other locks can overtake it.
 const MAX_BATCH_REQUESTS: usize = 128;
-/// No more requests are added to a batch that exceeds this size, so that it runs in milliseconds.
+/// A batch accepts no more requests once its JSON exceeds this size, so that the server can run it
+/// in milliseconds.
 const MAX_BATCH_BYTES: usize = 64 * 1024;
 /// A connection gets at least this long to reply before it counts as dead, even if a request has a
 /// shorter timeout.
 const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_millis(250);
-/// If a statement takes longer than this, the following statements are pipelined.
+/// The latency above which pipelining starts: after a statement this slow, the next statements are
+/// sent without waiting for earlier replies.
 const FAR_AWAY: Duration = Duration::from_millis(8);
 /// When pipelining, send at most this many non-full batches per network round trip.
 const STATEMENTS_PER_ROUND_TRIP: u32 = 12;
-/// The maximum number of non-full batches to send in the time that the server needs to run one.
-/// Additional batches would only wait on the server.
+/// When pipelining, non-full batches are sent at least `server time / this value` apart, where the
+/// server time is a statement's latency minus the network round trip. Batches sent faster would
+/// only queue up on the server.
 const STATEMENTS_PER_SERVER_TIME: u32 = 4;
 const MAX_PIPELINED: usize = 16;
 
 pub(super) struct Connector {
     pub(super) endpoints: Vec<Endpoint>,
-    /// The manager's namespace. It is `None` for an operator's manager, which creates nothing in
-    /// the database.
+    /// The manager's namespace. It is `None` for a manager that never acquires locks, such as the
+    /// CLI's, which neither installs the schema nor registers a namespace.
     pub(super) namespace: Option<String>,
     pub(super) topics: Arc<Subscriptions>,
     pub(super) background: RuntimeRef,
-    /// Counts reconnects, because each may indicate a failover.
+    /// Counts reconnects. A reconnect may mean a failover that lost locks, so the manager renews
+    /// all leases when this count changes.
     pub(super) data_loss_epoch: watch::Sender<u64>,
-    /// True if the last connection attempt timed out. The next one then gets twice the timeout.
+    /// True if the last connection attempt ran into the normal timeout. The next attempt then gets
+    /// twice as long.
     pub(super) has_timed_out: AtomicBool,
     /// True once a login has succeeded.
     pub(super) has_connected: AtomicBool,
 }
 
 impl Connector {
-    /// Returns the URL's `connect_timeout` until the first login, and zero otherwise. A long
-    /// timeout gives a suspended server time to start. It does not apply to reconnects, because an
+    /// Returns the URL's `connect_timeout` if no login has succeeded yet, and zero otherwise. A
+    /// long timeout gives a suspended server time to start. Reconnects do not use it, because an
     /// attempt that hangs would delay renewals after a failover.
     pub(super) fn first_timeout(&self) -> Duration {
         let timeout = self.endpoints.first().and_then(|endpoint| endpoint.connect_timeout);
@@ -124,7 +129,7 @@ impl Connector {
         }
         if self.namespace.is_none() {
             return Err(BackendError::permanent(
-                "no application of this version has used locks in this database; check the database in the URL, and that the CLI is not newer than your services",
+                "this database has no lock schema for this version of lock-runtime, and the CLI does not create one; check the database in the URL, and that the CLI is not newer than your services",
             ));
         }
         schema::install(connection).await?;
@@ -132,8 +137,8 @@ impl Connector {
         registered.and(prepared)
     }
 
-    /// Opens a connection to replace `stalled`, then waits until the server is no longer running
-    /// the stalled request.
+    /// Opens a connection to replace `stalled`. Returns it only once the server is not running a
+    /// request from `stalled`, because until then `stalled` is merely slow, not dead.
     async fn replacement(&self, stalled: &Connection) -> Connection {
         loop {
             if let Ok(connection) = self.connect().await {
@@ -160,8 +165,8 @@ pub(super) struct Batcher {
 struct Queued {
     request: Encoded,
     timeout: Duration,
-    /// Lets the request wait in the [`Backlog`] under overload. It is `None` for a request that
-    /// finishes work in progress, which bypasses the backlog.
+    /// The key and deadline with which the request waits in the [`Backlog`] under overload. It is
+    /// `None` for a request that bypasses the backlog, such as a release or a renewal.
     sheddable: Option<Sheddable>,
     /// Decides whether the request is sent or withdrawn: whoever sets this flag first wins. The
     /// batcher sets it before sending, and the caller sets it on timeout or cancellation.
@@ -169,7 +174,8 @@ struct Queued {
     reply: oneshot::Sender<BackendResult<Value>>,
 }
 
-/// A request that is queued in a batcher or running on the server.
+/// A handle to await the reply to a request that is queued in a [`Batcher`] or running on the
+/// server.
 pub(crate) struct PendingReply {
     deadline: Deadline,
     is_taken: Arc<AtomicBool>,
@@ -184,9 +190,9 @@ impl Batcher {
         }
     }
 
-    /// Queues a request, which is sent even if nobody awaits the reply. `backlog` holds the
-    /// request's key, and how long the request may wait in the [`Backlog`] under overload. With
-    /// `None`, the request bypasses the backlog.
+    /// Queues a request, which is sent even if nobody awaits the reply. Under overload, the request
+    /// waits in the [`Backlog`]: `backlog` gives the key to queue it under, and how long it may
+    /// wait there. With `None`, the request bypasses the backlog.
     pub(super) fn send(
         &self,
         request: Encoded,
@@ -235,7 +241,7 @@ pub(super) async fn reply<T: DeserializeOwned>(pending: BackendResult<PendingRep
 }
 
 impl PendingReply {
-    /// Waits for the reply. Cancel safe, on any executor.
+    /// Waits for the reply. This is cancel safe, and also works outside a tokio runtime.
     pub(super) async fn wait<T: DeserializeOwned>(&mut self) -> BackendResult<T> {
         match self.deadline.limit(&mut self.reply).await {
             Ok(Ok(reply)) => json::decode(reply?).ok_or_else(unreadable_reply),
@@ -337,8 +343,8 @@ impl RequestQueue {
                 ..
             } = &request.request;
             has_woken |= *is_release && own.iter().any(|name| topics.release_is_sent(name));
-            // Consecutive requests for the same names share their advisory locks, so count them
-            // once.
+            // Consecutive requests for the same locks take the same advisory locks, so count their
+            // names only once towards `MAX_BATCH_NAMES`.
             if own.is_empty() || batch.last().is_none_or(|last| last.request.names != *own) {
                 names += own.len().max(1);
             }
@@ -440,8 +446,8 @@ impl<'a> Statements<'a> {
         })
     }
 
-    /// Returns two times: when the connection counts as stalled, and when all running requests will
-    /// have timed out. Returns `None` if no statement is running.
+    /// Returns when to suspect that the connection is dead and open a replacement, and when all
+    /// running requests will have timed out. Returns `None` if no statement is running.
     fn timeouts(&self) -> Option<(Instant, Instant)> {
         let longest = |batch: &[Queued]| {
             batch
@@ -478,8 +484,9 @@ impl<'a> Statements<'a> {
         for (request, reply) in batch.into_iter().zip(replies) {
             drop(request.reply.send(Ok(reply)));
         }
-        // Report the reconnect only after a statement succeeds. The report triggers renewals, so
-        // otherwise each failed renewal would immediately trigger another.
+        // Report the reconnect only after a statement has succeeded on the new connection. The
+        // report makes the manager renew all leases. If it were sent on connecting, a failing
+        // renewal would cause a reconnect and another renewal, in a tight loop.
         if std::mem::take(&mut self.is_replaced) {
             self.connector.data_loss_epoch.send_modify(|count| *count += 1);
         }

@@ -1,4 +1,5 @@
-//! The protocol's `CancelRequest`, which travels on a connection of its own.
+//! Cancels a running statement with PostgreSQL's `CancelRequest` message, which is sent on a
+//! separate connection.
 
 use std::future::ready;
 use std::io;
@@ -16,7 +17,8 @@ use super::error::classify;
 use crate::backend::net::stream::Stream;
 use crate::backend::{BackendFuture, BackendResult};
 
-/// Cancels the running statement of `client`, and waits until the server has taken the request.
+/// Asks the server to cancel the running statement of `client`, and waits until the server has
+/// received the cancel request.
 pub(super) async fn cancel(client: &Client, endpoint: &Endpoint) -> BackendResult<()> {
     let stream = ClosedByServer(endpoint.open_stream().await?);
     let handshake = Handshake(|stream: ClosedByServer<Box<dyn Stream>>| {
@@ -30,17 +32,18 @@ pub(super) async fn cancel(client: &Client, endpoint: &Endpoint) -> BackendResul
 /// cancel request, so this writes one to memory.
 pub(super) async fn reported_process(client: &Client) -> BackendResult<Option<i32>> {
     let mut written = Vec::new();
-    // `S` is the reply with which a server agrees to TLS. The handshake is skipped.
+    // Fake the server's side: the byte `S` accepts tokio-postgres's request for TLS, and the
+    // handshake below does nothing, so `written` gets plain text.
     let stream = tokio::io::join(&b"S"[..], &mut written);
     let handshake = Handshake(|stream| ready(Ok(ClosedByServer(stream))));
     send(&client.cancel_token(), stream, handshake).await?;
-    // The request ends with the process id and the key, 4 bytes each.
+    // A cancel request ends with the process id and a secret key, 4 bytes each.
     let process = written.last_chunk::<8>().and_then(|end| end.first_chunk());
     Ok(process.copied().map(i32::from_be_bytes))
 }
 
-/// The future is boxed, because the compiler cannot prove that it is `Send` inside an async
-/// function.
+/// Sends a cancel request over `stream`. The future is boxed, because otherwise the compiler cannot
+/// prove that the calling async function is `Send`.
 fn send<'a, S, T>(token: &'a CancelToken, stream: S, handshake: T) -> BackendFuture<'a, ()>
 where
     S: Stream + 'a,
@@ -49,8 +52,9 @@ where
     Box::pin(token.cancel_query_raw(stream, handshake).map_err(classify))
 }
 
-/// A stream whose shutdown waits for the server to close it, which confirms a cancel request. A
-/// pooler drops the request if the client closes the stream first.
+/// A stream whose `shutdown` waits until the server closes the connection, which is how the server
+/// confirms a cancel request. If the client closed first, a connection pooler would discard the
+/// request.
 struct ClosedByServer<S>(S);
 
 impl<S: AsyncRead + Unpin> AsyncRead for ClosedByServer<S> {

@@ -40,7 +40,7 @@ const IS_SERVER_SLOW: &str = "SELECT EXISTS (SELECT FROM pg_stat_activity
 const CHECK_SERVER: &str = "SELECT CASE
     WHEN pg_is_in_recovery() THEN 'this PostgreSQL server is a standby; the URL must lead to the primary'
     WHEN current_setting('server_version_num')::int < 140000 THEN 'this PostgreSQL server is too old; use version 14 or later'
-    WHEN getdatabaseencoding() NOT IN ('UTF8', 'SQL_ASCII') THEN 'this database cannot store every key; use one with the encoding UTF8'
+    WHEN getdatabaseencoding() NOT IN ('UTF8', 'SQL_ASCII') THEN 'the encoding of this database cannot represent all lock keys; use a database with the encoding UTF8'
     END, EXISTS (SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'distributed_lock' AND relname = 'version'),
     pg_backend_pid()";
 
@@ -53,8 +53,10 @@ pub(super) struct Connection {
     pub(super) is_pooled: bool,
     /// The latency of a query that does not wait for the disk, measured at login.
     pub(super) round_trip: Duration,
+    /// The id of the server process that handled the first query (`pg_backend_pid()`).
     process: i32,
-    /// The prepared [`STATEMENTS`]. Unset behind a pooler.
+    /// The prepared [`STATEMENTS`]. Unset behind a pooler, where each transaction may run in a
+    /// different server session.
     prepared: OnceLock<Vec<Statement>>,
     endpoint: Endpoint,
     topics: Arc<Subscriptions>,
@@ -65,7 +67,8 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Connects to all endpoints, and returns the first one that is a primary.
+    /// Connects to all endpoints concurrently, and returns the first connection that reaches a
+    /// primary.
     pub(super) async fn open(
         endpoints: &[Endpoint],
         topics: &Arc<Subscriptions>,
@@ -97,8 +100,9 @@ impl Connection {
                     AsyncMessage::Notification(message) => {
                         subscribers.deliver(serde_json::from_str(message.payload()).unwrap_or_default());
                     }
-                    // Detect the warning that a commit did not wait for the standby. Match on the
-                    // routine, because the text is localized and the SQLSTATE is generic.
+                    // Detect the warning that a commit did not wait for the synchronous standby.
+                    // Match on the name of the server's C function that raised it, because the text
+                    // is localized and the SQLSTATE is generic.
                     AsyncMessage::Notice(notice)
                         if notice.routine() == Some("SyncRepWaitForLSN")
                             && *notice.code() != SqlState::SUCCESSFUL_COMPLETION =>
@@ -132,8 +136,9 @@ impl Connection {
         })
     }
 
-    /// Prepares the statements and session settings, which saves server time in each
-    /// [`run`](Self::run).
+    /// Prepares [`STATEMENTS`] and applies the session settings once, so that [`run`](Self::run)
+    /// costs the server less time. Does nothing behind a pooler, which does not preserve session
+    /// state.
     pub(super) async fn prepare(&self) -> BackendResult<()> {
         if !self.is_pooled {
             let prepared = STATEMENTS.map(|(text, types)| self.client.prepare_typed(text, types));
@@ -145,8 +150,8 @@ impl Connection {
     }
 
     /// Returns true if the server is still running a request from the connection `stalled`, which
-    /// means that `stalled` is not dead. Behind a pooler, any client's request in this database
-    /// counts.
+    /// means that `stalled` is slow rather than dead. Behind a pooler, the server process of
+    /// `stalled` is unknown, so any slow request of this library in the database counts.
     pub(super) async fn is_server_slow(&self, stalled: &Self) -> BackendResult<bool> {
         let process = (!stalled.is_pooled).then_some(stalled.process);
         let row = self
@@ -173,15 +178,17 @@ impl Connection {
                 self.client.query_typed_one(text, &typed).await
             }
         };
-        // Once the server warns that a commit did not wait for its standby, fail every statement:
-        // we cannot tell which commit it meant.
+        // Once the server has warned that a commit did not wait for the synchronous standby, fail
+        // every statement on this connection. The warning does not say which statement it belongs
+        // to.
         if self.is_unconfirmed.load(Ordering::Acquire) {
             let reason =
                 "the synchronous standby of PostgreSQL has not confirmed the commit; check `pg_stat_replication`";
             return Err(BackendError::unknown(reason));
         }
         let row = row.map_err(classify)?;
-        // The first element holds the replies. The rest are notifications.
+        // The first element holds the replies. The rest are copies of the notifications that the
+        // batch sent. Deliver the copies only if no `LISTEN` connection receives the originals.
         let parts = serde_json::from_str::<Vec<Value>>(row.try_get(0).map_err(classify)?);
         let mut parts = parts.map_err(|_| unreadable_reply())?.into_iter();
         let replies = parts.next();
@@ -194,9 +201,10 @@ impl Connection {
         }
     }
 
-    /// Cancels the given number of running statements, and closes the connection. Closing alone is
-    /// not enough, because a server process that waits for a standby does not notice it. Our
-    /// retries would then exhaust `max_connections`.
+    /// Cancels the given number of running statements in the background, then closes the
+    /// connection. Closing alone is not enough: a server process that waits for a synchronous
+    /// standby does not notice that its client has left. Each reconnect would then leave a process
+    /// behind, until `max_connections` is exhausted.
     pub(super) fn abandon(self, statements: usize) {
         tokio::spawn(timeout(REPLY_TIMEOUT, async move {
             for _ in 0..statements {

@@ -40,7 +40,8 @@ const MODES: &[(&str, Mode)] = &[
     ("disable", Mode::Disable),
 ];
 
-/// The validated TLS parameters. No file has been read yet, because a Unix socket needs none.
+/// The validated TLS parameters. Certificate files are read later, in [`Encryption::new`], which is
+/// skipped if the URL has only Unix sockets.
 pub(super) struct TlsSettings<'a> {
     parameters: &'a Parameters,
     /// The value of `LockManagerBuilder::tls`.
@@ -66,7 +67,7 @@ impl<'a> TlsSettings<'a> {
         ];
         let negotiation = parameters.choice("sslnegotiation", &negotiations)?.unwrap_or_default();
         if negotiation == SslNegotiation::Direct && mode < Mode::Require {
-            return Err(parameters.invalid("sslnegotiation", "is `direct`; add `sslmode=verify-full`"));
+            return Err(parameters.invalid("sslnegotiation", "is `direct`, which requires TLS, but `sslmode` allows connections without TLS; set `sslmode=verify-full`"));
         }
         Ok(Self {
             parameters,
@@ -88,7 +89,7 @@ pub(super) struct Encryption {
 }
 
 impl Encryption {
-    /// No TLS. As in libpq, this also applies to Unix sockets in every `sslmode`.
+    /// No TLS. As in libpq, Unix sockets always use this, whatever `sslmode` says.
     pub(super) const OFF: Self = Self {
         mode: Mode::Disable,
         client: None,
@@ -120,18 +121,18 @@ impl Encryption {
         let verify = match (mode, &tls.ca) {
             (Mode::VerifyFull, _) => Verify::ChainAndName,
             (_, Some(_)) => Verify::Chain,
-            // Anybody can get a certificate from a public authority, so the chain alone would prove
-            // nothing.
+            // Without a root certificate, the public authorities are trusted, and anybody can get a
+            // certificate from them. So check the host name too, although `verify-ca` does not ask
+            // for it.
             (Mode::VerifyCa, None) if builder.is_some() => Verify::ChainAndName,
             (Mode::VerifyCa, None) => {
-                let problem = "is `verify-ca`, which needs a root certificate; add `sslrootcert=FILE`, or write `verify-full` to trust the authorities of the system";
+                let problem = "is `verify-ca`, which needs a root certificate; add `sslrootcert=FILE`, or write `verify-full` to trust the system's certificate authorities";
                 return Err(parameters.invalid("sslmode", problem));
             }
             (_, None) => Verify::Nothing,
         };
         if verify != Verify::Nothing && builder.is_none() && default_file("root.crl").is_some() {
-            let problem =
-                "defaults to `~/.postgresql/root.crl`, but revocation lists are not supported; move that file away";
+            let problem = "defaults to `~/.postgresql/root.crl`, which exists, but this library cannot check certificate revocation lists; move or rename that file to connect without the check";
             return Err(parameters.invalid("sslcrl", problem));
         }
         let mut client = client_config(&tls, verify, &settings.versions, &provider).map_err(|error| match error {
@@ -150,7 +151,8 @@ impl Encryption {
         })
     }
 
-    /// Returns how to connect first, and how to connect if the server rejects that.
+    /// Returns the TLS mode for the first login attempt, and the mode to fall back to, if any, when
+    /// that attempt is rejected.
     pub(super) fn attempts(&self) -> (SslMode, Option<SslMode>) {
         match self.mode {
             Mode::Disable => (SslMode::Disable, None),
@@ -164,7 +166,8 @@ impl Encryption {
         self.mode == Mode::VerifyFull
     }
 
-    /// Performs the TLS handshake with `host`, after tokio-postgres has negotiated it.
+    /// Performs the TLS handshake with `host`. tokio-postgres calls this once the server has agreed
+    /// to TLS.
     pub(super) fn handshake(
         &self,
         host: &str,
@@ -217,8 +220,9 @@ fn mode(parameters: &Parameters, builder: Option<&Tls>) -> Result<Mode, LockErro
     Ok(written.unwrap_or(Mode::Prefer))
 }
 
-/// A root certificate asks for `verify-full`. Only an `sslmode` from the same or a greater source
-/// can weaken that, so `PGSSLMODE` never weakens a URL.
+/// Returns true if `sslrootcert` implies `sslmode=verify-full`. It does unless `sslmode` is set in
+/// the same [`Source`] or in one with higher precedence. So `PGSSLMODE` cannot turn off
+/// verification for a URL that has `sslrootcert`.
 fn is_verified_by_root(parameters: &Parameters) -> bool {
     parameters.source("sslrootcert") > parameters.source("sslmode")
 }
@@ -246,10 +250,12 @@ fn versions(parameters: &Parameters) -> Result<Vec<&'static SupportedProtocolVer
     Ok(versions)
 }
 
-/// Returns `None` if no root certificate is given, or if it is `system`.
+/// Returns the root certificates to trust, as PEM. Returns `None` if none are configured, or if
+/// only those of the system are (`sslrootcert=system`).
 fn root_certificates(parameters: &Parameters, builder: Option<&Tls>) -> Result<Option<Vec<u8>>, LockError> {
     match builder {
-        // The environment must not change whom the application trusts.
+        // With `.tls(…)`, only the URL may override the root certificates. `PGSSLROOTCERT` and the
+        // service file must not change whom the application trusts.
         Some(tls) if parameters.source("sslrootcert") != Some(Source::Url) => Ok(tls.ca.clone()),
         _ if parameters.get("sslrootcert") == Some("system") => Ok(builder.and_then(|tls| tls.ca.clone())),
         _ => read(parameters, "sslrootcert", "root.crt"),
@@ -270,12 +276,16 @@ fn client_certificate(parameters: &Parameters, builder: Option<&Tls>) -> Result<
     }
     let Some(certificate) = read(parameters, "sslcert", "postgresql.crt")? else {
         return match parameters.get("sslkey") {
-            Some(_) => Err(parameters.invalid("sslkey", "has no certificate; add `sslcert=FILE`")),
+            Some(_) => Err(parameters.invalid(
+                "sslkey",
+                "is set, but there is no client certificate for the key; add `sslcert=FILE`",
+            )),
             None => Ok(None),
         };
     };
     let key = read(parameters, "sslkey", "postgresql.key")?;
-    let key = key.ok_or_else(|| parameters.invalid("sslcert", "has no private key; add `sslkey=FILE`"))?;
+    let key =
+        key.ok_or_else(|| parameters.invalid("sslcert", "has no private key to go with it; add `sslkey=FILE`"))?;
     if let Some(path) = path(parameters, "sslkey", "postgresql.key").filter(|path| is_accessible(path, 0o007)) {
         tracing::warn!(
             path = %path.display(),
@@ -285,10 +295,12 @@ fn client_certificate(parameters: &Parameters, builder: Option<&Tls>) -> Result<
     Ok(Some((certificate, key)))
 }
 
-/// Reads the file that the parameter `name` names, or else the file `default` if it exists. Unlike
-/// libpq, this fails if a named file is missing, because a typo must not turn verification off.
+/// Reads the file given by the parameter `name`, or else `~/.postgresql/<default>` if that exists.
+/// Unlike libpq, this fails if the parameter's file is missing, because a typo must not turn
+/// verification off.
 fn read(parameters: &Parameters, name: &str, default: &str) -> Result<Option<Vec<u8>>, LockError> {
-    // sqlx accepts PEM text in place of a path. An error must not quote such a private key.
+    // Accept PEM text in place of a path, as sqlx does. If it were treated as a path, the error
+    // below could leak a private key.
     if let Some(pem) = parameters.get(name).filter(|value| value.contains("-----BEGIN")) {
         return Ok(Some(pem.into()));
     }

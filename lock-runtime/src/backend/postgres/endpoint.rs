@@ -25,7 +25,8 @@ use crate::error::LockError;
 const DEFAULT_PORT: u16 = 5432;
 const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The two halves of a connection after its login. `T` is the TLS stream.
+/// A logged-in connection: the `Client` sends queries, and the `Connection` must be polled to do
+/// their I/O. `T` is the TLS stream.
 type Session<T> = (Client, Connection<Box<dyn Stream>, T>);
 
 #[derive(Clone)]
@@ -46,7 +47,7 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Returns one endpoint for each host of the URL, and at least one.
+    /// Returns one endpoint for each host of the URL, or one for the default host if none is given.
     pub(super) fn parse(url: &str, settings: &BackendSettings) -> Result<Vec<Self>, LockError> {
         let parameters = Parameters::read(url)?;
         let mut config = login_config(&parameters);
@@ -62,7 +63,7 @@ impl Endpoint {
             Encryption::new(&tls, crypto_provider())?
         };
         if encryption.checks_host_name() && parameters.get("hostaddr").is_some() && parameters.get("host").is_none() {
-            return Err(parameters.invalid("hostaddr", "needs a `host` to compare the certificate with; add one"));
+            return Err(parameters.invalid("hostaddr", "is set without `host`, so the server's certificate cannot be verified; set `host` to the name in the certificate"));
         }
         let endpoint = |Server { address, host, port }| Self {
             address: address.to_owned(),
@@ -82,8 +83,8 @@ impl Endpoint {
         Ok(servers.into_iter().map(endpoint).collect())
     }
 
-    /// Connects and logs in. With `sslmode=allow` or `prefer`, a rejected attempt is repeated with
-    /// the other choice about TLS, as in libpq.
+    /// Connects and logs in. As in libpq, a rejected attempt is repeated without TLS for
+    /// `sslmode=prefer`, and with TLS for `sslmode=allow`.
     pub(super) async fn log_in(&self) -> BackendResult<Session<impl TlsStream + Send + Unpin + use<>>> {
         let mut config = self.config.clone();
         if let Some(credentials) = &self.credentials {
@@ -100,7 +101,8 @@ impl Endpoint {
             Ok(connected) => return Ok(connected),
             Err(failed) => failed,
         };
-        // If the server offers no TLS, `prefer` has already tried without it.
+        // Retry only if the second attempt would differ. With `prefer` and a server that offers no
+        // TLS, the first attempt was already made without TLS.
         let is_new = began_tls || first_mode == SslMode::Disable;
         let Some(second_mode) = second_mode.filter(|_| is_new && depends_on_tls(&first)) else {
             return Err(first);
@@ -110,7 +112,7 @@ impl Endpoint {
                 if began_tls {
                     tracing::warn!(
                         reason = first.reason,
-                        "connected to PostgreSQL without TLS, because the attempt with TLS failed; `sslmode=verify-full` forbids that"
+                        "connected to PostgreSQL without TLS, because the attempt with TLS failed; set `sslmode=verify-full` to forbid unencrypted connections"
                     );
                 }
                 return Ok(connected);
@@ -119,7 +121,8 @@ impl Endpoint {
             Err((second, true)) => (second, first),
             Err((_, false)) => return Err(first),
         };
-        // If the attempt without TLS has met an outage, a retry may succeed.
+        // Both attempts failed, and the error with TLS is reported. Make it retryable if the
+        // attempt without TLS failed for a temporary reason, such as an outage.
         if !without_tls.kind.is_final() && !depends_on_tls(&without_tls) {
             with_tls.kind = without_tls.kind;
         }
@@ -129,7 +132,8 @@ impl Endpoint {
         Err(with_tls)
     }
 
-    /// Makes one attempt to log in. An error comes with true if the server has agreed to TLS.
+    /// Makes one attempt to log in. The `bool` in the error is true if the TLS handshake had
+    /// started.
     async fn attempt(
         &self,
         config: &mut Config,
@@ -145,7 +149,8 @@ impl Endpoint {
         let connecting: BoxFuture<'_, _> = Box::pin(config.ssl_mode(mode).connect_raw(stream, handshake));
         connecting.await.map_err(|error| {
             let mut failure = classify(error);
-            // A credentials provider may return a newer password on the next attempt.
+            // A wrong user, password or database is a permanent error, unless there is a
+            // credentials provider, which may return a newer password on the next attempt.
             if wrong_part(&failure).is_some() && self.credentials.is_none() {
                 failure.kind = BackendErrorKind::Permanent;
             }
@@ -183,7 +188,8 @@ impl Endpoint {
     }
 }
 
-/// One entry of the lists `hostaddr`, `host` and `port`. The fields are those of [`Endpoint`].
+/// One server from the comma-separated parameters `hostaddr`, `host` and `port`. The fields mean
+/// the same as in [`Endpoint`].
 struct Server<'a> {
     address: &'a str,
     host: &'a str,
@@ -205,7 +211,7 @@ fn servers(parameters: &Parameters) -> Result<Vec<Server<'_>>, LockError> {
     let server = |index: usize| {
         let address = addresses.get(index).copied().filter(|address| !address.is_empty());
         if address.is_some_and(|address| address.parse::<IpAddr>().is_err()) {
-            return Err(parameters.invalid("hostaddr", "must be an IP address; write a name in `host`"));
+            return Err(parameters.invalid("hostaddr", "must be an IP address; for a host name, use `host` instead"));
         }
         let host = hosts.get(index).copied().filter(|host| !host.is_empty());
         let host = host.or(address).unwrap_or(default_host());
@@ -222,8 +228,8 @@ fn servers(parameters: &Parameters) -> Result<Vec<Server<'_>>, LockError> {
     (0..count).map(server).collect()
 }
 
-/// libpq's default is chosen when it is built: the packages of Linux distributions use
-/// `/var/run/postgresql`, and other builds use `/tmp`.
+/// Returns the host to use if none is given. On Unix, this guesses libpq's socket directory, which
+/// is fixed at build time: `/var/run/postgresql` in Linux distributions, and `/tmp` elsewhere.
 fn default_host() -> &'static str {
     const PACKAGED: &str = "/var/run/postgresql";
     if cfg!(not(unix)) {
@@ -274,7 +280,8 @@ fn password_file(parameters: &Parameters, config: &Config, host: &str, port: u16
 }
 
 fn keepalive(parameters: &Parameters) -> Result<Keepalive, LockError> {
-    // Linux rejects greater values, and that error would look like an unreachable server.
+    // Check Linux's limits here. Otherwise a value that is too large would fail when connecting,
+    // and look like an unreachable server.
     for (name, limit) in [
         ("keepalives_idle", 32_767),
         ("keepalives_interval", 32_767),
@@ -298,7 +305,8 @@ fn keepalive(parameters: &Parameters) -> Result<Keepalive, LockError> {
     })
 }
 
-/// Returns `None` for 0, which selects the default.
+/// Reads the parameter `name` as a number of seconds. Returns `None` if it is missing or 0, which
+/// both select the default.
 fn seconds(parameters: &Parameters, name: &str) -> Result<Option<Duration>, LockError> {
     let seconds = parameters.number(name)?.filter(|seconds| *seconds > 0);
     Ok(seconds.map(|seconds| Duration::from_secs(seconds.into())))

@@ -24,11 +24,14 @@ pub(super) fn classify(error: Error) -> BackendError {
                     Transient,
                     "; the URL must lead to the primary, and its role must not be read-only",
                 ),
-                "53100" => (Transient, "; the disk of the server is full"),
-                "53300" => (Transient, "; each lock manager needs up to 5 connections"),
+                "53100" => (Transient, "; the disk of the server is full, so free up space there"),
+                "53300" => (
+                    Transient,
+                    "; each lock manager needs up to 5 connections, so raise the connection limit or use a pooler",
+                ),
                 "55P03" => (
                     Transient,
-                    "; another session blocks the schema `distributed_lock`, see `pg_stat_activity`",
+                    "; another session holds a database lock that this library needs; find that session in `pg_stat_activity`",
                 ),
                 _ => (Transient, ""),
             };
@@ -54,13 +57,13 @@ pub(super) fn classify(error: Error) -> BackendError {
     }
 }
 
-/// Explains an error that is not a reply of the server.
+/// Returns the message for a connection or TLS error, with advice if the cause is known.
 fn advice(error: &Error, cause: &str) -> String {
     let rustls = error
         .source()
         .and_then(|source| source.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref());
     let advice = match rustls {
-        // The general advice for this error is about Redis URLs.
+        // Skip `tls::advice`, because its text for this error is about Redis URLs.
         Some(rustls::Error::InvalidMessage(_)) => None,
         _ => error.source().and_then(tls::advice),
     };
@@ -69,7 +72,7 @@ fn advice(error: &Error, cause: &str) -> String {
             .replace("`Tls::ca`", "`sslrootcert` or `Tls::ca`")
             .replace("`Tls::client`", "`sslcert` or `Tls::client`"),
         None if cause == "server does not support TLS" => {
-            "PostgreSQL offers no TLS, which `sslmode`, `sslrootcert` or `.tls(…)` requires".to_owned()
+            "the PostgreSQL server offers no TLS, but `sslmode`, `sslrootcert` or `.tls(…)` requires it; enable `ssl` on the server, or remove that setting".to_owned()
         }
         None if cause == "server did not use channel binding" => {
             "`channel_binding=require` needs TLS, and a role that logs in with SCRAM-SHA-256".to_owned()
@@ -79,34 +82,37 @@ fn advice(error: &Error, cause: &str) -> String {
     }
 }
 
-/// tokio-postgres reveals the kind of an error only in its text.
+/// Matches on the message, because tokio-postgres does not expose the kind of an error.
 fn is_tls_error(error: &Error) -> bool {
     error.to_string().contains("TLS handshake")
 }
 
-/// Returns true if the TLS handshake has failed or the server has rejected the login. An attempt
-/// with the other choice about TLS may then succeed.
+/// Returns true if the TLS handshake failed or the server rejected the login. In both cases, a
+/// second attempt with TLS switched off (or on, if it was off) may succeed.
 pub(super) fn depends_on_tls(failure: &BackendError) -> bool {
     let error = failure
         .source
         .as_ref()
         .and_then(|source| source.downcast_ref::<Error>());
     error.is_some_and(|error| match error.code() {
-        // PgBouncer reports all its errors as 08P01.
+        // Class 28 is "invalid authorization". PgBouncer reports all its errors, including a
+        // rejected login, as 08P01.
         Some(code) => code.code().starts_with("28") || code.code() == "08P01",
         None => is_tls_error(error),
     })
 }
 
-/// The part of the URL that is wrong, if the server refused a login because of it.
+/// If the login failed because of the user, password or database name, returns that part of the
+/// URL, as named in `LockError::InvalidUrl`.
 pub(super) fn wrong_part(failure: &BackendError) -> Option<&'static str> {
     let error = failure.source.as_ref()?.downcast_ref::<Error>()?;
-    // `failure.reason` may describe two attempts, so match on the text of this one.
+    // Match on the text of the source error, because `failure.reason` may combine the texts of two
+    // login attempts, with and without TLS.
     let reason = error.source()?.to_string();
     match error.code().map(|code| code.code()) {
         Some("28P01" | "28000") => Some("user and password"),
         Some("3D000") => Some("database"),
-        // PgBouncer has one code for all its errors.
+        // PgBouncer reports all its errors as 08P01, so only the text tells them apart.
         Some("08P01") if reason.contains("authentication failed") => Some("user and password"),
         Some("08P01") if reason.contains("database") && !reason.contains("system") => Some("database"),
         None if reason.contains("password missing") => Some("user and password"),
@@ -115,11 +121,11 @@ pub(super) fn wrong_part(failure: &BackendError) -> Option<&'static str> {
 }
 
 pub(super) fn no_reply(applied: Applied) -> BackendError {
-    let reason = "PostgreSQL did not reply in time; it hangs, is overloaded, waits for a synchronous standby, or the network is down";
+    let reason = "PostgreSQL did not reply in time; check the network, and whether the server is hung, overloaded or waiting for a synchronous standby";
     BackendError::new(Transient, applied, reason)
 }
 
 pub(super) fn unreadable_reply() -> BackendError {
-    let reason = "a function of the schema `distributed_lock` gave an unexpected reply; run `lock_runtime::postgres::SCHEMA` again";
+    let reason = "a function of the schema `distributed_lock` gave an unexpected reply; reinstall the schema by running the SQL in `lock_runtime::postgres::SCHEMA`";
     BackendError::new(Permanent, Applied::Unknown, reason)
 }

@@ -1,4 +1,4 @@
-//! The job store in PostgreSQL. `sql/jobs.sql` has its functions.
+//! The job store in PostgreSQL. Each operation is a request to a SQL function in `sql/jobs.sql`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,8 @@ use crate::backend::job_store::{
 
 /// No more jobs are added to a reply once its payloads exceed this size.
 const MAX_REPLY_BYTES: u32 = 4 * 1024 * 1024;
-/// Larger than any real offset, but small enough that adding a limit cannot overflow on the server.
+/// The cap on the offset of a job listing. It is larger than any real offset, but small enough that
+/// `offset + limit` cannot overflow on the server.
 const MAX_OFFSET: u64 = 1 << 62;
 
 const STATES: [(JobState, &str); 5] = [
@@ -100,8 +101,8 @@ impl JobStore for PostgresJobStore {
 
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> Reply<bool> {
         let request = json!({"do": "has_unfinished", "namespace": self.namespace, "key": group});
-        // Use the `locks` connection: callers wait for this check, so it must not queue behind
-        // worker requests or listings.
+        // Use the `locks` connection: an application's call is waiting for this check, so it must
+        // not queue behind worker requests or job listings on the other connections.
         let (request, backlog) = (Encoded::new(&request, &[]), Some((group, timeout)));
         Box::pin(reply(self.database.locks.send(request, timeout, backlog)))
     }

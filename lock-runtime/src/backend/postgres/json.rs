@@ -9,10 +9,12 @@ use serde::de::DeserializeOwned;
 use serde_json::ser::{CharEscape, CompactFormatter, Formatter};
 use serde_json::{Serializer, Value};
 
-/// The JSON form of the escape character U+0001. A key may contain NUL, which PostgreSQL cannot
-/// store in `text`. NUL and U+0001 are therefore written as U+0001 followed by a digit.
+/// The escape character U+0001, as it is written in JSON. A lock key may contain NUL, which
+/// PostgreSQL cannot store in `text`. So NUL is sent as U+0001 followed by `0`, and U+0001 itself
+/// as U+0001 followed by `1`.
 pub(super) const ESCAPE: &str = r"\u0001";
-/// Two hundred years: longer than any option allows, and well within the range of `timestamptz`.
+/// The cap on durations sent to the server: 200 years. That is longer than any option allows, and
+/// well within the range of `timestamptz`.
 const MAX_MILLIS: u64 = 200 * 365 * 24 * 60 * 60 * 1_000;
 
 struct EscapeNul;
@@ -49,7 +51,8 @@ fn unescape(value: &mut Value) {
     }
 }
 
-/// Rounds up, so that nothing expires earlier on the server than on the client.
+/// Converts to milliseconds, rounding up, so that nothing expires earlier on the server than on the
+/// client.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).map_or(MAX_MILLIS, |millis| millis.min(MAX_MILLIS))
 }

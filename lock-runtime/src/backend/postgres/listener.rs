@@ -1,5 +1,6 @@
-//! The connection that receives the messages of other processes (`LISTEN`). A manager has at most
-//! one, because every message wakes every listener of the database.
+//! The connection that receives notifications from other processes (`LISTEN`). A manager opens at
+//! most one, because PostgreSQL wakes every listening connection of the database for each
+//! notification.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +17,8 @@ use crate::background::backoff::JitteredBackoff;
 const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Receives notifications until the future is dropped. `direct` holds the endpoints of
-/// `notifications_url`.
+/// Receives notifications until the future is dropped. `direct` holds the endpoints of the setting
+/// `notifications_url`, which bypasses a connection pooler. With `None`, the main URL is used.
 pub(super) async fn run(connector: Arc<Connector>, direct: Option<Vec<Endpoint>>) {
     loop {
         let Some(mut connection) = connect(&connector, direct.as_deref()).await else {
@@ -38,8 +39,8 @@ pub(super) async fn run(connector: Arc<Connector>, direct: Option<Vec<Endpoint>>
     }
 }
 
-/// Opens a connection and runs `LISTEN`, retrying until that succeeds. Returns `None` behind a
-/// pooler.
+/// Opens a connection and runs `LISTEN`, retrying until that succeeds. Returns `None` if `direct`
+/// is `None` and the main URL leads to a connection pooler, where `LISTEN` does not work.
 async fn connect(connector: &Connector, direct: Option<&[Endpoint]>) -> Option<Connection> {
     let mut delays = JitteredBackoff::new(RECONNECT_BACKOFF.0, RECONNECT_BACKOFF.1);
     // Warn only about `notifications_url`. If the main URL fails, the other connections report it.

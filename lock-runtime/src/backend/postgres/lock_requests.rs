@@ -1,5 +1,5 @@
-//! The requests for locks, and their replies. `apply` in `sql/requests.sql` has a branch for each
-//! request.
+//! The lock requests that are sent to the server, and their replies. The SQL function `apply` in
+//! `sql/requests.sql` dispatches on the `do` field of each request.
 
 use std::time::Duration;
 
@@ -110,8 +110,8 @@ impl<'a> Acquire<'a> {
 pub(super) struct Release<'a> {
     pub(super) names: [&'a str; 1],
     pub(super) token: Uuid,
-    /// How long the lock stays held after the release. With `None`, the request caches the result
-    /// and does not release the lock.
+    /// How long the lock stays held after the release. `None` is only for `ReleaseWithResult`, and
+    /// means: store `result`, but do not release the lock.
     pub(super) keep_ms: Option<u64>,
     pub(super) namespace: &'a str,
     #[serde(flatten)]
@@ -156,8 +156,9 @@ pub(super) enum AcquireReply {
 impl AcquireReply {
     pub(super) fn into_acquired(self, claim: &Claim, request: &AcquireRequest) -> Option<Acquired> {
         match self {
-            // Grant only one fencing token, which disables hand-offs. The server does not see a
-            // hand-off, so a tie could not tell the old holder from the new one.
+            // Return a single fencing token, so that the lease cannot be handed to another waiter
+            // of this process, which would need a spare token. The server would not see that
+            // hand-off, and would still accept transactions tied to the old holder.
             Self::Granted {
                 fence, free_permits, ..
             } => Some(Acquired::Granted {
@@ -190,11 +191,12 @@ pub(super) struct Lock {
     holders: u64,
     #[serde(default)]
     waiting: Vec<(String, u64)>,
-    /// Only the reply to a refused acquire has this field.
+    /// Set if a tied transaction keeps the lock held after its lease has ended. Only the reply to a
+    /// refused acquire has this field.
     tie: Option<Box<Tie>>,
 }
 
-/// The result of the SQL function `open_tie`.
+/// An open transaction that is tied to an ended lease, as reported by the SQL function `open_tie`.
 #[derive(Deserialize)]
 struct Tie {
     pid: Option<u32>,

@@ -50,17 +50,18 @@ use crate::error::LockError;
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Leases whose renewals are due within this time are renewed together, with one disk flush.
 const RENEWAL_WINDOW: Duration = Duration::from_millis(500);
-/// The delay before retrying a renewal whose row was locked, usually by the release of the same
-/// lease.
+/// The delay before retrying a renewal that found its row locked by another transaction, usually by
+/// the release of the same lease.
 const LOCKED_ROW_DELAY: Duration = Duration::from_millis(10);
-/// How long to retry renewals whose rows are locked. The retries delay the whole batch.
+/// How long to retry renewals whose rows are locked. It is short, because the results of all other
+/// renewals in the batch wait for these retries.
 const LOCKED_ROW_TIMEOUT: Duration = Duration::from_millis(250);
-/// Under overload, a read of a cached result is dropped after this long. That is safe: a `once`
-/// call reads again when it holds the lock.
+/// How long a read may wait in the backlog under overload before it is dropped. For a cached result
+/// that is safe, because a `once` call reads again when it holds the lock.
 const MAX_LOAD_DELAY: Duration = Duration::from_millis(250);
 const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The limit on keys per claim. Each key takes an advisory lock, and the whole server only has room
-/// for a few thousand.
+/// The maximum number of keys that one call may lock. Each key takes an advisory lock, and the
+/// whole server only has room for a few thousand.
 const MAX_KEYS: usize = 1_000;
 /// The limit on a namespace's length. The namespace and a key must fit in one index entry (2,704
 /// bytes), and an escaped key can take 2,048 bytes.
@@ -83,13 +84,14 @@ struct Database {
     jobs: Batcher,
     /// Runs list and count requests, which can be slow.
     reports: Batcher,
-    /// Started by the first subscription.
+    /// The task that runs `LISTEN`. The first subscription starts it.
     listener: OnceLock<AbortOnDropHandle<()>>,
-    /// The endpoints of `notifications_url`.
+    /// The endpoints of the setting `notifications_url`, which lets the listener bypass a
+    /// connection pooler.
     direct: Option<Vec<Endpoint>>,
     releases: ReleaseRetries,
     created: Instant,
-    /// When the next sweep is due, in minutes since `created`.
+    /// When expired rows may next be deleted, in minutes since `created`.
     next_sweep_minute: AtomicU64,
     /// When `warn_of_old_snapshot` may log again, in minutes since `created`.
     next_warning_minute: AtomicU64,
@@ -127,13 +129,13 @@ impl PostgresBackend {
     pub(crate) fn new(url: &str, settings: &BackendSettings) -> Result<Self, LockError> {
         let invalid_option = |option, reason| LockError::invalid_option(None, option, reason);
         if settings.min_replicas > 0 {
-            let reason = "it is for Redis; leave it out, and set `synchronous_standby_names` on the PostgreSQL server";
+            let reason = "this option applies only to Redis; remove it, and to wait for replicas, set `synchronous_standby_names` on the PostgreSQL server";
             return Err(invalid_option("min_replicas", reason.to_owned()));
         }
         if settings.namespace.len() > MAX_NAMESPACE_BYTES {
             return Err(invalid_option(
                 "namespace",
-                format!("with PostgreSQL, write at most {MAX_NAMESPACE_BYTES} bytes"),
+                format!("it is too long for PostgreSQL; use at most {MAX_NAMESPACE_BYTES} bytes"),
             ));
         }
         let background = RuntimeRef::default();
@@ -179,7 +181,8 @@ impl PostgresBackend {
     /// Opens the connection for locks and the one for renewals. The renewal connection is opened
     /// early, because the server may have no free connection when the first renewal is due.
     async fn connect(&self, timeout: Duration) -> BackendResult<()> {
-        // A longer `connect_timeout` extends the deadline. The extra second is for the schema.
+        // If the URL's `connect_timeout` is longer than `timeout`, wait that long, plus one second
+        // to check or install the schema.
         let patience = self.database.connector.first_timeout();
         let deadline = self.deadline(timeout.max(patience + Duration::from_secs(1)))?;
         let retries = deadline.within(timeout * 3 / 4);
@@ -215,8 +218,8 @@ impl PostgresBackend {
             return Err(runtime_ended());
         };
         let reply = pending.wait().await;
-        // If the acquire failed, assume that it may still reach the server, even after the cleanup
-        // release.
+        // If no reply came, the acquire may still reach the server, even after the release that
+        // cleans up after it. `Lost` tells the cleanup so, and is ignored if the outcome is known.
         *in_flight = InFlight::Lost;
         let reply = reply?;
         if let AcquireReply::Granted {
@@ -277,7 +280,8 @@ impl PostgresBackend {
         }
     }
 
-    /// Sends a request on the `locks` connection. See [`Batcher::send`] for `backlog`.
+    /// Sends a request on the `locks` connection. `backlog` gives the key under which the request
+    /// waits under overload, and for how long; with `None`, it bypasses the backlog.
     fn send<T: DeserializeOwned + 'static>(
         &self,
         request: impl Into<Encoded>,
@@ -314,7 +318,8 @@ impl Server for PostgresBackend {
         }
         let reply = async move { pending.wait::<IgnoredAny>().await.map(drop).map_err(Arc::new) }.shared();
         Some(move |claim: &Claim| -> BoxFuture<'static, _> {
-            // Queue the release now, so that it precedes the caller's next acquire.
+            // Queue the release now, not when the future is polled. Otherwise the caller's next
+            // acquire could overtake it and find the lock still held.
             let (release, reply) = (
                 self.queue_release(claim, AfterRelease::Nothing, REPLY_TIMEOUT),
                 reply.clone(),
@@ -355,8 +360,9 @@ impl Backend for PostgresBackend {
                 if let Some(part) = error::wrong_part(&failure) {
                     return invalid(part, failure.reason);
                 }
-                // Append the SQL that installs the schema. Do so only in this initial check,
-                // because the SQL is too long for the error of every call.
+                // If the schema is not installed, append the SQL that installs it. Only this
+                // startup check does so, because the SQL is too long to repeat in the error of
+                // every call.
                 if failure.reason.starts_with(schema::NOT_INSTALLED) {
                     failure.reason = format!("{0}\n\n{1}\n-- {0}", failure.reason, schema::SCHEMA);
                 }

@@ -1,9 +1,11 @@
 //! The connection parameters, from the URL, the service file and the `PG*` variables. The rules are
 //! those of libpq: see "Connection Strings" and "Environment Variables" in the PostgreSQL manual.
 //!
-//! The parser of tokio-postgres does not fit, because it rejects many of the parameters, and does
-//! not tell which ones were left out. No error of this module quotes a value, because a password
-//! with an unescaped character can end up in any part of the URL.
+//! The URL parser of tokio-postgres is not used, because it rejects many of the parameters, and
+//! does not report which ones were left out.
+//!
+//! Errors from this module never quote a parameter's value, because a password with an unescaped
+//! character can end up in any part of the URL.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -57,7 +59,8 @@ const KNOWN: &[(&str, Option<&str>)] = &[
     ("user", Some("PGUSER")),
 ];
 
-/// Parameters that this library cannot honour, with the values that ask for nothing, and advice.
+/// Parameters whose feature this library lacks. Each entry has the name, the values that are
+/// accepted because they do not need the feature, and the advice to show for any other value.
 const UNSUPPORTED: &[(&str, &[&str], &str)] = &[
     ("gssencmode", &["disable", "prefer"], "write `disable`, and use TLS"),
     ("load_balance_hosts", &["disable", "random"], "leave it out"),
@@ -66,7 +69,7 @@ const UNSUPPORTED: &[(&str, &[&str], &str)] = &[
     (
         "require_auth",
         &[""],
-        "leave it out; `channel_binding=require` enforces SCRAM",
+        "leave it out, and use `channel_binding=require` if you want to enforce SCRAM",
     ),
     ("requirepeer", &[""], "leave it out"),
     ("sslcertmode", &["allow", "disable"], "write `allow` or `disable`"),
@@ -84,17 +87,19 @@ const UNSUPPORTED: &[(&str, &[&str], &str)] = &[
     ),
 ];
 
-/// Parameters of libpq that only look as if they protected the connection. Servers no longer
-/// compress, and a login with GSSAPI fails anyway.
+/// Parameters of libpq that are safe to ignore, although their names match [`SECURITY_WORDS`].
+/// Servers no longer support TLS compression, and this library cannot log in with GSSAPI at all.
 const WITHOUT_EFFECT: &[&str] = &["gssdelegation", "gsslib", "krbsrvname", "sslcompression"];
 
-/// An unknown parameter is about security if its name contains one of these.
+/// An unknown parameter whose name contains one of these words is rejected rather than ignored,
+/// because it may be a security setting.
 const SECURITY_WORDS: &[&str] = &[
     "auth", "binding", "cert", "crypt", "gss", "kerberos", "krb", "passw", "pwd", "require", "sasl", "scram", "secur",
     "ssl", "tls", "trust", "verif",
 ];
 
-/// An unknown parameter is also about security if its name is at most two typos from one of these.
+/// An unknown parameter whose name is at most two typos away from one of these is rejected rather
+/// than ignored, because it may be a misspelt security setting.
 const SECURITY_NAMES: &[&str] = &[
     "channel_binding",
     "gssencmode",
@@ -107,7 +112,7 @@ const SECURITY_NAMES: &[&str] = &[
     "sslrootcert",
 ];
 
-/// Where a value comes from. A greater source overrides a lesser one.
+/// Where a parameter was set, from the lowest to the highest precedence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
     Environment,
@@ -115,11 +120,13 @@ pub(super) enum Source {
     Url,
 }
 
-/// Has no `Debug`, because it contains the password.
+/// The merged connection parameters. This type does not implement `Debug`, because it contains the
+/// password.
 #[derive(Default)]
 pub(super) struct Parameters {
     values: HashMap<&'static str, (String, Source)>,
-    /// The names of the parameters that are meant for other clients.
+    /// The unknown parameters that were ignored, for the log. They are probably meant for other
+    /// clients that use the same URL.
     ignored: Vec<String>,
 }
 
@@ -135,11 +142,15 @@ impl Parameters {
                 return Err(parameters.invalid(name, &format!("has a value that is not supported; {advice}")));
             }
         }
-        // The server's error would quote these values.
+        // A malformed URL can leave `password=…` inside one of these values. Reject it here,
+        // because a connection error would quote the value and leak the password.
         for name in ["host", "dbname", "user"] {
             let value = parameters.get(name).unwrap_or_default();
             if value.to_ascii_lowercase().contains("password=") {
-                return Err(parameters.invalid(name, &format!("contains another parameter; {EXAMPLE}")));
+                return Err(parameters.invalid(
+                    name,
+                    &format!("contains the text `password=`, probably because a separator is wrong; {EXAMPLE}"),
+                ));
             }
         }
         if !parameters.ignored.is_empty() {
@@ -165,7 +176,8 @@ impl Parameters {
         self.get(name).and(self.values.get(name)).map(|(_, source)| *source)
     }
 
-    /// Returns the meaning of a value that must be one of `choices`.
+    /// Looks up the value of the parameter `name` in `choices`. Returns `None` if the parameter is
+    /// not set, and an error if its value is not listed.
     pub(super) fn choice<T: Copy>(&self, name: &str, choices: &[(&str, T)]) -> Result<Option<T>, LockError> {
         let Some(value) = self.raw(name) else { return Ok(None) };
         if let Some((_, meaning)) = choices.iter().find(|(word, _)| *word == value) {
@@ -178,7 +190,7 @@ impl Parameters {
         ))
     }
 
-    /// Returns a whole number. A negative number counts as 0.
+    /// Parses the parameter `name` as a whole number, if it is set. A negative number counts as 0.
     pub(super) fn number(&self, name: &str) -> Result<Option<u32>, LockError> {
         match self.raw(name).map(|value| value.trim().parse::<i32>()) {
             None => Ok(None),
@@ -187,7 +199,8 @@ impl Parameters {
         }
     }
 
-    /// Builds an error that names the parameter as the user has written it, followed by `problem`.
+    /// Builds an error that says where the parameter `name` was set (URL, service file or
+    /// environment variable), followed by its name and `problem`.
     pub(super) fn invalid(&self, name: &str, problem: &str) -> LockError {
         let variable = KNOWN.iter().find(|known| known.0 == name).and_then(|known| known.1);
         match (self.values.get(name), variable) {
@@ -208,15 +221,17 @@ impl Parameters {
         }
     }
 
-    /// Stores a value, unless a greater source has set one. Within one source, the last value wins.
+    /// Stores a value, unless a source with higher precedence has set the parameter. Within one
+    /// source, the last value wins.
     fn set(&mut self, name: &'static str, value: String, source: Source) {
         if self.values.get(name).is_none_or(|(_, earlier)| *earlier <= source) {
             self.values.insert(name, (value, source));
         }
     }
 
-    /// Stores a parameter under libpq's name, or else ignores or rejects it. `shown` stands for the
-    /// name in errors and events.
+    /// Stores a known parameter under libpq's name for it. An unknown parameter is rejected if it
+    /// looks like a security setting, and ignored otherwise. Errors and logs print `shown` instead
+    /// of the name, which might contain part of a password.
     fn add(&mut self, (name, value): (&str, String), shown: &str, source: Source) -> Result<(), LockError> {
         let (name, value) = match (name, value.as_str()) {
             ("ssl", "true") | ("requiressl", "1") => ("sslmode", "require".to_owned()),
@@ -235,7 +250,7 @@ impl Parameters {
             return Err(invalid(
                 if source == Source::Url { "query" } else { "service file" },
                 format!(
-                    "the parameter {shown} seems to be about security, but is misspelt or not supported; use `sslmode`, `sslrootcert`, `sslcert`, `sslkey`, `channel_binding` or `password`"
+                    "the parameter {shown} is unknown, and is not ignored because it looks like a security setting; fix its spelling or remove it; the supported settings include `sslmode`, `sslrootcert`, `sslcert`, `sslkey`, `channel_binding` and `password`"
                 ),
             ));
         } else {
@@ -255,14 +270,16 @@ impl Parameters {
         let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
         let pairs = query.split('&').filter(|pair| !pair.is_empty());
         let has_known_name = |pair: &str| pair.split_once('=').and_then(|(name, _)| known(name)).is_some();
-        // In these cases, a part of the password would be taken for a host, a database or a name.
+        // Reject a URL whose password seems to contain an unescaped `@` or `/`. Otherwise part of
+        // the password would be parsed as a host, database or parameter name, and could appear in
+        // errors.
         if address.contains('@')
             || pairs.clone().any(|pair| pair.contains('@') && !has_known_name(pair))
             || login.split(['?', '&']).skip(1).any(has_known_name)
         {
             return Err(invalid(
                 "user and password",
-                "an unescaped `@` or `/` makes it unclear where they end; write `%40` for `@` and `%2F` for `/`",
+                "an unescaped `@` or `/` makes it unclear where the user and password end; write `%40` for `@` and `%2F` for `/`",
             ));
         }
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
@@ -289,7 +306,8 @@ impl Parameters {
                 ));
             };
             let name = decode("query", name)?;
-            // After an unescaped `&` in a password, the name is the rest of that password.
+            // Do not print a name that follows `password`: if the password contains an unescaped
+            // `&`, this "name" is the rest of the password.
             let shown = if follows_password {
                 "after `password`".to_owned()
             } else {
@@ -302,7 +320,8 @@ impl Parameters {
     }
 
     fn read_environment(&mut self) {
-        // This is the predecessor of `PGSSLMODE`, which overrides it below.
+        // `PGREQUIRESSL` is deprecated. Read it first, so that `PGSSLMODE` overrides it in the loop
+        // below.
         if env::var("PGREQUIRESSL").is_ok_and(|value| value.starts_with('1')) {
             self.set("sslmode", "require".to_owned(), Source::Environment);
         }
@@ -331,10 +350,14 @@ impl Parameters {
             let section: Vec<_> = section
                 .filter(|line| !line.is_empty() && !line.starts_with('#'))
                 .collect();
-            // In a service file, the first value of a parameter wins.
+            // Iterate in reverse: in a service file the first value of a parameter wins, but `add`
+            // keeps the last.
             for line in section.into_iter().rev() {
                 let Some((name, value)) = line.split_once('=').filter(|(name, _)| !name.contains(' ')) else {
-                    return Err(invalid("service file", "write each line as `name=value`"));
+                    return Err(invalid(
+                        "service file",
+                        "a line in the service's section is malformed; write each line as `name=value`, without spaces around `=`",
+                    ));
                 };
                 self.add((name, value.to_owned()), &quote(name), Source::ServiceFile)?;
             }
@@ -342,13 +365,13 @@ impl Parameters {
         }
         Err(self.invalid(
             "service",
-            "is in no readable service file; define it in `~/.pg_service.conf`, or set `PGSERVICEFILE` or `PGSYSCONFDIR`",
+            "names a service that was not found in any readable service file; define it in `~/.pg_service.conf`, or set `PGSERVICEFILE` or `PGSYSCONFDIR`",
         ))
     }
 }
 
-/// Returns the path of one of libpq's files: `unix` in the home directory, or on Windows `windows`
-/// in `%APPDATA%\postgresql`.
+/// Returns the path of one of libpq's per-user files: `~/<unix>`, or
+/// `%APPDATA%\postgresql\<windows>` on Windows.
 pub(super) fn user_file(unix: &str, windows: &str) -> Option<PathBuf> {
     if cfg!(windows) {
         Some(PathBuf::from(env::var_os("APPDATA")?).join("postgresql").join(windows))
@@ -372,7 +395,8 @@ fn is_about_security(name: &str, value: &str) -> bool {
             || ["require", "verify-ca", "verify-full"].contains(&value))
 }
 
-/// Quotes a name, unless it has characters that suggest that a value has slipped into it.
+/// Formats a parameter name for errors and logs. A name with unusual characters is hidden, because
+/// it may contain part of a value, such as a password.
 fn quote(name: &str) -> String {
     if name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.[]".contains(c)) {
         format!("`{name}`")
@@ -388,9 +412,12 @@ fn split_port(server: &str) -> Result<(&str, &str), LockError> {
     };
     let without_port = || Some((bracketed.strip_suffix(']')?, ""));
     let parts = bracketed.split_once("]:").or_else(without_port);
-    parts
-        .filter(|(address, _)| !address.is_empty())
-        .ok_or_else(|| invalid("host", "write an IPv6 address as in `[::1]:5432`"))
+    parts.filter(|(address, _)| !address.is_empty()).ok_or_else(|| {
+        invalid(
+            "host",
+            "the IPv6 address in brackets is malformed; write it as in `[::1]:5432`",
+        )
+    })
 }
 
 fn decode(part: &'static str, text: &str) -> Result<String, LockError> {
@@ -399,7 +426,7 @@ fn decode(part: &'static str, text: &str) -> Result<String, LockError> {
         Ok(decoded) if text.split('%').skip(1).all(is_escape) && !decoded.contains('\0') => Ok(decoded.into_owned()),
         _ => Err(invalid(
             part,
-            "a `%` does not begin the code of a UTF-8 character; write `%25` for `%`",
+            "a `%` escape is malformed, is not UTF-8, or encodes NUL; write `%25` for a literal `%`",
         )),
     }
 }

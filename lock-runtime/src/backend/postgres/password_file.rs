@@ -12,7 +12,8 @@ pub(super) struct PasswordFile {
 }
 
 impl PasswordFile {
-    /// Reads the file, so that each new connection gets the current password. This blocks.
+    /// Returns the password for `login`. The file is read on every call, with blocking I/O, so that
+    /// each new connection gets the current password.
     pub(super) fn password(&self) -> Option<String> {
         if !self.path.is_file() {
             return None;
@@ -56,7 +57,8 @@ fn find(text: &str, login: &[String; 4]) -> Option<String> {
     password.filter(|password| !password.is_empty())
 }
 
-/// Returns the first field without its escapes, and the text after its colon.
+/// Splits `line` at the first unescaped colon. Returns the field before it, with backslash escapes
+/// resolved, and the text after it.
 fn split_field(line: &str) -> (String, Option<&str>) {
     let (mut field, mut letters) = (String::new(), line.chars());
     while let Some(letter) = letters.next() {

@@ -1,8 +1,8 @@
 //! Creates the schema `distributed_lock`, and upgrades it.
 //!
 //! Old and new application versions run side by side during a deploy, so a new schema version may
-//! only add things: tables, columns with defaults, requests and fields. Raise `oldest_client` only
-//! to remove something that no supported version uses.
+//! only add things: tables, columns with defaults, requests and fields. To remove something that no
+//! supported version uses, raise `oldest_client` in `sql/tables.sql`, which rejects older clients.
 
 use super::connection::Connection;
 use super::error::classify;
@@ -38,13 +38,13 @@ pub(super) async fn is_current(connection: &Connection) -> BackendResult<bool> {
 }
 
 pub(super) async fn install(connection: &Connection) -> BackendResult<()> {
-    // Statements sent in one message run in one transaction. `RESET ALL` undoes any session
-    // settings made for requests.
+    // No BEGIN is needed, because statements sent in one message run in one transaction.
+    // `RESET ALL` undoes the session settings that this connection may have made for lock requests.
     let script = format!("RESET ALL; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {SCHEMA}");
     let Err(error) = connection.client.batch_execute(&script).await else {
         return Ok(());
     };
-    // Another process may have installed it in the meantime.
+    // Ignore the error if another process has installed the schema in the meantime.
     let exists = connection.select("SELECT to_regclass('distributed_lock.version') IS NOT NULL");
     if exists.await? && is_current(connection).await? {
         return Ok(());
@@ -53,7 +53,7 @@ pub(super) async fn install(connection: &Connection) -> BackendResult<()> {
     let mut failure = classify(error);
     if let Some(refusal) = refusal.filter(|_| failure.kind.is_final()) {
         failure.reason = format!(
-            "{NOT_INSTALLED}, and this role cannot create it ({refusal}); as the owner of the database, run `lock_runtime::postgres::SCHEMA` (`distributed-lock schema` prints it) and the GRANT statements of `lock_runtime::guide::postgres`"
+            "{NOT_INSTALLED}, and this database role cannot create it ({refusal}); as the owner of the database, run the SQL that `distributed-lock schema` prints (`lock_runtime::postgres::SCHEMA`), then the GRANT statements in `lock_runtime::guide::postgres`"
         );
     }
     Err(failure)

@@ -1,4 +1,5 @@
-//! The subscribers in this process. They are woken by server notifications and by a timer.
+//! Wakes this process's lock waiters and job workers, when the server sends a notification or when
+//! it is time to poll.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,19 +15,20 @@ use crate::background::clock::BootInstant;
 use crate::background::runtime::RuntimeRef;
 use crate::mutex::Mutex;
 
-/// How often waiters poll to keep their positions (`position_ttl` in `locks.sql`), and how often
-/// workers poll for jobs enqueued in an application's transaction.
+/// How often a waiter polls the server, so that it keeps its position in the wait queue. Workers
+/// poll equally often, because a job enqueued in an application's transaction sends no
+/// notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The poll interval per lock, for a worker that has no `LISTEN` connection and must poll for
-/// releases. The worker watches up to 1,000 locks. It polls each at this value times their number,
-/// or at `POLL_INTERVAL` if that is longer.
+/// Without a `LISTEN` connection, a worker must poll each lock that its jobs wait for (up to
+/// 1,000). To limit the load, the interval is this value times the number of locks, but at least
+/// `POLL_INTERVAL`.
 const POLL_INTERVAL_PER_WATCH: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
 pub(super) struct Subscriptions {
     /// Subscribers are never woken while this mutex is held.
     by_name: Mutex<HashMap<String, Weak<Notifier>>>,
-    /// True while a connection receives the messages of all processes.
+    /// True while a `LISTEN` connection is open, so that notifications from other processes arrive.
     is_listening: AtomicBool,
 }
 
@@ -69,8 +71,8 @@ impl Subscriptions {
         })
     }
 
-    /// Wakes the local waiter for the lock `name`, whose release is about to be sent. Returns false
-    /// if there is none.
+    /// Wakes this process's waiter for the lock `name` just before the lock's release is sent, so
+    /// that its acquire can join the same batch. Returns false if there is no such waiter.
     pub(super) fn release_is_sent(&self, name: &str) -> bool {
         let topic = self
             .by_name
@@ -130,8 +132,8 @@ impl PollingSubscription {
 }
 
 impl Subscription for PollingSubscription {
-    /// Resolves immediately, even if the listener is not connected yet: it wakes all subscribers
-    /// when it connects.
+    /// Resolves immediately, even if the `LISTEN` connection is not open yet. No change is missed,
+    /// because all subscribers are woken when that connection opens.
     fn ready(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }

@@ -26,11 +26,12 @@ use crate::holder::is_shared;
 use crate::key::Key;
 use crate::options::LockMode;
 
-/// The minimum and maximum time for which a release reserves the lock for a waiter. The waiter must
-/// send its own acquire within that time.
+/// A release may reserve the lock for a waiter, which must then acquire it before the reservation
+/// ends. These are the shortest and the longest reservation; the length depends on the latency.
 const RESERVATION: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(3));
-/// The most keys that a claim may have and still share one script call with other claims. A longer
-/// script would block every other client of the server.
+/// A claim with more keys than this gets a script call of its own, instead of being merged with
+/// other claims. A merged call would run too long, and a script blocks all other clients of the
+/// server.
 const MAX_MERGED_KEYS: usize = 4;
 
 type InFlight = cleanup::InFlight<Connection>;
@@ -57,8 +58,8 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Acquired> {
-        // A request for part of a multi-lock claim (`is_step`) needs the multi-lock script, which
-        // orders claims the same way in all wait queues.
+        // `is_step` means that this request is for only some of a waiting claim's locks. It still
+        // needs the multi-lock script, which orders claims the same way in all wait queues.
         let is_step = request.queue.is_some_and(|queue| queue.grant_ttl.is_zero());
         // Box the script futures: they are large and rarely used.
         if is_step || !claim.is_plain() {
@@ -122,9 +123,9 @@ impl RedisBackend {
         unsplit(connection.run_script(script, deadline).await)
     }
 
-    /// Returns the connection for plain commands, or `None` if a script must be used. A script is
-    /// needed if `min_replicas` is set. It is also needed if the cluster node is unreachable,
-    /// because only script calls look for the lock's new node.
+    /// Returns the connection for plain commands, or `None` if a script must be used instead. That
+    /// is the case if `min_replicas` is set, or if the lock's cluster node is unreachable (only
+    /// script calls look for the node that has replaced it).
     pub(super) async fn connection(&self, name: &str, deadline: &Deadline) -> BackendResult<Option<Connection>> {
         if self.0.min_replicas > 0 {
             return Ok(None);
@@ -215,9 +216,9 @@ impl RedisBackend {
         let script = script.with_sheddable(Sheddable::new(name.as_bytes(), deadline));
         let reply = match topology.run_unsplit(name, &script, confirmation, deadline).await? {
             Some(reply) => reply,
-            // The slot is migrating, so the lock is not on the same node as the stream that
-            // generates fencing tokens. Acquire first and generate the token afterwards, so that a
-            // later holder gets a larger token.
+            // The slot is migrating, so the lock and the stream that generates fencing tokens are
+            // on different nodes. Acquire the lock alone here. The token is generated afterwards,
+            // while the lock is held, so that it is larger than the previous holder's.
             None => {
                 let script = ACQUIRE.keys(1).arg(name).arg(options);
                 topology.run(name, &script, confirmation, deadline).await?
@@ -241,8 +242,9 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Option<Acquired>> {
-        // With `min_replicas`, ask the holder's release to reserve the lock for this waiter instead
-        // of granting it. A grant must wait for replicas, which the release cannot do.
+        // Normally the holder's release grants the lock directly to the next waiter. With
+        // `min_replicas`, it only reserves the lock, because a grant must wait for the replicas,
+        // and the release cannot do that.
         let (keep, granted_fences) = match self.0.min_replicas {
             0 => (queue.grant_ttl, queue.fences),
             _ => (reservation(queue), 0),
@@ -333,8 +335,8 @@ impl RedisBackend {
     pub(super) async fn move_fences_above(&self, name: &str, fence: Fence, deadline: &Deadline) -> BackendResult<()> {
         let id = format!("{}-{}", fence.get() / 1_000, fence.get() % 1_000);
         let script = RAISE_STREAM.keys(1).arg((self.names().fences(name), id));
-        // Send the script's source instead of its hash. It is short, and this avoids a retry after
-        // NOSCRIPT.
+        // Send the script's source instead of its hash. The source is short, and sending it avoids
+        // a retry if the server has not cached the script.
         let script = script.always_with_source();
         self.0.topology.run(name, &script, None, deadline).await.map(drop)
     }
@@ -342,7 +344,8 @@ impl RedisBackend {
 
 /// The first arguments of every script that uses the wait queue.
 fn claim_args(claim: &Claim, request: AcquireRequest) -> impl ToRedisArgs {
-    // Rounded down, so that a claim never seems older than a waiter that came before it.
+    // Round the waiting time down. Rounding up could place this claim ahead of a waiter that
+    // arrived earlier.
     let waited_ms = u64::try_from(request.waited.as_millis()).unwrap_or(u64::MAX);
     (TokenArg(&claim.value), millis(request.ttl), request.fences(), waited_ms)
 }

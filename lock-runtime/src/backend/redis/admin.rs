@@ -24,12 +24,14 @@ use crate::holder::{HeldLock, is_shared, token_of};
 use crate::key::RESERVED_PREFIX;
 use crate::options::LockMode;
 
-/// The COUNT of each SCAN. One SCAN takes 0.1 to 0.3 ms with a million locks (measured).
+/// The COUNT argument of each SCAN. With this value and a million locks, one SCAN was measured at
+/// 0.1 to 0.3 ms.
 const KEYS_PER_SCAN: u32 = 100;
-/// Listing truncates values to this size. A longer value cannot be a lock.
+/// Listing reads at most this many bytes of each Redis key's value. A longer value cannot belong to
+/// a lock.
 const MAX_VALUE_BYTES: u32 = 1_024;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long the record of a forced release outlives the lock's ttl.
+/// The record of who force-released a lock is kept for the lock's remaining ttl plus this time.
 const FORCED_RELEASE_GRACE: Duration = Duration::from_secs(60);
 /// Replaces the owner token in the record of a forced release if the lock had several holders.
 const ALL_HOLDERS: &str = "*";
@@ -77,8 +79,9 @@ impl Admin for RedisBackend {
                 return Ok(false);
             };
             if let Some(only) = only {
-                // Compare `only` with the oldest holder's owner token, because operators see that
-                // token. `value` may name another holder.
+                // `only` is an owner token that the operator saw in `list` or `inspect`, which show
+                // the oldest holder. Look that holder up, because a shared lock's `value` may name
+                // a different one.
                 let shown = self.read_lock(name, None, &deadline).await?;
                 if shown.is_none_or(|held| token_of(&held.lock.value) != only) {
                     return Ok(false);
@@ -107,7 +110,8 @@ impl Admin for RedisBackend {
 }
 
 impl RedisBackend {
-    /// Reads the lock's value untruncated, because the server compares it later.
+    /// Reads the lock's complete value. It is not truncated, because a release must send the exact
+    /// value back to the server.
     pub(super) async fn read_value(&self, name: &str, deadline: &Deadline) -> BackendResult<Value> {
         let call = INSPECT.keys(1).arg(name);
         retry(deadline, if_transient(), || {
@@ -136,7 +140,7 @@ impl RedisBackend {
             tracing::warn!(
                 reason = failure.reason,
                 by,
-                "could not record who force-released a lock, so its holder's log will not name them"
+                "could not record who force-released a lock, so the holder's log will not say who did it"
             );
         }
     }
@@ -170,7 +174,8 @@ impl RedisBackend {
         let Some((first, rest)) = names.split_first() else {
             return Ok(locks);
         };
-        // The first read is sent alone, because it may have to load the script.
+        // Read the first lock on its own, which loads the script on the server if necessary. The
+        // pipelined reads cannot load it.
         locks.push(self.read_again(first).await?);
         let mut replies = self.read_together(rest).await.into_iter();
         for name in rest {
@@ -183,8 +188,8 @@ impl RedisBackend {
         Ok(locks)
     }
 
-    /// Reads one lock from whichever node has it. Returns `None` if the lock is free or the key has
-    /// another type.
+    /// Reads one lock, following cluster redirects. Returns `None` if the lock is free, or if the
+    /// Redis key has a type that no lock has.
     async fn read_again(&self, name: &str) -> BackendResult<Option<HeldLock>> {
         match self
             .read_lock(name, Some(MAX_VALUE_BYTES), &self.deadline(PAGE_TIMEOUT)?)
@@ -273,7 +278,7 @@ impl Scan {
 pub(super) fn new_names(
     names: BoxStream<'static, BackendResult<Vec<String>>>,
 ) -> BoxStream<'static, BackendResult<Vec<String>>> {
-    // Only hashes are stored, because there may be millions of names.
+    // Remember a hash of each name instead of the name, because there may be millions.
     let (hasher, mut seen) = (RandomState::new(), HashSet::new());
     let new = names.map_ok(move |mut page| {
         page.retain(|name| seen.insert(hasher.hash_one(name)));

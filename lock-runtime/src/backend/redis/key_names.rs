@@ -4,8 +4,9 @@
 //! only.
 //!
 //! A lock's helper keys have a hash tag that puts them in the lock's slot. This is needed because a
-//! cluster orders commands only within a slot, and so does a sharded server behind one address.
-//! Locks share one fencing token stream, or one per slot if keys are sharded.
+//! cluster, or a sharded server behind one address, keeps commands in order only within a slot.
+//!
+//! All locks share one fencing token stream. If keys are sharded, each slot has its own stream.
 
 use uuid::Uuid;
 
@@ -20,7 +21,8 @@ pub(super) struct KeyNames<'a> {
 }
 
 impl<'a> KeyNames<'a> {
-    /// Creates a `KeyNames` for naming helper keys that do not belong to a particular lock.
+    /// Creates a `KeyNames` with one fencing token stream for all slots. No other name depends on
+    /// `by_slot`.
     pub(super) fn new(namespace: &'a str) -> Self {
         Self {
             namespace,
@@ -108,8 +110,8 @@ impl<'a> KeyNames<'a> {
         self.name("longest-ttl")
     }
 
-    /// The key that stores the run id (from INFO) of the server process that may vote in this
-    /// namespace. Redlock only.
+    /// Redlock only: the key that stores the run id (from INFO) of the server process that may
+    /// vote. If the server reports a different run id, it has restarted.
     pub(super) fn voter_run_id(self) -> String {
         self.name("voter")
     }

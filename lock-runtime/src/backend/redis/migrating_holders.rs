@@ -35,8 +35,8 @@ impl RedisBackend {
         if !self.set_holder_expiry(claim, millis(ttl), deadline).await?.was_holder {
             return Ok(Renewed::Missing);
         }
-        // Extend the lock again: another holder may have shortened it before our new expiry was
-        // stored.
+        // Extend the lock again. Between the two steps above, another holder may have reset the
+        // lock's ttl from the holder set, which did not have our new expiry yet.
         self.extend_shared(claim.name(), millis(ttl), deadline).await
     }
 
@@ -108,8 +108,9 @@ impl RedisBackend {
         })
     }
 
-    /// Shortens the lock's ttl so that it expires with its last holder. This needs a script,
-    /// because separate commands could undo a concurrent renewal. The script is retried in the
+    /// Shortens the lock's ttl so that it expires with its last holder. Separate commands could
+    /// undo a concurrent renewal, so this runs the release script, with a nil owner token that
+    /// matches no holder. That script needs all keys on one node, so it is retried in the
     /// background until the slot has moved.
     fn shorten_after_move(&self, claim: &Claim, remaining: Duration) {
         let (backend, name, mut nobody) = (self.clone(), claim.name().to_owned(), claim.value.clone());
@@ -123,7 +124,11 @@ impl RedisBackend {
                 Box::pin(async move {
                     let deadline = backend.deadline(timeout)?;
                     let reply = backend.0.topology.run_unsplit(&name, &script, None, &deadline).await?;
-                    reply::released(&reply.ok_or_else(|| BackendError::transient("the slot is still moving"))?)
+                    reply::released(&reply.ok_or_else(|| {
+                        BackendError::transient(
+                            "the lock's hash slot is still migrating to another cluster node; retry later",
+                        )
+                    })?)
                 })
             },
         );

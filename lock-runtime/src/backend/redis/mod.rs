@@ -10,10 +10,10 @@
 //!
 //! **Waiters** from all processes form a wait queue on the server, in request order. A release
 //! grants the lock to the first waiter and sends it a message. If a lock expires or another client
-//! deletes it, the next request from any waiter triggers that grant. A waiter that misses its
-//! message learns of the grant from its next request. A waiter that stops sending requests loses
-//! its position, so a crash leaves nothing behind. `lua/lib/wait_queues.lua` describes the stored
-//! data.
+//! deletes it, the first waiter gets it as soon as any waiter sends its next request. A waiter that
+//! misses its message learns of the grant from its next request. A waiter that stops sending
+//! requests loses its position, so a crash leaves nothing behind. `lua/lib/wait_queues.lua`
+//! describes the stored data.
 
 mod acquire;
 mod admin;
@@ -152,7 +152,7 @@ impl RedisBackend {
         let is_sharded = Arc::default();
         let locator: Arc<dyn ServerLocator> =
             HealthChecked::new(locator, &CheckSettings::new(settings), Some(&is_sharded));
-        // Open no per-runtime connections if `min_replicas` is set, because acquires would not use
+        // If `min_replicas` is set, acquires do not use the per-runtime connections, so do not open
         // them.
         let per_runtime = settings.runtime_connections && settings.min_replicas == 0;
         let server = ReplicatedServer::new(Arc::clone(&locator), &data_loss_epoch, &background, per_runtime);
@@ -333,9 +333,9 @@ impl Backend for RedisBackend {
                 if self.0.min_replicas == 0 {
                     return granted;
                 }
-                // With `min_replicas`, also subscribe to the locks' release channels, on which
-                // every release is then published. The waiter's Redis user may lack permission for
-                // the wait queue.
+                // With `min_replicas`, also subscribe to each lock's release channel. A waiter
+                // whose Redis user lacks permission for the wait queue gets no grant message, but
+                // is still woken through that channel.
                 let released = AnyOf::each_lock(claim, |part| Box::new(self.subscribe_release(part.name())));
                 Box::new(AnyOf(vec![granted, released]))
             }
@@ -359,7 +359,8 @@ impl Backend for RedisBackend {
     }
 }
 
-/// A subscription to a lock's release. It works even if the lock's wait queue is empty.
+/// A subscription to a lock's release, for a subscriber that is not in the wait queue. It marks the
+/// lock, because the release of an unmarked lock is usually not published.
 struct WatchedRelease {
     backend: RedisBackend,
     channel: ChannelSubscription,
@@ -376,7 +377,7 @@ impl Subscription for WatchedRelease {
                 Ok(is_held) => self.was_free = !is_held,
                 Err(failure) => tracing::debug!(
                     reason = failure.reason,
-                    "could not watch a lock; its release may be noticed late"
+                    "could not ask Redis to announce the release of a lock; the release may be noticed late"
                 ),
             }
         })

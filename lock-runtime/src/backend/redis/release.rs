@@ -19,7 +19,8 @@ use crate::options::LockMode;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wake {
     Waiters,
-    /// The claim never held the lock, so waking waiters would be useless.
+    /// The claim failed to win a Redlock majority. It never held the lock, so its release wakes no
+    /// waiters.
     Nobody,
 }
 
@@ -39,7 +40,9 @@ impl Server for RedisBackend {
         if claim.value.mode != LockMode::Exclusive {
             return Box::pin(self.release_shared(claim, after, &deadline)).await;
         }
-        // Try a conditional delete first. It fails if a waiter has marked the lock.
+        // Try a conditional delete first, which is cheaper than a script. A waiter appends a mark
+        // to the lock's value, so the delete fails if someone waits, and the script below runs
+        // instead.
         if after == AfterRelease::Nothing
             && !claim.is_contended
             && let Some(connection) = self.connection(name, &deadline).await?
@@ -89,8 +92,8 @@ impl RedisBackend {
         }
     }
 
-    /// Releases the lock if its value is `value`, and removes the claim with that value from the
-    /// wait queue.
+    /// Releases the lock if `value` identifies its holder. If that claim is still waiting instead,
+    /// removes it from the server's wait queue.
     pub(super) async fn release_by_script(
         &self,
         name: &str,
@@ -126,7 +129,7 @@ impl RedisBackend {
         script.arg((value, remaining_ms(after), channel))
     }
 
-    /// Appends the four keys that the scripts for shared locks and semaphores expect.
+    /// Appends the four Redis keys that the scripts for shared locks and semaphores expect.
     pub(super) fn with_holders(&self, script: ScriptCall, name: &str) -> ScriptCall {
         let names = self.names();
         script.arg((name, names.fences(name), names.waiters(name), names.holders(name)))
@@ -152,7 +155,7 @@ pub(super) fn release_script(
 pub(super) fn remaining_ms(after: AfterRelease) -> u64 {
     match after {
         AfterRelease::Nothing => 0,
-        // Rounded up, because `hold_at_least` promises a minimum.
+        // Add 1 ms to round up, because the lock must stay held for at least `hold_at_least`.
         AfterRelease::TakenFor(remaining) => millis(remaining) + 1,
     }
 }

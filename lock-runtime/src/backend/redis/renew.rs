@@ -1,4 +1,4 @@
-//! Renews leases, with as few scripts as the topology allows.
+//! Renews leases in batches, with as few script calls as possible.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use crate::background::runtime::Deadline;
 use crate::options::LockMode;
 
 impl RedisBackend {
-    /// Renews the claims in batches, with one script call for each kind of lock. If keys are
-    /// sharded, each slot needs its own calls.
+    /// Renews the claims with one script call for the exclusive locks, and one for the shared locks
+    /// and semaphores. If the Redis keys are sharded, these calls are made for each hash slot.
     pub(super) async fn renew_all(
         &self,
         claims: &[(&Claim, Duration)],
@@ -53,8 +53,8 @@ impl RedisBackend {
         if let Some(reply) = reply.transpose() {
             return reply::renewed(reply, claims.len());
         }
-        // Renew each lease separately, because the keys are in several slots, or a slot migration
-        // has already moved some of them.
+        // The script did not run, because its Redis keys are on several nodes, for example during a
+        // slot migration. Renew each lease separately.
         let one_by_one = claims.iter().map(|lease @ (claim, ttl)| async move {
             if claim.value.mode != LockMode::Exclusive {
                 return vec![self.renew_in_steps(claim, *ttl, deadline).await];
@@ -82,7 +82,8 @@ fn renewal_script(claims: &[(&Claim, Duration)]) -> ScriptCall {
     let values = || claims.iter().map(|(claim, _)| TokenArg(&claim.value));
     let mut ttls = claims.iter().map(|(_, ttl)| *ttl);
     let first = ttls.next();
-    // Send only one ttl if all are equal.
+    // If all leases have the same ttl, send it only once. The script then applies it to all of
+    // them.
     let lengths = if ttls.all(|ttl| Some(ttl) == first) {
         1
     } else {

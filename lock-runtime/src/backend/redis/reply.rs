@@ -10,7 +10,8 @@ use crate::backend::{Acquired, BackendResult, Fences, LastSuccess, Notification,
 use crate::fence::Fence;
 use crate::holder::{HeldLock, StoredLock, WaitingProcess};
 
-/// The suffix that a waiter appends to the value of a lock (`lua/lib/mark.lua`).
+/// The suffix that a waiter appends to a lock's value, so that the release notices the waiter
+/// (`lua/lib/mark.lua`).
 const MARK: &[u8] = b"\t-waited";
 
 pub(super) fn without_mark(value: &[u8]) -> &[u8] {
@@ -85,8 +86,8 @@ pub(super) fn released(reply: &Value) -> BackendResult<Released> {
     }
 }
 
-/// Returns one result for each of `count` leases. If the script failed, every lease gets that
-/// error.
+/// Parses the reply of a renewal script into one result for each of `count` leases. If the script
+/// failed, every lease gets that error.
 pub(super) fn renewed(reply: BackendResult<Value>, count: usize) -> Vec<BackendResult<Renewed>> {
     let failure = match reply {
         Ok(Value::BulkString(replies)) if replies.len() == count => {
@@ -148,13 +149,13 @@ pub(super) fn subscriber_counts(reply: Value) -> Vec<usize> {
     };
     match reply {
         Value::Array(parts) => counts(parts),
-        // RESP3
+        // With the RESP3 protocol, the reply may be a map instead of a flat array.
         Value::Map(pairs) => counts(pairs.into_iter().flat_map(|(name, count)| [name, count]).collect()),
         _ => Vec::new(),
     }
 }
 
-/// Parses the reply to SCAN: the next cursor, and names.
+/// Parses the reply to SCAN into the next cursor and the names of the Redis keys found.
 pub(super) fn scanned(reply: &Value) -> BackendResult<(String, Vec<String>)> {
     let scanned = match reply {
         Value::Array(parts) => match parts.as_slice() {
@@ -176,8 +177,8 @@ pub(super) fn stored(reply: &Value) -> BackendResult<Option<StoredLock>> {
     }
 }
 
-/// Builds a `StoredLock` from a lock's value and PTTL. The conversion is lossy, because other
-/// clients may store invalid UTF-8.
+/// Builds a `StoredLock` from a lock's value and PTTL. Invalid UTF-8, which another Redis client
+/// may have stored, is replaced.
 fn stored_lock(value: &[u8], pttl: i64) -> StoredLock {
     StoredLock {
         value: String::from_utf8_lossy(without_mark(value)).into_owned(),
@@ -187,7 +188,8 @@ fn stored_lock(value: &[u8], pttl: i64) -> StoredLock {
     }
 }
 
-/// Returns a lock's value without the mark, as exact bytes for comparison on the server.
+/// Returns the lock's value from `reply`, without the waiter suffix [`MARK`]. The bytes are not
+/// decoded, so that they still match if they are sent back to the server for a comparison.
 pub(super) fn raw_value(reply: &Value) -> BackendResult<Option<&[u8]>> {
     match reply {
         Value::Nil => Ok(None),

@@ -1,4 +1,4 @@
-//! Caches the results of `once`, in one extra key per lock.
+//! Caches the results of `once`, in one extra Redis key per lock.
 
 use std::time::Duration;
 

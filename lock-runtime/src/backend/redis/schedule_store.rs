@@ -1,4 +1,4 @@
-//! Stores the last success of a periodic job, in one extra key per lock.
+//! Stores the last successful run of a periodic job, in one extra Redis key per lock.
 
 use std::time::Duration;
 

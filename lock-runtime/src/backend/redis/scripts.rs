@@ -7,7 +7,7 @@ use redis::{Cmd, RedisWrite, ToRedisArgs};
 use super::client::script::{LuaScript, words};
 use crate::backend::OwnerToken;
 
-/// Builds a script from the libraries that it needs and its entry point.
+/// Builds a script by concatenating files from `lua/`: first the libraries, then the main file.
 macro_rules! script {
     ($($file:literal),+) => {
         LuaScript::new(concat!($(include_str!(concat!("lua/", $file))),+))
@@ -43,10 +43,12 @@ pub(super) static EXTEND_SHARED: LuaScript = script!("lib/holders.lua", "extend_
 pub(super) static ACQUIRE_VOTE: LuaScript = script!("acquire_vote.lua");
 pub(super) static RAISE_FENCE: LuaScript = script!("raise_fence_counter.lua");
 
-/// The index of a call's first key, after EVALSHA, the script hash and the key count.
+/// The position of the first Redis key in a script command, after EVALSHA, the script hash and the
+/// key count.
 const FIRST_KEY: usize = 3;
 
-/// Merges single-claim calls of [`RELEASE_HOLDER`] into one call.
+/// Merges several calls of [`RELEASE_HOLDER`], each for one claim, into one call that releases them
+/// all.
 pub(super) fn merge_releases(calls: &[&Cmd]) -> Cmd {
     const KEYS: usize = 4;
     RELEASE_HOLDER
@@ -56,7 +58,8 @@ pub(super) fn merge_releases(calls: &[&Cmd]) -> Cmd {
         .into_command()
 }
 
-/// Merges single-claim calls of [`ACQUIRE_SHARED_OR_MULTI`] into one call.
+/// Merges several calls of [`ACQUIRE_SHARED_OR_MULTI`], each for one claim, into one call for all
+/// the claims.
 pub(super) fn merge_acquires(calls: &[&Cmd]) -> Cmd {
     const ARGUMENTS: usize = 4;
     let keys = |call: &&Cmd| call.args_iter().len() - FIRST_KEY - ARGUMENTS;
@@ -71,7 +74,8 @@ pub(super) fn merge_acquires(calls: &[&Cmd]) -> Cmd {
     merged.into_command()
 }
 
-/// Writes a claim's owner token and owner label as one command argument.
+/// Writes the value that a claim stores in its lock as one command argument, without building a
+/// `String` first.
 pub(super) struct TokenArg<'a>(pub(super) &'a OwnerToken);
 
 impl ToRedisArgs for TokenArg<'_> {

@@ -30,17 +30,19 @@ use crate::error::LockError;
 /// The timeout for INFO and TIME. If a reply takes longer, the checks that need it are skipped.
 const OPTIONAL_REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// A warning is logged if the server's clock differs from ours by more than this. Leases do not
-/// depend on the server's clock, but fencing tokens after a failover do.
+/// depend on the server's clock. Fencing tokens are derived from it, so a wrong clock can make them
+/// decrease after a failover.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(1);
 /// The oldest Redis version in which a script may write after calling TIME.
 const OLDEST_VERSION: u32 = 5;
-/// How many random keys are written to detect a sharding proxy. A proxy in front of two servers
-/// goes undetected with a chance of about 1 in 30,000.
+/// How many random test keys are written to detect a proxy that spreads keys over several servers.
+/// With two servers, the chance that all test keys land on the same one, hiding the proxy, is about
+/// 1 in 30,000.
 const PROBES: usize = 16;
 /// The ttl of the test keys, in case the connection breaks before they are deleted.
 const PROBE_TTL_MS: u32 = 5_000;
 
-/// Connects to every server.
+/// Connects to every master, which runs the server check (`HealthChecked`) on each of them.
 pub(super) async fn check(topology: &Topology, deadline: &Deadline) -> Result<(), LockError> {
     let nodes = topology.masters(deadline).await.map_err(url::into_connect_error)?;
     let results = nodes.iter().map(|node| async move {
@@ -64,8 +66,8 @@ pub(super) async fn check(topology: &Topology, deadline: &Deadline) -> Result<()
 #[derive(Debug, Clone)]
 pub(super) struct CheckSettings {
     namespace: String,
-    /// If true, permission errors are ignored: the CLI acquires no locks, and may have access only
-    /// to another namespace.
+    /// True for the CLI. The check then ignores permission errors, because the CLI acquires no
+    /// locks, and its Redis user may have access only to another namespace.
     is_operator: bool,
 }
 
@@ -82,8 +84,8 @@ impl CheckSettings {
 pub(super) struct HealthChecked {
     locator: Arc<dyn ServerLocator>,
     settings: CheckSettings,
-    /// The check sets this flag if the address is a sharding proxy. It is `None` for a cluster
-    /// node.
+    /// The check sets this flag if the address is a proxy that rejects scripts with keys in several
+    /// hash slots. `None` for a cluster node, which needs no such detection.
     is_sharded: Option<Arc<AtomicBool>>,
     /// Makes the check run once, even for concurrent connections.
     checked: OnceCell<()>,
@@ -106,11 +108,11 @@ impl HealthChecked {
     /// Checks that the server can store locks safely. Sends all requests concurrently.
     async fn check(&self, endpoint: &Endpoint, connection: &MultiplexedConnection) -> BackendResult<()> {
         let (names, server) = (KeyNames::new(&self.settings.namespace), endpoint.address());
-        // Use keys in the first and the last slot to detect a cluster behind a `redis://` URL. A
-        // node serves both slots only if it is the cluster's only node.
+        // Use keys in the first and the last hash slot to detect a cluster behind a `redis://` URL:
+        // a cluster node redirects at least one of them, unless it serves both slots.
         let slots = [0, SLOTS - 1].map(|slot| names.in_slot(slot));
-        // Test the keys with a renewal that changes nothing, because a Redis user with minimal
-        // permissions cannot send PING.
+        // As the test request, renew the keys with an empty owner token, which changes nothing.
+        // Unlike PING, this works for a Redis user with minimal permissions.
         let touch = |keys: &[String]| {
             let request = RENEW.keys(keys.len()).arg(keys).args(keys.iter().map(|_| "")).arg(1);
             send(connection, request.with_source())
@@ -130,7 +132,8 @@ impl HealthChecked {
         for reply in [first, last] {
             match reply {
                 Ok(_) => {}
-                // The slot is on another node or unassigned. It is enough that this node replied.
+                // A cluster node may reply that the slot is on another node or unassigned. That is
+                // fine: the reply shows that the node is reachable.
                 Err(CommandError::Moved(_) | CommandError::Ask(_) | CommandError::Unavailable(_)) if !is_single => {}
                 Err(error) => return Err(error.into()),
             }
@@ -148,7 +151,7 @@ impl HealthChecked {
                 tracing::info!(
                     server,
                     reason = failure.reason,
-                    "the server's version, role and maxmemory-policy could not be checked: the user may not run INFO, or there was no reply in time"
+                    "the server's version, role and maxmemory-policy could not be checked: either the Redis user lacks permission for INFO, or the reply timed out"
                 );
             }
         }
@@ -157,12 +160,11 @@ impl HealthChecked {
                 tracing::warn!(
                     server,
                     difference_ms = u64::try_from(difference.as_millis()).unwrap_or(u64::MAX),
-                    "the clocks of the Redis server and of this machine differ"
+                    "the clocks of the Redis server and of this machine differ; synchronize them (NTP)"
                 );
             }
             Ok(_) => {}
-            // This also detects a server that closes the connection on INFO, because TIME is sent
-            // after INFO.
+            // The connection was closed on TIME, or on INFO, which was sent just before it.
             Err(failure) if is_closed(&failure) => return Err(closes_connections(&server, failure)),
             Err(failure) => {
                 tracing::info!(
@@ -205,9 +207,9 @@ impl ServerLocator for HealthChecked {
     }
 }
 
-/// Rejects a sharding proxy that sends a script to the server of its first key, instead of
-/// reporting CROSSSLOT (Envoy 1.40 with a ring hash). Behind such a proxy, a script would treat the
-/// keys on other servers as missing.
+/// Fails if the server is a sharding proxy that runs a multi-key script on the server of the first
+/// key, instead of rejecting it with CROSSSLOT. The script would then treat the keys on other
+/// servers as missing. Envoy 1.40 with a ring hash behaves this way.
 async fn check_scripts_reach_all_keys(
     server: &str,
     names: KeyNames<'_>,
@@ -228,12 +230,13 @@ async fn check_scripts_reach_all_keys(
         .send_packed_commands(&commands, 0, commands.len())
         .await;
     let replies = replies.map_err(|error| parse_error(error).0)?;
-    // Keys are sharded if a DEL finds a test key that the script should have deleted. Ignore the
-    // script's own count: a key may have been evicted, or its SET rejected.
+    // The script should have deleted all test keys. If a later DEL still finds one, that key is on
+    // a server that the script did not reach. The script's own count of deleted keys proves
+    // nothing, because a key may have been evicted, or its SET rejected.
     match replies.get(PROBES..) {
         Some([Value::Int(_), deleted @ ..]) if deleted.contains(&Value::Int(1)) => {
             Err(BackendError::permanent(format!(
-                "the proxy at {server} spreads keys over several servers, and runs a script on one of them only, so two callers could hold one lock; connect to one server, route all keys of the namespace to one, or use redis+cluster://"
+                "the proxy at {server} spreads keys over several servers but runs each script on only one of them, so two callers could hold the same lock; connect directly to a Redis server, make the proxy route all keys of the namespace to the same server, or use redis+cluster://"
             )))
         }
         _ => Ok(()),
@@ -250,7 +253,7 @@ fn is_closed(failure: &BackendError) -> bool {
 fn closes_connections(server: &str, failure: BackendError) -> BackendError {
     BackendError {
         reason: format!(
-            "the server at {server} closed the connection on INFO or TIME; twemproxy does this for every unsupported command, including those that locks need; connect directly to the Redis server"
+            "the server at {server} closed the connection when it received INFO or TIME; it may be twemproxy, which does not support the commands that locks need; if so, connect directly to the Redis server"
         ),
         ..failure
     }
@@ -297,14 +300,18 @@ fn check_server_info(server: &str, info: &ServerInfo) -> BackendResult<()> {
             )));
         }
         Some(_) => {}
-        None => tracing::warn!(server, version, "the server does not report its Redis version"),
+        None => tracing::warn!(
+            server,
+            version,
+            "the server does not report its Redis version; make sure that it is compatible with Redis 5.0 or later"
+        ),
     }
-    // Reject a replica outside a cluster. In a cluster, a replica redirects requests. Valkey
-    // reports its mode as `server_mode`.
+    // Reject a replica, unless it is a cluster node, which redirects requests to its master. Valkey
+    // calls the `redis_mode` field `server_mode`.
     if info.get("role") == Some("slave") && info.get("redis_mode").or(info.get("server_mode")) != Some("cluster") {
         // The error is transient, because the replica may become the master.
         return Err(BackendError::transient(format!(
-            "the Redis server at {server} is a replica; connect to the master, or name the sentinels: redis+sentinel://host:port,host:port/service"
+            "the Redis server at {server} is a replica; connect to the master, or list the sentinels in the URL: redis+sentinel://host:port,host:port/service"
         )));
     }
     match info.get("maxmemory_policy") {
@@ -330,7 +337,8 @@ async fn clock_difference(connection: &MultiplexedConnection) -> BackendResult<D
     let reply = send_with_timeout(connection, cmd("TIME")).await?;
     let after = SystemTime::now();
     let server_time = parse_time(&reply).ok_or_else(|| crate::backend::redis::reply::unexpected(&reply))?;
-    // The server read its clock between `before` and `after`.
+    // The server read its clock at some point between `before` and `after`, so only a server time
+    // outside that interval proves a difference.
     let behind = before.duration_since(server_time).unwrap_or_default();
     let ahead = server_time.duration_since(after).unwrap_or_default();
     Ok(behind.max(ahead))

@@ -2,8 +2,8 @@
 //! subscribes.
 //!
 //! A release either publishes on the lock's channel, or grants the lock to the first waiter and
-//! publishes on the channel of that waiter's manager. Redis delivers a message at most once, so
-//! waiters also use timers. All waiters are notified after a reconnection.
+//! publishes on the channel of that waiter's manager. Redis may lose a pub/sub message, so waiters
+//! also retry on a timer, and all of them are woken after a reconnection.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::pending;
@@ -23,7 +23,7 @@ use crate::backend::{BackendResult, BoxFuture, Claim, Notification, REPLY_TIMEOU
 use crate::background::runtime::RuntimeRef;
 use crate::mutex::Mutex;
 
-/// The initial reconnect backoff. It doubles until a connection is stable.
+/// The initial delay before a reconnect. It doubles after each failed or short-lived connection.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
@@ -50,8 +50,8 @@ struct Channels {
 
 #[derive(Default)]
 struct Channel {
-    /// Wakes the subscribers on each message. It also wakes them whenever the subscription is
-    /// confirmed or breaks, because a message may have been lost.
+    /// Wakes the subscribers on each message. Also wakes them when the server confirms the
+    /// subscription or the connection breaks, because they may have missed a message.
     topic: Arc<Notifier>,
     is_confirmed: bool,
     subscribers: usize,
@@ -144,11 +144,13 @@ impl Subscriptions {
             let claimed = |token| self.channels.lock().claims.get(&token).cloned();
             match grant_message(message).and_then(|(token, new)| Some((claimed(token)?, new))) {
                 Some((inbox, new)) => inbox.put(new),
-                // Ignore the grant: a call that stops waiting releases its claim.
+                // The lock does not leak: a call that stops waiting releases its claim, which also
+                // frees a lock that was just granted to it.
                 None => tracing::debug!("a grant arrived for a call that no longer waits"),
             }
         } else {
-            // A message is empty unless it reports that an operator changed queued jobs.
+            // Release notifications are empty. A message with text describes an operator's change
+            // to queued jobs.
             if !message.is_empty() {
                 tracing::info!(change = %String::from_utf8_lossy(message), "an operator changed queued jobs");
             }
@@ -168,8 +170,8 @@ impl Subscriptions {
         });
     }
 
-    /// Notifies the subscribers of the selected channels. Unlocks the mutex first, because wakers
-    /// run executor code.
+    /// Wakes the subscribers of each channel for which `which` returns true. The mutex is unlocked
+    /// before that, because waking a task runs executor code.
     fn notify(&self, which: impl Fn(&str, &mut Channel) -> bool) {
         let mut channels = self.channels.lock();
         let notified = channels
@@ -197,8 +199,8 @@ impl Channels {
     }
 }
 
-/// A guard that clears `has_task` however the connection task ends, so that the next waiter can
-/// start a new task.
+/// Clears `has_task` if the connection task panics or is dropped, so that the next waiter can start
+/// a new task.
 struct TaskGuard {
     subscriptions: Arc<Subscriptions>,
     /// True if the task has already cleared `has_task`.
@@ -304,8 +306,8 @@ async fn update_subscriptions(
     let removed: Vec<String> = subscribed.difference(&names).cloned().collect();
     if !removed.is_empty() {
         subscribed.retain(|name| names.contains(name));
-        // Ignore an error reply: the user may lack permission to unsubscribe, and extra messages
-        // are harmless.
+        // Only a timeout counts as a broken connection. Ignore an error reply: the Redis user may
+        // lack permission to unsubscribe, and extra messages are harmless.
         if timeout(REPLY_TIMEOUT, sink.unsubscribe(&removed)).await.is_err() {
             return false;
         }

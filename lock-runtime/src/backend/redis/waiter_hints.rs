@@ -1,17 +1,18 @@
 //! Tracks which locks probably have waiters, so that their next acquire respects the wait queue.
 //!
-//! A plain SET ignores the wait queue. That is usually harmless, because a release grants the lock
-//! to the next waiter atomically. But the lock is briefly free when `hold_at_least` ends, and when
-//! `turns_for_pollers` leaves it free. A process that acquires in a loop would then win it every
-//! time.
+//! A plain SET ignores the wait queue. That is usually harmless, because a release passes the lock
+//! directly to the next waiter. But the lock is briefly free when `hold_at_least` ends, and when
+//! the setting `turns_for_pollers` frees it for other libraries. Without these hints, a process
+//! that acquires in a loop would take the lock at each of those moments, ahead of the waiters.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 const SLOTS: usize = 256;
 
-/// The hashed names of locks that probably have waiters. A hash collision evicts a name from this
-/// table. One call can then overtake that lock's waiters.
+/// The hashed names of locks that probably have waiters. If two names map to the same slot, the
+/// older one is forgotten. The only harm is that the next acquire of the forgotten lock may
+/// overtake its waiters.
 pub(super) struct WaiterHints([AtomicU64; SLOTS]);
 
 impl WaiterHints {

@@ -1,5 +1,7 @@
-//! The state of one lease: held, lost or ended. `ARCHITECTURE.md` shows every transition. A lease
-//! is declared lost in [`LeaseInner::mark_lost`], and at its deadline in `state_at`.
+//! The state of one lease: held, lost or ended. `ARCHITECTURE.md` shows every transition.
+//!
+//! A loss takes two steps. It is first *recorded*, which only changes the state. It is then
+//! *reported* by [`LeaseInner::report_loss`], which wakes the body and writes a log line.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, MutexGuard, OnceLock};
@@ -51,13 +53,14 @@ pub(crate) struct LeaseInner {
     pub(crate) clock: Clock,
     pub(crate) telemetry: Telemetry,
     pub(crate) metrics: HoldMetrics,
-    /// The time at which the grant arrived. `hold_at_least` and `max_hold` count from here.
+    /// The time at which this lease was granted. `hold_at_least` and `max_hold` are measured from
+    /// this time.
     granted_at: BootInstant,
     pub(crate) hand_offs: HandOffBudget,
     pub(crate) handles: AtomicU32,
     /// True once a body has started under this lease, or a guard has been created for it.
     is_used: AtomicBool,
-    /// User code never runs under this mutex.
+    /// The mutable state of the lease. User code never runs while this mutex is locked.
     progress: Mutex<Progress>,
     /// Holds the body's result until it is cached. A call with `once` sets this field before its
     /// body starts.
@@ -65,14 +68,15 @@ pub(crate) struct LeaseInner {
     pub(crate) result: OnceLock<Box<crate::cached_result::PendingResult>>,
     pub(crate) timer_key: OnceLock<TimerKey>,
     lost: Notify,
-    /// When the lease is lost, this wakes the body of the call that acquired it. Re-entrant calls
-    /// wait on `lost` instead.
+    /// Wakes the call that acquired the lease, if the lease is lost. It has room for only one
+    /// waker, so re-entrant calls wait on `lost` instead.
     pub(crate) body_waker: AtomicWaker,
 }
 
 struct Progress {
     state: LeaseState,
-    /// The release has started. Lost leases are released, too.
+    /// True once the release has started. This is separate from `state`, because a lost lease is
+    /// also released, but stays `Lost`.
     is_released: bool,
     /// The lease is valid until this moment. Only a confirmed renewal extends the deadline.
     deadline: BootInstant,
@@ -80,17 +84,19 @@ struct Progress {
     max_end: BootInstant,
     next_renewal: BootInstant,
     is_renewing: bool,
-    /// `Some` if the last renewal failed.
+    /// Counts this lease as failing in the outage log. It is `Some` from a failed renewal until the
+    /// next successful one.
     failing: Option<FailureGuard>,
     /// The time at which the body finished or the release started.
     finished_at: Option<BootInstant>,
-    /// While this token exists, a shutdown gives the body its grace period. The token lasts until
-    /// the release starts or a loss is reported.
+    /// Makes a shutdown wait for this lease, up to the grace period. Set to `None` when the release
+    /// starts or a loss is reported.
     held: Option<TaskTrackerToken>,
-    /// While this token exists, a shutdown waits briefly for the body of a lost lease to be
-    /// dropped. The token lasts until the release starts.
+    /// After the grace period, this makes a shutdown wait briefly for the body to be dropped.
+    /// Unlike `held`, it survives a loss, and is set to `None` only when the release starts.
     unreleased: Option<TaskTrackerToken>,
-    /// Keeps the caller's enclosing shield running. This token is dropped together with `held`.
+    /// If the call runs inside `shield`, this keeps the shielded future running even if its caller
+    /// drops it. Set to `None` together with `held`.
     shield: Option<ShieldToken>,
 }
 
@@ -105,7 +111,8 @@ impl Progress {
         self.state
     }
 
-    /// Records a loss without reporting it. The first reason wins.
+    /// Changes the state to `Lost`, without waking a task or logging. Does nothing if the lease is
+    /// already lost or has ended.
     fn record_loss(&mut self, reason: LostReason) {
         if self.state == LeaseState::Held {
             self.state = LeaseState::Lost(reason);
@@ -172,8 +179,9 @@ impl LeaseInner {
         self.progress.lock()
     }
 
-    /// Returns the current state. If the deadline has passed, this records the loss but does not
-    /// [report](Self::report_loss) it. The renewal task does that when it wakes at the deadline.
+    /// Returns the current state. If the deadline has passed, the state becomes `Lost`, but no task
+    /// is woken and nothing is logged. The renewal task calls [`report_loss`](Self::report_loss)
+    /// for that.
     pub(crate) fn state(&self) -> LeaseState {
         self.progress().state_at(self.clock.now())
     }
@@ -182,8 +190,10 @@ impl LeaseInner {
         self.state().loss()
     }
 
-    /// Records that a body has finished, and returns why the lease was lost, if it was. If the body
-    /// has the only handle, an expiry after this call does not count as a loss.
+    /// Records that a body has finished. Returns the reason if the lease was lost by then.
+    ///
+    /// If no other call shares the lease, an expiry between now and the release does not count as a
+    /// loss, because the work is already done.
     pub(crate) fn finish(&self) -> Option<LostReason> {
         let now = self.clock.now();
         let mut progress = self.progress();
@@ -223,8 +233,9 @@ impl LeaseInner {
         self.clock.now().since(self.granted_at)
     }
 
-    /// Returns a token that keeps the enclosing shield running. Returns `None` if the lease belongs
-    /// to `lead` or to a job worker.
+    /// Returns a token that keeps the future of an enclosing `shield` running. Returns `None`
+    /// outside a shield, and for leaders, periodic jobs and job workers, whose bodies the library
+    /// cancels on purpose.
     pub(crate) fn shield_token(&self) -> Option<ShieldToken> {
         match self.options.stopped_by {
             StoppedBy::Caller => ShieldToken::current(),
@@ -232,7 +243,8 @@ impl LeaseInner {
         }
     }
 
-    /// Keeps the shield around the caller running while this lease is held.
+    /// If the call runs inside `shield`, keeps the shielded future running while this lease is
+    /// held.
     pub(crate) fn enter_shield(&self) {
         if let Some(token) = self.shield_token() {
             let mut progress = self.progress();
@@ -307,9 +319,9 @@ impl LeaseInner {
         true
     }
 
-    /// Stops a shutdown from waiting for this lease. Call this only after the release is tracked in
-    /// `context.releases`. Otherwise a shutdown could see no pending work and stop the background
-    /// thread.
+    /// Tells a shutdown that it no longer needs to wait for this lease. Call this only after the
+    /// release has been added to `context.releases`. Otherwise the shutdown could see neither the
+    /// lease nor its release, and stop the background thread too early.
     pub(crate) fn release_started(&self) {
         let mut progress = self.progress();
         let tokens = (progress.held.take(), progress.unreleased.take(), progress.shield.take());
@@ -333,8 +345,8 @@ impl LeaseInner {
         self.progress().is_released
     }
 
-    /// Returns the send time of the last successful acquire or renewal, minus the clock drift
-    /// allowance.
+    /// Returns the earliest time at which the server may have last granted or renewed the lease:
+    /// the time when that request was sent, minus the allowance for clock drift.
     pub(crate) fn last_confirmed(&self) -> BootInstant {
         BootInstant::from_nanos(self.deadline().as_nanos().saturating_sub(nanos(self.options.ttl)))
     }
@@ -358,12 +370,13 @@ pub(crate) struct NewLease {
 /// Limits how often a lease may be handed to waiters of this process.
 #[derive(Debug)]
 pub(crate) struct HandOffBudget {
-    /// The number of hand-offs left. Each uses one of the fencing tokens that the grant reserved.
+    /// The number of hand-offs left. Each one needs a new fencing token, and the server reserved
+    /// only a limited number when it granted the lock.
     pub(crate) left: u64,
-    /// Hand-offs stop at this time, because other processes are waiting too.
+    /// Hand-offs stop at this time, so that other processes get a chance to acquire the lock.
     pub(crate) until: BootInstant,
-    /// A token that is cancelled once this process has left the backend's wait queue. It is `Some`
-    /// only if this lease was handed off to the process's last waiter.
+    /// Signals that this process has left the backend's wait queue, which the release waits for. It
+    /// is `Some` only if this lease was handed off to the last waiter in this process.
     pub(crate) position_released: Option<CancellationToken>,
 }
 
@@ -412,8 +425,8 @@ impl LeaseInner {
             return false;
         }
         progress.is_renewing = true;
-        // Clear `next_renewal` before the request, so that a `renew_now` during this renewal
-        // schedules another one.
+        // Clear `next_renewal` now, not when the reply arrives. Otherwise a renewal that
+        // `renew_now` schedules while the request is in flight would be forgotten.
         let planned = std::mem::replace(&mut progress.next_renewal, BootInstant::NEVER);
         drop(progress);
         let late = now.since(planned);
@@ -451,7 +464,8 @@ impl LeaseInner {
     pub(crate) fn apply_reply(&self, sent: BootInstant, now: BootInstant, reply: BackendResult<Renewed>) {
         let mut progress = self.progress();
         if progress.is_released {
-            // Ignore the reply: the release may have reached the server before the renewal.
+            // Ignore the reply. If the release reached the server first, the renewal found no lock,
+            // and that must not be reported as a loss.
             return;
         }
         // A reply after the deadline is too late: the lease is lost already.
@@ -502,8 +516,8 @@ impl LeaseInner {
         progress.is_renewing = false;
     }
 
-    /// Returns when the next holder must first renew the lease after a hand-off. That is `now` if a
-    /// renewal is in flight, because the next holder will not see its reply.
+    /// Returns the latest time for the first renewal after this lease is handed off to a waiter. If
+    /// a renewal is in flight, that is `now`, because its reply will not extend the waiter's lease.
     pub(crate) fn next_renewal_after_hand_off(&self, now: BootInstant) -> BootInstant {
         let progress = self.progress();
         if progress.is_renewing {

@@ -23,8 +23,9 @@ use crate::error::{LockError, LostReason};
 use crate::manager::LockManager;
 use crate::mutex::Mutex;
 
-/// If another caller gets a job's lock first, the worker watches that lock again after a random
-/// delay in this range.
+/// The range of a random delay. If a job is started early because its lock was released, but
+/// another caller takes the lock first, the worker waits this long before it watches for the next
+/// release.
 const RETRY_DELAY_MS: (u64, u64) = (20, 100);
 
 pub(super) struct WorkerContext {
@@ -57,8 +58,8 @@ impl WorkerContext {
 
 /// Runs a job and stores the result.
 ///
-/// If this future is dropped, the body is dropped first, then the lock is released, then the job is
-/// handed back.
+/// If this future is dropped, the body is dropped first, then the lock is released, and finally the
+/// job is returned to the queue.
 pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: LeasedJob) {
     let payload = match Payload::decode(&job.payload) {
         Ok(payload) => payload,
@@ -98,13 +99,15 @@ pub(super) async fn run_job(context: Arc<WorkerContext>, lease: JobLease, job: L
     work.instrument(run.clone()).await;
 }
 
-/// The maximum retry delay for a job that could not start because the backend was unavailable. Such
-/// a job is not woken when a lock is released, so without this limit it could wait for hours.
+/// The maximum retry delay for a job that could not start for a reason other than a held lock, such
+/// as a backend outage. No lock release will start that job early, so a long delay would leave it
+/// idle well after the outage has ended.
 const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(2);
 
 struct AfterRun {
     result: JobResult,
-    /// The delay before the worker watches the job's lock, or `None` if it should not do so.
+    /// How long the worker waits before it starts to watch for the release of the job's lock.
+    /// `None` if the job is not waiting for a release.
     watch_after: Option<Duration>,
 }
 
@@ -133,12 +136,13 @@ impl AfterRun {
     /// Reschedules a job whose body did not start, without using up an attempt.
     fn postponed(job: &LeasedJob, error: &LockError) -> Self {
         let mut delay = retry_delay(job.delay, job.attempts_made);
-        // Watch the lock only if the conflict is on the key that was stored with the job. This call
-        // may have computed a different key if another version of the application enqueued the job.
+        // The worker can only watch the lock key that was stored with the job, `job.group`. The
+        // conflict may be on a different key, if the job was enqueued by a version of the
+        // application that computes the key differently.
         let for_lock = error.is_conflict() && error.key().is_some_and(|key| key.as_str() == job.group);
         if for_lock {
-            // Back off as the job ages, because each try occupies a worker slot. A release of the
-            // lock still wakes the job early.
+            // The longer the job has waited, the less often it is retried, because each retry
+            // occupies a worker slot. The job still starts early when its lock is released.
             delay = delay.max((job.age / 2).min(MAX_RETRY_DELAY));
         } else if !error.is_conflict() {
             delay = delay.min(MAX_OUTAGE_DELAY);
@@ -168,9 +172,10 @@ impl AfterRun {
         match report {
             Some(RunReport::Ended(Ok(()))) => Self::settled(JobResult::Done),
             Some(RunReport::Ended(Err(error))) => Self::again(FailureReason::Failed, job, &error),
-            // The arguments failed to deserialize during the run, but are readable now. Count that
-            // as a failed attempt. If the job were marked unsupported, this worker would keep
-            // leasing it.
+            // The arguments failed to deserialize during the run, but a second try in `supports`
+            // succeeded. Count the run as a failed attempt. If the job were marked unsupported
+            // instead, this worker would see that it can run the job, and could lease it again
+            // forever.
             Some(RunReport::Unreadable(unreadable)) if context.supports(&job.payload) => {
                 Self::again(FailureReason::Exhausted, job, &unreadable.reason)
             }
@@ -178,11 +183,12 @@ impl AfterRun {
                 context.report_unsupported(function, &unreadable.reason);
                 Self::unsupported(unreadable.cause, &unreadable.reason)
             }
-            // Another worker has the job now, or has finished it.
+            // The job lease expired before the body started, so another worker may have the job by
+            // now. Report `Postponed`, so that this run does not count as an attempt.
             Some(RunReport::Superseded) => Self::settled(JobResult::Postponed {
                 delay: job.delay,
                 for_lock: true,
-                error: "the worker's `job_ttl` expired before the body began".to_owned(),
+                error: "the worker's job lease (`job_ttl`) expired before the body started".to_owned(),
             }),
             Some(RunReport::Refused(error)) => Self::refused(&error, job),
             // A shutdown of the manager is not a failure of the job.
@@ -201,15 +207,17 @@ impl AfterRun {
                 reason: LostReason::Shutdown,
                 ..
             } => Self::settled(JobResult::HandedBack),
-            // Keep the job's scheduled time. The job was woken early because its lock was free, but
-            // another caller got the lock first.
+            // The job was started ahead of its scheduled time because its lock was free, but
+            // another caller took the lock first. Return the job to the queue with its schedule
+            // unchanged.
             LockError::Conflict { key, .. } if key.as_str() == job.group && !job.early.is_zero() => Self {
                 result: JobResult::HandedBack,
                 watch_after: Some(Duration::from_millis(fastrand::u64(RETRY_DELAY_MS.0..RETRY_DELAY_MS.1))),
             },
             error if error.is_conflict() || error.is_unavailable() || error.is_lost() => Self::postponed(job, error),
-            // Postpone the job, because the option may be valid on another worker. Give up once the
-            // job is `MAX_UNSUPPORTED_TIME` old.
+            // Postpone the job, because a worker with another version or configuration may accept
+            // the lock option. Once the job is `MAX_UNSUPPORTED_TIME` old, the next arm makes it a
+            // dead letter.
             LockError::InvalidOption { .. } if job.age < MAX_UNSUPPORTED_TIME => Self::postponed(job, error),
             error => Self::dead(FailureReason::Refused, &error.to_string()),
         }

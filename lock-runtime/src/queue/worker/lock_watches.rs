@@ -18,11 +18,12 @@ use crate::background::runtime::boxed;
 use crate::mutex::Mutex;
 
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often a watch checks that its job is still waiting.
+/// While a lock stays held for this long, the task that watches it checks that the job is still
+/// waiting, and stops if it is not.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The tasks that watch locks for a worker, one for each waiting job. No lock is watched twice,
-/// because only the first of the jobs that need a lock waits for its release.
+/// A worker's tasks that wait for lock releases, one task for each waiting job. No lock is watched
+/// twice, because jobs that need the same lock run in order, and only the first one is watched.
 #[derive(Clone)]
 pub(super) struct LockWatches(Arc<LockWatchesShared>);
 
@@ -78,7 +79,8 @@ impl LockWatches {
         }));
         match self.0.tasks.lock().get_mut(&id) {
             Some(task) => *task = Some(watching.abort_handle()),
-            // The watch has ended already, or all watches were ended.
+            // The entry was removed during the spawn: the task has already finished, or the worker
+            // is stopping.
             None => watching.abort(),
         }
     }
@@ -110,8 +112,8 @@ impl Drop for WatchedLock {
     }
 }
 
-/// Waits until the lock is free, and makes the job due. Returns early if the job is no longer
-/// waiting.
+/// Waits until the lock `name` is free, and then lets workers start the watched job ahead of its
+/// scheduled time. Returns early if the job is no longer waiting.
 async fn make_due_when_free(watched: &WatchedLock, name: &str) -> BackendResult<()> {
     let (client, id) = (&watched.watches.client, watched.id);
     let mut subscription = client.backend().subscribe(SubscribeTo::Release(name));
@@ -129,8 +131,8 @@ async fn make_due_when_free(watched: &WatchedLock, name: &str) -> BackendResult<
         let Some(holder) = admin.inspect(name, REPLY_TIMEOUT).await? else {
             break;
         };
-        // Check again when the holder's lease expires, plus 1 ms because servers count whole
-        // milliseconds.
+        // The lock may expire instead of being released, so check again when the holder's lease
+        // ends. Add 1 ms, because servers count whole milliseconds.
         let expiry = holder
             .lock
             .remaining

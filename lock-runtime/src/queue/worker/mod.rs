@@ -19,7 +19,8 @@ use crate::options::MAX_DURATION;
 
 const DEFAULT_CONCURRENCY: usize = 16;
 const DEFAULT_JOB_LEASE: Duration = Duration::from_secs(30);
-/// The minimum `job_ttl`. It leaves time to retry if extending a job lease fails.
+/// The minimum `job_ttl`. With less, there would be no time to retry a failed extension of a job
+/// lease before the lease expires.
 const MIN_JOB_LEASE: Duration = Duration::from_millis(500);
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
 #[cfg(feature = "metrics")]
@@ -33,12 +34,13 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 ///
 /// Workers of different applications, or of different versions of one application, can run at the
 /// same time. If a worker does not have a job's function, cannot read its arguments, or has no
-/// value for a `#[state]` parameter, it leaves the job to the other workers. This uses up no
-/// attempts; see [`JobState::Unsupported`](crate::JobState::Unsupported). If a value for a
+/// value for a `#[state]` parameter, it leaves the job to the other workers. This does not count as
+/// an attempt; see [`JobState::Unsupported`](crate::JobState::Unsupported). If a value for a
 /// `#[state]` parameter is missing, the worker logs a warning when it starts.
 ///
-/// A worker watches up to 1,000 locks, and starts a job as soon as the job's lock is released. Jobs
-/// for other locks start at the time of their next attempt.
+/// A worker watches up to 1,000 locks that jobs are waiting for, and starts each of these jobs as
+/// soon as its lock is released. If jobs wait for more locks than that, the remaining jobs start
+/// when their next attempt is scheduled.
 ///
 /// ```
 /// # use lock_runtime::{LockError, LockManager};
@@ -79,9 +81,9 @@ impl Worker {
 
     /// Sets the maximum number of bodies that run at the same time. The default is 16.
     ///
-    /// If more jobs are due, the worker starts the next one as soon as a body has succeeded. The
-    /// finished job still counts as running until its lock is released and its result is stored, so
-    /// the queue can report up to twice this many running jobs.
+    /// When a body succeeds, the worker starts the next job at once, while it is still releasing
+    /// the finished job's lock and storing its result. The queue counts both jobs as running during
+    /// that time, so it can report up to twice this many running jobs.
     pub fn concurrency(mut self, calls: usize) -> Self {
         self.concurrency = calls;
         self
@@ -99,7 +101,7 @@ impl Worker {
     /// Sets how long running bodies may continue after the worker was stopped. The default is 30 s.
     ///
     /// After that time, the worker drops the remaining bodies, and other workers run their jobs
-    /// again. This uses up no attempt.
+    /// again. The interrupted run does not count as an attempt.
     pub fn grace(mut self, grace: Duration) -> Self {
         self.grace = grace;
         self
@@ -110,9 +112,9 @@ impl Worker {
     /// Then the worker starts no more jobs, and waits for the running bodies for at most the
     /// [`grace`](Self::grace) period.
     ///
-    /// Stop the workers before you shut down their manager. The shutdown ends the leases of running
-    /// bodies, and waits only two seconds for the last requests to the backend. If the result of a
-    /// job is not stored by then, the job runs again.
+    /// Stop the workers before you shut down their manager. The manager's shutdown ends the leases
+    /// of running bodies, and waits only two seconds for pending requests to the backend. If a
+    /// job's result is not stored by then, the job runs again.
     ///
     /// If the backend is unavailable, the worker waits for it.
     ///

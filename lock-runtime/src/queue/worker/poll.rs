@@ -28,17 +28,19 @@ use crate::background::runtime::boxed;
 use crate::context::outage_log::{FailingOperation, FailureGuard};
 use crate::mutex::Mutex;
 
-/// The maximum number of jobs that one poll leases. The Redis backend has the same limit. The
-/// number is small, because a poll blocks the server's other queue operations.
+/// The maximum number of jobs that one poll leases. It is small, because the server cannot run
+/// other requests during a poll. The Redis backend enforces the same limit.
 const JOBS_PER_POLL: usize = 100;
-/// Limits the concurrent polls while there is a backlog. An additional poll starts only once
-/// `concurrency / MAX_POLLS_IN_FLIGHT` slots are free.
+/// The maximum number of concurrent polls. Polls overlap only while more jobs are due than the last
+/// poll could lease. To keep them from being tiny, another one starts only when the worker has room
+/// for `concurrency / MAX_POLLS_IN_FLIGHT` jobs.
 const MAX_POLLS_IN_FLIGHT: usize = 16;
-/// The maximum number of locks that a worker watches. Jobs for other locks start at the time of
-/// their next attempt.
+/// The maximum number of locks that a worker watches for a release. A job whose lock is not watched
+/// cannot start early, and waits for its next scheduled attempt.
 const MAX_WATCHED_LOCKS: usize = 1_000;
-/// After a notification, the worker fetches this many of the newest jobs and watches their locks. A
-/// periodic fetch finds the other jobs.
+/// When the worker is notified of new jobs, it fetches this many of the newest waiting jobs, and
+/// watches for the release of their locks. Older jobs are found by the periodic fetch at
+/// `Poller::next_survey`.
 const NEWEST_WATCHED: usize = 32;
 const UNSUPPORTED_PER_POLL: usize = 100;
 /// The worker polls at least this often, because a notification may be lost.
@@ -67,7 +69,8 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
     let mut running = JoinSet::new();
     let mut stop = pin!(stop);
     let mut poller = Poller::new(&leases, &context, worker.concurrency);
-    // The subscription must exist before the first poll, so that no new job is missed.
+    // Wait for the subscription before the first poll. Otherwise the worker could miss the
+    // notification for a job that is enqueued right after that poll.
     if timeout(Duration::from_millis(500), subscription.ready()).await.is_err() {
         tracing::debug!("the worker is not subscribed to new jobs yet, so it polls at intervals");
     }
@@ -90,7 +93,7 @@ pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, c
             }
             Some(ended) = running.join_next() => {
                 telemetry::run_ended(&ended);
-                // The next job of the same lock is probably due now.
+                // If another job was queued for the same lock, it can probably run now.
                 poller.poll_soon(LookAhead::Nothing);
             }
             () = leases.slot_freed() => {}
@@ -143,31 +146,33 @@ struct Poller<'a> {
     worker_id: Uuid,
     concurrency: usize,
     in_flight: FuturesUnordered<BoxFuture<'a, (LeaseJobsRequest, PollReply)>>,
-    /// The number of slots reserved by the requests in `in_flight` and `unanswered`.
+    /// The total number of jobs that the requests in `in_flight` and `unanswered` ask for. The
+    /// worker keeps room for them.
     requested: usize,
     next: Instant,
-    /// When to poll if all slots are busy. Such a poll only tells the backend that the worker is
-    /// alive.
+    /// When to poll if the worker has no room for more jobs. That poll asks for no jobs, and only
+    /// tells the backend that the worker is alive.
     next_without_room: Instant,
     /// No notification triggers a poll before this time.
     not_before: Instant,
     /// Selects the upcoming (not yet due) jobs that the next poll lists.
     look_ahead: LookAhead,
-    /// When the worker next fetches the full list of jobs whose locks it should watch. It does so
-    /// periodically, because notifications can be lost, and because watches that have ended make
-    /// room for new ones.
+    /// When the worker next fetches the full list of jobs that are waiting for a lock, in order to
+    /// watch those locks. This is repeated periodically, because notifications can be lost, and
+    /// because jobs that exceeded `MAX_WATCHED_LOCKS` earlier may fit now.
     next_survey: Instant,
-    /// How far this worker has checked the backend's list of unsupported jobs.
+    /// A cursor into the backend's list of jobs that some worker could not run: the position of the
+    /// last job for which this worker has checked whether it can run it.
     last_checked: u64,
-    /// Jobs that were marked unsupported but that this worker can run, as (position, id). They are
-    /// leased when slots are free.
+    /// Jobs that another worker could not run but this worker can, as (position in the backend's
+    /// list of unsupported jobs, job id). The worker leases them when it has room.
     supported: VecDeque<(u64, Uuid)>,
     /// The requests that failed. Each is retried unchanged, so that the reply includes any jobs
     /// that the backend had already leased for the failed request.
     unanswered: VecDeque<LeaseJobsRequest>,
     retry_delays: Box<dyn Iterator<Item = Duration> + Send>,
-    /// This is `Some` while polls fail. It keeps a reply to any other request from being logged as
-    /// the end of the outage.
+    /// `Some` while polls fail. As long as the guard exists, the manager does not log that the
+    /// backend is available again, even if other requests succeed.
     outage: Option<FailureGuard>,
 }
 
@@ -202,15 +207,16 @@ impl<'a> Poller<'a> {
 
     /// Returns how many more jobs the worker can lease while `runs` jobs are running.
     fn room(&self, runs: usize) -> usize {
-        // Do not count jobs that are only storing their result, up to `concurrency` of them.
-        // Without that limit, they would pile up when storing is slow.
+        // A job whose body has succeeded and that is only storing its result takes up no room.
+        // Exempt at most `concurrency` of these jobs, because they would otherwise pile up when
+        // storing is slow.
         let finishing = self.leases.finishing().min(self.concurrency);
         self.concurrency
             .saturating_sub(runs.saturating_sub(finishing) + self.requested)
     }
 
-    /// Returns the time of the next poll. `None` means that the worker must first get a reply or a
-    /// free slot.
+    /// Returns the time of the next poll, or `None` if a poll is in flight and no further one may
+    /// start yet.
     fn next_poll(&self, room: usize) -> Option<Instant> {
         if self.in_flight.is_empty() {
             let asks_for_jobs = room > 0 || !self.unanswered.is_empty();
@@ -247,8 +253,9 @@ impl<'a> Poller<'a> {
         self.next_without_room = self.next;
         self.in_flight.push(Box::pin(async move {
             if is_repeated {
-                // Extend the job leases before retrying. The failed request may have leased jobs,
-                // which would otherwise go to other workers.
+                // The leases of this worker's running jobs may have run out while requests were
+                // failing. Extend them first, because a poll ends all expired job leases and
+                // returns their jobs to the queue.
                 leases.extend_all().await;
             }
             let reply = lease_jobs(leases, request.clone()).await;
@@ -288,8 +295,8 @@ impl<'a> Poller<'a> {
         self.retry_delays = Box::new(doubling_delays());
         self.outage = None;
         self.leases.client().record_reply();
-        // If the poll leased as many jobs as it asked for, the reply lists no upcoming jobs. A
-        // later poll must then ask for that list again.
+        // The backend lists upcoming (not yet due) jobs only if it leased fewer jobs than
+        // requested. After a full reply, a later poll must therefore ask for that list again.
         let is_full = leased.len() == request.tokens.len();
         match request.upcoming {
             LookAhead::Soonest(_) if !is_full => self.next_survey = now + MAX_POLL_INTERVAL,
@@ -323,9 +330,9 @@ impl<'a> Poller<'a> {
     fn request(&self, wanted: usize, worker: &str) -> LeaseJobsRequest {
         let supported: Vec<Uuid> = self.supported.iter().take(wanted).map(|(_, id)| *id).collect();
         let (last_checked, check_limit) = match self.supported.get(wanted) {
-            // Report this job as not yet checked. The worker can run it, but has no free slot. If
-            // the job were reported as checked, the backend would assume that the worker cannot run
-            // it.
+            // The worker can run this job, but has no room for it in this poll. Report a cursor
+            // just before the job. If the cursor were past it, the backend would conclude that this
+            // worker cannot run it.
             Some((position, _)) => (position - 1, 0),
             None if wanted == 0 => (self.last_checked, 0),
             None => (self.last_checked, UNSUPPORTED_PER_POLL),
@@ -347,8 +354,8 @@ impl<'a> Poller<'a> {
         }
     }
 
-    /// Adds those of `jobs` that this worker can run to `supported`. Checks each job only once,
-    /// because the answer cannot change.
+    /// Goes through `jobs`, which other workers could not run, and adds those that this worker can
+    /// run to `self.supported`. Each job is checked only once, because the answer cannot change.
     fn check_unsupported(&mut self, jobs: Vec<UnsupportedJob>) {
         // Polls that overlap can return the same jobs.
         let checked = self.last_checked;
@@ -361,8 +368,9 @@ impl<'a> Poller<'a> {
     }
 }
 
-/// Leases jobs. This is cancel safe, because a background task wraps each job in a `JobLease`. If
-/// the caller is gone, the `JobLease` is dropped, which returns the job to the queue.
+/// Leases jobs. Cancel safe: the background task that receives the reply wraps each job in a
+/// `JobLease`. If this future was dropped, those leases are dropped too, which returns the jobs to
+/// the queue.
 async fn lease_jobs(leases: &Arc<JobLeases>, request: LeaseJobsRequest) -> PollReply {
     let owner = Arc::clone(leases);
     leases

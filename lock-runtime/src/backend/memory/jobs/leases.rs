@@ -1,4 +1,5 @@
-//! The operations on leased jobs, and on unsupported jobs, which a worker leased but could not run.
+//! Leases jobs to workers, and records their results. Also handles "unsupported" jobs, which a
+//! worker could not run because it lacks their function or cannot deserialize their arguments.
 
 use std::time::Duration;
 
@@ -11,10 +12,11 @@ use crate::backend::job_store::{
 };
 use crate::telemetry::millis;
 
-/// A worker that sends no request for this long is presumed dead. An unsupported job can then
-/// become a dead letter without being checked by that worker.
+/// A worker that sends no request for this long is presumed dead. `check_unsupported` then stops
+/// waiting for that worker to report whether it can run the unsupported jobs.
 const WORKER_MEMORY_MS: u64 = 60_000;
-/// The `cause` of a job whose worker stopped in its last attempt.
+/// The `cause` that is recorded when a job becomes a dead letter because its job leases kept
+/// expiring.
 const EXHAUSTED: &str = "exhausted";
 const WORKER_STOPPED: &str =
     "the worker stopped without a result: it was killed, or had no connection for longer than its `job_ttl`";
@@ -48,10 +50,12 @@ impl JobTable {
         reply
     }
 
-    /// Adds to the reply the unsupported jobs that the worker has not checked yet.
+    /// Adds to the reply the unsupported jobs that this worker has not seen yet, so that it can
+    /// check whether it is able to run them.
     ///
-    /// A job that stays unsupported for too long becomes a dead letter. Every worker must have
-    /// checked it first, because a worker that can run it may have had no free slot.
+    /// A job that stays unsupported for too long becomes a dead letter, but only after every live
+    /// worker has checked it. Otherwise a job could die just because the only worker that can run
+    /// it was busy.
     fn check_unsupported(&mut self, request: &LeaseJobsRequest, reply: &mut LeasedJobs, now: u64) {
         if self.unsupported.is_empty() {
             self.workers.clear();
@@ -208,8 +212,9 @@ impl JobTable {
         }
     }
 
-    /// Ends a job lease. The job then waits again or becomes a dead letter. If the job's own limit
-    /// on attempts is below `min_attempts`, that number is the limit instead.
+    /// Ends a job lease. Depending on `result`, the job waits again, is marked as unsupported, or
+    /// becomes a dead letter. A failing job gets at least `min_attempts` attempts, even if its
+    /// `max_attempts` is lower.
     fn end_lease(&mut self, id: Uuid, result: &JobResult, min_attempts: u32, now: u64) -> SettleReply {
         self.stop_running(id);
         let Some(job) = self.jobs.get_mut(&id) else {

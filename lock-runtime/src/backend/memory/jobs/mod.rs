@@ -1,7 +1,7 @@
 //! The in-process job store.
 //!
-//! The lock table owns the jobs. A named lock table lives as long as it has users or jobs. Times
-//! use the caller's clock, which a test can pause.
+//! The jobs are stored in the `LockTable`. The table of a `memory://name` URL is kept as long as a
+//! manager uses it or it contains jobs.
 
 mod leases;
 mod queries;
@@ -35,7 +35,8 @@ pub(super) struct MemoryJobStore {
 
 pub(super) struct NamespaceJobs {
     table: Mutex<JobTable>,
-    /// One instant in both Unix milliseconds and lease clock time, for converting between them.
+    /// When this value was created, as Unix milliseconds and as a `BootInstant`. The pair is used
+    /// to convert other instants to Unix time.
     origin: (u64, BootInstant),
 }
 
@@ -60,13 +61,14 @@ impl MemoryJobStore {
         Self {
             jobs: store.jobs(namespace),
             locks: store,
-            // The reserved prefix prevents a clash with a lock's name, because no key may begin
-            // with that prefix.
+            // Channels and locks share one map of notifiers. No lock key may begin with
+            // `RESERVED_PREFIX`, so this name cannot collide with a lock's name.
             channel: format!("{namespace}{RESERVED_PREFIX}{{queue}}"),
         }
     }
 
-    /// Runs one operation at the current time and sends its notifications.
+    /// Calls `step` with the locked job table and the current time in Unix milliseconds. Then
+    /// unlocks the table, and sends the notifications that `step` has collected.
     fn step<'a, T: Send + 'a>(&self, step: impl FnOnce(&mut JobTable, u64) -> T) -> BackendFuture<'a, T> {
         let mut table = self.jobs.table.lock();
         let reply = step(&mut table, self.now());
@@ -84,7 +86,8 @@ impl MemoryJobStore {
     fn now(&self) -> u64 {
         let (wall, moment) = self.jobs.origin;
         let now = Clock::for_caller().now();
-        // The current time can be before the origin, because a test can pause its clock.
+        // `now` can be earlier than `moment` if a test has paused its clock. `since` never goes
+        // below zero, so add the difference in one direction and subtract the other.
         (wall + millis(now.since(moment))).saturating_sub(millis(moment.since(now)))
     }
 }

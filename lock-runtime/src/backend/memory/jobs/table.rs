@@ -1,5 +1,4 @@
-//! The table of jobs, and the operations on waiting and dead jobs. `backend/job_store` shows the
-//! states of a job.
+//! The in-memory table of jobs, and the operations that enqueue, cancel and retry jobs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
@@ -11,7 +10,7 @@ use crate::telemetry::millis;
 
 #[derive(Default)]
 pub(super) struct Notifications {
-    /// There may be jobs to lease.
+    /// True if the workers should be woken, because there may be a job for them to lease.
     pub(super) jobs_changed: bool,
     pub(super) ended: Vec<Uuid>,
 }
@@ -22,16 +21,19 @@ pub(super) type Order = BTreeSet<(u64, Uuid)>;
 #[derive(Default)]
 pub(super) struct JobTable {
     pub(super) jobs: HashMap<Uuid, StoredJob>,
-    /// The live jobs of each group, in enqueue order.
+    /// The unfinished jobs for each lock key, in enqueue order. The jobs of one key are called a
+    /// group.
     pub(super) groups: HashMap<String, BTreeMap<u64, Uuid>>,
-    /// The waiting jobs that were due at the last `update_due`.
+    /// The waiting jobs whose scheduled time has come. Jobs move here from `delayed` only when they
+    /// are counted or listed.
     pub(super) due: Order,
     /// The waiting jobs not in `due`.
     pub(super) delayed: Order,
     /// The waiting jobs that are first in their group, sorted by when they can be leased.
     pub(super) heads: Order,
     pub(super) running: Order,
-    /// The unsupported jobs by position.
+    /// The jobs that no worker could run so far. The map key is the job's position: the Unix
+    /// microseconds at which it became unsupported, made unique.
     pub(super) unsupported: BTreeMap<u64, Uuid>,
     /// The last position given to an unsupported job. Workers use positions as a cursor, so they
     /// must increase even if the clock is set back.
@@ -43,12 +45,14 @@ pub(super) struct JobTable {
     pub(super) dead: BTreeMap<(u64, u64), Uuid>,
     /// The job id of each lease token.
     pub(super) leases: HashMap<Uuid, Uuid>,
-    /// The results of ended jobs. `forget_queue` has the times at which they are deleted.
+    /// Whether each recently ended job was completed or cancelled. `forget_queue` says when to
+    /// delete each entry.
     pub(super) ended: HashMap<Uuid, FindReply>,
     pub(super) forget_queue: VecDeque<(u64, Uuid)>,
     pub(super) sequence: u64,
-    /// The notifications that the current operation has collected. They are sent after the mutex is
-    /// released, because wakers run executor code.
+    /// The notifications that the current operation has collected. They are sent after the table's
+    /// mutex is released, because waking a task runs executor code, which should not run under the
+    /// mutex.
     pub(super) notifications: Notifications,
 }
 
@@ -61,13 +65,16 @@ pub(super) struct StoredJob {
     pub(super) delay: Duration,
     pub(super) max_attempts: u32,
     pub(super) attempts_made: u32,
-    /// The number of leases that expired before the body was started.
+    /// How many job leases expired before the worker had started the job's function. These do not
+    /// count as attempts.
     pub(super) stalls: u32,
-    /// The token of the last lease whose body was started.
+    /// The token of the last job lease under which a worker started the job's function.
     pub(super) started: Option<Uuid>,
-    /// The token of the last lease that expired after the body started, which used up an attempt.
+    /// The token of the last job lease that expired and was counted as an attempt. If its worker
+    /// later reports that the function did not run, the attempt is given back.
     pub(super) expired: Option<Uuid>,
-    /// True if the job is waiting for its lock. A release of that lock then makes the job due.
+    /// True if the job is waiting for its lock. When that lock is released, the job can be leased
+    /// without waiting for its `due` time.
     pub(super) for_lock: bool,
     pub(super) phase: JobPhase,
     pub(super) cause: Option<String>,
@@ -75,8 +82,8 @@ pub(super) struct StoredJob {
 }
 
 pub(super) enum JobPhase {
-    /// `head` is the time from which the job can be leased, or `None` if it is not first in its
-    /// group.
+    /// `head` is the time from which the job can be leased, or `None` while an earlier job with the
+    /// same lock key is unfinished.
     Waiting {
         head: Option<u64>,
     },
@@ -179,8 +186,9 @@ impl JobTable {
         }
     }
 
-    /// Removes a job from its group. If the next job is waiting for the lock, it can be leased
-    /// immediately, because the lock was probably just released.
+    /// Removes a job from its group (the jobs with the same lock key). If the group's next job is
+    /// waiting for the lock, that job can be leased immediately, because the removed job has
+    /// probably just released the lock.
     pub(super) fn leave_group(&mut self, id: Uuid, now: u64) {
         let Some(job) = self.jobs.get(&id) else {
             return;
@@ -200,8 +208,9 @@ impl JobTable {
             return;
         }
         if job.for_lock {
-            // Postpone the due time, because a job that is not due yet loses no attempt if it finds
-            // the lock held.
+            // Let a worker lease the job now, but move its due time into the future. The worker
+            // then treats the run as an early try: if the lock is still held, it hands the job back
+            // without waiting.
             let before = (job.due, next);
             job.due = job.due.max(now.saturating_add(millis(job.delay)));
             let planned = (job.due, next);

@@ -20,8 +20,8 @@ use super::Tls;
 use crate::backend::net::stream::Stream;
 use crate::error::LockError;
 
-/// Ends the error of a setting that requires TLS, if [`crypto_provider`] finds nothing.
-pub(crate) const NO_PROVIDER: &str = "this application has no crypto provider for rustls: call `CryptoProvider::install_default` first, or enable a built-in provider; in Cargo.toml, add `features = [\"tls-ring\"]` (or `tls-aws-lc-rs`) to `lock-runtime`";
+/// The error text for when TLS is required but [`crypto_provider`] returns `None`.
+pub(crate) const NO_PROVIDER: &str = "this application has no crypto provider for rustls; in Cargo.toml, add `features = [\"tls-ring\"]` (or `tls-aws-lc-rs`) to `lock-runtime`, or call `CryptoProvider::install_default` before connecting";
 
 #[derive(Clone)]
 pub(crate) struct TlsClient(TlsConnector);
@@ -49,7 +49,7 @@ impl TlsClient {
         });
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .map_err(|error| invalid(format!("the crypto provider cannot be used: {error}")))?
+            .map_err(|error| invalid(format!("the rustls crypto provider does not support TLS 1.2 or 1.3 ({error}); install a provider with the default cipher suites")))?
             .dangerous()
             .with_custom_certificate_verifier(verifier);
         let config = match &tls.client {
@@ -58,7 +58,7 @@ impl TlsClient {
                 let (chain, key) = parse_identity(certificate, key)?;
                 config
                     .with_client_auth_cert(chain, key)
-                    .map_err(|error| invalid(format!("the client's certificate and key cannot be used: {error}")))?
+                    .map_err(|error| invalid(format!("the client's certificate and private key cannot be used ({error}); check that they belong together")))?
             }
         };
         Ok(Self(Arc::new(config).into()))
@@ -71,7 +71,7 @@ impl TlsClient {
     /// Returns the rustls error. [`advice`] explains how to fix it.
     pub(crate) async fn connect(&self, host: &str, stream: Box<dyn Stream>) -> io::Result<Box<dyn Stream>> {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| {
-            io::Error::other("this host name is not valid for TLS; use another name of the server in the URL")
+            io::Error::other("TLS requires a valid DNS name or IP address, and this host name is neither; in the URL, use a name from the server's certificate")
         })?;
         Ok(Box::new(self.0.connect(name, stream).await?))
     }
@@ -84,12 +84,14 @@ pub(crate) fn advice(error: &(dyn StdError + 'static)) -> Option<&'static str> {
     Some(match inner.downcast_ref::<Error>()? {
         Error::InvalidCertificate(error) => certificate_advice(error),
         Error::AlertReceived(_) => {
-            "TLS: the server refused this client; set a certificate that it accepts with `Tls::client`"
+            "TLS: the server refused this client; if it requires a client certificate, pass one that it trusts to `Tls::client`"
         }
         Error::InvalidMessage(_) => {
-            "the server does not speak TLS there; begin the URL with `redis` instead of `rediss`"
+            "the server does not speak TLS on this port; begin the URL with `redis` instead of `rediss`"
         }
-        Error::PeerIncompatible(_) => "TLS: the server and this client have no version or cipher in common",
+        Error::PeerIncompatible(_) => {
+            "TLS: the server and this client have no protocol version or cipher suite in common; check that the server allows TLS 1.2 or 1.3"
+        }
         _ => return None,
     })
 }
@@ -97,16 +99,16 @@ pub(crate) fn advice(error: &(dyn StdError + 'static)) -> Option<&'static str> {
 fn certificate_advice(error: &CertificateError) -> &'static str {
     match error {
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            "TLS: the server's certificate is not for this host name; use one of the certificate's names in the URL, or give the server another certificate"
+            "TLS: the server's certificate is not for this host name; in the URL, use a host name that the certificate lists, or reissue the certificate for this name"
         }
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            "TLS: the server's certificate has expired; renew it, or set this machine's clock"
+            "TLS: the server's certificate has expired; renew it, or correct this machine's clock if it is wrong"
         }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
             "TLS: the server's certificate is not valid yet; check this machine's clock"
         }
-        // `BadSignature` occurs when a different authority with the same name is trusted, for
-        // example after the authority was replaced.
+        // `BadSignature` can also mean an untrusted issuer: the client trusts an authority with the
+        // issuer's name but a different key, for example an old version of that authority.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "TLS: the server's certificate is not trusted; pass its certificate authority to `Tls::ca`, or the certificate itself if it is self-signed"
         }
@@ -115,7 +117,7 @@ fn certificate_advice(error: &CertificateError) -> &'static str {
         CertificateError::Other(other) if other.to_string().contains("CaUsedAsEndEntity") => {
             "TLS: the server's certificate is self-signed; pass that certificate to `Tls::ca`"
         }
-        _ => "TLS: the server's certificate cannot be used",
+        _ => "TLS: the server's certificate failed verification; inspect it with `openssl x509 -text`",
     }
 }
 
@@ -148,9 +150,10 @@ mod linked {
     #[cfg(not(any(feature = "tls-ring", feature = "tls-aws-lc-rs")))]
     pub(super) use by_name::provider;
 
-    /// Finds the providers that other crates have enabled. rustls has a module for each provider.
-    /// The glob import below brings `aws_lc_rs` and `ring` into scope if they exist. Otherwise
-    /// those names resolve to the fallback modules at the end.
+    /// Finds a provider that another crate has enabled in rustls. `cfg` cannot test the features of
+    /// a dependency, so this relies on name resolution. If rustls has the module `aws_lc_rs` or
+    /// `ring`, the glob import in `provider` shadows the stub module of the same name below.
+    /// Otherwise the stub is used, and yields `None`.
     #[cfg(not(any(feature = "tls-ring", feature = "tls-aws-lc-rs")))]
     mod by_name {
         use super::CryptoProvider;
@@ -196,11 +199,12 @@ mod linked {
     }
 }
 
-/// Trusts a server certificate that an authority has signed, or that is itself listed in `ca`.
+/// What a server certificate is checked against. It must be signed by one of `authorities`, or be
+/// one of the `named` certificates itself.
 #[derive(Debug)]
 struct TrustedAuthorities {
     authorities: Arc<WebPkiServerVerifier>,
-    /// The certificates of `ca`. Empty if the system's authorities are used.
+    /// The certificates passed to `Tls::ca`. Empty if the system's authorities are used.
     named: Vec<CertificateDer<'static>>,
 }
 
@@ -209,13 +213,18 @@ impl TrustedAuthorities {
         let (roots, named) = load_roots(ca)?;
         let authorities = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
             .build()
-            .map_err(|error| invalid(format!("the authorities' certificates cannot be used: {error}")))?;
+            .map_err(|error| {
+                invalid(format!(
+                    "the trusted CA certificates cannot be used ({error}); check the certificates passed to `Tls::ca`"
+                ))
+            })?;
         Ok(Self { authorities, named })
     }
 }
 
-/// Returns the authorities of `ca`, or else those of the system. Also returns the certificates of
-/// `ca`, in the same order.
+/// Builds the store of trusted authorities from the PEM text `ca`, or from the operating system if
+/// `ca` is `None`. Also returns the certificates parsed from `ca`, in the same order as in the
+/// store.
 pub(super) fn load_roots(ca: Option<&[u8]>) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), LockError> {
     let mut roots = RootCertStore::empty();
     let named = match ca {
@@ -225,7 +234,7 @@ pub(super) fn load_roots(ca: Option<&[u8]>) -> Result<(RootCertStore, Vec<Certif
     for certificate in &named {
         roots
             .add(certificate.clone())
-            .map_err(|error| invalid(format!("the authority's certificate (`ca`) cannot be used: {error}")))?;
+            .map_err(|error| invalid(format!("the authority's certificate (`ca`) is not a valid X.509 certificate ({error}); inspect it with `openssl x509 -text`")))?;
     }
     if ca.is_none() {
         let system = rustls_native_certs::load_native_certs();
@@ -234,7 +243,7 @@ pub(super) fn load_roots(ca: Option<&[u8]>) -> Result<(RootCertStore, Vec<Certif
         if added == 0 {
             let errors: Vec<String> = system.errors.iter().map(ToString::to_string).collect();
             return Err(invalid(format!(
-                "this system trusts no certificate authority; install its package `ca-certificates`, or pass the server's authority to `Tls::ca` {}",
+                "no trusted CA certificates were found on this system; install the package `ca-certificates`, or pass the server's CA certificate to `Tls::ca` {}",
                 errors.join("; ")
             )));
         }
@@ -242,7 +251,8 @@ pub(super) fn load_roots(ca: Option<&[u8]>) -> Result<(RootCertStore, Vec<Certif
     Ok((roots, named))
 }
 
-/// Checks a server's certificate, and that the server has its private key.
+/// Verifies the server's certificate, and the handshake signature that proves that the server owns
+/// it.
 #[derive(Debug)]
 struct Verifier {
     /// If this is `None`, every certificate is accepted.

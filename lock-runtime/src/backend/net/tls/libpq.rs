@@ -1,8 +1,9 @@
 //! A TLS configuration that accepts the certificates that libpq accepts.
 //!
-//! rustls follows the rules of the web. It rejects X.509 version 1, and ignores the common name.
-//! But the commands in "Creating Certificates" of the PostgreSQL manual create certificates with
-//! only a common name, and before OpenSSL 3.2 with version 1. This module adds these two cases.
+//! rustls rejects X.509 version 1 certificates, and never looks for the host name in the common
+//! name (CN). But the commands in the PostgreSQL manual ("Creating Certificates") put the host name
+//! only in the CN, and with OpenSSL before 3.2 they create version 1 certificates. This module
+//! accepts both kinds.
 
 use std::sync::Arc;
 
@@ -32,8 +33,9 @@ use super::Tls;
 use super::client::{invalid, load_roots, parse_identity, warn_of_any_certificate};
 use crate::error::LockError;
 
-/// What to verify of the server's certificate. The signature of the handshake is always verified,
-/// because channel binding relies on the server having the certificate's key.
+/// Which checks to run on the server's certificate. Even with `Nothing`, the handshake signature is
+/// verified: SCRAM channel binding is only secure if the server has proved that it owns the
+/// certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verify {
     Nothing,
@@ -41,7 +43,8 @@ pub(crate) enum Verify {
     ChainAndName,
 }
 
-/// Builds the configuration. Without `tls.ca`, a chain must lead to an authority of the system.
+/// Builds the rustls configuration for PostgreSQL connections. If `tls.ca` is not set, the server's
+/// certificate is checked against the certificate authorities of the operating system.
 ///
 /// # Errors
 ///
@@ -72,7 +75,7 @@ pub(crate) fn client_config(
     };
     let config = ClientConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(versions)
-        .map_err(|error| invalid(format!("the crypto provider cannot be used: {error}")))?
+        .map_err(|error| invalid(format!("the rustls crypto provider does not support the requested TLS versions ({error}); install a provider with the default cipher suites")))?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
     let Some((certificate, key)) = &tls.client else {
@@ -81,12 +84,16 @@ pub(crate) fn client_config(
     let (chain, key) = parse_identity(certificate, key)?;
     let key = provider.key_provider.load_private_key(key);
     let identity = key.and_then(|key| check_keys(CertifiedKey::new(chain, key)));
-    let identity =
-        identity.map_err(|error| invalid(format!("the client's certificate and key cannot be used: {error}")))?;
+    let identity = identity.map_err(|error| {
+        invalid(format!(
+            "the client's certificate and private key cannot be used ({error}); check that they belong together"
+        ))
+    })?;
     Ok(config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))))
 }
 
-/// Checks that the private key belongs to the certificate, which may have version 1.
+/// Checks that the private key belongs to the certificate. Unlike the check in rustls, this also
+/// works for X.509 version 1 certificates.
 fn check_keys(identity: CertifiedKey) -> Result<CertifiedKey, Error> {
     let certified = public_key(identity.end_entity_cert()?)?;
     if identity.key.public_key().is_some_and(|own| *own != *certified) {
@@ -98,7 +105,8 @@ fn check_keys(identity: CertifiedKey) -> Result<CertifiedKey, Error> {
 #[derive(Debug)]
 struct Authority {
     anchor: TrustAnchor<'static>,
-    /// `None` for an authority of the system.
+    /// The authority's full certificate, if the user has configured it. `None` if the authority
+    /// comes from the operating system.
     certificate: Option<Certificate>,
 }
 
@@ -106,13 +114,15 @@ struct Authority {
 struct Verifier {
     verify: Verify,
     authorities: Vec<Authority>,
-    /// The certificates that the user has named. Empty if the system's authorities are used.
+    /// The CA certificates that the user has configured. Empty if the system's authorities are
+    /// used.
     named: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Verifier {
-    /// Leaves out the authorities that have expired, as OpenSSL does. rustls would trust them.
+    /// Returns the trusted authorities, except those whose certificate is not valid at `now`.
+    /// OpenSSL rejects an expired authority, but rustls does not check its dates.
     fn current_authorities(&self, now: UnixTime) -> impl Iterator<Item = &Authority> {
         let is_current = move |certificate| check_validity(certificate, now).is_ok();
         let authorities = self.authorities.iter();
@@ -135,8 +145,8 @@ impl Verifier {
         let anchors = self.current_authorities(now).map(|authority| authority.anchor.clone());
         let roots = anchors.collect();
         match verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, self.algorithms.all) {
-            // rustls rejects a self-signed certificate that is marked as an authority's, even if
-            // the user trusts exactly that certificate.
+            // rustls rejects a self-signed server certificate that has the CA flag. If the user has
+            // configured exactly this certificate as trusted, check only its dates.
             Err(Error::InvalidCertificate(CertificateError::Other(_))) if self.named.contains(server) => {
                 check_validity(&parse(server)?, now)
             }
@@ -144,8 +154,9 @@ impl Verifier {
         }
     }
 
-    /// Accepts a certificate without extensions if an authority that the user has named has signed
-    /// it directly. Building longer chains and checking name constraints is left to rustls.
+    /// Verifies an X.509 version 1 certificate, which rustls cannot parse. It must be signed
+    /// directly by a CA that the user has configured. Intermediate certificates and CAs with name
+    /// constraints are not supported.
     fn verify_version_1(&self, server: &Certificate, now: UnixTime) -> Result<(), Error> {
         check_validity(server, now)?;
         let signed = server.tbs_certificate.to_der().map_err(bad_encoding)?;
@@ -172,8 +183,9 @@ impl Verifier {
             Ok(parsed) => verify_server_name(&parsed, host),
             Err(_) => Err(CertificateError::NotValidForName.into()),
         };
-        // rustls has not applied name constraints to the other names, so these count only if no
-        // authority has such constraints.
+        // If rustls found no matching name, try the extra names that libpq accepts, such as the
+        // common name. Nothing checks those against a CA's name constraints, so accept them only if
+        // no CA has such constraints.
         let is_unconstrained = |der: &CertificateDer<'_>| {
             parse(der).is_ok_and(|issuer| matches!(issuer.tbs_certificate.get::<NameConstraints>(), Ok(None)))
         };
@@ -238,8 +250,11 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-/// Compares `host` with the names that libpq accepts and rustls does not: the common name, if there
-/// is no alternative name of the host's kind, and an IP address that is written as a DNS name.
+/// Returns true if the certificate names `host` in a way that libpq accepts and rustls does not:
+///
+/// - `host` is an IP address, and the certificate lists it as a DNS name.
+/// - `host` matches the common name, and the certificate has no subject alternative name of the
+///   same type as `host` (DNS name or IP address).
 fn has_other_name(server: &Certificate, host: &ServerName<'_>) -> bool {
     let Ok(extension) = server.tbs_certificate.get::<SubjectAltName>() else {
         return false;
@@ -264,7 +279,8 @@ fn has_other_name(server: &Certificate, host: &ServerName<'_>) -> bool {
     !has_same_kind && common_name.is_some_and(|name| is_host(name.value.value()))
 }
 
-/// Returns true if `signature` is from the key of `signer`, with one of these algorithms.
+/// Returns true if `signature` is a valid signature of `message` by the key of `signer`, using one
+/// of `algorithms`.
 fn has_signed(
     signer: &Certificate,
     algorithms: impl Iterator<Item = &'static dyn SignatureVerificationAlgorithm>,
@@ -277,7 +293,8 @@ fn has_signed(
     suitable.any(|algorithm| algorithm.verify_signature(bytes, message, signature).is_ok())
 }
 
-/// Compares an algorithm with an identifier of rustls, which is DER without the outer header.
+/// Returns true if `algorithm` and `identifier` name the same algorithm. `identifier` comes from
+/// rustls, which stores it as DER without the outer tag and length.
 fn is(algorithm: &AlgorithmIdentifierOwned, identifier: &[u8]) -> bool {
     let mut encoded = Vec::new();
     algorithm.encode_value(&mut encoded).is_ok() && encoded == identifier

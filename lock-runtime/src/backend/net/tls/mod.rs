@@ -1,4 +1,4 @@
-//! TLS: the certificates that the user sets, and the client that uses them.
+//! The user's TLS settings ([`Tls`]), and the TLS client that is built from them.
 
 #[cfg(feature = "tls")]
 mod client;
@@ -20,7 +20,7 @@ use crate::{backend::invalid, error::LockError};
 /// It checks the server's certificate and host name, unless
 /// [`danger_accept_any_certificate`](Self::danger_accept_any_certificate) turns that off.
 #[derive(Clone, Default)]
-#[must_use = "certificates do nothing before they are given to a builder"]
+#[must_use = "these settings have no effect until you pass them to `LockManagerBuilder::tls`"]
 pub struct Tls {
     pub(crate) ca: Option<Vec<u8>>,
     /// The client's certificate and private key.
@@ -29,7 +29,8 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Trusts the certificate authorities of the operating system. Sends no client certificate.
+    /// Creates the default settings: the client trusts the certificate authorities of the operating
+    /// system, and sends no client certificate.
     pub fn new() -> Self {
         Self::default()
     }
@@ -49,8 +50,8 @@ impl Tls {
     }
 
     /// Accepts any server certificate, for any host name. An attacker between this process and the
-    /// server can then read the password and all keys. Use it for tests or debugging, never in
-    /// production. Each manager with this setting logs a warning when it connects.
+    /// server can then read the password and all other traffic. Use it for tests or debugging,
+    /// never in production. Each manager with this setting logs a warning when it connects.
     pub fn danger_accept_any_certificate(mut self) -> Self {
         self.accepts_any_certificate = true;
         self

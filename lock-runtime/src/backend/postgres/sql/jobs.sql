@@ -1,4 +1,4 @@
--- Jobs. Requests that modify the jobs of one namespace are serialized.
+-- The job queue. Requests that modify the jobs of one namespace run one at a time.
 
 CREATE OR REPLACE FUNCTION distributed_lock.group_name(namespace text, lock_name text)
 RETURNS text LANGUAGE sql IMMUTABLE
@@ -41,8 +41,9 @@ BEGIN
   ON CONFLICT (name) DO UPDATE SET jobs = namespace.jobs + change;
 END $$;
 
--- Marks a group's oldest job as first, unless the group already has a first job. Returns true if it
--- marked one. From `try_at` on, a worker may run the job early, but only if its lock is free.
+-- Makes the oldest job of a group (the jobs for one lock) the next to run, unless another job
+-- already is. Returns true if it changed a job. If `try_at` is given, a worker may start the job
+-- from that time on, before it is due, provided that its lock is free.
 CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, try_at timestamptz)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
@@ -54,7 +55,8 @@ BEGIN
   RETURN FOUND;
 END $$;
 
--- Adds a new job to the namespace's job count. If the job is next in its group, marks it as first.
+-- Takes a newly stored job into the queue: counts it, and wakes the workers if its group gets a job
+-- that can run next.
 CREATE OR REPLACE FUNCTION distributed_lock.admit(job_id uuid, try_at timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
@@ -67,8 +69,9 @@ BEGIN
   END IF;
 END $$;
 
--- Ends the job's lease, if any, and records the result in the table `memo`. With that record, a
--- resent request gets the same reply, and a delayed request cannot reuse the lease's token.
+-- Ends the job's lease, if any, and remembers `result` under the lease's token for a minute. A
+-- resent result then gets the same reply, and a delayed request cannot lease a job with that token
+-- again.
 CREATE OR REPLACE FUNCTION distributed_lock.end_lease(j distributed_lock.job, result text)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -102,7 +105,7 @@ BEGIN
   RETURN promote(j.job_group, clock_timestamp());
 END $$;
 
--- Schedules the next attempt of a group's first job.
+-- Schedules the job's next attempt for `due`. The job stays first in its group.
 CREATE OR REPLACE FUNCTION distributed_lock.reschedule(j distributed_lock.job, due timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -172,8 +175,9 @@ BEGIN
     END IF;
   END LOOP;
   IF EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'unsupported') THEN
-    -- Mark an unsupported job as dead only after every worker has checked it, because a worker that
-    -- supports it may have been at capacity.
+    -- Record how far this worker has checked the list of unsupported jobs. A job on that list may
+    -- die only after every worker has checked it, because a worker that can run it may have been
+    -- too busy so far.
     PERFORM set_memo('worker ' || queue, request->>'worker_id', request->>'last_checked',
       '1 minute');
     checked := (SELECT min(value::bigint) FILTER (WHERE until > clock) FROM memo
@@ -271,11 +275,13 @@ BEGIN
   IF result = 'done' AND j.id IS NULL THEN
     RETURN CASE get_memo('job end ' || (request->>'namespace'), request->>'id')
       WHEN 'done' THEN 'settled' ELSE 'not leased' END;
-  -- Reject a result from a worker that no longer has the lease, unless the result is 'done'.
+  -- The worker no longer has the lease, so do not store its result ('done' is always accepted). If
+  -- the request is a resend, repeat the earlier reply.
   ELSIF result <> 'done' AND j.token IS DISTINCT FROM (request->>'token')::uuid THEN
     earlier := get_memo('job lease', request->>'token');
     IF earlier = 'expired' AND result = 'postponed' THEN
-      -- Do not count the expired lease as an attempt: the body never started.
+      -- The lease's expiry was counted as an attempt. Undo that, because 'postponed' shows that the
+      -- body never started.
       PERFORM set_memo('job lease', request->>'token', 'ended', '1 minute');
       UPDATE job SET tried = greatest(tried - 1, 0) WHERE id = j.id AND state <> 'dead';
     END IF;
@@ -297,7 +303,8 @@ BEGIN
     j.waits_for_lock := request->'waits_for_lock';
     PERFORM reschedule(j, clock + from_ms((request->'delay_ms')::bigint));
   WHEN 'unsupported' THEN
-    -- Workers use `state_at` as a cursor, so it must grow even if the clock was set back.
+    -- Each worker checks only the unsupported jobs whose `state_at` is later than the last one it
+    -- saw. So `state_at` must increase, even if the clock was set back.
     UPDATE job SET state = 'unsupported', cause = j.cause, error = j.error,
       state_at = greatest(clock,
         (SELECT max(state_at) + '1 us' FROM job
@@ -324,9 +331,9 @@ BEGIN
       AND state_at <= until ORDER BY state_at LIMIT max_count) found);
 END $$;
 
--- Counts the jobs in each state. If very many jobs are due or delayed, their number is computed
--- from the namespace's total, to avoid a scan. The function is STABLE, so that all its queries
--- share one snapshot.
+-- Counts the jobs in each state. If 10,000 or more jobs are due (or delayed), their number is
+-- derived from the namespace's total instead of by a scan. The function is STABLE, so that all its
+-- queries share one snapshot.
 CREATE OR REPLACE FUNCTION distributed_lock.count_jobs(queue text, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql STABLE AS $$
 DECLARE
@@ -381,8 +388,8 @@ BEGIN
   RETURN to_jsonb(page);
 END $$;
 
--- Returns the number of jobs in a group, and its first jobs in the order in which they run. The
--- payloads are included, because they name the function.
+-- Returns the number of jobs in a group, and up to `max_count` of them in the order in which they
+-- will run. Each job includes its payload, which contains the name of the job's function.
 CREATE OR REPLACE FUNCTION distributed_lock.list_group(
   of_group text, max_count bigint, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
@@ -411,8 +418,8 @@ BEGIN
   CASE request->>'do'
   WHEN 'enqueue' THEN
     IF j.id IS NOT NULL OR outcome IS NOT NULL THEN
-      -- The job is already enqueued, but the standby may not have it yet. Write something anyway,
-      -- because a commit waits for the standby only if the transaction has written.
+      -- An earlier request enqueued this job, but the standby may not have it yet. Make a no-op
+      -- write, because a commit waits for the standby only if the transaction has written.
       PERFORM add_to_count(queue, 0);
       RETURN NULL;
     END IF;
@@ -461,7 +468,8 @@ BEGIN
     END IF;
     RETURN to_jsonb(outcome);
   WHEN 'retry' THEN
-    -- Ignore a resent request, even if the job has died again since.
+    -- Remember the request's id, so that a resent request does not retry a job that has died again
+    -- in the meantime.
     IF j.state = 'dead' AND get_memo('job retry', request->>'request') IS NULL THEN
       PERFORM retry(j.id, clock), set_memo('job retry', request->>'request', '', '1 minute');
     END IF;

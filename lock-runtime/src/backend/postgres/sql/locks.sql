@@ -1,4 +1,5 @@
--- Returns the row number at which searches for this lock start (see the table `horizon`).
+-- Returns the lock's horizon: all of its holder and waiter rows with a lower number have been
+-- deleted, so searches start there.
 CREATE OR REPLACE FUNCTION distributed_lock.horizon_of(lock_name text)
 RETURNS bigint LANGUAGE plpgsql STABLE AS $$
 BEGIN
@@ -25,8 +26,9 @@ AS $$ SELECT * FROM distributed_lock.waiter WHERE distributed_lock.is_of(name, n
   coalesce((SELECT h.number FROM distributed_lock.horizon h
     WHERE h.name = lock_name ORDER BY h.number DESC LIMIT 1), 0)) $$;
 
--- Advances a lock's horizon to its oldest live row. Returns the pid of a session whose old snapshot
--- blocks VACUUM, or NULL if there is none or the lock had no horizon before.
+-- Advances a lock's horizon to its oldest live row, so that searches skip the deleted rows below
+-- it. Returns the pid of a session whose old snapshot keeps VACUUM from removing such rows. Returns
+-- NULL if there is no such session, or if this is the lock's first horizon.
 CREATE OR REPLACE FUNCTION distributed_lock.move_horizon(lock_name text, clock timestamptz)
 RETURNS integer LANGUAGE plpgsql AS $$
 DECLARE
@@ -69,19 +71,20 @@ BEGIN
     EXIT WHEN NOT FOUND;
   END LOOP;
   IF lease_ms IS NULL THEN
-    RAISE 'the lease with fencing token % is lost, so this transaction must not commit; if that happens each time, '
-      'begin the transaction inside the locked body, in the database of the lock URL', lease_fence
+    RAISE 'the lease with fencing token % is lost, so this transaction must not commit; if this happens every time, '
+      'check that the transaction begins inside the locked body and uses the same database as the locks', lease_fence
         USING ERRCODE = 'DL001';
   END IF;
-  -- A row lock does not show in `pg_locks`, so take an advisory lock by which `open_tie` can find
-  -- this session. The server's lock table is small, so all ties after the 16th share the key 0.
+  -- A row lock does not show in `pg_locks`, so also take an advisory lock, by which `open_tie` can
+  -- find this session. Only a transaction's first 16 ties get an advisory lock of their own,
+  -- because the server's lock table is small. Later ties share advisory lock 0.
   PERFORM set_config('distributed_lock.ties', (ties + 1)::text, true),
     pg_try_advisory_xact_lock_shared(1819239277,
       CASE WHEN ties < 16 THEN hashtext(lease_token::text) ELSE 0 END);
   IF request ? 'result' THEN
     PERFORM pg_advisory_xact_lock(distributed_lock.result_lock(lock_name));
     IF distributed_lock.store_result(lock_name, request) IS DISTINCT FROM request->>'result' THEN
-      RAISE 'the call with fencing token % has already cached another result; use `with_result` once, in the last transaction of the body',
+      RAISE 'the call with fencing token % has already cached another result; call `with_result` only once, in the last transaction of the body',
         lease_fence USING ERRCODE = 'unique_violation';
     END IF;
   END IF;
@@ -90,14 +93,15 @@ BEGIN
     PERFORM set_config('idle_in_transaction_session_timeout', least(lease_ms, 2147483647)::text,
       true);
   END IF;
-  -- Also time out a client that pauses while receiving a large result, which does not count as
-  -- idle.
+  -- A client that is paused while it receives a large query result does not count as idle, so limit
+  -- that case with a TCP timeout.
   PERFORM set_config('tcp_user_timeout', least(lease_ms, 2147483647)::text, true);
   RETURN true;
 END $$;
 
--- Describes the tied transaction that has kept this lock the longest after the end of its lease.
--- Returns NULL if there is none.
+-- Finds a tied transaction that still blocks this lock although its lease has ended. Returns its
+-- pid, the holder, and the time since the lease ended, or NULL if there is none. Only the lease
+-- that ended first is checked.
 CREATE OR REPLACE FUNCTION distributed_lock.open_tie(lock_name text, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
@@ -115,9 +119,9 @@ BEGIN
     ORDER BY objid DESC LIMIT 1);
 END $$;
 
--- Returns how long a waiter that stops polling keeps its position after the lock becomes available.
--- Waiters poll every 500 ms. The allowance for latency is in whole seconds, so that the stored
--- value rarely changes.
+-- Returns how long a waiter that stops polling keeps its position after the lock becomes available:
+-- three poll intervals of 500 ms, plus extra time on a slow connection. The extra time is in whole
+-- seconds, so that a small change in latency does not rewrite the waiter's row.
 CREATE OR REPLACE FUNCTION distributed_lock.position_ttl(request jsonb)
 RETURNS interval LANGUAGE sql IMMUTABLE
 AS $$ SELECT interval '1500 ms' + interval '1 s' * coalesce((request->'latency_ms')::bigint / 500,
@@ -168,7 +172,8 @@ DECLARE
   held record;
   ahead record;
 BEGIN
-  -- Check only one holder, because all have the same mode and there may be thousands.
+  -- Fast path: a reader may join other readers if nobody is waiting. One holder's mode is enough to
+  -- check, because all holders have the same mode.
   IF request->>'mode' = 'shared' THEN
     IF (SELECT mode FROM holders(lock_name) LIMIT 1) = 'shared'
       AND NOT EXISTS (SELECT FROM waiters(lock_name))
@@ -209,13 +214,15 @@ BEGIN
       AND (held.is_exclusive OR (NOT held.excludes AND held.count >= room)));
 END $$;
 
--- Returns the time until a lock expires. For an expired lock that a tie still holds, it returns 50
--- ms. That makes waiters poll, which they must do because the end of a tie sends no notification.
+-- Returns the milliseconds until a lock expires. If it has expired but a tied transaction still
+-- blocks it, returns 50, so that waiters try again soon: no notification is sent when that
+-- transaction ends.
 CREATE OR REPLACE FUNCTION distributed_lock.remaining_ms(until timestamptz, clock timestamptz)
 RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT CASE WHEN until > clock THEN distributed_lock.to_ms(until - clock) ELSE 50 END $$;
 
--- Adds the claim to the waiters of a lock, or keeps its position. It writes only what has changed.
+-- Adds the claim to a lock's wait queue. If it is already there, it keeps its position, and its row
+-- is written only if a value has changed.
 CREATE OR REPLACE FUNCTION distributed_lock.wait(request jsonb, lock_name text, arrival timestamptz,
   deadline timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
@@ -233,8 +240,8 @@ BEGIN
     ttl = excluded.ttl;
 END $$;
 
--- Returns true if a search for holders and waiters was slow, which suggests that it had to skip
--- dead rows. A normal search takes 30 microseconds.
+-- Returns true if the search for holders and waiters that began at `started` took ten times the
+-- usual 30 microseconds. That suggests that it had to skip many deleted rows.
 CREATE OR REPLACE FUNCTION distributed_lock.is_slow_search(started timestamptz)
 RETURNS boolean LANGUAGE sql
 AS $$ SELECT clock_timestamp() > started + interval '300 us' $$;
@@ -252,8 +259,8 @@ BEGIN
 END $$;
 
 -- Grants all of the claim's locks, or none. A grant returns {fence}, plus `free_permits` for a
--- semaphore, and possibly `old_snapshot` (the pid from `move_horizon`). A refusal returns the
--- result of `conflict`.
+-- semaphore, and `old_snapshot` if a session blocks VACUUM (its pid). A refusal returns who blocks
+-- the claim, and for how long.
 CREATE OR REPLACE FUNCTION distributed_lock.acquire(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
@@ -288,8 +295,8 @@ BEGIN
     END IF;
   END LOOP;
   IF used IS NOT NULL THEN
-    -- Use one arrival time in all wait queues, so that two multi-lock claims never wait for each
-    -- other.
+    -- A claim has the same arrival time in every wait queue, so all queues order claims alike.
+    -- Otherwise two multi-lock claims could wait for each other.
     arrival := coalesce((SELECT min(since) FROM waiter WHERE name = ANY (used) AND token = own),
       clock - from_ms((request->'waited_ms')::bigint), 'infinity');
     FOREACH lock_name IN ARRAY used LOOP
@@ -326,7 +333,8 @@ BEGIN
       - (SELECT max((SELECT count(*) FROM holders(each_name)))
         FROM jsonb_array_elements_text(names) each_name)));
   END IF;
-  -- Move the horizon only on a grant, so that a waiter's polls write nothing.
+  -- A search was slow, so advance the horizon past the deleted rows. This is done only on a grant,
+  -- so that a waiter's polls write nothing.
   IF slow IS NOT NULL THEN
     reply := reply || jsonb_build_object('old_snapshot', (SELECT max(move_horizon(each_name, clock))
       FROM unnest(slow) each_name));
@@ -343,8 +351,9 @@ BEGIN
     ELSE 'missing' END;
 END $$;
 
--- Renews leases, each given as [name, token, ttl in ms]. Skips locked rows, so that one lease
--- cannot delay the others.
+-- Renews leases, each given as [name, token, ttl in ms]. If another transaction has locked a
+-- lease's row, the reply for that lease is 'locked', because waiting would delay the other
+-- renewals.
 CREATE OR REPLACE FUNCTION distributed_lock.renew(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql
 SET lock_timeout = '100ms' AS $$
@@ -410,8 +419,8 @@ BEGIN
   IF NOT FOUND THEN
     UPDATE holder SET until = clock + from_ms(keep_ms), is_released = true
     WHERE name = lock_name AND token = own AND until > clock;
-    -- Retry the delete, in case a renewal had locked the row. PERFORM overwrites FOUND, so
-    -- `WHERE FOUND` is there to keep its value for the IF below.
+    -- The first DELETE skips a row that a renewal has locked, so try again. `WHERE FOUND` preserves
+    -- the UPDATE's FOUND for the IF below, which PERFORM would otherwise overwrite.
     PERFORM delete_expired(lock_name, clock) WHERE FOUND;
   END IF;
   IF FOUND THEN
@@ -454,8 +463,9 @@ END $$;
 CREATE OR REPLACE FUNCTION distributed_lock.is_tied(lock_name text, own uuid)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
-  -- Take the advisory lock first, or a concurrent acquire would mistake the row lock below for a
-  -- tie. If another request has the advisory lock, assume a tie.
+  -- Take the advisory lock that serializes this lock's requests. Otherwise a concurrent acquire
+  -- could mistake the row lock below for a tie. If the advisory lock is busy, assume a tie instead
+  -- of waiting.
   IF NOT pg_try_advisory_xact_lock(1819239275, hashtext(lock_name)) THEN
     RETURN true;
   END IF;
@@ -489,7 +499,8 @@ BEGIN
     WHERE starts_with(name, request->>'prefix'));
 END $$;
 
--- The advisory lock that a transaction holds while it caches the result for this name.
+-- Returns the key of the advisory lock that a transaction holds while it caches a result for
+-- `lock_name`.
 CREATE OR REPLACE FUNCTION distributed_lock.result_lock(lock_name text)
 RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT hashtextextended(lock_name, 1819239276) $$;
@@ -510,8 +521,8 @@ BEGIN
   RETURN (SELECT value FROM distributed_lock.memo WHERE kind = 'result' AND key = lock_name);
 END $$;
 
--- Caches the result of a call, and releases its lock unless `keep_ms` is null. Returns false if the
--- claim does not hold the lock and no earlier request cached the result.
+-- Caches the result of a call, and releases its lock unless `keep_ms` is null. If the claim no
+-- longer holds the lock, changes nothing, and returns whether the same result is already cached.
 CREATE OR REPLACE FUNCTION distributed_lock.release_with_result(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
@@ -562,7 +573,8 @@ END $$;
 CREATE OR REPLACE FUNCTION distributed_lock.forget(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
-  -- Do not delete an expired result, because a new call's open transaction may have locked its row.
+  -- Leave an expired result alone: a new call's open transaction may be overwriting its row, and
+  -- the DELETE would wait for that transaction.
   DELETE FROM memo WHERE kind = coalesce(request->>'kind', 'result')
     AND key = request->'names'->>0 AND until > clock;
   RETURN to_jsonb(FOUND);

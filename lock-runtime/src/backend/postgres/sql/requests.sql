@@ -3,8 +3,9 @@ CREATE OR REPLACE PROCEDURE distributed_lock.run(INOUT batch text) LANGUAGE plpg
 DECLARE
   messages text;
 BEGIN
-  -- Force READ COMMITTED, so that a request sees what was committed while it waited. Do so per
-  -- transaction, because session settings do not persist behind a pooler.
+  -- Force READ COMMITTED, so that a request sees what was committed while it waited for its
+  -- advisory lock. Set it in each transaction, because session settings do not persist behind a
+  -- pooler.
   IF current_setting('transaction_isolation') <> 'read committed' THEN
     COMMIT;
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
@@ -14,8 +15,8 @@ BEGIN
   batch := '[' || batch || messages || ']';
   -- Commit inside the procedure, so that a paused client cannot keep the transaction open.
   COMMIT;
-  -- Notify after the commit, because NOTIFY in a writing transaction would serialize commits across
-  -- the server.
+  -- Notify after the commit. A transaction with NOTIFY holds a server-wide lock while it commits,
+  -- so transactions that also write would have to commit one at a time.
   IF messages <> '' THEN
     PERFORM pg_notify('distributed_lock', message::text)
     FROM jsonb_array_elements(('[' || substr(messages, 2) || ']')::jsonb) message;
@@ -84,10 +85,9 @@ BEGIN
   END IF;
 END $$;
 
--- Runs the uncontended requests of a large batch in bulk: one statement for all releases and two
--- for all acquires. Each reply has the same array index as its request. Locks that occur twice in
--- the batch are skipped, so the order of the requests does not matter. OFFSET 0 makes the planner
--- use an index lookup per request instead of hashing a whole table.
+-- Runs the uncontended acquires and releases of a large batch in bulk. Returns an array with each
+-- reply at its request's index, and NULL for the requests that it did not run. It skips locks that
+-- occur twice in the batch, because the order of their requests matters.
 CREATE OR REPLACE FUNCTION distributed_lock.apply_simple(requests jsonb, clock timestamptz)
 RETURNS jsonb[] LANGUAGE plpgsql
 SET enable_hashjoin = off SET enable_mergejoin = off AS $$
@@ -100,6 +100,8 @@ DECLARE
   highest_horizon bigint;
   new_fence bigint;
 BEGIN
+  -- Each OFFSET 0 in this function makes the planner use an index lookup per request instead of
+  -- hashing a whole table.
   FOR place IN
     DELETE FROM holder USING (
       SELECT r.place, (SELECT ctid FROM holder
@@ -143,8 +145,8 @@ BEGIN
   RETURN replies;
 END $$;
 
--- Makes the commit wait for the disk. Also enables warnings, which are the only sign that a commit
--- stopped waiting for a standby.
+-- Makes the commit wait for the disk. Also lets the client receive warnings, because a warning is
+-- the only sign that a commit gave up waiting for a standby.
 CREATE OR REPLACE FUNCTION distributed_lock.flush_commit() RETURNS text LANGUAGE sql AS $$
   SELECT concat(CASE WHEN current_setting('synchronous_commit') = 'off'
     THEN set_config('synchronous_commit', 'on', true) END,
@@ -165,14 +167,15 @@ DECLARE
   must_flush boolean := false;
   ignored text;
 BEGIN
-  -- Advisory locks serialize the requests for each name and, unlike row locks, write nothing. They
-  -- are taken in sorted order to avoid deadlocks. The first branch is a shortcut for one or two
-  -- requests for a single name.
+  -- Take an advisory lock for each lock name, so that requests for the same name run one at a time.
+  -- Unlike row locks, advisory locks write nothing. This branch is a shortcut for one or two
+  -- requests with a single name.
   IF requests->2 IS NULL AND requests->0->'names'->1 IS NULL
     AND (requests->1 IS NULL OR requests->1->'names' = requests->0->'names')
   THEN
     ignored := pg_advisory_xact_lock(1819239275, hashtext(requests->0->'names'->>0));
   ELSE
+    -- Lock in sorted order, to avoid deadlocks.
     PERFORM pg_advisory_xact_lock(1819239275, hash)
     FROM (SELECT hashtext(name #>> '{}') AS hash
       FROM jsonb_path_query(requests, '$[*].names[*]') name ORDER BY 1) hashes;
@@ -187,8 +190,8 @@ BEGIN
     -- Read the clock after waiting for the advisory locks, or a lease could already be expired when
     -- it is granted.
     clock := clock_timestamp();
-    -- Skip the disk flush for plain releases and refused acquires. Losing them in a crash is safe:
-    -- the lease expires, or the waiter polls again.
+    -- A refused acquire, or a release that frees the lock at once, needs no disk flush. Losing it
+    -- in a crash is safe: the waiter polls again, or the lease expires.
     CASE request->>'do'
     WHEN 'acquire' THEN
       reply := acquire(request, clock);
@@ -253,7 +256,8 @@ BEGIN
   ON CONFLICT (kind, key) DO UPDATE SET value = excluded.value, until = excluded.until;
 END $$;
 
--- Records the request's namespace. For a request without one, returns all recorded namespaces.
+-- Records the request's namespace. If the request has no namespace, returns all recorded namespaces
+-- instead.
 CREATE OR REPLACE FUNCTION distributed_lock.register(request jsonb)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
@@ -266,8 +270,8 @@ BEGIN
   RETURN NULL;
 END $$;
 
--- Deletes a limited number of expired rows, so as not to delay the renewals on the same connection.
--- Returns true if there may be more.
+-- Deletes expired rows. It stops early, so as not to delay the renewals on the same connection, and
+-- returns true if more expired rows may remain.
 CREATE OR REPLACE FUNCTION distributed_lock.sweep(clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE

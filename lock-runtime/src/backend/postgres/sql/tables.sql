@@ -21,13 +21,14 @@ BEGIN
     CREATE SEQUENCE distributed_lock.fence;
     CREATE SEQUENCE distributed_lock.job_position;
 
-    -- `jobs` counts the jobs that are neither new nor dead, to avoid a full scan with count(*).
+    -- `jobs` is the namespace's number of jobs, kept here to avoid a count(*). It excludes dead
+    -- jobs, and jobs that no worker has seen yet (`job.is_new`).
     CREATE TABLE distributed_lock.namespace (name text COLLATE "C" PRIMARY KEY,
       jobs bigint NOT NULL DEFAULT 0);
 
-    -- One row per lock holder. The lock is held until the row is deleted, and a tied transaction
-    -- blocks that delete. `until` has no index, so that a renewal changes only one page.
-    -- `vacuum_truncate` is off because it would lock the whole table.
+    -- One row per lock holder. The lock is held until the row is deleted, which is impossible while
+    -- a transaction is tied to the lease. `until` has no index, so that a renewal changes only one
+    -- page.
     CREATE TABLE distributed_lock.holder (
       name text COLLATE "C",
       token uuid,
@@ -38,10 +39,11 @@ BEGIN
       is_released boolean NOT NULL DEFAULT false,
       until timestamptz NOT NULL,
       PRIMARY KEY (name, token)
+    -- VACUUM must not truncate this table, because it would lock the whole table to do so.
     ) WITH (fillfactor = 50, vacuum_truncate = false);
 
-    -- One row per process that waits for a lock. While the lock is unavailable, the row does not
-    -- expire (`until` is NULL), so polls need not write to extend it.
+    -- One row per process that waits for a lock. While the lock has no room for another holder, the
+    -- row does not expire (`until` is NULL), so the waiter's polls need not update it.
     CREATE TABLE distributed_lock.waiter (
       name text COLLATE "C",
       token uuid,
@@ -78,8 +80,8 @@ BEGIN
       is_new boolean NOT NULL DEFAULT true,
       payload text NOT NULL,
       state text NOT NULL DEFAULT 'waiting',
-      -- Depending on the state: when the job is due, when its lease expires, when it became
-      -- unsupported, or when it died.
+      -- The meaning depends on `state`: when a waiting job is due, when a running job's lease
+      -- expires, or when the job became unsupported or dead.
       state_at timestamptz NOT NULL,
       stored_at timestamptz NOT NULL,
       due_at timestamptz NOT NULL,
@@ -107,21 +109,21 @@ BEGIN
   IF NOT EXISTS (SELECT FROM pg_attribute
     WHERE attrelid = 'distributed_lock.job'::regclass AND attname = 'stalls')
   THEN
-    -- `stalls` counts the leases that expired before the body was started.
+    -- `stalls` counts how often a worker's lease on the job expired before the body started.
     ALTER TABLE distributed_lock.job ADD is_started boolean NOT NULL DEFAULT false,
       ADD stalls bigint NOT NULL DEFAULT 0;
   END IF;
 
-  -- A lock's `horizon` is the row number at which searches for its holders and waiters start. Row
-  -- numbers increase, and all rows below the horizon are already deleted. Searches thus skip the
-  -- dead rows that VACUUM cannot remove while a session holds an old snapshot.
+  -- Each holder and waiter row has an increasing number (`holder.fence`, `waiter.number`). All of a
+  -- lock's rows below its horizon have been deleted, so searches start at the horizon. They thus
+  -- skip the deleted rows that VACUUM cannot remove while a session holds an old snapshot.
   IF to_regclass('distributed_lock.horizon') IS NULL THEN
     CREATE TABLE distributed_lock.horizon (name text COLLATE "C", number bigint,
       PRIMARY KEY (name, number)) WITH (vacuum_truncate = false);
     ALTER TABLE distributed_lock.waiter ADD number bigint NOT NULL DEFAULT 0,
       ADD ttl interval NOT NULL DEFAULT '1500 ms';
-    -- Index the expression `name || ''` instead of `name`, so that the planner cannot pick a
-    -- primary key for a query that needs one of these indexes, or the reverse.
+    -- Index the expression `name || ''` instead of `name`, so that each query chooses its index:
+    -- `name || '' = …` can use only these indexes, and `name = …` only the primary key.
     CREATE INDEX ON distributed_lock.holder ((name || ''), fence);
     CREATE INDEX ON distributed_lock.waiter ((name || ''), number);
   END IF;

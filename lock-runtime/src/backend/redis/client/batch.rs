@@ -1,8 +1,8 @@
 //! Sends concurrent requests as one pipeline.
 //!
-//! Under load this saves a write per request. On the server, the operations of a batch share one
-//! XADD per stream and one delete script. A pipeline is sent without waiting for the replies to the
-//! previous pipeline.
+//! Under load, this saves a socket write per request. It also saves server time: the acquires of a
+//! batch share one XADD per fencing token stream, and its deletes share one script call. A pipeline
+//! is sent without waiting for the replies to the previous one.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -25,12 +25,13 @@ use crate::backend::backlog::{Backlog, Sheddable};
 /// The maximum number of operations in one pipeline. The limit lets the server process one pipeline
 /// while the client builds the next.
 const MAX_OPERATIONS: usize = 32;
-/// The limit on sheddable requests (acquires that may be dropped under overload) in flight. The
-/// rest wait in the [`Backlog`]. This limit allows 50,000 requests/s at an 80 ms round trip.
+/// At most this many sheddable requests (acquires that may be dropped under overload) are in
+/// flight. The rest wait in the [`Backlog`]. The limit allows 50,000 requests/s at an 80 ms round
+/// trip.
 const MAX_SHEDDABLE_IN_FLIGHT: usize = 4_096;
-/// After this many consecutive successful `SET NX` commands, batches stop sending a PTTL after each
-/// SET. That saves a fifth of the server's time, but the next SET that finds its lock held needs a
-/// second round trip.
+/// Each `SET NX` is normally followed by a PTTL, in case the lock is held. After this many
+/// successful SETs in a row, batches omit the PTTL. That saves a fifth of the server's time, but a
+/// SET that finds its lock held then needs a second round trip.
 const SETS_BEFORE_OPTIMISM: usize = 1_000;
 
 pub(crate) enum Operation {
@@ -105,8 +106,8 @@ impl Batcher {
         (Self { requests, shared }, task)
     }
 
-    /// Returns true if an unbatched request would overtake a request that is still waiting for its
-    /// batch.
+    /// Returns true if a request is still waiting for its batch. A request sent directly on the
+    /// connection would overtake it.
     pub(crate) fn has_unsent(&self) -> bool {
         self.shared.unsent.load(Ordering::Acquire) > 0
     }
@@ -181,8 +182,8 @@ impl RequestQueue<'_> {
                 })?,
                 None => return None,
             };
-            // Skip a sheddable acquire whose caller was cancelled: its cleanup release may already
-            // have been sent, so nothing would free the lock.
+            // Do not send an acquire whose caller was cancelled. The release that cleans up after
+            // the cancellation may already have been sent, so nothing would free the lock.
             if request.sheddable.is_none() || !request.replies.is_closed() {
                 return Some(request);
             }
@@ -216,7 +217,8 @@ async fn run(
                 },
             }
         }
-        // Poll the batches in flight here, or continuous sending would starve them.
+        // Also poll the batches in flight here. While requests keep arriving, the loop above is
+        // skipped, so their replies would never be delivered.
         while let Some(Some(sheddable)) = in_flight.next().now_or_never() {
             queue.sheddable_in_flight -= sheddable;
         }
@@ -301,9 +303,9 @@ fn key_of(set: &Cmd) -> Option<&[u8]> {
     words(set).nth(1)
 }
 
-/// The pipeline for a group of operations, in this order: one script for all deletes, one script
-/// for all [`Merge::First`] calls, the other operations in their original order, and one XADD per
-/// stream.
+/// The pipeline for a group of operations. Its commands are in this order: one script for all
+/// deletes, one script for all [`Merge::First`] calls, the other operations in their original
+/// order, and one XADD for each fencing token stream.
 struct Batch {
     commands: Pipeline,
     /// Where each operation's replies are in the pipeline's reply.
@@ -356,8 +358,9 @@ impl Batch {
         let (mut streams, mut bit, mut index) = (Vec::<Arc<str>>::new(), 0, 0);
         let mut in_order = Vec::new();
         for operation in operations {
-            // Add the collected `InOrder` calls before any unmerged command. Reordering could let
-            // an acquire overtake an earlier release, or a release overtake its own acquire.
+            // This operation cannot be merged, so first add the script calls collected before it.
+            // Reordering could let an acquire overtake an earlier release, or a release overtake
+            // its own acquire.
             if matches!(
                 operation,
                 Operation::SetNx { .. } | Operation::Command(_) | Operation::Commands(_)
@@ -413,11 +416,13 @@ impl Batch {
         add_merged(&mut commands, in_order.iter().map(|(call, merge)| (call, *merge)));
         let first_id = commands.len();
         // Generate the fencing tokens (XADD) after all SETs, so that each token is larger than that
-        // of the lock's previous holder. Do not create a missing stream here: a script must create
-        // it, so that its ids start above those of the deleted stream. `redis/lua/lib/fences.lua`
-        // explains `kept`.
+        // of the lock's previous holder.
         for stream in streams {
+            // Keep no entries in per-slot streams (names ending in '}'). That is slower, but saves
+            // memory, because there are many such streams.
             let kept = if stream.ends_with('}') { "0" } else { "1" };
+            // NOMKSTREAM leaves it to a script to create a missing stream, because the script makes
+            // its ids start above those of a deleted stream.
             commands.add_command(command((
                 "XADD",
                 &*stream,

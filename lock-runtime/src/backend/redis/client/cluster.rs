@@ -25,7 +25,7 @@ use crate::mutex::Mutex;
 
 /// If a node has not replied to CLUSTER SLOTS within this time, the next node is queried as well.
 const NEXT_NODE_DELAY: Duration = Duration::from_millis(500);
-/// An operation that was not applied is retried after a random delay in this range, in
+/// An operation that did not take effect is retried after a random delay in this range, in
 /// milliseconds.
 const RETRY_DELAY_MS: (u64, u64) = (5, 40);
 
@@ -81,8 +81,9 @@ impl Cluster {
         }
     }
 
-    /// Runs a script on the node that owns `slot`. A node that is unavailable or rejects the call
-    /// has applied nothing, so the call is retried on the slot's current owner until the deadline.
+    /// Runs a script on the node that owns `slot`. If that node is unavailable or redirects the
+    /// call, the script has not run, so it is retried on the slot's current owner until the
+    /// deadline.
     pub(crate) async fn run_script(
         &self,
         slot: u16,
@@ -153,8 +154,8 @@ impl Cluster {
         loop {
             match deadline.limit(self.0.read_slots(deadline)).await {
                 Ok(Ok(())) => break,
-                // Retry, because the connection is still being opened and the next attempt can use
-                // it.
+                // The request was not sent or got no reply. Retry, because a connection that is
+                // still being opened may be ready for the next attempt.
                 Ok(Err(failure)) if failure.applied != Applied::No && can_wait(deadline) => {
                     last = failure;
                     retry_delay(deadline).await;
@@ -231,7 +232,7 @@ impl ClusterShared {
         self.read_slots(deadline).await?;
         self.map.lock().node_for_slot(slot).ok_or_else(|| {
             BackendError::transient(format!(
-                "no node of the Redis Cluster has the slot {slot}; the cluster is down or being set up"
+                "no node of the Redis Cluster owns hash slot {slot}; the cluster is down or still being set up, so check its state with CLUSTER INFO"
             ))
         })
     }
@@ -260,8 +261,8 @@ impl ClusterShared {
             (self.add_check)(Arc::new(locator)),
             &self.data_loss_epoch,
             &self.background,
-            // Disable connections on the callers' runtimes, because each runtime would need a
-            // connection to every node.
+            // Do not open a separate connection on each caller's tokio runtime. In a cluster, each
+            // runtime would need one to every node.
             false,
         );
         map.nodes.insert(Arc::from(address), (endpoint.clone(), node.clone()));
@@ -281,7 +282,7 @@ impl ClusterShared {
     }
 
     /// Refreshes the slot map, unless it has been updated since `version`. A failure is only
-    /// logged, because the next operation reports it.
+    /// logged: if the problem persists, the next operation fails with its own error.
     async fn refresh(&self, version: u64, deadline: &Deadline) {
         if self.map.lock().version == version
             && let Ok(Err(failure)) = deadline.limit(self.read_slots(deadline)).await
@@ -301,8 +302,8 @@ impl ClusterShared {
             return Ok(());
         }
         let mut endpoints = self.endpoints();
-        // Use a random order, because the node that replied last time may be partitioned from the
-        // others.
+        // Ask the nodes in random order. Otherwise a node that is cut off from the cluster could
+        // answer every time, with an outdated map.
         fastrand::shuffle(&mut endpoints);
         let (mut endpoints, mut reads, mut last) = (endpoints.iter(), FuturesUnordered::new(), no_node());
         loop {
@@ -380,8 +381,8 @@ impl SlotMap {
     }
 }
 
-/// Parses the reply to CLUSTER SLOTS: for each range the first slot, the last slot and its nodes,
-/// beginning with the master.
+/// Parses the reply to CLUSTER SLOTS into the address of each slot's master. Each entry of the
+/// reply has a range's first slot, its last slot, its master, and then its replicas.
 fn parse_masters(reply: &Value, ask_address: &str) -> BackendResult<Vec<Option<Arc<str>>>> {
     let unexpected = || reply::unexpected(reply);
     let Value::Array(ranges) = reply else {
@@ -427,8 +428,8 @@ fn is_unnamed(host: &[u8]) -> bool {
     matches!(host, b"" | b"?")
 }
 
-/// Finds a node's IP address. `more` holds the fields after the port: the node id and, since Redis
-/// 7, a list of name-value pairs.
+/// Finds a node's IP address in a CLUSTER SLOTS reply. `more` holds the node's fields after the
+/// port: its id and, since Redis 7, a list of name-value pairs.
 fn announced_ip(more: &[Value]) -> Option<&Value> {
     let Some(Value::Array(names)) = more.get(1) else {
         return None;
@@ -446,5 +447,7 @@ async fn retry_delay(deadline: &Deadline) {
 }
 
 fn no_node() -> BackendError {
-    BackendError::transient("no node of the Redis Cluster replies; are they running, and can this host reach them?")
+    BackendError::transient(
+        "no node of the Redis Cluster replies; check that the nodes are running and that this host can reach them",
+    )
 }

@@ -22,7 +22,8 @@ use crate::background::clock::BootInstant;
 use crate::background::latency::{Latency, STALL_TIMEOUT};
 use crate::background::runtime::Deadline;
 
-/// Batching starts above this many requests in flight. With fewer, it gains nothing.
+/// Requests are sent in batches once more than this many are in flight. Below that, batching is no
+/// faster than sending each request separately.
 const MAX_UNBATCHED: usize = 4;
 
 /// A connection to a server. It is cheap to clone, and requests arrive in the order in which they
@@ -41,8 +42,8 @@ pub(crate) struct ConnectionState {
     /// Shows whether the socket's I/O task is still running: this reference can be upgraded only
     /// until the task ends.
     driver: Weak<()>,
-    /// The failover count at the time when the connection was opened. If the count has grown since,
-    /// the connection points to an old master.
+    /// The number of failovers that the client had seen when this connection was opened. If that
+    /// number has grown since, the connection leads to a former master.
     pub(crate) failover_epoch: u64,
     pub(crate) opened_at: BootInstant,
     /// The pool that owns this connection and replaces it when it dies.
@@ -112,7 +113,8 @@ impl Connection {
         self.state.in_flight.load(Ordering::Relaxed) > 0
     }
 
-    /// Returns true if the server supports `SET … NX GET`, so that callers can avoid scripts.
+    /// Returns true if the server supports `SET … NX GET`, which can acquire a free lock without a
+    /// script.
     pub(crate) fn has_native_commands(&self) -> bool {
         self.state.native_commands.is_some()
     }
@@ -137,16 +139,17 @@ impl Connection {
         self.state.driver.strong_count() > 0
     }
 
-    /// Runs a script. If the server does not know it (after a restart, a failover or SCRIPT FLUSH),
-    /// a second round trip sends its source.
+    /// Runs a script by its hash. If the server has not cached the script (after a restart, a
+    /// failover or SCRIPT FLUSH), the call is sent again with the source.
     pub(crate) async fn run_script(&self, call: &ScriptCall, deadline: &Deadline) -> Result<Value, CommandError> {
         let again = match self
             .send(call.by_hash(), call.merge(), call.sheddable(), deadline)
             .await
         {
             Err(CommandError::NoScript) => call.with_source(),
-            // The server checks permissions for all keys before it runs a script. A merged call may
-            // have been rejected because of another call's keys, so retry this call alone.
+            // The batcher may have merged this call with others into one script call. The server
+            // rejects that whole call if the user may not access one of its keys, so retry this
+            // call unmerged.
             Err(CommandError::Other(failure)) if call.merge().is_some() && is_forbidden(&failure) => call.with_source(),
             reply => return reply,
         };
@@ -214,8 +217,8 @@ impl Connection {
         }
     }
 
-    /// Awaits `reply` until the deadline. `reply` is borrowed, because moving it would make the
-    /// caller's future several times larger.
+    /// Awaits `reply` until the deadline, or until the connection is found to be dead. `reply` is
+    /// borrowed, because taking it by value would make the returned future several times larger.
     async fn exchange<T>(
         &self,
         mut reply: Pin<&mut impl Future<Output = Result<T, RedisError>>>,
@@ -225,8 +228,8 @@ impl Connection {
         let _in_flight = InFlight::new(&state.in_flight);
         let (sent, progress) = (runtime.clock.now(), self.progress());
         let stalled_at = sent.plus(state.latency.stall_timeout(deadline.at().since(sent)));
-        // Do not use `match` here: it would keep the timeout's result alive and enlarge this
-        // future.
+        // Use `if let` instead of `match`, which would keep the timeout's result alive across the
+        // second await and so enlarge this future.
         let reply = if let Ok(reply) = runtime.timeout_at(stalled_at.min(deadline.at()), reply.as_mut()).await {
             reply
         } else {
@@ -244,12 +247,14 @@ impl Connection {
         Ok(reply)
     }
 
-    /// Resolves at the deadline, or once this connection is found to be dead. This check is needed
-    /// because the `redis` crate never gives up on a dead connection. `progress` is the value of
-    /// [`Self::progress`] when the request was sent.
+    /// Resolves when an overdue request should be given up: at its deadline, or once this
+    /// connection is found to be dead. The `redis` crate would wait forever on a dead connection.
+    ///
+    /// `progress` is the value of [`Self::progress`] when the request was sent.
     async fn until_hopeless(&self, sent: BootInstant, mut progress: u64, deadline: &Deadline) {
         let state = &*self.state;
-        // A very short deadline is no evidence that the connection has stalled.
+        // The request timed out only because its deadline was very short, so do not mark the
+        // connection as stalled.
         if deadline.runtime().clock.now().since(sent) < STALL_TIMEOUT.0 {
             return;
         }
@@ -277,7 +282,7 @@ impl Connection {
     }
 
     /// Removes the connection from its pool. Set `same_server` if a reconnect would probably reach
-    /// the same server. In that case the pool keeps the connection if it was opened recently.
+    /// the same server. The pool then delays the reconnect, to avoid reconnecting on every error.
     fn discard(&self, same_server: bool) {
         if let Some(connections) = self.state.connections.upgrade() {
             connections.discard(self, same_server);
@@ -313,8 +318,8 @@ pub(crate) fn parse_error(error: RedisError) -> (CommandError, bool) {
         // Reconnect, because a failover may have demoted this server, and the same address may now
         // lead to the new master.
         Some("READONLY" | "MASTERDOWN" | "NOREPLICAS") => (CommandError::Unavailable(classify(error)), true),
-        // The server, or a proxy in front of it, revoked the login. Only a new connection logs in
-        // again.
+        // The server, or a proxy in front of it, has logged this connection out. Reconnect, because
+        // the client logs in only when it connects.
         Some("NOAUTH") => (CommandError::Other(classify(error)), true),
         Some(_) => (CommandError::Other(classify(error)), false),
         // Not an error reply: the connection broke.
@@ -325,11 +330,13 @@ pub(crate) fn parse_error(error: RedisError) -> (CommandError, bool) {
 /// Why a command got no usable reply.
 pub(crate) enum CommandError {
     NoScript,
-    /// The slot belongs to the cluster node at this address.
+    /// The key's hash slot belongs to the cluster node at this address.
     Moved(String),
-    /// The slot is migrating to the node at this address, which may already have the key.
+    /// The key's hash slot is migrating to the node at this address, which may already have the
+    /// key.
     Ask(String),
-    /// The keys are on several nodes, because they span several slots or their slot is migrating.
+    /// The command's keys may be on different nodes, because they span several hash slots or their
+    /// slot is migrating.
     SeveralSlots(BackendError),
     /// Nothing was applied: the server cannot be reached, or it is not the master.
     Unavailable(BackendError),
@@ -348,7 +355,9 @@ impl From<CommandError> for BackendError {
             CommandError::Other(failure) | CommandError::SeveralSlots(failure) | CommandError::Unavailable(failure) => {
                 failure
             }
-            CommandError::NoScript => Self::transient("the server does not know a script that was just sent to it"),
+            CommandError::NoScript => Self::transient(
+                "the Redis server replied NOSCRIPT (unknown script), although it was just sent the script; try again",
+            ),
             CommandError::Moved(_) | CommandError::Ask(_) => {
                 Self::permanent("this is a node of a Redis Cluster; connect with redis+cluster://host:port,host:port")
             }

@@ -2,9 +2,9 @@
 //! sends requests.
 //!
 //! A request through the background runtime costs two thread switches in each direction, which take
-//! about as long as the request itself. A connection on the caller's runtime avoids them. Callers
-//! never wait for such a connection: until it is open, and whenever it breaks, requests use the
-//! background connection.
+//! about as long as the request itself. A connection on the caller's runtime avoids these switches.
+//! While that connection is still opening, or is broken, requests use the background connection
+//! instead of waiting.
 //!
 //! When replies stop, either the connection is dead or the server is slow. To find out which, a
 //! second connection probes the server. If only the probe gets a reply, the requests on the stalled
@@ -39,13 +39,13 @@ use crate::background::latency::{STALL_GRACE, STALL_TIMEOUT};
 use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
 use crate::mutex::Mutex;
 
-/// The timeout for the server check and HELLO on a new connection.
+/// How long a new connection waits for the replies to `ServerLocator::check_server` and HELLO.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// A connection younger than this is not replaced when its server is unavailable, because a new
 /// connection would reach the same server.
 const MIN_CONNECTION_AGE: Duration = Duration::from_millis(250);
-/// The delay before reopening a failed or stalled connection on a caller's runtime. The delay is
-/// there because that runtime's thread may be blocked.
+/// The delay before reopening a failed or stalled connection on a caller's runtime. The cause may
+/// be that the runtime's thread is blocked, in which case an immediate reconnect would fail too.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Once this many runtimes are tracked, those without an open connection are removed, because they
 /// may have shut down.
@@ -58,7 +58,8 @@ pub(crate) struct ConnectionsShared {
     locator: Arc<dyn ServerLocator>,
     /// Counts failovers. `None` if the server cannot change.
     failover_epoch: Option<watch::Receiver<u64>>,
-    /// Incremented on each reconnect, because the server may have lost its data in the meantime.
+    /// Signals that the server may have lost its data. It is incremented on each reconnect, because
+    /// the server may have restarted.
     data_loss_epoch: Arc<watch::Sender<u64>>,
     background: RuntimeRef,
     /// The connection on the background runtime.
@@ -80,11 +81,12 @@ pub(crate) struct ConnectionsShared {
 struct CallerRuntime {
     connection: Option<Connection>,
     was_connected: bool,
-    /// The number of requests left before this runtime gets its own connection. A runtime that
-    /// makes only one library call (up to four requests) thus opens no connection.
+    /// Counts down the requests that this runtime sends over the background connection before it
+    /// gets its own. This avoids opening a connection for a short-lived runtime that makes only one
+    /// library call (up to four requests).
     first_requests: u8,
-    /// The time after which the next request opens a connection. It is `NEVER` while a connection
-    /// is being opened, or if the runtime has no I/O driver.
+    /// The earliest time at which a request may start opening a connection on this runtime. It is
+    /// `NEVER` while a connection is being opened, or if the runtime has no I/O driver.
     open_after: BootInstant,
 }
 
@@ -139,8 +141,8 @@ impl Connections {
         connected.map_err(|_| self.0.connect_timeout())?
     }
 
-    /// Returns the current runtime's connection, if it has one. A runtime's fifth request opens a
-    /// connection for later requests.
+    /// Returns the current runtime's own connection, if it is usable. If the runtime has none, its
+    /// fifth request starts opening one in the background, for later requests to use.
     fn of_caller(&self, background: &BackgroundRuntime) -> Option<Connection> {
         let caller = Handle::try_current().ok()?;
         if caller.id() == background.handle().id() {
@@ -252,9 +254,11 @@ impl ConnectionsShared {
         }
     }
 
-    /// Replaces a stalled connection and fails its requests, unless that connection gets a reply
-    /// first. The future is boxed because it is recursive: the connection that probes the server
-    /// may stall too.
+    /// Decides whether a stalled connection is dead or its server is only slow. A dead connection
+    /// is discarded and its requests fail. A connection that gets a reply in the meantime is kept.
+    ///
+    /// The future is boxed because it is recursive: the connection that probes the server may stall
+    /// too.
     pub(crate) fn replace_unless_slow(self: Arc<Self>, stalled: Connection) -> BoxFuture<'static, ()> {
         let progress = stalled.progress();
         Box::pin(async move {
@@ -270,8 +274,9 @@ impl ConnectionsShared {
                 () = self.after_recovery(|| (!stalled.is_stalled()).then_some(())) => return,
                 () = failed_over => {}
                 () = self.until_another_replies(&stalled) => {
-                    // Keep the connection if it received a reply, which shows that the server is
-                    // only slow. Closing it would lose the cleanup commands still queued on it.
+                    // If the stalled connection has received a reply too, the server is only slow.
+                    // Keep the connection, because closing it would lose the cleanup commands still
+                    // queued on it.
                     if stalled.progress() != progress {
                         return stalled.recover();
                     }
@@ -334,11 +339,12 @@ impl ConnectionsShared {
 
     async fn open_on(self: &Arc<Self>, caller: &Handle, failover_epoch: u64) -> Result<Connection, OpenError> {
         let endpoint = self.locator.endpoint().await.map_err(|_| OpenError::Failed)?;
-        // Fetch the login on the background runtime, because the `credentials` callback may not
-        // work on the caller's runtime.
+        // Fetch the user and password here, on the background runtime, because the application's
+        // `credentials` callback may not work on the caller's runtime.
         let login = endpoint.login().await.map_err(|_| OpenError::Failed)?;
         let opening = endpoint.clone();
-        // No timeout is needed: dropping this future aborts the task.
+        // The task needs no deadline of its own: when the timeout in `open_on_caller_runtime` drops
+        // this future, the task is aborted.
         let connecting =
             AbortOnDropHandle::new(caller.spawn(async move { opening.open_multiplexed(&login, None).await }));
         let opened = match connecting.await {
@@ -395,8 +401,11 @@ impl ConnectionsShared {
             .map_or(BootInstant::NEVER, |background| background.clock.now())
     }
 
-    /// Removes a broken or stalled connection, so that a new one is opened. Set `same_server` if a
-    /// reconnect would probably reach the same server: a recently opened connection is then kept.
+    /// Removes a broken or stalled connection, so that a new one is opened.
+    ///
+    /// Set `same_server` if a reconnect would probably reach the same server. To avoid reconnecting
+    /// on every error, the background connection is then kept until it is `MIN_CONNECTION_AGE` old,
+    /// and a caller's runtime reconnects only after `RETRY_DELAY`.
     pub(crate) fn discard(&self, connection: &Connection, same_server: bool) {
         let now = self.now();
         let mut current = self.current.lock();

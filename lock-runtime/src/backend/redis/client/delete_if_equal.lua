@@ -1,6 +1,6 @@
--- Deletes up to 32 keys, each only if it has the given value. This script is for servers that have
--- no conditional delete command. Returns a bit mask of the deleted keys. The lowest bit stands for
--- the first key.
+-- Deletes each `KEYS[i]` whose value equals `ARGV[i]`, for up to 32 keys. This script is for
+-- servers that have no conditional delete command. Returns a bit mask of the deleted keys, whose
+-- lowest bit stands for the first key.
 local keys, values = KEYS, ARGV
 
 local deleted, bits = {}, 0

@@ -25,9 +25,9 @@ use crate::background::runtime::boxed;
 /// The timeout for opening a connection, including the handshake. An operation with a shorter
 /// timeout fails earlier, but the connection is still opened for the next operation.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The initial backoff before retrying a rejected login with newly fetched credentials. It doubles
-/// on each retry. A retry can succeed because the server may switch to a new password shortly
-/// before `credentials` returns it.
+/// The initial backoff before retrying a rejected login. It doubles on each retry. Each retry calls
+/// the `credentials` callback again, because during a password rotation the callback may return the
+/// new password slightly after the server starts to require it.
 const CREDENTIALS_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A new connection for commands. It closes once all of these fields are dropped.
@@ -48,7 +48,7 @@ pub(crate) struct Endpoint {
     login: RedisConnectionInfo,
     /// Provides the user and password for each new connection.
     credentials: Option<Credentials>,
-    /// `None` uses the operating system's network.
+    /// A simulated network for tests. If `None`, the operating system's sockets are used.
     network: Option<Arc<dyn Network>>,
 }
 
@@ -77,7 +77,8 @@ fn connection_config() -> AsyncConnectionConfig {
         // Disable the response timeout, because it adds 3 % overhead (measured) and callers have
         // their own timeouts.
         .set_response_timeout(None)
-        // Use a large buffer, because requests can be reordered once the buffer is full.
+        // Use a large request buffer, because requests that must wait for space in it can be sent
+        // out of order.
         .set_pipeline_buffer_size(1 << 16)
 }
 
@@ -137,17 +138,17 @@ impl Endpoint {
         let is_closed = redis_error(failure).is_some_and(RedisError::is_connection_dropped);
         match (&self.address, &self.tls) {
             (Address::Tcp { .. }, None) if is_closed => {
-                "; if the server speaks TLS there, begin the URL with `rediss` instead of `redis`"
+                "; if the server requires TLS on this port, begin the URL with `rediss` instead of `redis`"
             }
             (_, Some(_)) if failure.applied == Applied::NotSent => {
-                "; if the server does not speak TLS there, begin the URL with `redis` instead of `rediss`"
+                "; if the server does not use TLS on this port, begin the URL with `redis` instead of `rediss`"
             }
             _ => "",
         }
     }
 
-    /// Returns the URL's user and whether the URL has a password, or `None` if the login comes from
-    /// `credentials`.
+    /// Returns the URL's user and whether the URL has a password, or `None` if both come from the
+    /// application's `credentials` callback.
     pub(crate) fn url_login(&self) -> Option<(&str, bool)> {
         let user = self.login.username().unwrap_or("default");
         self.credentials
@@ -196,10 +197,13 @@ impl Endpoint {
         let Some(credentials) = &self.credentials else {
             return Ok(self.login.clone());
         };
-        let (user, password) = credentials
-            .fetch(timeout)
-            .await
-            .map_err(|error| self.connect_failure("", "there are no credentials", error))?;
+        let (user, password) = credentials.fetch(timeout).await.map_err(|error| {
+            self.connect_failure(
+                "",
+                "could not get a user and password from the `credentials` callback",
+                error,
+            )
+        })?;
         let login = self.login.clone().set_password(password);
         // An empty user name means the default user, as in a URL.
         Ok(if user.is_empty() {
@@ -209,8 +213,8 @@ impl Endpoint {
         })
     }
 
-    /// Opens a connection that runs on the current tokio runtime. Pass no `deadline` if that
-    /// runtime may have no timer.
+    /// Opens a connection that runs on the current tokio runtime. Pass `None` as `deadline` if that
+    /// runtime may have timers disabled, because tokio would panic.
     pub(crate) async fn open_multiplexed(
         &self,
         login: &RedisConnectionInfo,
@@ -228,7 +232,8 @@ impl Endpoint {
             batcher,
             driver: Arc::downgrade(&is_running),
         };
-        // The driver ends when the last clone of the connection is dropped.
+        // The driver future does the socket I/O. It ends when the last clone of the connection is
+        // dropped.
         let driver = async move {
             driver.await;
             drop(is_running);
@@ -246,8 +251,9 @@ impl Endpoint {
         let (Some(tls), Address::Tcp { host, .. }) = (&self.tls, &self.address) else {
             return Ok(stream);
         };
-        // Say in the error where the address came from. That is unnecessary for an address from the
-        // URL, because `tls::advice` already mentions the URL.
+        // If the sentinels or the cluster supplied the address, say so in the error. An address
+        // from the URL needs no such note, because the text from `tls::advice` already mentions the
+        // URL.
         let origin = match self.named_by {
             NamedBy::Url => "",
             NamedBy::Sentinels | NamedBy::Cluster => self.origin(),
@@ -258,7 +264,7 @@ impl Endpoint {
         };
         let on_timeout = || BackendError {
             reason: format!(
-                "cannot connect to {}: the server did not reply to the TLS handshake; if it does not speak TLS there, begin the URL with `redis` instead of `rediss`",
+                "cannot connect to {}: the server did not reply to the TLS handshake; if it does not use TLS on this port, begin the URL with `redis` instead of `rediss`",
                 self.address
             ),
             ..no_reply("connecting to", Applied::No)
@@ -275,7 +281,7 @@ impl Endpoint {
                 };
                 connected.map_err(|error| match error {
                     TcpError::UnknownHost(error) => {
-                        self.connect_failure(self.origin(), "no address is known for the host", error)
+                        self.connect_failure(self.origin(), "the host name could not be resolved", error)
                     }
                     TcpError::Unreachable(error) => self.connect_failure(self.origin(), socket_advice(&error), error),
                 })
@@ -298,7 +304,7 @@ impl Endpoint {
             (NamedBy::Url, Address::Unix(_)) => " (path of the URL)",
             (NamedBy::Url, Address::Tcp { .. }) => " (host and port of the URL)",
             (NamedBy::Sentinels, _) => {
-                " (the sentinels report this address for the master; if this machine cannot reach it, set another one in `sentinel monitor`, and in `replica-announce-ip` of the servers)"
+                " (the sentinels report this address for the master; if this machine cannot reach it, configure a reachable address in `sentinel monitor` on the sentinels and in `replica-announce-ip` on the Redis servers)"
             }
             (NamedBy::Cluster, _) => {
                 " (the cluster advertises this address; if this machine cannot reach it, set `cluster-announce-ip` on the nodes)"
@@ -319,7 +325,10 @@ impl Endpoint {
         let failure = classify(error);
         let (kind, hint) = if self.credentials.is_some() && is_login_refused(&failure) {
             // Retryable, because the `credentials` callback may return a valid login next time.
-            (BackendErrorKind::Transient, "; the login came from `credentials`")
+            (
+                BackendErrorKind::Transient,
+                "; check the user and password that the `credentials` callback returns",
+            )
         } else {
             (failure.kind, "")
         };
@@ -345,11 +354,13 @@ impl Endpoint {
 
 fn socket_advice(error: &io::Error) -> &'static str {
     match error.kind() {
-        io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => "nothing listens there; is it running?",
-        io::ErrorKind::PermissionDenied => {
-            "this process has no permission to connect; for a Unix socket, see `unixsocketperm` and the group of the server's user"
+        io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => {
+            "nothing listens at this address; check the Redis server: is it running?"
         }
-        _ => "it cannot be reached",
+        io::ErrorKind::PermissionDenied => {
+            "this process has no permission to connect; for a Unix socket, check the server's `unixsocketperm` setting and whether this process's user is in the socket's group"
+        }
+        _ => "the server cannot be reached",
     }
 }
 
@@ -387,14 +398,14 @@ pub(crate) trait ServerLocator: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Resolves when another server has replaced the current server. It is polled only while the
-    /// current server is not replying.
+    /// Resolves when a failover has replaced the current server, so that requests can stop waiting
+    /// for it. It is polled only while the current server is not replying.
     fn superseded(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }
 
-    /// Returns the failover counter, or `None` if the server cannot change. A connection opened at
-    /// a lower count points to an old master.
+    /// Returns a receiver for the number of failovers so far, or `None` if this locator does not
+    /// count them. A connection that was opened before the last failover leads to a former master.
     fn failover_epoch(&self) -> Option<watch::Receiver<u64>> {
         None
     }

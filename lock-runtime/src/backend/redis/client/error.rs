@@ -8,8 +8,9 @@ use redis::{ErrorKind, RedisError};
 
 use crate::backend::{Applied, BackendError, BackendErrorKind};
 
-/// All permissions that a user may need. `guide/servers.md` lists them for each topology.
-const PERMISSIONS: &str = "the Redis user lacks a permission; it needs EVAL, EVALSHA, GET, SET, DEL, PTTL, PEXPIRE, XADD, PUBLISH, SUBSCRIBE, UNSUBSCRIBE; for the wait queue TIME, EXISTS, RPUSH, LPOP, LINDEX, LRANGE, LSET, LREM; for `shared`, `permits` and several keys also LPUSH, LINSERT, ZADD, ZREM, ZSCORE, ZCARD, ZRANGE, ZRANGEBYSCORE, ZREVRANGE, ZREMRANGEBYSCORE; for faster releases DELIFEQ (Valkey 9.0) or DELEX (Redis 8.4); for a database other than 0 SELECT; with `min_replicas` WAIT; behind sentinels ROLE; in a cluster CLUSTER|SLOTS, ASKING; with Redlock INFO, TIME, PUBSUB|NUMSUB; for jobs (`on_conflict = \"queue\"`) HGET, HSET, HDEL, HLEN, HSCAN, ZSCAN, ZADD, ZREM, ZSCORE, ZCARD, ZCOUNT, ZRANGE, ZRANGEBYSCORE; to list locks SCAN, GETRANGE; all on the keys and channels of its namespace, `lock:*` unless set";
+/// The error text for a missing ACL permission. It names every command that the Redis user may
+/// need. `guide/servers.md` lists them for each topology.
+const PERMISSIONS: &str = "the Redis user lacks a permission; allow it these commands on the keys and channels of the namespace (`lock:*` by default). Always: EVAL, EVALSHA, GET, SET, DEL, PTTL, PEXPIRE, XADD, PUBLISH, SUBSCRIBE, UNSUBSCRIBE. For the wait queue: TIME, EXISTS, RPUSH, LPOP, LINDEX, LRANGE, LSET, LREM. For `shared`, `permits` and several keys, also: LPUSH, LINSERT, ZADD, ZREM, ZSCORE, ZCARD, ZRANGE, ZRANGEBYSCORE, ZREVRANGE, ZREMRANGEBYSCORE. For faster releases: DELIFEQ (Valkey 9.0) or DELEX (Redis 8.4). For a database other than 0: SELECT. For `min_replicas`: WAIT. For Sentinel: ROLE. For a cluster: CLUSTER|SLOTS, ASKING. For Redlock: INFO, TIME, PUBSUB|NUMSUB. For jobs (`on_conflict = \"queue\"`): HGET, HSET, HDEL, HLEN, HSCAN, ZSCAN, ZADD, ZREM, ZSCORE, ZCARD, ZCOUNT, ZRANGE, ZRANGEBYSCORE. For listing locks: SCAN, GETRANGE. The server replied";
 const REFUSED: &str = "the Redis server, or a proxy in front of it, refused the command";
 
 pub(crate) fn classify(error: RedisError) -> BackendError {
@@ -27,8 +28,8 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
     }
 }
 
-/// Returns advice for a TLS error. A server that rejects the client's certificate reports this only
-/// after the handshake, on the first read.
+/// Returns advice if `error` was caused by TLS. This can happen on an open connection: a server
+/// that rejects the client's certificate reports this only after the handshake, on the first read.
 fn tls_advice(error: &RedisError) -> Option<&'static str> {
     // The `redis` crate wraps stream errors in this type.
     let inner = error.source()?.downcast_ref::<Arc<dyn Error + Send + Sync>>()?;
@@ -60,8 +61,8 @@ pub(crate) fn add_address(reason: String, address: &str) -> String {
     }
 }
 
-/// Builds the error for an operation that timed out. `doing` describes the action that took too
-/// long.
+/// Builds the error for an operation that timed out. `doing` completes the text "timed out while …
+/// the Redis server", for example "connecting to".
 pub(crate) fn no_reply(doing: &str, applied: Applied) -> BackendError {
     BackendError::new(
         BackendErrorKind::Transient,
@@ -102,7 +103,11 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
             "the Redis server is a read-only replica; connect to the master",
         ),
         "LOADING" => (Transient, No, "the Redis server is still loading its data"),
-        "MASTERDOWN" => (Transient, No, "the Redis server is a replica that has lost its master"),
+        "MASTERDOWN" => (
+            Transient,
+            No,
+            "the Redis server is a replica that has lost the connection to its master; connect to the master",
+        ),
         "NOPERM" => (Permanent, No, PERMISSIONS),
         "MOVED" | "ASK" | "CROSSSLOT" => (
             Permanent,
@@ -112,10 +117,18 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
         "CLUSTERDOWN" => (
             Transient,
             No,
-            "the Redis Cluster is down: the slot has no master at present",
+            "the Redis Cluster is down: the key's hash slot currently has no master; check the nodes with CLUSTER INFO",
         ),
-        "TRYAGAIN" => (Transient, No, "the slot is moving to another node of the Redis Cluster"),
-        "WRONGTYPE" => (WrongType, No, "the key holds a value of another type"),
+        "TRYAGAIN" => (
+            Transient,
+            No,
+            "the key's hash slot is moving to another node of the Redis Cluster; try again",
+        ),
+        "WRONGTYPE" => (
+            WrongType,
+            No,
+            "a Redis key has an unexpected type; check whether another program writes keys in this namespace",
+        ),
         "OOM" => (Transient, No, "the Redis server is out of memory (maxmemory)"),
         "NOAUTH" => (
             Permanent,
@@ -126,14 +139,14 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
         "NOREPLICAS" => (
             Transient,
             No,
-            "the Redis server refuses writes, because it has too few replicas",
+            "the Redis server refuses writes, because fewer replicas are connected than its `min-replicas-to-write` requires",
         ),
         "MISCONF" => (
             Transient,
             No,
-            "the Redis server cannot write to its disk and refuses writes",
+            "the Redis server refuses writes, because it cannot save to its disk; check the server's log",
         ),
-        "BUSY" => (Transient, No, "the Redis server is busy with a script"),
+        "BUSY" => (Transient, No, "the Redis server is blocked by a long-running script"),
         _ => (Transient, applied_of_unknown(error), REFUSED),
     }
 }
@@ -141,8 +154,8 @@ fn classify_parts(error: &RedisError) -> (BackendErrorKind, Applied, &'static st
 /// Returns the code of an error reply, or `None` if the error is not a reply from the server.
 ///
 /// Errors raised inside a script need special parsing. Redis 6.2 puts the line number before the
-/// code (`@user_script: 1: -READONLY You …`). A script's permission error has no code, and its text
-/// depends on the server.
+/// code (`@user_script: 1: -READONLY You …`). A permission error inside a script has no code of its
+/// own, so it is recognized by its text and reported as `NOPERM`.
 pub(crate) fn code(error: &RedisError) -> Option<&str> {
     let code = error.code()?;
     if detail_contains(error, "user executing the script can't") || detail_contains(error, "ACL failure in script") {
@@ -168,8 +181,9 @@ fn unknown_command(error: &RedisError) -> &'static str {
     }
 }
 
-/// Decides whether a command that failed with an unknown error code was applied. A script that
-/// failed was not applied. Any other error may come from a proxy, so the outcome is unknown.
+/// Decides whether a command that failed with an unknown error code was applied. If one of our
+/// scripts raised the error, nothing was applied, because they undo their writes first. Any other
+/// error may come from a proxy that had already forwarded the command, so the outcome is unknown.
 fn applied_of_unknown(error: &RedisError) -> Applied {
     if error.code() == Some(SCRIPT_ERROR) || detail_contains(error, "script") {
         Applied::No

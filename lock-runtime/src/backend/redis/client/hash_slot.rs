@@ -9,7 +9,8 @@ pub(crate) fn slot(key: &str) -> u16 {
     crc16(tag(key).unwrap_or(key)) % SLOTS
 }
 
-/// The CRC16 of the specification (XMODEM). Divides by x¹⁶ + x¹² + x⁵ + 1, eight bits at a time.
+/// Computes the CRC16 variant that Redis Cluster uses (XMODEM, polynomial x¹⁶ + x¹² + x⁵ + 1), one
+/// byte at a time.
 fn crc16(bytes: &[u8]) -> u16 {
     bytes.iter().fold(0_u16, |crc, &byte| {
         let mut crc = crc.swap_bytes() ^ u16::from(byte);
@@ -29,8 +30,9 @@ fn tag(key: &[u8]) -> Option<&[u8]> {
 
 /// Returns a hash tag of six octal digits that maps to `slot`.
 ///
-/// Starts from `000000` and XORs in `DIGITS[i]` for each slot bit `i` that must change. Each
-/// pattern flips only that bit, because a CRC is linear under XOR.
+/// A CRC is linear under XOR, so XORing a tag's digits with `DIGITS[i]` flips exactly bit `i` of
+/// its slot. This function starts from the tag `000000`, and flips each bit in which that tag's
+/// slot differs from `slot`.
 pub(crate) fn tag_of(slot: u16) -> String {
     /// The slot of `000000`.
     const OF_ZEROS: u16 = 14_824;

@@ -33,14 +33,17 @@ impl<'a> HostList<'a> {
         if credentials.trim_end_matches('@').contains('@') {
             return Err(invalid(
                 "user and password",
-                "write them only once, before the first host, and they apply to all hosts; in a password write `%40` for `@`",
+                "the URL contains more than one `@`; write the user and password only before the first host (they apply to all hosts), and encode an `@` in the password as `%40`",
             ));
         }
         let hosts: Vec<&str> = hosts.split(',').map(str::trim).collect();
         if let Some(index) = hosts.iter().position(|host| host.is_empty()) {
             return Err(invalid(
                 "host",
-                format!("number {} is empty; write `host:port,host:port,host:port`", index + 1),
+                format!(
+                    "entry {} of the host list is empty; write `host:port,host:port,host:port`",
+                    index + 1
+                ),
             ));
         }
         Ok(Self {

@@ -1,9 +1,9 @@
 //! A Redis client: connections, pipelines, Sentinel, Cluster and replicas. It knows nothing of
 //! locks.
 //!
-//! The `redis` crate (1.8.1) is used only for the protocol. Its high-level clients share one retry
-//! budget between redirects and lost replies, do not reconnect after a timeout, and do not follow a
-//! failover.
+//! The `redis` crate (1.8.1) is used only for the protocol. Its high-level clients are unsuitable:
+//! they count cluster redirects and lost replies against the same retry limit, do not reconnect
+//! after a timeout, and do not follow a failover.
 
 pub(crate) mod batch;
 pub(crate) mod cluster;

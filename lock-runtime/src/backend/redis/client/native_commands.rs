@@ -39,7 +39,8 @@ impl NativeCommands {
         let conditional_delete = match server {
             "valkey" if version >= (9, 0) => Some(ConditionalDelete::DelIfEq),
             "redis" if version >= (8, 4) => Some(ConditionalDelete::DelEx),
-            // Only Valkey and Redis are known to support `SET … NX GET`.
+            // These versions have no conditional delete. Unlike unknown servers (next arm), they
+            // are known to support `SET … NX GET` from 7.0 on.
             "valkey" | "redis" => None,
             _ => return None,
         };

@@ -37,7 +37,7 @@ struct ReplicaWaits {
     idle: Mutex<Vec<Connections>>,
 }
 
-/// The replication that a script call needs in order to succeed (`min_replicas`).
+/// Requires replicas to confirm a script's writes before the script call succeeds (`min_replicas`).
 pub(crate) struct ReplicaConfirmation {
     pub(crate) replicas: usize,
     /// Returns true if the script's reply shows that it wrote something.
@@ -68,8 +68,10 @@ impl ReplicatedServer {
     }
 
     /// Runs a script. With a `confirmation`, the script runs on a dedicated connection, and the
-    /// call waits for the replicas if the script wrote something. Set `with_asking` if the slot is
-    /// migrating to this node.
+    /// call waits for the replicas if the script wrote something.
+    ///
+    /// Set `with_asking` after an ASK redirect: a cluster node serves a slot that is still
+    /// migrating to it only if ASKING is sent first.
     pub(crate) async fn run_script(
         &self,
         call: &ScriptCall,
@@ -142,7 +144,9 @@ async fn wait_for_replicas(
         Ok(Value::Int(count)) => BackendError::new(
             BackendErrorKind::Unconfirmed,
             Applied::Unknown,
-            format!("only {count} of {wanted} replicas (min_replicas) confirmed the lease in time, so it was released"),
+            format!(
+                "only {count} of {wanted} replicas (min_replicas) confirmed the lease in time, so the lease was released; check that the replicas are reachable"
+            ),
         ),
         Ok(other) => reply::unexpected(&other),
         Err(failure) => failure,
@@ -160,7 +164,7 @@ fn too_many_waits() -> BackendError {
         BackendErrorKind::Transient,
         Applied::NotSent,
         format!(
-            "{MAX_WAIT_CONNECTIONS} requests are already waiting for replicas (min_replicas); check that the replicas are reachable"
+            "the request was not sent, because the maximum of {MAX_WAIT_CONNECTIONS} requests are already waiting for replicas (min_replicas); check that the replicas are reachable"
         ),
     )
 }

@@ -4,9 +4,11 @@ use redis::Value;
 
 use crate::backend::{Applied, BackendError, BackendErrorKind};
 
-/// Converts a stream id from XADD into a fencing token, like `redis/lua/lib/fences.lua`. If the
-/// id's sequence part exceeds 999, the reply becomes nil, and the caller must get a token from a
-/// script instead. Other replies are left unchanged.
+/// Converts a stream id from XADD (`<ms>-<sequence>`) into the fencing token
+/// `ms * 1000 + sequence`. Other replies are left unchanged.
+///
+/// A sequence above 999 does not fit. The reply then becomes nil, and the caller must get a token
+/// from a script instead. Keep the formula in sync with `redis/lua/lib/fences.lua`.
 pub(crate) fn id_to_number(reply: &mut Value) {
     if let Value::BulkString(id) = reply
         && let Some((ms, number)) = str::from_utf8(id).ok().and_then(|id| id.split_once('-'))
@@ -32,8 +34,8 @@ pub(crate) fn field<'a>(fields: &'a [Value], name: &str) -> Option<&'a Value> {
     pairs.find_map(|pair| (text(&pair[0])? == name).then_some(&pair[1]))
 }
 
-/// Builds the error for a reply in an unknown format. Whether the command was applied is then
-/// unknown.
+/// Builds the error for a reply in an unexpected format. Such a reply does not show whether the
+/// command was applied.
 pub(crate) fn unexpected(reply: &Value) -> BackendError {
     BackendError::new(
         BackendErrorKind::Permanent,

@@ -27,7 +27,8 @@ pub(crate) struct ScriptCall {
 /// array with one element per original call.
 #[derive(Clone, Copy)]
 pub(crate) enum Merge {
-    /// All calls in the batch are merged into one, which is sent before the batch's unmerged calls.
+    /// All calls of the script in the batch are merged into one, which is sent before the batch's
+    /// unmerged calls.
     First(MergeFn),
     /// Only consecutive calls are merged, so that no call overtakes another command.
     InOrder(MergeFn),
@@ -85,8 +86,11 @@ impl ScriptCall {
         self.sheddable
     }
 
-    /// Allows the call to be merged with other calls in its batch. All their keys must be on one
-    /// server. Calls are grouped by [`Merge`] variant, so no two scripts may use the same variant.
+    /// Allows the call to be merged with other calls of the same script in its batch. The keys of
+    /// all these calls must be on one server.
+    ///
+    /// A batch tells scripts apart only by their [`Merge`] variant, so no two scripts may use the
+    /// same variant.
     pub(crate) fn with_merge(self, merge: Option<Merge>) -> Self {
         Self { merge, ..self }
     }
@@ -99,8 +103,8 @@ impl ScriptCall {
         &self.by_hash
     }
 
-    /// Sends the source on the first attempt, which saves a round trip if the server does not know
-    /// the script.
+    /// Makes the call send the script's source instead of its hash. This saves a round trip if the
+    /// server has not cached the script.
     pub(crate) fn always_with_source(self) -> Self {
         Self {
             by_hash: self.with_source(),
@@ -112,9 +116,9 @@ impl ScriptCall {
         self.by_hash
     }
 
-    /// Returns the same call as EVAL with the script's source, which the server then caches. SCRIPT
-    /// LOAD is not used because a cluster client sends it to all nodes, so one hanging node would
-    /// fail the call.
+    /// Returns this call as an EVAL command with the script's source, which the server then caches.
+    /// SCRIPT LOAD is not used because a cluster client sends it to all nodes, so one hanging node
+    /// would fail the call.
     pub(crate) fn with_source(&self) -> Cmd {
         let mut full = cmd("EVAL");
         full.arg(self.script.text);

@@ -2,7 +2,7 @@
 //! master.
 //!
 //! The `redis` crate's sentinel client is not used: it keeps using the old master after a failover
-//! (redis#1438), and writes to that server when it comes back (measured: 40 writes in 10 s).
+//! (redis#1438), and writes to it again once it has restarted (measured: 40 writes in 10 s).
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,10 +27,12 @@ use crate::background::runtime::boxed;
 use crate::error::LockError;
 use crate::mutex::Mutex;
 
-/// How long to wait for the other sentinels after the first reply.
+/// When looking up the master, how long to wait for the remaining sentinels after the first one has
+/// replied.
 const LATE_VOTE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for the first reply from any sentinel. It must be shorter than the timeout of
-/// `connect`, so that `connect` can report that no sentinel replied.
+/// `LockManager::connect`, so that the user sees that no sentinel replied instead of a generic
+/// timeout.
 const FIRST_VOTE_TIMEOUT: Duration = Duration::from_millis(3_500);
 /// The delay before resubscribing to a sentinel after a subscription breaks.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -67,7 +69,12 @@ impl SentinelLocator {
         Ok(Self(Arc::new(Sentinels {
             service: service.to_owned(),
             sentinels,
-            master: master.ok_or_else(|| crate::backend::invalid("host", "there is no sentinel"))?,
+            master: master.ok_or_else(|| {
+                crate::backend::invalid(
+                    "host",
+                    "the URL lists no sentinel; write for example `redis+sentinel://host:26379/mymaster`",
+                )
+            })?,
             failover_epoch: Arc::new(watch::Sender::new(0)),
             data_loss_epoch,
             current: Mutex::default(),
@@ -107,7 +114,7 @@ impl Sentinels {
             _ if votes.is_empty() => {
                 let last = last.unwrap_or_else(|| no_reply("connecting to", Applied::NotSent));
                 let hint = if is_login_refused(&last) {
-                    "; sentinels have a user and a password of their own, `?sentinel_user=…&sentinel_password=…` in the URL"
+                    "; if the sentinels have their own user and password, add `?sentinel_user=…&sentinel_password=…` to the URL"
                 } else {
                     self.master.scheme_hint(&last)
                 };
@@ -119,7 +126,7 @@ impl Sentinels {
                 })
             }
             _ => Err(BackendError::permanent(format!(
-                "the sentinels {} know no master `{}`",
+                "the sentinels {} know no master named `{}`; check that this name matches `sentinel monitor` in their configuration",
                 self.addresses(),
                 self.service
             ))),
@@ -135,7 +142,8 @@ impl Sentinels {
         addresses.join(", ")
     }
 
-    /// Subscribes to every sentinel. Only the first call has an effect.
+    /// Starts one task per sentinel that listens for its failover messages. Only the first call has
+    /// an effect.
     fn watch_failovers(self: &Arc<Self>) {
         if !self.is_watching.swap(true, Ordering::Relaxed) {
             for sentinel in &self.sentinels {
@@ -149,13 +157,16 @@ impl Sentinels {
         match self.master().await {
             Ok(master) if self.current.lock().as_ref() != Some(&master) => self.record_failover(),
             Ok(_) => {}
-            Err(failure) => tracing::debug!(reason = failure.reason, "the sentinels did not name the master"),
+            Err(failure) => tracing::debug!(
+                reason = failure.reason,
+                "could not get the master's address from the sentinels"
+            ),
         }
     }
 
     fn record_failover(&self) {
-        // Signal the failover first, so that requests that react to `data_loss_epoch` go to the new
-        // master.
+        // Increment `failover_epoch` first, which invalidates the connections to the old master.
+        // The requests that a change of `data_loss_epoch` triggers then go to the new master.
         self.failover_epoch.send_modify(|count| *count += 1);
         self.data_loss_epoch.send_modify(|count| *count += 1);
     }
@@ -198,7 +209,7 @@ impl ServerLocator for SentinelLocator {
             match role.as_deref() {
                 Some("master") => Ok(()),
                 _ => Err(BackendError::transient(format!(
-                    "the sentinels name {} as the master, but it is a replica; a failover is in progress",
+                    "the sentinels report {} as the master, but it is a replica; a failover is in progress",
                     endpoint.address()
                 ))),
             }
@@ -247,9 +258,9 @@ async fn watch_sentinel(sentinel: Sentinel, sentinels: Weak<Sentinels>) {
             {
                 let mut messages = connection.on_message();
                 loop {
-                    // Check the master once before the first message, because a failover may have
-                    // happened before the subscription. A message about another service only causes
-                    // a harmless extra check.
+                    // Look up the master after each message, and also once before the first,
+                    // because a failover may have happened before the subscription. Messages are
+                    // not filtered by service, because an extra lookup is harmless.
                     match sentinels.upgrade() {
                         Some(sentinels) => sentinels.check_master().await,
                         None => return,

@@ -16,8 +16,8 @@ use crate::background::runtime::Deadline;
 pub(crate) enum Topology {
     Single {
         node: ReplicatedServer,
-        /// True once the server has rejected a script with keys in several slots, which shows that
-        /// it is sharded.
+        /// True once the server has rejected a script with keys in several hash slots. That shows
+        /// that the single address hides several shards, for example behind a proxy.
         is_sharded: Arc<AtomicBool>,
     },
     Cluster(Cluster),
@@ -40,8 +40,8 @@ impl Topology {
         matches!(self, Self::Cluster(_))
     }
 
-    /// Returns a connection to the server that owns `key`. In a cluster, the slot may move at any
-    /// time.
+    /// Returns a connection to the server that owns `key`. In a cluster, a request on that
+    /// connection may still be redirected, because the key's slot can move at any time.
     pub(crate) async fn connection(&self, key: &str, deadline: &Deadline) -> BackendResult<Connection> {
         Ok(match self {
             Self::Single { node, .. } => node.connection(deadline).await?,
@@ -113,7 +113,8 @@ impl Topology {
     }
 }
 
-/// Converts the error that a script's keys are on several nodes into `Ok(None)`.
+/// Returns `Ok(None)` if the script did not run because its keys are on several nodes. Other
+/// replies and errors are passed on.
 pub(crate) fn unsplit(reply: Result<Value, CommandError>) -> BackendResult<Option<Value>> {
     match reply {
         Ok(reply) => Ok(Some(reply)),

@@ -30,7 +30,7 @@ pub(crate) fn endpoint(url: &Url, settings: &BackendSettings) -> Result<Endpoint
     if url.fragment().is_some() {
         return Err(invalid(
             "fragment",
-            "`#…` is not supported; to accept any certificate, see `Tls::danger_accept_any_certificate`",
+            "`#…` is not supported, so remove it; instead of `#insecure`, use `Tls::danger_accept_any_certificate`",
         ));
     }
     if settings.credentials.is_some() && (login.username().is_some() || login.password().is_some()) {
@@ -140,12 +140,13 @@ fn without_login() -> RedisConnectionInfo {
 pub(crate) struct Sentinel {
     /// Uses the sentinel's own user and password, if any.
     pub(crate) with_own_login: Endpoint,
-    /// Uses the master's login. `None` if the sentinel has its own password, or if the master has
-    /// no password.
+    /// The fallback, which logs in to the sentinel with the master's user and password. `None` if
+    /// the sentinel has its own password, or if the master has no password.
     pub(crate) with_master_login: Option<Endpoint>,
 }
 
-/// Creates the endpoints for a sentinel and its master, whose address is not known yet.
+/// Creates the endpoints for a sentinel and for its master. The master's endpoint has a placeholder
+/// address, which must be replaced by the one that the sentinels report.
 ///
 /// # Errors
 ///
@@ -197,14 +198,21 @@ fn decoded(part: &'static str, text: &str) -> Result<String, LockError> {
     percent_decode_str(text)
         .decode_utf8()
         .map(Cow::into_owned)
-        .map_err(|_| invalid(part, "it is not UTF-8 after `%…` is decoded; write `%25` for `%`"))
+        .map_err(|_| {
+            invalid(
+                part,
+                "it is not valid UTF-8 after percent-decoding; encode a literal `%` as `%25`",
+            )
+        })
 }
 
-/// Builds the error for an unknown query parameter. The name is hidden if it could be part of a
-/// password that contains a `?`.
+/// Builds the error for an unknown query parameter. If the query contains an `@`, it may really be
+/// the rest of a password with an unescaped `?`, so the error omits the parameter's name.
 fn unknown_parameter(url: &Url, name: &str, known_names: &str) -> LockError {
     let reason = if url.query().is_some_and(|query| query.contains('@')) {
-        format!("it has an unknown name ({known_names}); in a user or a password write `%3F` for `?`")
+        format!(
+            "it has an unknown parameter ({known_names}); if the `?` is part of the user or password, encode it as `%3F`"
+        )
     } else {
         format!("`{name}` is unknown; {known_names}")
     };
@@ -254,8 +262,8 @@ fn to_failure(kind: BackendErrorKind, error: LockError) -> BackendError {
     }
 }
 
-/// Builds the error for an operation that could not connect because the server's address was not
-/// found.
+/// Builds the error for a failed lookup of the server's address. If the sentinels do not know the
+/// service, the error blames the service name in the URL.
 pub(crate) fn explain_missing_server(failure: BackendError) -> BackendError {
     let kind = failure.kind;
     if kind == BackendErrorKind::Permanent && failure.reason.contains("know no master") {
@@ -303,7 +311,7 @@ fn name_url_part(failure: BackendError, endpoint: &Endpoint) -> LockError {
         if failure.reason.contains("permission") {
             return invalid(
                 "database",
-                "the Redis user may not select a database; grant it `+select`, or leave the number out",
+                "the Redis user may not select a database; grant it `+select`, or remove the database number from the URL",
             );
         }
         return invalid(

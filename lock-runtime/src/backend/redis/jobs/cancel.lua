@@ -1,5 +1,7 @@
--- Cancels a job. ARGV: id, flag. If the flag is 1 and the id is unknown, a later enqueue of that id
--- is ignored. Returns 1 (cancelled), 2 (running) or 0 (unknown).
+-- Cancels a job. Returns 1 (cancelled), 2 (running, so not cancelled) or 0 (unknown id).
+--
+-- ARGV[3] is the job's id. ARGV[4] is 1 if the job's enqueue request may still be in flight. An
+-- unknown id is then recorded as cancelled, so that the enqueue is ignored when it arrives.
 local id = ARGV[3]
 local record = read(id)
 if not record then

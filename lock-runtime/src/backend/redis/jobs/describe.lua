@@ -1,4 +1,6 @@
--- Returns {state, time, record, payload} for a job. `text` is its record.
+-- Returns {state, time, record, payload} for the job whose JSON record is `text`. `time` is when
+-- the job is due, when its lease expires, when it died, or when it became unsupported, depending on
+-- `state`.
 local function describe(id, text)
   local record = cjson.decode(text)
   local state, at = 'delayed', record.due

@@ -1,5 +1,5 @@
--- Enqueues a job. ARGV: id, group, payload, delay, attempts, limit. Returns {1}, or {0, number of
--- jobs} if the queue is full.
+-- Enqueues a job. ARGV from 3 on: id, group, payload, delay, maximum attempts, queue size limit.
+-- Returns {1}, or {0, number of jobs} if the queue is full.
 local id, group = ARGV[3], ARGV[4]
 if redis.call('HGET', CALLS, id) or is_remembered('d:' .. id) or is_remembered('c:' .. id) then
   return {1}
@@ -9,8 +9,9 @@ local count =
 if count >= tonumber(ARGV[8]) then
   return {0, count}
 end
--- Fail before storing the job if the server is out of memory (ZADD), or if the user lacks a
--- permission that later scripts need. All commands but the final HSET are no-ops.
+-- Only the final HSET changes anything. The commands before it are no-ops that make the enqueue
+-- fail early if the server is out of memory (the ZADD), or if the Redis user may not run a command
+-- that the other job scripts need.
 local denied = refused('ZADD', RUNNING, 'XX', 0, '') or begin() or refused('ZREM', RUNNING, '')
   or refused('ZRANGEBYSCORE', RUNNING, 1, 0) or refused('ZRANGE', RUNNING, 1, 0)
   or refused('ZCOUNT', RUNNING, 1, 0)

@@ -1,5 +1,6 @@
--- Extends job leases. ARGV: duration, then each job's id and token. Returns 1 (extended) or 0
--- (invalid) for each.
+-- Extends job leases. ARGV from 3 on: the lease duration, then each job's id and lease token.
+-- Returns one number per job: 1 if its lease was extended, or 0 if the token no longer holds the
+-- job.
 local lease = tonumber(ARGV[3])
 local refusal = begin()
 if refusal then

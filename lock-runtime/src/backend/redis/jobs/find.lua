@@ -1,5 +1,5 @@
--- Looks up a job. ARGV: id. Returns {state, time, record, payload}, or 1 (done), 2 (cancelled), 0
--- (unknown).
+-- Looks up the job with the id ARGV[3]. Returns {state, time, record, payload} if the job is still
+-- stored. Otherwise returns 1 (done), 2 (cancelled) or 0 (unknown id).
 local id = ARGV[3]
 local text = redis.call('HGET', CALLS, id)
 if not text then

@@ -1,4 +1,4 @@
--- Leases due jobs to a worker. ARGV, after the two common arguments:
+-- Leases due jobs to a worker. ARGV, after the channel and duration that `lib.lua` reads:
 --   3      job lease duration
 --   4      maximum retry delay
 --   5      owner label
@@ -7,9 +7,11 @@
 --   9      worker id
 --   10     position of the last unsupported job that the worker has checked
 --   11     number of unsupported jobs to return
---   12, 13 how long a job may stay unsupported, and the prefix of its error after that
+--   12     how long a job may stay unsupported before it becomes a dead letter
+--   13     prefix for the error text of such a dead letter
 --   14     how many times a job's lease may expire before its body starts
---   15...  count and ids of jobs marked unsupported that this worker can run, then the lease tokens
+--   15     number of jobs that other workers marked unsupported but this worker can run
+--   16...  the ids of those jobs, then one lease token for each job that may be leased
 --
 -- Returns {leased, upcoming, dead, unsupported, ms until the next job may be ready or -1}. After a
 -- repair (repair.lua), the number of lost jobs follows. The list elements are:
@@ -69,8 +71,8 @@ local function add_leased(id, record)
   }
 end
 
--- If the request is a retry, return the jobs that its tokens already leased. Lease new jobs with
--- the other tokens.
+-- The worker may be resending this request after a lost reply. If a token already holds a job,
+-- return that job again. Only unused tokens may lease new jobs.
 local free_tokens = {}
 for i = TOKENS, #ARGV do
   local id = redis.call('HGET', LEASES, ARGV[i])
@@ -109,12 +111,14 @@ do
   lease_job(id)
 end
 
--- A job that stays unsupported for too long becomes a dead letter, but only after every worker has
--- checked whether it can run the job. A worker that can run it may have been at capacity.
+-- A job that stays unsupported for too long becomes a dead letter, but only after every live worker
+-- has checked whether it can run the job. Otherwise the job could die just because the one worker
+-- that can run it was busy.
 local unsupported = {}
 local oldest = redis.call('ZRANGE', UNSUPPORTED, 0, 0, 'WITHSCORES')[2]
 if oldest then
-  -- Call `remember` before ZADD, because `remember` may remove this worker from WORKERS.
+  -- Record that this worker is alive, and which jobs it has checked. Keep this order: `remember`
+  -- also purges expired workers from WORKERS, which could undo the ZADD.
   remember('w:' .. worker_id, WORKER_MEMORY)
   redis.call('ZADD', WORKERS, last_checked, worker_id)
   local over = (now_exactly - max_unsupported) * 1000

@@ -26,30 +26,31 @@
 -- end of that job. ARGV[2] is how many ms an ended job stays in `ended`. Times are ms since 1970.
 -- cjson writes numbers of up to 14 digits exactly.
 --
--- Each script reads first and then writes all or nothing: only its first write can fail, and the
--- script returns that error. That write uses redis.pcall, because redis.call loses the error code
--- before Redis 7.0.
+-- A script applies either all of its writes or none. It reads first, and only its first write can
+-- fail, in which case the script returns that error.
 local CALLS, PAYLOADS, GROUPS, NEXTS, PENDING = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local HEADS, RUNNING, LEASES, DEAD, ENDED = KEYS[6], KEYS[7], KEYS[8], KEYS[9], KEYS[10]
 local UNSUPPORTED, WORKERS = KEYS[11], KEYS[12]
 local CHANNEL, ENDED_MEMORY = ARGV[1], tonumber(ARGV[2])
 -- How many ms the result of a job lease is kept after the lease ends, to answer retried requests.
 local LEASE_MEMORY = 60000
--- A reply stops growing once its payloads reach this size.
+-- A script adds no more jobs to its reply once their payloads total this many bytes.
 local MAX_REPLY_BYTES = 8 * 1024 * 1024
 
 local clock = redis.call('TIME')
 local now_exactly = clock[1] * 1000 + clock[2] / 1000
 local now = math.floor(now_exactly)
 
--- Runs a command and returns its error, if any. Use it for the first write of a script.
+-- Runs a command and returns its error, if any. Use it for the first write of a script: before
+-- Redis 7.0, redis.call would lose the error code.
 local function refused(...)
   local reply = redis.pcall(...)
   return type(reply) == 'table' and reply.err and reply
 end
 
--- Makes a no-op first write and returns its error, if any. Redis then accepts the script's other
--- writes even when it is out of memory. Only `enqueue.lua` may fail for lack of memory.
+-- Makes a write that changes nothing, and returns its error, if any. Redis checks its memory limit
+-- only until a script's first write, so the writes after this one succeed even on a full server.
+-- Only adding a job (`enqueue.lua`) should fail there.
 local function begin()
   return refused('HDEL', LEASES, '')
 end
@@ -72,7 +73,7 @@ local function notify_end(id)
   redis.pcall('PUBLISH', CHANNEL .. ':' .. id, '')
 end
 
--- Adds a job to the end of its group. Returns true if it is the first.
+-- Adds a job to the end of its group. Returns true if the group was empty.
 local function append(id, record)
   local last = redis.call('HGET', GROUPS, record.group)
   redis.call('HSET', GROUPS, record.group, id)
@@ -83,7 +84,7 @@ local function append(id, record)
   return not last
 end
 
--- Removes a job from its group. Returns the id of the next one.
+-- Removes a job from its group. Returns the id of the job that followed it, if any.
 local function unlink(id, record, is_first)
   local previous = not is_first and record.previous
   local after = redis.call('HGET', NEXTS, id)
@@ -110,8 +111,8 @@ local function is_remembered(member)
   return over and tonumber(over) > now
 end
 
--- Adds `member` to ENDED for `span` ms. Also deletes up to 16 expired entries, so that cleanup
--- outpaces insertion.
+-- Adds `member` to ENDED for `span` ms. Also deletes up to 16 expired entries, so that they do not
+-- accumulate.
 local function remember(member, span)
   local over = redis.call('ZRANGEBYSCORE', ENDED, '-inf', now, 'LIMIT', 0, 16)
   for _, old in ipairs(over) do
@@ -134,8 +135,9 @@ local function wait(id, record, is_first)
   end
 end
 
--- Ends a job lease and stores its result under the token. A retried request then gets the same
--- reply, and a delayed request cannot lease another job with that token.
+-- Ends a job lease, and stores its result (`how`) under the lease token for a while. If the worker
+-- resends its result, it gets the same reply. If the request that leased the job arrives again, it
+-- cannot lease another job with that token.
 local function end_lease(id, record, how)
   redis.call('ZREM', RUNNING, id)
   redis.call('HSET', LEASES, record.token, '=' .. how)
@@ -145,10 +147,6 @@ end
 
 -- Removes a job from the sorted sets and its group. Returns true if the group's next job may now be
 -- leasable.
---
--- If the next job waits for its lock, make it leasable now: the lock was probably just released.
--- Also restart that job's delay, so that it is leased before it is due. Its worker then tries the
--- lock without waiting.
 local function leave(id, record, how)
   if record.cause then
     redis.call('ZREM', DEAD, id)
@@ -167,6 +165,9 @@ local function leave(id, record, how)
   local next_record = read(after)
   local at = next_record.due
   if next_record.for_lock == 1 then
+    -- The next job waits for the lock, which was probably just released, so let a worker lease it
+    -- now. Also move its due time into the future: for a job that is not due yet, the worker tries
+    -- the lock once instead of waiting for it.
     next_record.due = math.max(next_record.due, now + next_record.delay)
     redis.call('ZADD', PENDING, next_record.due, after)
     at = now
@@ -177,8 +178,8 @@ local function leave(id, record, how)
   return true
 end
 
--- Ends a job. `kind` is 'd:' if the job is done, or 'c:' if it was cancelled. Returns the same as
--- `leave`.
+-- Deletes a job and announces its end. `kind` is 'd:' if the job is done, or 'c:' if it was
+-- cancelled. Returns true if the group's next job may now be leasable.
 local function finish(id, record, kind, how)
   local has_due = leave(id, record, how)
   redis.call('HDEL', CALLS, id)
@@ -195,7 +196,7 @@ local function add_dead(id, record, time)
   redis.call('ZADD', DEAD, record.died, id)
 end
 
--- Makes a job a dead letter. Returns the same as `leave`.
+-- Moves a job to the dead letters. Returns true if the group's next job may now be leasable.
 local function dead_letter(id, record, cause, error, how)
   local has_due = leave(id, record, how)
   record.cause, record.error, record.unsupported = cause, error, nil

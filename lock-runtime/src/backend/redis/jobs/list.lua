@@ -1,5 +1,5 @@
--- Lists jobs. ARGV: state, offset, limit. Returns {id, time, record, payload} for each. Selects by
--- rank, so all pages cost the same.
+-- Lists jobs. ARGV: state, offset, limit. Returns {id, time, record, payload} for each. Jobs are
+-- selected by their rank in a sorted set, so a large offset does not slow the script down.
 local state, offset, limit = ARGV[3], tonumber(ARGV[4]), tonumber(ARGV[5])
 local key, from, to = PENDING, offset, offset + limit - 1
 local is_backwards = false

@@ -4,7 +4,8 @@
 -- and counts the jobs on the way. A script blocks the server, so one call walks at most MAX_WALKED
 -- jobs, and then returns {count, cursor}. The client passes both to the next call.
 --
--- At the first job, returns {count, jobs}. Each job is {id, the result of `describe`}.
+-- Once the walk reaches the first job, the script returns {count, jobs}. Each job is {id, the
+-- result of `describe`}.
 local group, limit, id, count = ARGV[3], tonumber(ARGV[4]), ARGV[5], tonumber(ARGV[6])
 local MAX_WALKED = 2000
 

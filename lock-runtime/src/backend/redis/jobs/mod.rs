@@ -50,9 +50,11 @@ const KEYS: [&str; 12] = [
     "unsupported",
     "workers",
 ];
-/// The largest integer up to which Lua numbers are exact.
+/// Caps the numbers that are passed to scripts, because Lua cannot represent larger integers
+/// exactly.
 const MAX_COUNT: u64 = 1 << 53;
-/// Caps durations at 100 years, so that timestamps fit in the 14 digits that cjson writes exactly.
+/// Caps durations at 100 years, so that timestamps have at most 14 digits. Redis's JSON encoder
+/// (cjson) rounds longer numbers.
 const MAX_DURATION_MS: u64 = 100 * 365 * 24 * 60 * 60 * 1_000;
 /// These limit the number of jobs in one script call, because a script blocks the server.
 const MAX_LISTED: u32 = 1_000;
@@ -146,8 +148,8 @@ impl JobStore for RedisJobStore {
                 Some(reply) if reply::repair_status(&reply).is_some() => self.run(&script, deadline.left()).await?,
                 Some(reply) => reply,
                 // The script cannot run while the slot is migrating, so read the one key that it
-                // needs directly. This lets calls that need not be enqueued run during the
-                // migration.
+                // needs directly. An annotated call whose lock has no unfinished jobs can then
+                // still run during the migration.
                 None => {
                     self.servers
                         .run_command(groups, redis::cmd("HGET").arg((groups, group)), &deadline)

@@ -3,13 +3,14 @@
 -- keys. A job that lost its record or its payload becomes a dead letter.
 --
 -- A script blocks the server, so each step visits only STEP entries. The operation that detects the
--- damage runs the first step, and a single client runs the rest. If every concurrent caller ran a
--- step, they would block lock requests for seconds.
+-- damage runs the first step. After that, only one client runs steps: if all clients did, lock
+-- requests would be blocked for seconds.
 local STEP = 1000
 -- Another client takes over if the repairing client runs no step for this many ms.
 local TAKEOVER = 1000
 
--- The LEASES field that counts the jobs lost to eviction, until a worker reads the count.
+-- The LEASES field that counts the jobs lost to eviction. `lease.lua` reports the count to a worker
+-- and resets it.
 local LOST = 'lost'
 -- The LEASES field that holds the progress of a repair.
 local PROGRESS = 'repair'
@@ -36,8 +37,8 @@ local function is_damaged()
     or nexts ~= unfinished - groups or (running > 0 and size('HLEN', LEASES) == 0)
 end
 
--- Returns the total number of entries in all keys. If this number changes between two repair steps,
--- another key was evicted.
+-- Returns the total number of entries in all keys. Nothing else writes during a repair, so if the
+-- total changes between two steps, another key was evicted and the repair must restart.
 local function total_size()
   local total = 0
   for _, key in ipairs(KEYS) do
@@ -47,8 +48,8 @@ local function total_size()
 end
 
 -- Returns the phases of a repair. Each phase scans a key and calls `visit` for every entry (a field
--- and its value, or a member and its score). `visit` must be idempotent, and may return the
--- arguments for a follow-up call.
+-- and its value, or a member and its score). `visit` must be idempotent, and may return a list of
+-- arguments with which it is called again.
 local function phases(progress)
   -- Returns a job's record. If the record was evicted, creates a dead letter in its place. The dead
   -- letter is small, to avoid more evictions.
@@ -83,8 +84,9 @@ local function phases(progress)
     end
   end
 
-  -- Restores the group and time of death of evicted jobs, starting at the group's last job. Earlier
-  -- jobs get earlier times, so that requeuing them keeps their order.
+  -- Restores the group and the time of death of jobs whose records were evicted, one job per call,
+  -- from the group's last job backwards. A job dies `behind` microseconds before the last one, so
+  -- that retrying the dead letters keeps their original order.
   local function bury_group(group, id, behind)
     local record = record_of(id)
     if record.cause then
@@ -198,10 +200,12 @@ local function repair_step(progress)
   return false
 end
 
--- Runs one repair step if the queue is damaged and no other client is repairing it. Ordinary
--- operations pass no `client`. Returns nil if the queue is intact. Otherwise returns the script's
--- reply: an error, REPAIRING if this client should continue, or BUSY if the repair is left to
--- another request.
+-- Runs one repair step if the queue is damaged and no other client is repairing it. `client` is the
+-- id of the repairing client. It is nil for the check that precedes every ordinary operation, which
+-- may start a repair but never continues one.
+--
+-- Returns nil if the queue is intact. Otherwise returns the script's reply: an error, REPAIRING (a
+-- step ran, and more are needed) or BUSY (no step ran).
 local function repair(client)
   local progress = redis.pcall('HGET', LEASES, PROGRESS)
   progress = type(progress) == 'string' and cjson.decode(progress)

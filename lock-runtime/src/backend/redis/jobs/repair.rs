@@ -13,10 +13,11 @@ use crate::backend::redis::client::topology::Topology;
 use crate::backend::{BackendError, BackendResult};
 use crate::background::runtime::{BackgroundRuntime, Deadline};
 
-/// How many repair script calls are pipelined, to hide network latency. A lock request waits behind
-/// at most this many.
+/// How many repair script calls are pipelined, to hide network latency. The number is small,
+/// because lock requests on the same connection must wait for these calls.
 const STEPS_PER_ROUND_TRIP: usize = 4;
-/// The timeout for repair script calls. It is short, so that callers have time left to reconnect.
+/// The timeout for repair script calls. It is short, so that if the connection is dead, the
+/// operations that wait for the repair still have time to retry on a new one.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to poll while another client is repairing.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -26,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) enum RepairStatus {
     /// The script repaired part of the queue.
     Advanced,
-    /// The script did nothing, and leaves the repair to another request.
+    /// The script did nothing, because a repair that another request started is in progress.
     Busy,
 }
 
@@ -34,9 +35,11 @@ pub(super) enum RepairStatus {
 /// the callers time out.
 pub(super) struct Repair {
     /// Identifies this store to the server, which lets one client repair at a time. All repair
-    /// tasks of the store use this id, so a new task can resume at once.
+    /// tasks of the store use this id, so a new task can continue its predecessor's repair without
+    /// waiting for a timeout.
     client: Uuid,
-    /// The repair task's non-retryable error, if any. The task holds this mutex while it runs.
+    /// The repair task's non-retryable error, if any. The task holds this mutex while it runs, so
+    /// callers wait for the repair by locking it.
     failure: Arc<Mutex<Option<BackendError>>>,
 }
 
@@ -70,7 +73,7 @@ impl Repair {
             Ok(failure) => failure.as_ref().map_or(Ok(()), |failure| Err(failure.without_source())),
             Err(_) => Err(BackendError::transient(
                 "Redis has evicted part of the job queue, and the repair is still running; retry later, and set \
-                 `maxmemory-policy noeviction`",
+                 `maxmemory-policy noeviction` on the server to prevent evictions",
             )),
         }
     }

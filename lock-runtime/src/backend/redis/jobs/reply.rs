@@ -21,7 +21,9 @@ pub(super) fn unexpected(script: &str) -> BackendError {
     BackendError::new(
         BackendErrorKind::Permanent,
         Applied::Unknown,
-        format!("the server sent an unexpected reply to the script `{script}`"),
+        format!(
+            "the server sent an unexpected reply to the script `{script}` of the job queue; check whether another program writes to the queue's Redis keys"
+        ),
     )
 }
 
@@ -142,7 +144,8 @@ pub(super) fn found(reply: &Value, id: Uuid) -> Option<FindReply> {
     }
 }
 
-/// Parses the jobs of a group, or the cursor and the count for the next call of the script.
+/// Parses the reply of `list_group.lua`. `Break` has the group's jobs. `Continue` means that the
+/// script must be called again, and has the cursor and the count to pass to it.
 #[cfg(feature = "cli-core")]
 pub(super) fn group(reply: &Value) -> Option<ControlFlow<GroupPage, (String, u64)>> {
     let [count, rest] = array(reply)? else {
@@ -213,7 +216,7 @@ fn state(name: &str) -> Option<JobState> {
     .find(|state| self::state_name(*state) == name)
 }
 
-/// Parses a job. `record` is JSON, and the payload is stored separately.
+/// Builds a `JobRecord` from a job's stored JSON (`record`) and its payload.
 fn record(id: Uuid, state: JobState, at: &Value, record: &Value, payload: &Value) -> Option<JobRecord> {
     let Value::BulkString(record) = record else {
         return None;

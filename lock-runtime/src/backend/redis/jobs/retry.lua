@@ -1,6 +1,7 @@
 -- Requeues a dead job. ARGV: id, request id. Returns 1 if it was dead, else 0.
 local id, request = ARGV[3], 's:' .. ARGV[4]
--- Ignore a resent request, even if the job has died again since.
+-- If this request was already applied, only repeat the reply. Otherwise a job that has died again
+-- since would be requeued twice.
 if is_remembered(request) then
   return 1
 end

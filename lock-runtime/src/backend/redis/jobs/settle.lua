@@ -12,13 +12,15 @@ if result == 'done' then
     return is_remembered('d:' .. id) and 1 or 0
   end
 elseif not record or record.token ~= token then
-  -- A retried request gets the same reply.
+  -- This job lease has already ended. If an earlier copy of this request ended it, repeat that
+  -- reply.
   local ended = redis.call('HGET', LEASES, token)
   if ended == '=exhausted' and result == 'retry' then
     return 2
   end
   if ended == '=expired' and result == 'postponed' and record and not record.cause then
-    -- Undo the attempt that was counted when the lease expired: the body never started.
+    -- The expiry of the job lease was counted as a failed attempt. The worker now reports that the
+    -- body never started, so undo that count.
     local refusal = begin()
     if refusal then
       return refusal
@@ -46,7 +48,8 @@ elseif result == 'unsupported' then
   end_lease(id, record, 'unsupported')
   record.unsupported, record.error = ARGV[7], ARGV[8]
   write(id, record)
-  -- Choose a score above all those in UNSUPPORTED and WORKERS, even if the clock was set back.
+  -- Workers check unsupported jobs in order of position. Choose a position above those of all other
+  -- jobs and all workers, even if the clock was set back, so that no worker skips this job.
   local position = clock[1] * 1000000 + clock[2]
   for _, key in ipairs({UNSUPPORTED, WORKERS}) do
     local last = redis.call('ZRANGE', key, -1, -1, 'WITHSCORES')[2]

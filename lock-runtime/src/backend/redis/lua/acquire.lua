@@ -2,8 +2,8 @@
 -- value} if the lock has another holder. If the fencing token stream is on another cluster node,
 -- the caller omits `stream`, and the returned token is -1.
 --
--- On an error, all writes are undone. The error is caught and returned, because servers before 7.0
--- would otherwise drop its code.
+-- On an error, all writes are undone. Errors are returned instead of raised, because Redis before
+-- 7.0 drops the error code of a raised error.
 local lock, stream = KEYS[1], KEYS[2]
 local value, ttl_ms, fences = ARGV[1], ARGV[2], ARGV[3]
 
@@ -31,8 +31,9 @@ if refused then
   return refused
 end
 if not set then
-  -- The claim already holds the lock, so restart its ttl. Write the lock again, because a later
-  -- WAIT for replicas covers only this connection's writes.
+  -- This is a resent request: the claim already holds the lock, so restart its ttl. Use SET, so
+  -- that a following WAIT confirms that the replicas have the lock. WAIT covers only writes on this
+  -- connection, and the first request may have used another.
   redis.call('SET', lock, held or value, 'PX', ttl_ms)
 end
 return fence

@@ -1,5 +1,6 @@
--- Acquires an exclusive lock. If it is held, the claim joins the wait queue or keeps its position.
--- If it is free, the first waiter with a valid entry gets it. Returns the same as acquire.lua.
+-- Acquires an exclusive lock. If the lock is held, the claim joins the wait queue or keeps its
+-- position there. If the lock is free but has waiters, it goes to the first waiter whose entry has
+-- not expired. Returns the same as acquire.lua.
 local lock = {name = KEYS[1], stream = KEYS[2], queue = KEYS[3], holders = KEYS[4]}
 local value, ttl_ms, fences, waited_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 local waiter = {
@@ -14,16 +15,16 @@ if type(held) == 'table' then
   return held
 end
 local is_free, may_be_queued = not held, true
--- Check for a waiter without writing, because Redis stops enforcing its memory limit after a
--- script's first write.
+-- Check for waiters with a read-only command. Redis stops enforcing its memory limit after a
+-- script's first write, and a full server should reject the SET of a new lock below.
 if is_free and type(redis.pcall('LINDEX', lock.queue, '0')) == 'string' then
   held, gap_ms = queues.grant_next(lock)
   may_be_queued = not queues.is_own(held)
 end
 if not (held or gap_ms) or queues.is_own(held) then
   if not is_free then
-    -- The claim already holds the lock. Run PEXPIRE first, so that a server that is out of memory
-    -- accepts the SET below.
+    -- The claim already holds the lock. A server that is out of memory accepts SET only after
+    -- another write in the same script, so run PEXPIRE first.
     redis.call('PEXPIRE', lock.name, ttl_ms)
   end
   local done = redis.pcall('SET', lock.name, value, 'PX', ttl_ms)

@@ -11,8 +11,8 @@
 -- Several non-waiting claims can be merged into one call. ARGV is then `merged`, followed by each
 -- claim's key count and arguments, and the reply is an array with a reply or error per claim.
 
--- Merged claims use the same server time and, on the fast path, the same fencing token. That is
--- safe because they request different locks.
+-- Caches the server time and a fencing token for the claims of a merged call. Claims share the
+-- token only if their locks are unused, so two holders of the same lock never get the same token.
 local time, unused_fence
 
 -- Fast path: the locks have no holders and no waiters.
@@ -66,12 +66,13 @@ end
 local function take_or_wait(keys, args, mode, now)
   local stream, permits = keys[2], mode and tonumber(mode)
   local value, ttl_ms, fences, waited_ms = unpack(args, 1, 4)
-  -- Only a waiting claim has these arguments. They are followed by one channel per lock, which
-  -- announces releases to subscribers that are not in the wait queue.
+  -- Only a waiting claim has these arguments.
   local waiter = args[5] and {
     keep_ms = args[5], valid_ms = args[6], channel = args[7], request_number = args[8],
     calls = args[9], fences = 0
   }
+  -- From this index on, `args` has one channel per lock. It announces releases to subscribers that
+  -- are not in the wait queue.
   local FIRST_CHANNEL = 10
   local queues = wait_queues(value, now)
   local locks = {}
@@ -81,7 +82,8 @@ local function take_or_wait(keys, args, mode, now)
     }
   end
   local is_repeated = waiter and waiter.request_number ~= '1'
-  -- A claim that has not waited yet goes last, even if the server's clock was set back.
+  -- A claim that has not waited yet goes to the end of the wait queue without comparing times.
+  -- Otherwise it could overtake waiters after the server's clock was set back.
   local has_waited = waited_ms ~= '0' or is_repeated
   -- The time at which the claim started waiting for any of its locks. All wait queues sort claims
   -- by this time, so that multi-lock claims cannot deadlock.
@@ -91,9 +93,9 @@ local function take_or_wait(keys, args, mode, now)
     since = math.min(since, text and queues.parse(text).since or since)
   end
 
-  -- Returns the lock's value, false if it is free, or an error table. A lock that became free
-  -- without a release is first granted to the first waiter. The exception is a waiter that must
-  -- send its own acquire.
+  -- Returns the lock's value, false if it is free, or an error table. If the lock has no holder but
+  -- has waiters (for example, it expired), it is first granted to the first waiter. It stays free
+  -- if that waiter is this claim, or must send its own acquire (`fences` is 0).
   local function read_lock(lock)
     local held = redis.pcall('GET', lock.name)
     if held and not (type(held) == 'string' and queues.is_reserved(held)) then
@@ -193,8 +195,9 @@ local function take_or_wait(keys, args, mode, now)
   -- `draw_fences` has already made a write, so Redis accepts further writes even when it is out of
   -- memory.
   for _, lock in ipairs(locks) do
-    -- If the lock has no holders, replace its value. Otherwise a concurrent release in
-    -- migrating_holders.rs could still match the old value and delete the lock.
+    -- If the lock has no holders, overwrite its value. During a slot migration, the previous holder
+    -- releases in several steps (migrating_holders.rs), and its last step deletes the lock if it
+    -- still has the old value.
     local is_new = not mode or lock.has_holders == false
     if is_new then
       redis.call('DEL', lock.holders)
@@ -226,7 +229,8 @@ end
 
 local function acquire(keys, args)
   local value, ttl_ms, fences = args[1], args[2], args[3]
-  -- Check the suffix first, because `mode_of` is as slow as a Redis command.
+  -- Recognize readers by their suffix, because the pattern match in `mode_of` is as slow as a Redis
+  -- command.
   local mode = string.sub(value, -7) == '\tshared' and 'shared' or mode_of(value)
   local is_unused = true
   for i = 1, #keys, 4 do
@@ -235,7 +239,8 @@ local function acquire(keys, args)
   if is_unused then
     return take_unused(keys, value, ttl_ms, fences, mode)
   end
-  -- Clear the cached fencing token, so that the next claim's token exceeds any issued below.
+  -- Clear the cached fencing token. This claim may draw a newer one, and the next merged claim must
+  -- not get an older token.
   time, unused_fence = server_ms(), nil
   return mode == 'shared' and #keys == 4 and join_readers(keys, value, ttl_ms, fences, time)
     or take_or_wait(keys, args, mode, time)
@@ -248,7 +253,8 @@ local replies, last_key = {}, 0
 for i = 2, #ARGV, 5 do
   local keys = {unpack(KEYS, last_key + 1, last_key + ARGV[i])}
   last_key = last_key + #keys
-  -- One claim's error must not fail the others. Since Redis 7.0, the error may be a table.
+  -- Catch errors, so that one claim does not fail the others. Redis 7.0 and later may raise an
+  -- error table, which is already a valid reply; a string must be wrapped in one.
   local has_ended, reply = pcall(acquire, keys, {unpack(ARGV, i + 1, i + 4)})
   replies[#replies + 1] = (has_ended or type(reply) == 'table') and reply or {err = tostring(reply)}
 end

@@ -6,10 +6,10 @@
 -- another holder.
 --
 -- A proposal must exceed the counter. It must also be at most 10 ms ahead of the server's time, or
--- at most 1000 above the counter. Because of this limit, a server that loses its counter can
--- restart it from the clock.
+-- at most 1000 above the counter. These limits keep tokens close to the clock, so a server that has
+-- lost its counter can restart it at its current time plus 10 ms.
 --
--- On an error, all writes are undone (see acquire.lua).
+-- If a command fails, a lock that this call has just set is deleted again.
 local set = redis.pcall('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
 if not set or set.err then
   local held = redis.pcall('GET', KEYS[1])

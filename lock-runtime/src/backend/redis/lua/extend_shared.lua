@@ -1,6 +1,6 @@
 -- Extends a lock with several holders without touching its holder set, which may be on another node
--- (migrating_holders.rs). KEYS: lock. ARGV: minimum remaining ttl in ms. Returns the same as
--- renew.lua.
+-- during a slot migration. KEYS: lock. ARGV: minimum remaining ttl in ms. Returns '1' (extended),
+-- '0' (missing) or '2' (the key holds something else, such as an exclusive lock).
 local lock, ms = KEYS[1], ARGV[1]
 local held = redis.pcall('GET', lock)
 if type(held) ~= 'string' or not mode_of(held) then

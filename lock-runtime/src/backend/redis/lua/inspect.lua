@@ -34,7 +34,8 @@ local reply = {oldest_holder(held, holders, now), redis.call('PTTL', lock), coun
 for i = 1, #positions do
   local valid_until, calls, claim =
     string.match(positions[i], '^(%d+) %d+ %d+ %d+ (%d+) .-:granted:%S+ %d+ (.*)$')
-  -- Skip expired entries, and placeholders with no waiting calls.
+  -- Skip expired entries, and the placeholder entries that keep the lock free for polling clients
+  -- (their `calls` is 0).
   if valid_until and tonumber(valid_until) >= now and calls ~= '0' then
     reply[#reply + 1] = calls
     reply[#reply + 1] = claim

@@ -1,4 +1,5 @@
--- Marks a lock, so that its release is published. Returns 0 if the lock is free, else 1.
+-- Appends the waiter's mark to a lock's value, so that the holder releases it with a script, which
+-- publishes the release. Returns 0 if the lock is free, else 1.
 local name = KEYS[1]
 
 local held = redis.pcall('GET', name)

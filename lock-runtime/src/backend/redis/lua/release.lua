@@ -1,5 +1,6 @@
 -- Releases an exclusive lock and grants it to the first waiter, or removes the claim's wait queue
--- entry. `next_gap` is optional (see `open_gap_if_due`). `stay_ms` delays the release. Subscribers
+-- entry. If the key `next_gap` is given, the lock is occasionally left free for polling clients
+-- instead. If `stay_ms` is not 0, the lock stays held for that long (`hold_at_least`). Subscribers
 -- that are not in the wait queue are notified on `channel`.
 --
 -- Returns 1 (released), 0 (missing) or 2 (held by another claim).
@@ -7,7 +8,8 @@ local name, stream, queue, next_gap = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local value, stay_ms, channel = ARGV[1], ARGV[2], ARGV[3]
 
 local held = redis.pcall('GET', name)
--- Fast path: no waiters, or no permission for the wait queue (waiters then use their timers).
+-- Fast path: the wait queue is empty, or this Redis user may not read it. Waiters that are missed
+-- this way retry on their own timers.
 if is_held_by(held, value) and stay_ms == '0'
   and type(redis.pcall('LINDEX', queue, '0')) ~= 'string'
 then

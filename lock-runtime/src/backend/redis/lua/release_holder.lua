@@ -20,7 +20,8 @@ local function release(index)
     and (has_no_waiters or not redis.pcall('LINDEX', queue, '0'))
   then
     local last = redis.pcall('ZREVRANGE', holders, '0', '1')
-    -- Fast paths: the claim is the only holder, or another holder's lease ends later.
+    -- Two fast paths. If the claim is the only holder, delete the lock. If another holder's lease
+    -- ends later, the lock's ttl stays the same, so only remove the claim from the holder set.
     if held == value and last[1] == value and not last[2] then
       unused[#unused + 1], unused[#unused + 2] = name, holders
       redis.pcall('PUBLISH', channel, '')
@@ -43,7 +44,8 @@ if #queues == 1 then
   replies = release(1)
 else
   for index = 1, #queues do
-    -- One lock's error must not fail the others. Since Redis 7.0, the error may be a table.
+    -- Catch errors, so that one lock does not fail the others. Redis 7.0 and later may raise an
+    -- error table, which is already a valid reply; a string must be wrapped in one.
     local has_ended, reply = pcall(release, index)
     replies[index] = (has_ended or type(reply) == 'table') and reply or {err = tostring(reply)}
   end

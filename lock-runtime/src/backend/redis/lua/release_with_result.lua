@@ -1,6 +1,6 @@
 -- Caches a call's result for `result_ms`, then releases like release.lua. `is_contended` is 1 if
--- there may be waiters even though the lock has no mark. Returns 1 if this or an earlier request
--- cached the result, or 0 if the lock was lost first.
+-- the wait queue must be checked even though no waiter has marked the lock's value. Returns 1 if
+-- this or an earlier request cached the result, or 0 if the lock was lost first.
 local name, stream, queue, result = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local value, stay_ms, channel, record, result_ms, is_contended =
   ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5], ARGV[6]

@@ -1,5 +1,6 @@
 -- Renews locks that have several holders. KEYS, per claim: lock, holder set. ARGV: the claims'
--- values, then their ttls in ms. Returns the same as renew.lua.
+-- values, then their ttls in ms. Returns one digit per claim: 1 (extended), 0 (missing) or 2 (held
+-- by another claim).
 local now = server_ms()
 local replies = {}
 for i = 1, #ARGV / 2 do
@@ -8,7 +9,8 @@ for i = 1, #ARGV / 2 do
   local is_together = type(held) == 'string' and mode_of(held)
   local valid_until = is_together and redis.pcall('ZSCORE', holders, value)
   if type(valid_until) == 'string' and tonumber(valid_until) > now then
-    -- PEXPIRE comes first, so that a server that is out of memory accepts ZADD.
+    -- A server that is out of memory accepts ZADD only after another write in the same script, so
+    -- run PEXPIRE first.
     redis.call('PEXPIRE', holders, ttl)
     redis.call('ZADD', holders, now + ttl, value)
     end_with_last(lock, holders, now)

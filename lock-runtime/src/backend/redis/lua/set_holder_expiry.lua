@@ -1,13 +1,14 @@
--- Sets one holder's expiry without touching the lock, which may be on another node
--- (migrating_holders.rs).
+-- Sets one holder's expiry without touching the lock, which may be on another node during a slot
+-- migration.
 --
--- KEYS: holder set (see lib/holders.lua). ARGV: value, ttl in ms (0 removes the holder). Returns {1
--- if the claim was a holder or else 0, ms until the last holder expires or 0}.
+-- KEYS: holder set (see lib/holders.lua). ARGV: value, ttl in ms (0 removes the holder). Returns
+-- {found, left}. `found` is 1 if the claim was a holder, else 0. `left` is the ms until the last
+-- holder expires, or 0 if none remains.
 local holders, value, ms = KEYS[1], ARGV[1], tonumber(ARGV[2])
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
--- Match by owner token, because a cancelled claim may be stored with the value from an earlier
--- request.
+-- Compare only the owner token, the value's first word. The rest of the value changes per request,
+-- so the set may have an older value of this claim.
 local token, own, last = string.match(value, '^%S*'), {}, now
 local live = redis.call('ZRANGEBYSCORE', holders, now + 1, '+inf', 'WITHSCORES')
 for i = 1, #live, 2 do
@@ -23,7 +24,8 @@ if last == now then
   redis.call('DEL', holders)
   return {math.min(#own, 1), 0}
 end
--- Run PEXPIRE first, so that a server that is out of memory accepts ZADD.
+-- A server that is out of memory accepts ZADD only after another write in the same script, so run
+-- PEXPIRE first.
 redis.call('PEXPIRE', holders, last - now)
 for _, holder in ipairs(own) do
   if ms > 0 then

@@ -135,10 +135,12 @@ impl QuorumServers {
         Ok(Acquired::granted(Fences::one(fence)))
     }
 
-    /// Returns the claim's fencing token, and whether it is ready to use. If it is not ready,
-    /// `raise_fence` must store it first. It is ready if a majority accepted `proposal` within
-    /// [`vote_timeout`] (`is_in_time`). The time limit exists because the claim may lose its
-    /// majority later.
+    /// Returns the claim's fencing token, and true if a majority of the servers already stores it.
+    /// If false, the caller must store it with `raise_fence`.
+    ///
+    /// `proposal` is used only if a majority accepted it within [`vote_timeout`] (`is_in_time`).
+    /// After a slower vote, the claim may already have lost the lock on some servers; `raise_fence`
+    /// detects that.
     fn fence(&self, grants: &GrantedVotes, proposal: u64, is_in_time: bool) -> (Fence, bool) {
         self.observe_votes(grants);
         if grants.is_counted && is_in_time {
@@ -185,11 +187,13 @@ fn above(fence: Fence) -> Fence {
 }
 
 fn late_vote() -> BackendError {
-    BackendError::unknown("a server timed out; it hangs, is overloaded, or the network is down")
+    BackendError::unknown("a Redlock server did not vote in time; it hangs, is overloaded, or the network is down")
 }
 
 fn lock_lost() -> BackendError {
-    BackendError::unknown("a server does not have the lock for this claim")
+    BackendError::unknown(
+        "a Redlock server did not grant the lock to this caller, or has lost it since; retry the acquire",
+    )
 }
 
 /// Returns the error for a vote in which no claim won a majority. The caller retries after a random
@@ -198,7 +202,7 @@ fn split_vote() -> BackendError {
     BackendError::new(
         BackendErrorKind::Split,
         Applied::Unknown,
-        "the votes of the Redlock servers were split between several callers; retry the acquire",
+        "several callers requested the lock at the same time, and none got it on a majority of the Redlock servers; retry the acquire",
     )
 }
 

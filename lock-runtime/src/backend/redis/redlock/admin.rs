@@ -1,4 +1,5 @@
-//! Inspects, lists and force-releases the locks that a majority holds.
+//! Inspects, lists and force-releases Redlock locks. A lock counts as held if a majority of the
+//! servers stores it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,14 +76,15 @@ impl Admin for RedlockBackend {
     }
 }
 
-/// Merges the lock names that each server lists. The stream ends as soon as every possible majority
-/// includes a server whose scan has finished. This ensures that no held lock is missed.
+/// Merges the servers' scans into one stream of lock names. The stream does not wait for all
+/// servers: a held lock is stored on a majority, so with five servers, any three complete scans
+/// include every held lock.
 fn merged(
     servers: &QuorumServers,
     scans: Vec<BoxStream<'static, BackendResult<Vec<String>>>>,
 ) -> BoxStream<'static, BackendResult<Vec<String>>> {
     let scans = scans.into_iter().map(|scan| {
-        // An empty page marks the end of a server's scan.
+        // Drop empty pages, so that one empty page can be appended to mark the end of the scan.
         let end = stream::iter([Ok(Vec::new())]);
         scan.try_filter(|page| ready(!page.is_empty())).chain(end)
     });
@@ -91,13 +93,14 @@ fn merged(
     let names = stream::select_all(scans).filter_map(move |page| {
         ended += usize::from(matches!(&page, Ok(names) if names.is_empty()));
         ready(match page {
+            // Enough scans are complete, so end the stream. `ended` also counts failed scans, which
+            // is why `failures.len()` is added.
             Ok(_) if ended > count - quorum + failures.len() => Some(None),
             Ok(names) => Some(Some(Ok(names))),
-            // A failed scan also yields an end marker, so the check above adds `failures.len()`.
             Err(failure) => {
                 failures.push(failure);
                 let too_many = failures.len() >= quorum;
-                too_many.then(|| Some(Err(no_majority(std::mem::take(&mut failures), "listed its locks"))))
+                too_many.then(|| Some(Err(no_majority(std::mem::take(&mut failures), "listed their locks"))))
             }
         })
     });
@@ -142,7 +145,8 @@ impl QuorumServers {
         }
     }
 
-    /// Reads these locks. Waits only for replies that can still change the result.
+    /// Reads the locks `names` from all servers, and returns those that a majority stores. Stops
+    /// waiting for slow servers once their replies cannot change the result.
     async fn read_page(&self, names: &[String]) -> BackendResult<Vec<HeldLock>> {
         let mut requests: FuturesUnordered<_> = self.members.iter().map(|member| member.read_locks(names)).collect();
         let (mut replies, mut failures) = (Vec::<Vec<Option<HeldLock>>>::new(), Vec::new());
@@ -182,8 +186,8 @@ impl QuorumServers {
         Ok(held)
     }
 
-    /// Fills in the processes that wait for each lock, by counting the lock's subscribers. The
-    /// owner labels of these processes are unknown.
+    /// Sets `waiting` of each lock to one entry for each subscriber of the lock's release channel.
+    /// Redis reports only the number of subscribers, so the entries do not name the processes.
     async fn add_waiting(&self, held: &mut [HeldLock]) {
         let names: Vec<&str> = held.iter().map(|held| &*held.name).collect();
         let members = self.members.iter();

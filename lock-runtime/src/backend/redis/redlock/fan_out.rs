@@ -1,5 +1,6 @@
-//! Sends one request to all servers. The caller polls the requests itself, so no task is spawned
-//! per request. If the `FanOut` is dropped, the unfinished requests continue in the background.
+//! Sends the same request to all servers, and yields the replies as they arrive. The requests run
+//! in the caller's task. If the `FanOut` is dropped, the unfinished requests continue in a spawned
+//! task.
 
 use std::sync::Arc;
 
@@ -47,9 +48,10 @@ impl<T: Send + 'static> Drop for FanOut<T> {
         let rest = self
             .tasks
             .track_future(async move { while rest.next().await.is_some() {} });
-        // Prefer the caller's runtime, to avoid a thread switch. No lock leaks if that runtime
-        // shuts down: a dropped release continues on the background runtime. It also frees the lock
-        // on servers whose vote request was dropped.
+        // Finish the remaining requests on the caller's runtime if possible, to avoid a thread
+        // switch. No lock leaks if that runtime shuts down and drops them: a release then moves to
+        // the background runtime, and a lock granted to a dropped vote request is freed by the
+        // claim's release.
         match Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn(boxed(rest))),
             Err(_) => drop(self.background.spawn(rest)),

@@ -1,10 +1,10 @@
 //! Proposes fencing tokens for new claims, based on this manager's estimate of the servers' time.
-//! Each proposal is larger than the previous one.
 //!
-//! Any proposal is safe: servers reject one that is too low, which only costs a second request. All
-//! managers propose the current time, which is usually above the servers' counters. A client's own
-//! clock is not used, because it may be wrong: a fast clock would push the counters ahead, and a
-//! slow clock would always propose too low.
+//! A bad proposal is harmless: the servers reject it, and the acquire needs a second request to
+//! store a token. The servers' current time is a good proposal, because their counters hold earlier
+//! proposals, which are earlier times. This machine's wall clock is not used, because it may be
+//! wrong: a fast clock would push the counters ahead, and a slow clock would always propose too
+//! low.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -39,8 +39,9 @@ impl FenceProposals {
         time.max(before.unwrap_or_else(|highest| highest).saturating_add(1))
     }
 
-    /// Records the server time from a reply, in microseconds since 1970. A delayed reply carries an
-    /// old time, so the maximum is the best estimate.
+    /// Updates the estimate of the servers' time with `time` from a reply, in microseconds
+    /// since 1970. The estimate only moves forward here, because a delayed reply carries an
+    /// outdated time.
     pub(super) fn observe_time(&self, time: u64) {
         self.time
             .fetch_max(time.saturating_sub(self.elapsed_micros()), Ordering::Relaxed);
@@ -50,8 +51,8 @@ impl FenceProposals {
         self.highest.fetch_max(counter, Ordering::Relaxed);
     }
 
-    /// Resets the time and the highest fencing token to the values that the servers reported. This
-    /// is called after a server rejected a proposed token as too high.
+    /// Replaces the estimated time and the highest fencing token with the values that the servers
+    /// reported, even if those are lower. Called after a server rejected a proposal as too high.
     pub(super) fn reset(&self, time: u64, counter: u64) {
         self.time
             .store(time.saturating_sub(self.elapsed_micros()), Ordering::Relaxed);

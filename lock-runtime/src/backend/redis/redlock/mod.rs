@@ -2,9 +2,11 @@
 //! with Redis" in the Redis documentation).
 //!
 //! A request goes to all servers concurrently, each with a short timeout. The caller gets the
-//! result as soon as a majority decides it, and the other replies are handled in the background. If
-//! a delayed vote request could retake the lock on a server after its release, the release is
-//! repeated there.
+//! result as soon as a majority decides it, and the other replies are handled in the background.
+//!
+//! A *vote request* asks one server to grant the lock. If its reply is lost, the request may still
+//! reach the server after the release and lock the key again, so the release is repeated on that
+//! server.
 //!
 //! # Fencing tokens
 //!
@@ -13,10 +15,10 @@
 //! compares the proposal with its counter. If the counter is smaller, the server sets it to the
 //! proposal, and the vote *counts*. Otherwise the server replies with its counter.
 //!
-//! *One request* is enough if a majority's votes count, and the proposal then becomes the token.
-//! Otherwise the claim chooses a token above all counters in the replies, and sends a *second
-//! request* (`raise_fence`). Each server on which the claim still holds the lock raises its counter
-//! to that token. This must succeed on a majority.
+//! If the votes of a majority count, the proposal becomes the token, and the acquire needs only
+//! this *one request*. Otherwise the claim chooses a token above all counters in the replies, and
+//! sends a *second request* (`raise_fence`). Each server on which the claim still holds the lock
+//! raises its counter to that token. This must succeed on a majority.
 //!
 //! To see why tokens always increase, let A hold the lock first, and B after it. A majority stored
 //! A's token, and a majority granted B the lock, so at least one server did both. This common
@@ -35,15 +37,17 @@
 //!   token, or its vote counted. B's token is above both.
 //!
 //! The argument assumes that B's lock on the common server does not end early while B collects its
-//! votes, as it would if the server's clock jumped or someone deleted the key. This must hold for a
-//! tenth of the ttl (50 ms to 1 s). After that time B sends the second request, which checks that B
-//! still holds the lock on a majority. A server that restarts without its data during that time
-//! does not vote for A until the longest ttl has elapsed (`redis/redlock/restart_guard.rs`).
+//! votes, as it would if the server's clock jumped or someone deleted the key. The assumption is
+//! needed for only a tenth of the ttl (50 ms to 1 s): if the vote takes longer, B always sends the
+//! second request, which checks that B still holds the lock on a majority. A restart without data
+//! does no harm, because the server then grants no locks until the longest ttl has elapsed
+//! (`restart_guard.rs`).
 //!
 //! A server that lost its counter restores it from the other servers before it votes again. If too
-//! few of them reply, or the counter was deleted, the server's time plus 10 ms is used instead.
-//! Proposals that are further ahead do not count, so this value is above every proposal that
-//! counted (`redis/lua/acquire_vote.lua`).
+//! few of them reply, or the counter was deleted, the counter restarts at the server's time plus 10
+//! ms. This relies on tokens staying close to the clock: a server rejects a proposal that is more
+//! than 10 ms ahead of its time, unless it is at most 1000 above its counter
+//! (`redis/lua/acquire_vote.lua`).
 
 mod acquire;
 mod admin;
@@ -96,7 +100,7 @@ impl RedlockBackend {
             return Err(LockError::invalid_option(
                 None,
                 "min_replicas",
-                "Redlock servers confirm a lease by majority, so their replicas do not matter; remove this option",
+                "Redlock does not use replicas, because a majority of its servers confirms each lease; remove this option",
             ));
         }
         let endpoints = urls
@@ -114,7 +118,10 @@ impl RedlockBackend {
         if let Some(pair) = addresses.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(invalid(
                 "host and port",
-                format!("{} is named twice, and would have two votes", pair[0]),
+                format!(
+                    "{} is listed twice, so it would count twice towards a majority; list each Redlock server once",
+                    pair[0]
+                ),
             ));
         }
         let data_loss_epoch = Arc::new(watch::Sender::new(0));
@@ -122,8 +129,8 @@ impl RedlockBackend {
         let background = RuntimeRef::default();
         let member = |locator| RedisBackend::at(locator, Arc::clone(&data_loss_epoch), background.clone(), settings);
         let members = restart_guard.locators().map(member).collect();
-        // In production, use the real clock, because a user's test may pause the clock of the
-        // caller's runtime. A simulation has only the paused clock.
+        // Only simulation tests set `network`, and they run on tokio's paused clock. Otherwise use
+        // the real clock, which keeps running even if a user's test pauses tokio's clock.
         let clock = if settings.network.is_some() {
             Clock::Paused
         } else {
@@ -142,7 +149,8 @@ impl RedlockBackend {
 }
 
 impl Backend for RedlockBackend {
-    /// Offers no shared locks, cached results or jobs, because the servers cannot agree on them.
+    /// Redlock supports no shared locks, cached results or jobs, because its servers are
+    /// independent and cannot keep that data consistent.
     fn capabilities(self: Arc<Self>, _namespace: &str) -> Capabilities {
         Capabilities {
             releases: self.0.releases.clone(),
@@ -228,15 +236,16 @@ impl Backend for RedlockBackend {
     }
 }
 
-/// Builds the error for an operation that got replies from too few servers.
+/// Builds the error for an operation that succeeded on too few servers. `doing` says what they
+/// should have done, in the past tense, such as "voted".
 fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
     let reasons: Vec<&str> = failures.iter().map(|failure| &*failure.reason).collect();
     let kind = match failures.split_first() {
         Some((first, rest)) if rest.iter().all(|failure| failure.kind == first.kind) => first.kind,
         _ => BackendErrorKind::Transient,
     };
-    // Report `Unknown` unless the request certainly had no effect on any server, so that a possible
-    // grant is released.
+    // Report `Applied::No` only if the request certainly had no effect on any server. Otherwise a
+    // server may have granted the lock, and `Applied::Unknown` makes the caller release it.
     let applied = if failures.iter().all(|failure| failure.applied == Applied::No) && !failures.is_empty() {
         Applied::No
     } else {
@@ -245,7 +254,10 @@ fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
     BackendError {
         kind,
         applied,
-        reason: format!("no majority of the Redlock servers {doing}: {}", reasons.join("; ")),
+        reason: format!(
+            "fewer than a majority of the Redlock servers {doing}: {}",
+            reasons.join("; ")
+        ),
         source: failures.into_iter().find_map(|failure| failure.source),
     }
 }

@@ -1,4 +1,5 @@
-//! Tracks the state of one claim's vote request on each server.
+//! Tracks, for each server, whether a claim's request for the lock (its vote request) was sent and
+//! answered. The release uses this to avoid overtaking that request.
 
 use crate::backend::redis::client::connection::Connection;
 use crate::mutex::Mutex;
@@ -48,7 +49,8 @@ impl PendingClaim {
         !votes.is_released
     }
 
-    /// Blocks all further vote requests. Returns true if no request was ever sent to this server.
+    /// Marks the claim as released, so that no more vote requests are sent to any server. Returns
+    /// true if `server` was never sent one, and so has nothing to release.
     pub(super) fn release(&self, server: usize) -> bool {
         let mut votes = self.votes.lock();
         votes.is_released = true;

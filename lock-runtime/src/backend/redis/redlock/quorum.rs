@@ -13,10 +13,11 @@ use crate::holder::{HeldLock, StoredLock};
 pub(super) enum VoteResult {
     /// A majority granted the lock.
     Granted(GrantedVotes),
-    /// Another claim has, or may have, a majority. [`StoredLock::remaining`] is the time until a
-    /// majority of servers is free.
+    /// Another claim holds the lock on a majority, or may do so if the servers that did not reply
+    /// are included. [`StoredLock::remaining`] is the time until the lock has expired on enough
+    /// servers for this claim to win.
     Held(Option<StoredLock>),
-    /// No claim can have a majority.
+    /// The votes are split between competing claims, so that none of them can reach a majority.
     Split,
     /// Too few servers replied.
     Undecided,
@@ -31,7 +32,7 @@ pub(super) struct GrantedVotes {
     pub(super) is_too_high: bool,
     /// The largest fencing token that these servers store.
     pub(super) highest_fence: u64,
-    /// The lowest clock reading of these servers, in microseconds since 1970.
+    /// The earliest time that these servers reported, in microseconds since 1970.
     pub(super) time: u64,
 }
 
@@ -206,7 +207,7 @@ impl RenewalCount {
     }
 }
 
-/// Counts the replies to a release, ignoring background retries.
+/// Counts the servers' replies to the release of one claim.
 pub(super) struct ReleaseCount {
     servers: usize,
     quorum: usize,
@@ -249,7 +250,8 @@ impl ReleaseCount {
         if self.done + self.missing + self.taken < self.quorum {
             None
         } else if self.missing + self.taken <= self.servers - self.quorum {
-            // Report success: the claim may have held a majority until this release.
+            // Too few servers reported the lock as missing or taken to prove that the lease was
+            // lost, so report success.
             Some(Released::Done)
         } else if self.taken > self.missing {
             Some(Released::Taken)
@@ -259,7 +261,8 @@ impl ReleaseCount {
     }
 }
 
-/// Returns the lock that a majority stores. A claim on fewer servers does not hold the lock.
+/// Returns the lock if a majority of the servers reports the same holder, and `None` otherwise.
+/// Fails if fewer than a majority replied.
 pub(super) fn held_by_majority(
     replies: Vec<BackendResult<Option<HeldLock>>>,
     quorum: usize,
@@ -271,8 +274,9 @@ pub(super) fn held_by_majority(
     }
     let votes = holders.into_values().find(|votes| votes.len() >= quorum);
     Ok(votes.and_then(|mut votes| {
-        // Return the copy whose expiry ends the majority, because the lock is held until then. A
-        // copy without a ttl sorts last.
+        // The lock expires at a different time on each server, and is held until fewer than
+        // `quorum` servers store it. So report the `quorum`-th longest remaining time. No ttl
+        // counts as the longest.
         votes.sort_by_key(|held| held.lock.remaining.unwrap_or(Duration::MAX));
         let over = votes.len() - quorum;
         votes.into_iter().nth(over)
@@ -280,7 +284,8 @@ pub(super) fn held_by_majority(
 }
 
 /// Returns true if the outstanding replies cannot change who holds the lock. `missing` is the
-/// number of those replies, and `votes` has the copies of the lock received so far.
+/// number of outstanding replies. `votes` has one entry for each server that has reported a holder
+/// so far.
 pub(super) fn is_decided(votes: &[&HeldLock], missing: usize, quorum: usize) -> bool {
     let same = |value: &str| votes.iter().filter(|vote| vote.lock.value == value).count();
     let most = votes
@@ -291,7 +296,8 @@ pub(super) fn is_decided(votes: &[&HeldLock], missing: usize, quorum: usize) -> 
     most >= quorum || most + missing < quorum
 }
 
-/// Returns true if at least one server has deleted the lock.
+/// Returns true if at least one server has deleted the lock. Fails if fewer than a majority
+/// replied.
 pub(super) fn any_deleted(replies: Vec<BackendResult<bool>>, quorum: usize) -> BackendResult<bool> {
     Ok(require_majority(replies, quorum)?.contains(&true))
 }

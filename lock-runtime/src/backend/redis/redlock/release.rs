@@ -16,8 +16,8 @@ use crate::backend::{AfterRelease, Applied, BackendError, BackendResult, Claim, 
 use crate::background::runtime::RunToEnd;
 
 impl QuorumServers {
-    /// Releases the claim on all servers. Returns once a majority agrees; the other requests
-    /// continue in the background.
+    /// Releases the claim on all servers. Returns as soon as enough servers have replied to decide
+    /// the result; the other requests continue in the background.
     pub(super) async fn release(
         self: &Arc<Self>,
         claim: &Claim,
@@ -94,8 +94,8 @@ struct ServerRelease {
 }
 
 impl ServerRelease {
-    /// Blocks further vote requests for the claim. Returns true if none was ever sent to this
-    /// server, so that there is nothing to release.
+    /// Returns true if this server was never asked for the lock, so that there is nothing to
+    /// release. As a side effect, stops the claim from sending any more vote requests.
     fn is_needless(&self) -> bool {
         self.pending_claim
             .as_ref()
@@ -115,7 +115,10 @@ impl ServerRelease {
             && let Err(failure) = self.member.record_ttl(remaining, timeout).await
         {
             // Only log the error: if the server is failing, the release below reports that.
-            tracing::debug!(reason = failure.reason, "could not record how long a lock stays held");
+            tracing::debug!(
+                reason = failure.reason,
+                "could not record how long a lock stays held after its release; a Redlock server that restarts may grant the lock too early"
+            );
         }
         let Some(pending_claim) = &self.pending_claim else {
             return self.member.release_vote(&request, timeout, None).await;

@@ -13,7 +13,8 @@ use crate::backend::redis::RedisBackend;
 use crate::backend::{Backend, BackendResult, Claim, REPLY_TIMEOUT, Renewed};
 
 impl QuorumServers {
-    /// Renews the claims on all servers. Returns once each result is certain.
+    /// Renews the claims on all servers. Returns as soon as enough servers have replied to decide
+    /// the result of every claim.
     pub(super) async fn renew(
         &self,
         claims: &[(&Claim, Duration)],
@@ -49,11 +50,12 @@ impl QuorumServers {
         Ok(results.collect())
     }
 
-    /// Acquires a held lock again on `members`, the servers that lost it. This lets the lease
-    /// survive a later data loss on another server (redsync#149). All of `members` are already
-    /// allowed to vote.
+    /// Acquires the lock again on `members`, the servers whose renewal reply said that it is
+    /// missing. Without this, the lease would lose its majority as more servers lose their data
+    /// (redsync#149).
     fn restore_lost(&self, claim: &Claim, ttl: Duration, members: &[usize]) {
-        // Propose no fencing token, because the claim already has one.
+        // Pass 0 as the proposed fencing token, which no server accepts: the claim already has its
+        // token.
         let request = Arc::new(QuorumRequest::vote(claim, ttl, 0));
         for &server in members {
             let pending_claim = self.claims.lock().get(&claim.value.token).cloned();

@@ -1,12 +1,15 @@
-//! Decides which Redlock servers may vote. A server that lost its locks in a restart must wait
-//! before it votes, and no server may vote twice.
+//! Decides which Redlock servers may vote, that is, grant locks. A server that lost its locks in a
+//! restart must wait before it votes, and a server that is listed under two addresses gets only one
+//! vote.
 //!
 //! A server that restarted without its data would grant locks that others still hold. It therefore
 //! must not vote until the longest ttl in use has elapsed (see "delayed restarts" in the Redis
-//! documentation on distributed locks). Each server stores that longest ttl and a marker, which is
-//! the run id of the server process that may vote. A server without a valid marker waits. The wait
-//! is skipped if no lock was ever granted, that is, if enough other servers reply and none of them
-//! has recorded a ttl.
+//! documentation on distributed locks). The wait is skipped if no lock was ever granted, that is,
+//! if enough other servers reply and none of them has recorded a ttl.
+//!
+//! Each server stores the longest ttl, and a *marker*: the run id that the server had when it was
+//! allowed to vote. Redis gets a new run id at each start, so a missing or different marker reveals
+//! a restart.
 //!
 //! Each namespace has its own marker and longest ttl, so that a manager with short leases does not
 //! wait for another manager's long leases. Never use one lock through two namespaces, because
@@ -31,8 +34,8 @@ use crate::backend::{BackendError, BackendFuture, BackendResult};
 use crate::background::join_all::join_all;
 use crate::mutex::Mutex;
 
-/// How far a fencing token counter may be ahead of its server's time, in microseconds (see
-/// `acquire_vote.lua`).
+/// How far a proposed fencing token may be ahead of a server's time, in microseconds. Must match
+/// the limit in `acquire_vote.lua`.
 const FENCE_LEAD: u64 = 10_000;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest delay before rechecking a server that may not vote yet.
@@ -45,9 +48,9 @@ pub(super) struct RestartGuard {
     run_ids: Mutex<Vec<Option<String>>>,
     /// For each server that may not vote: the time of its next check, and the reason.
     suspended: Mutex<Vec<Option<(Instant, String)>>>,
-    /// The value to assume for the longest ttl in use, if too few servers report it.
+    /// The ttl to assume for existing locks if too few servers can report the longest ttl in use.
     default_ttl: Duration,
-    /// True if the manager acquires no locks, so that it never needs votes.
+    /// True for the CLI's manager. It acquires no locks, so it may use a restarted server at once.
     is_operator: bool,
     /// The longest ttl that this manager has requested, in milliseconds, or 0 before the first
     /// request. It is kept here because the servers may lose it.
@@ -93,23 +96,22 @@ impl RestartGuard {
     }
 
     /// Returns the uptime that a restarted server needs before it may vote, or `None` if it may
-    /// vote immediately. `others` holds the servers that replied, and `longest` is the longest ttl
-    /// known to any server or to this manager.
-    ///
-    /// This assumes that at most a minority of the servers lost their data. `longest` is reliable
-    /// only if every possible majority includes a server that replied and kept its data. Otherwise
-    /// a lock with a longer ttl may exist, so the wait is at least `default_ttl`.
+    /// vote immediately. `others` is the data of the other servers that replied. `longest` is the
+    /// longest ttl known to any server or to this manager.
     fn required_uptime(&self, longest: Option<Duration>, others: &[ServerMemory]) -> Option<Duration> {
         let servers = self.endpoints.len();
         let quorum = servers / 2 + 1;
         let silent = servers - 1 - others.len();
         let forgot = 1 + others.iter().filter(|memory| !memory.has_valid_marker).count();
+        // Every lock's ttl was recorded on a majority. If the silent servers and those that lost
+        // their data (assumed to be at most a minority) cannot form a majority, `longest` covers
+        // every lock. Otherwise a lock with a longer ttl may exist, so wait at least `default_ttl`.
         let longest = if silent + forgot.min(servers - quorum) < quorum {
             longest?
         } else {
             longest.unwrap_or_default().max(self.default_ttl)
         };
-        // Add the same margin for clock drift as a lease does.
+        // Add 1% plus 2 ms for clock drift, the same margin that a lease uses.
         Some(longest + longest / 100 + Duration::from_millis(2))
     }
 
@@ -129,7 +131,8 @@ impl RestartGuard {
         None
     }
 
-    /// Reads the stored data of all servers but `index`, skipping those that do not reply.
+    /// Reads the restart data (`ServerMemory`) of every server except `index`. Servers that do not
+    /// reply are left out.
     async fn query_others(&self, index: usize) -> Vec<ServerMemory> {
         let others = self.endpoints.iter().enumerate().filter(|(other, _)| *other != index);
         let queries = others.map(|(_, endpoint)| async move {
@@ -140,7 +143,7 @@ impl RestartGuard {
     }
 }
 
-/// The data that one server has stored.
+/// What one server reports for the restart check.
 struct ServerMemory {
     /// The server's time, in microseconds since 1970.
     time: u64,
@@ -200,7 +203,7 @@ async fn server_run(connection: &mut MultiplexedConnection) -> BackendResult<Ser
             up: Duration::from_secs(seconds).saturating_sub(Duration::from_secs(1)),
         }),
         _ => Err(BackendError::permanent(
-            "the server's INFO reports no run_id or no uptime",
+            "the server's INFO reply lacks run_id or uptime_in_seconds, which Redlock needs to detect restarts; connect directly to a Redis server that reports both",
         )),
     }
 }
@@ -216,7 +219,7 @@ impl GuardedServer {
         let server = server_run(connection).await?;
         if let Some(duplicate) = self.guard.record_run_id(self.index, &server.run_id) {
             return Err(BackendError::permanent(format!(
-                "{address} and {duplicate} lead to one server, which would have two votes"
+                "{address} and {duplicate} lead to one server, which would count twice towards a majority; list each Redlock server once"
             )));
         }
         if self.guard.is_operator {
@@ -235,17 +238,17 @@ impl GuardedServer {
         {
             let remaining = delay.saturating_sub(server.up);
             let reason = format!(
-                "{address} started {:?} ago and may have lost locks; it can grant locks again in {remaining:?}, when the longest ttl is over, or as soon as enough other servers confirm that there were no locks",
+                "{address} started {:?} ago and may have lost locks; it grants no locks for another {remaining:?}, so that any lost locks expire first; the wait ends early if enough other servers confirm that there were no locks",
                 server.up
             );
             self.guard
                 .suspend(self.index, remaining.min(RETRY_DELAY), reason.clone());
             return Err(BackendError::transient(reason));
         }
-        // Restore the fencing token counter first, because storing the run id lets the server vote.
-        // Some of the other servers may not have replied, so set the counter to at least this
-        // server's time plus `FENCE_LEAD`. That exceeds every token that this server has accepted
-        // (see `acquire_vote.lua`).
+        // Restore the fencing token counter before the run id is stored below, which lets the
+        // server vote. The servers with the highest counter may not have replied, so use at least
+        // this server's time plus `FENCE_LEAD`, the limit on how far a proposed token may be ahead
+        // of the clock.
         let fences = others.iter().filter_map(|memory| memory.fence);
         let fence = fences
             .max()
@@ -253,8 +256,8 @@ impl GuardedServer {
             .max(own.time.saturating_add(FENCE_LEAD));
         let raise = RAISE_FENCE.keys(1).arg(names.fence_counter()).arg(fence).with_source();
         store(connection, &raise).await?;
-        // Store the longest ttl before the run id, because other managers trust the ttl once the
-        // run id is stored.
+        // Store the longest ttl before the run id. Once the run id is stored, other managers assume
+        // that this server's data is complete, and rely on its longest ttl.
         if let Some(longest) = longest {
             store(connection, cmd("SET").arg(names.longest_ttl()).arg(millis(longest))).await?;
         }

@@ -14,16 +14,15 @@ use crate::backend::redis::{RedisBackend, millis};
 use crate::backend::{AfterRelease, BackendError, BackendResult, Claim, Released};
 use crate::fence::Fence;
 
-/// One server's reply to a claim.
+/// One server's reply to a request for the lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Vote {
-    /// Granted. The proposed fencing token was above the server's counter, which is now set to the
-    /// proposal.
+    /// The server granted the lock, and stored the proposed fencing token as its counter.
     Counted {
         /// The server's time, in microseconds.
         time: u64,
     },
-    /// Granted, but the server did not accept the proposed fencing token.
+    /// The server granted the lock, but rejected the proposed fencing token as too low or too high.
     Ahead {
         /// The server's fencing token counter.
         counter: u64,
@@ -95,8 +94,8 @@ impl QuorumRequest {
 }
 
 impl RedisBackend {
-    /// Requests this server's vote. The server also records the longest ttl. `may_send` is called
-    /// with the connection just before each send; if it returns false, nothing is sent.
+    /// Asks this server to grant the lock. `may_send` is called with the connection just before
+    /// each send; if it returns false, nothing is sent and the call fails.
     pub(super) async fn vote(
         &self,
         request: &QuorumRequest,
@@ -105,7 +104,11 @@ impl RedisBackend {
     ) -> BackendResult<Vote> {
         let (QuorumRequest(call), deadline) = (request, self.deadline(timeout)?);
         let connection = self.0.topology.connection("", &deadline).await?;
-        let released = || BackendError::transient("the claim was released already");
+        let released = || {
+            BackendError::transient(
+                "the lock request was not sent to this Redlock server, because the caller has already released the lock or given up",
+            )
+        };
         let may_send = || may_send(&connection).then_some(()).ok_or_else(released);
         may_send()?;
         let reply = match connection.run_command(call.by_hash(), &deadline).await {
@@ -119,15 +122,15 @@ impl RedisBackend {
         parse_vote(&reply?)
     }
 
-    /// Raises the server's counter, so that later fencing tokens are larger. Returns false if the
-    /// claim does not hold the lock on this server.
+    /// Raises the server's fencing token counter to the token in `request`, so that later holders
+    /// get larger tokens. Returns false if the claim does not hold the lock on this server.
     pub(super) async fn raise_fence(&self, request: &QuorumRequest, timeout: Duration) -> BackendResult<bool> {
         let deadline = self.deadline(timeout)?;
         parse_raised(&self.0.topology.run("", &request.0, None, &deadline).await?)
     }
 
-    /// Raises the longest ttl stored on this server to `ttl`. A restarted server waits that long
-    /// before voting.
+    /// Stores `ttl` as the longest ttl in use, unless this server already has a longer one. After a
+    /// restart, a server grants no locks until the longest ttl has elapsed.
     pub(super) async fn record_ttl(&self, ttl: Duration, timeout: Duration) -> BackendResult<()> {
         let call = RAISE_FENCE.keys(1).arg(self.names().longest_ttl()).arg(millis(ttl));
         let deadline = self.deadline(timeout)?;
@@ -152,8 +155,9 @@ impl RedisBackend {
         reply::subscriber_counts(reply)
     }
 
-    /// Releases the lock on this server. If `behind` is set, the release is sent on that
-    /// connection, so that it cannot overtake an earlier request.
+    /// Releases the lock on this server. `behind` is the connection on which the claim's vote
+    /// request is still in flight, if any. The release uses that connection, so that it cannot
+    /// overtake the vote request.
     pub(super) async fn release_vote(
         &self,
         request: &QuorumRequest,

@@ -46,8 +46,9 @@ impl QuorumServers {
         Arc::clone(self.claims.lock().entry(claim.value.token).or_insert_with(new))
     }
 
-    /// Adds a vote to the count. A `Busy` vote does not count as a conflict if the holder that it
-    /// reports is a claim that this manager has already released.
+    /// Adds a vote to the count. A server may report a holder that this manager has already
+    /// released, because the release is still on its way. That `Busy` vote is not counted as a
+    /// conflict.
     pub(super) fn count_vote(&self, count: &mut VoteCount, vote: BackendResult<Vote>) {
         match &vote {
             Ok(Vote::Busy { holder, .. }) if self.releases.is_released(holder) => count.add_released(),

@@ -9,8 +9,8 @@ use tokio::time::timeout;
 use crate::backend::redis::subscriptions::ChannelSubscription;
 use crate::backend::{BoxFuture, Notification, Subscription};
 
-/// How long to wait for the other servers after the first release notification. Without this delay,
-/// the next acquire would still find the old lease on some of them.
+/// After the first server announces a release, how long to wait for a majority to announce it too.
+/// A waiter that tried at once would find the lock still held on the other servers.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
 
 pub(super) struct QuorumSubscription {

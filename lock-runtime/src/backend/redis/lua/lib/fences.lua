@@ -7,14 +7,16 @@
 
 -- Generates `count` (at most 1000) new fencing tokens. Returns the first one, or nil and the error.
 local function draw_fences(stream, count)
-  -- Trim per-slot streams (names ending in '}') on every XADD. That is slower, but saves memory,
-  -- because there are many such streams.
+  -- `kept` is the MAXLEN for XADD. Per-slot streams (names ending in '}') keep no entries, because
+  -- there are many of them. A single shared stream is trimmed only occasionally, which is faster.
   local kept = string.sub(stream, -1) == '}' and '0' or '1'
   local id = redis.pcall('XADD', stream, 'NOMKSTREAM', 'MAXLEN', '~', kept, '*', 'f', '')
   local ms, number, is_new
-  -- The stream does not exist, the server is older than 6.2, or it rejected the command.
+  -- XADD returns no id if the stream does not exist, if the server is older than 6.2 (no
+  -- NOMKSTREAM), or if it rejected the command.
   if type(id) ~= 'string' then
-    -- Without permission for TIME, the stream starts with a server-generated id.
+    -- Derive the first id of a new stream from TIME. If the stream exists or TIME is not permitted,
+    -- let XADD generate the id.
     local time = redis.pcall('EXISTS', stream) == 0 and redis.pcall('TIME')
     is_new = time and not time.err
     if is_new then

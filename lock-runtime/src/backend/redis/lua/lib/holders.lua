@@ -36,7 +36,8 @@ local function oldest_holder(held, holders, now)
   local values = redis.pcall('ZRANGEBYSCORE', holders, now, '+inf')
   local first, first_since = held, math.huge
   for i = 1, #values do
-    -- Match only the suffix, because searching the whole value takes five times as long.
+    -- Read the holder's start time from the end of its value. Matching against the whole value
+    -- would take five times as long.
     local since = tonumber(string.match(string.sub(values[i], -32), '\t(%d+)\t%w+$'))
     if since and since < first_since then
       first, first_since = values[i], since

@@ -14,13 +14,15 @@
 -- A message to a waiter contains the first fencing token of a grant (0 means "send another
 -- acquire"), the request number and the value.
 --
--- A list is used because a sorted set plus a hash makes a release a fifth slower (measured).
--- Finding an entry takes 0.2 us per waiting process. A wait queue counts as empty if the user lacks
--- permission for it, or if another client uses its key.
+-- A list is used because a sorted set plus a hash makes a release 20% slower (measured). Searching
+-- the list takes only 0.2 us per waiting process.
+--
+-- A wait queue counts as empty if the Redis user lacks permission for its key, or if another
+-- program stores something else there.
 
 -- Returns the wait queue functions for the claim `value` at time `now`. Their `lock` argument is a
--- table of keys: {name, stream, queue, holders}. Fast paths avoid this call, because it takes as
--- long as a Redis command.
+-- table of keys: {name, stream, queue, holders}. Creating these closures takes as long as a Redis
+-- command, so the scripts' fast paths do not call this function.
 local function wait_queues(value, now)
   local queues = {}
   -- One call skips at most this many expired entries, because the script blocks the server.
@@ -102,8 +104,8 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Marks the lock if it is held by an exclusive claim from this library. `held` is the lock's
-  -- value.
+  -- Appends MARK to the lock's value (`held`), so that the holder's release checks the wait queue.
+  -- Does nothing unless the holder is an exclusive claim from this library.
   function queues.mark(lock, held)
     if not string.match(held, '^%x+%-%x+%-%x+%-%x+%-%x+ [^\t]*\t[^\t]*\t%d+$') then
       return
@@ -169,8 +171,8 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Notifies the waiters at the front of the wait queue that can acquire the lock now. The lock is
-  -- either free or has `count` holders in mode `last`.
+  -- Notifies the waiters at the front of the wait queue that can acquire the lock now. `count` is
+  -- the lock's current number of holders, and `last` is their mode, or nil if the lock is free.
   function queues.notify_sharing(lock, count, last)
     local texts = redis.pcall('LRANGE', lock.queue, '0', MAX_SKIPPED - 1)
     for i = 1, #texts do
@@ -191,10 +193,12 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Grants the lock to the first waiter with a valid entry, or reserves it for that waiter. Returns
-  -- that waiter's value. A grant notifies that waiter and the next one. If the first waiter is this
-  -- claim, its entry is only removed. If the first entry is a placeholder (`is_gap`), returns nil
-  -- and the ms until the placeholder expires.
+  -- Passes the lock to the first waiter whose entry has not expired, and returns that waiter's
+  -- value, or nil if there is none. What happens depends on the entry:
+  -- - Usually the waiter is granted the lock. It and the waiter after it are notified.
+  -- - If the waiter must send its own acquire (`fences` is 0), the lock is only reserved for it.
+  -- - If the waiter is this claim, its entry is only removed.
+  -- - For a placeholder (`is_gap`), the result is nil and the ms until the placeholder expires.
   --
   -- LPOP or PEXPIRE must be the first write, so that a server that is out of memory accepts the
   -- later writes.
@@ -256,8 +260,8 @@ local function wait_queues(value, now)
   end
 
   -- Periodically keeps the lock free for a moment, by putting a placeholder entry first in the wait
-  -- queue. Other libraries poll (redis-py every 100 ms) and would otherwise never get the lock. The
-  -- key `next_gap` stores when the next such pause is due.
+  -- queue. Other lock libraries do not join the wait queue. They poll (redis-py every 100 ms) and
+  -- would otherwise never get the lock. The key `next_gap` stores when the next such pause is due.
   function queues.open_gap_if_due(lock, next_gap)
     local GAP_MS, PERIOD_MS = 110, 1600
     local due = tonumber(redis.pcall('GET', next_gap))
@@ -317,8 +321,8 @@ local function wait_queues(value, now)
       local last_end = end_with_last(lock.name, lock.holders, now)
       if last_end then
         if (own_end or was_waiting) and redis.pcall('LINDEX', lock.queue, '0') then
-          -- Notify the first waiter if the lock now expires sooner. Compare expiry times instead of
-          -- PTTLs, because up to Redis 7.0 a PTTL changes during a script.
+          -- Notify the first waiter if the lock now expires sooner. Do not use PTTL to detect that:
+          -- up to Redis 7.0, it keeps decreasing while a script runs.
           if own_end and tonumber(last_end) < own_end then
             queues.notify_first(lock)
           end
