@@ -129,8 +129,9 @@ pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident])
             .iter()
             .flat_map(Param::bindings)
             .any(|binding| params::plain(binding) == written.root);
-        // Only a plain name can be an intended Redis Cluster hash tag; `{self.id}` cannot. The key
-        // must also have a real placeholder, because otherwise all calls would share one lock.
+        // Accept `{id}` as a Redis Cluster hash tag if it is a plain name (not `{self.id}`), an
+        // option uses `id`, and the key has a real placeholder. Without a placeholder, all calls
+        // would share one lock.
         let is_hash_tag = written.accesses.is_empty()
             && !roots.is_empty()
             && used.iter().any(|name| params::plain(name) == written.root);

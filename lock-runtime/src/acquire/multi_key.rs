@@ -67,8 +67,8 @@ pub(super) async fn acquire(
             return Ok(reply);
         }
         // The claim now holds all locks. Request them once more, to get a common fencing token and
-        // the full ttl. A request number of at least 2 marks the request as a repeat, so that a
-        // failure releases the locks that the claim already holds.
+        // the full ttl. A `request_number` of at least 2 makes `is_repeated` true. On a failure,
+        // `in_steps` then also releases the locks that it has not requested again yet.
         whole.queue = Some(QueueRequest {
             request_number: queue.request_number.max(2),
             ..queue
@@ -88,11 +88,12 @@ enum Refusal {
     KeepsEarlier,
 }
 
-/// Acquires `steps` (groups of locks, one request each) in two rounds of parallel requests. The
-/// first round covers the groups up to the one with `busy_key`, or only the first group if there is
-/// no such key. The second round requests the rest, but only if the first round succeeds.
+/// Acquires `steps` (groups of locks, one request each) in two rounds of parallel requests. With a
+/// single round, two competing claims could each get some of the keys, and both would fail.
 ///
-/// With a single round, two competing claims could each get some of the keys, and both would fail.
+/// `busy_key` is the index of the key that blocked the previous attempt. The first round requests
+/// the groups up to and including the group of that key, or only the first group if `busy_key` is
+/// `None`. If the first round succeeds, the second requests the rest.
 async fn in_steps(
     acquirer: &Acquirer,
     claim: &Claim,

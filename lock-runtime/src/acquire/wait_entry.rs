@@ -121,8 +121,9 @@ impl<'a> WaitEntry<'a> {
             if let Some(outcome) = self.outcome_until(deadline.plus(REPLY_GRACE)).await {
                 return outcome;
             }
-            // The last request got no reply in time, so report a backend error. The exception is a
-            // slow server that recently said that the lock is held: then report a conflict below.
+            // The last request got no reply in time. If the server recently replied that the lock
+            // is held, assume that it is only slow, and report a conflict below. Otherwise report a
+            // backend error. The latency of the server determines what counts as recent.
             let (patience, now) = (acquirer.background().latency.at_least(Duration::ZERO), clock.now());
             if self.with_queue(|queue| queue.awaits_reply(&waiter) && !queue.was_busy_within(patience, now)) {
                 return Err(task::no_reply_error(waiter.key()));

@@ -193,20 +193,21 @@ impl ReleaseRetries {
         runtime.spawn(self.0.tasks.track_future(task));
     }
 
-    /// Retries a release in the background until the server replies, and then keeps resending it
-    /// for the duration `longer`. Stops at the latest when `ttl` has elapsed.
+    /// Retries a release in the background until the server replies. Then keeps resending it for
+    /// `resend_for`, in case a delayed acquire arrives and takes the lock again. Stops after `ttl`
+    /// at the latest.
     fn repeat(
         &self,
         runtime: &Arc<BackgroundRuntime>,
         mut next: Try,
         after: AfterRelease,
         ttl: Duration,
-        longer: Duration,
+        resend_for: Duration,
         send: impl SendRelease,
     ) {
         let (retries, background) = (self.clone(), Arc::clone(runtime));
-        // If the calling thread exits, make it wait until the release has been tried once, so that
-        // the process does not end with the lock held.
+        // This guard delays the calling thread's exit until the release has been tried once.
+        // Otherwise, returning from `main` could end the process with the lock still held.
         let mut in_progress = Some(thread_exit::begin_release());
         let task = async move {
             let (clock, started) = (background.clock, background.clock.now());
@@ -229,7 +230,7 @@ impl ReleaseRetries {
                 // contains no lock to release.
                 let is_over = reply.map_or_else(|failure| failure.kind == BackendErrorKind::WrongType, |_| true);
                 if is_over && !std::mem::replace(&mut has_reply, true) {
-                    deadline = deadline.min(now.plus(longer));
+                    deadline = deadline.min(now.plus(resend_for));
                 }
                 if is_last || now >= deadline {
                     return;

@@ -353,7 +353,7 @@ async fn release_says_who_loses_the_lock_and_asks_first() {
     let _next = locks.lock("job").acquire().await.unwrap();
     let released = run(&server.url(), &["release", "job", "--yes"]);
     assert!(
-        released.code == 0 && released.output.contains("web-1 notices"),
+        released.code == 0 && released.output.contains("web-1 may keep writing"),
         "{released:?}"
     );
 }

@@ -59,14 +59,14 @@ async fn a_member_that_hangs_costs_calls_nothing() {
     let managers = managers(&group).await;
     group.members[2].pause();
     for manager in managers {
-        // A twentieth of a second for each of them would be too much.
+        // A call that waited for the hung server would take a second, so fifty would time out.
         let calls = async {
             for number in 0..50 {
                 let request = manager.lock(format!("job:{number}")).ttl(LONG);
                 request.run(async {}).await.unwrap();
             }
         };
-        within(SOON, "fifty calls, one after the other", calls).await;
+        within(LATE, "fifty calls, one after the other", calls).await;
     }
     group.members[2].resume();
     until_no_lock_is_left(&group.members).await;

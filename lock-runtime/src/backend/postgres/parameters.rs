@@ -230,8 +230,10 @@ impl Parameters {
     }
 
     /// Stores a known parameter under libpq's name for it. An unknown parameter is rejected if it
-    /// looks like a security setting, and ignored otherwise. Errors and logs print `shown` instead
-    /// of the name, which might contain part of a password.
+    /// looks like a security setting, and ignored otherwise.
+    ///
+    /// Errors and logs print `shown` instead of `name`. If a password in the URL contains an
+    /// unescaped `&`, the rest of the password is parsed as a name.
     fn add(&mut self, (name, value): (&str, String), shown: &str, source: Source) -> Result<(), LockError> {
         let (name, value) = match (name, value.as_str()) {
             ("ssl", "true") | ("requiressl", "1") => ("sslmode", "require".to_owned()),

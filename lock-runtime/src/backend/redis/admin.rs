@@ -33,7 +33,8 @@ const MAX_VALUE_BYTES: u32 = 1_024;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The record of who force-released a lock is kept for the lock's remaining ttl plus this time.
 const FORCED_RELEASE_GRACE: Duration = Duration::from_secs(60);
-/// Replaces the owner token in the record of a forced release if the lock had several holders.
+/// Means "every holder". When a lock with several holders is force-released, the record stores this
+/// instead of an owner token.
 const ALL_HOLDERS: &str = "*";
 
 struct Scan {

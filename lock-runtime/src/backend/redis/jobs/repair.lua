@@ -9,10 +9,10 @@ local STEP = 1000
 -- Another client takes over if the repairing client runs no step for this many ms.
 local TAKEOVER = 1000
 
--- The LEASES field that counts the jobs lost to eviction. `lease.lua` reports the count to a worker
--- and resets it.
+-- A field of the LEASES hash: the number of jobs lost to eviction. `lease.lua` reports it to a
+-- worker and resets it.
 local LOST = 'lost'
--- The LEASES field that holds the progress of a repair.
+-- A field of the LEASES hash: the progress of a repair.
 local PROGRESS = 'repair'
 
 -- Returns the key's size, or false if the permission is missing or the key has another type.
