@@ -1,6 +1,7 @@
 //! `Key`: the name of a lock.
 
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 use std::fmt::{self, Display, Write};
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
@@ -80,7 +81,6 @@ impl Key {
     }
 
     /// The namespace of the manager that used the key last.
-    #[cfg(any(feature = "redis", all(feature = "postgres", feature = "queue"), test))]
     pub(crate) fn namespace(&self) -> &str {
         self.text.get(..self.namespace_len).unwrap_or_default()
     }
@@ -178,12 +178,8 @@ impl From<Key> for Keys {
 impl From<Vec<Key>> for Keys {
     /// An empty list yields the empty key, which is invalid.
     fn from(keys: Vec<Key>) -> Self {
-        let mut all: Vec<Key> = Vec::with_capacity(keys.len());
-        for key in keys {
-            if !all.contains(&key) {
-                all.push(key);
-            }
-        }
+        let mut seen = BTreeSet::new();
+        let all: Vec<Key> = keys.iter().filter(|key| seen.insert(*key)).cloned().collect();
         Self {
             first: all.first().cloned().unwrap_or_else(Key::empty),
             all: (all.len() > 1).then(|| all.into()),

@@ -27,7 +27,7 @@ use crate::context::ManagerContext;
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
 use crate::holder::LongHold;
-use crate::key::{Key, Keys};
+use crate::key::{Key, Keys, RESERVED_PREFIX};
 use crate::lease::active_leases::{ActiveLeases, HandOff};
 use crate::lease::state::{HandOffBudget, LeaseInner, NewLease, next_renewal};
 use crate::mutex::Mutex;
@@ -57,8 +57,14 @@ pub(crate) fn queue_name(keys: &Keys, mode: LockMode) -> Cow<'_, str> {
     if mode == LockMode::Exclusive && !keys.are_several() {
         return Cow::Borrowed(name);
     }
-    let names: Vec<_> = keys.all().iter().map(Key::name).collect();
-    Cow::Owned(format!("{}\n{mode:?}", names.join("\n")))
+    // Keys can contain any character, and calls of one queue receive each other's leases. So no two
+    // lists may get the same name: no key begins with the reserved prefix, and the lengths show
+    // where each key ends.
+    let mut name = format!("{}{RESERVED_PREFIX}{mode:?}", keys.first().namespace());
+    for key in keys.all() {
+        name.extend([" ", &key.as_str().len().to_string(), " ", key.as_str()]);
+    }
+    Cow::Owned(name)
 }
 
 impl WaitQueues {

@@ -10,7 +10,7 @@ use super::job_store::JobStore;
 use super::release_retries::ReleaseRetries;
 use super::{Admin, ScheduleStore};
 use crate::error::LockError;
-use crate::key::Key;
+use crate::key::{Key, Keys};
 
 pub(crate) const RENEWAL_WINDOW: Duration = Duration::from_millis(40);
 const ALL_BUT_REDLOCK: &str = "`redis://`, `redis+sentinel://`, `redis+cluster://`, `postgres://` or `memory://`";
@@ -27,6 +27,8 @@ pub(crate) struct Capabilities {
     pub(crate) has_shared_holders: bool,
     /// Locks and jobs can be used in the application's database transactions.
     pub(crate) has_transactions: bool,
+    /// The maximum number of keys in one call, if there is one.
+    pub(crate) max_keys: Option<usize>,
     /// Just before it sends a release, the backend wakes the next waiter of this process. That
     /// waiter's acquire then reaches the server in the same batch as the release.
     pub(crate) acquires_with_release: bool,
@@ -76,6 +78,19 @@ impl Capabilities {
             "`shared` and `permits`",
             ALL_BUT_REDLOCK,
         )
+    }
+
+    pub(crate) fn check_key_count(&self, keys: &Keys) -> Result<(), LockError> {
+        match (keys.all().len(), self.max_keys) {
+            (count, Some(max)) if count > max => Err(LockError::invalid_option(
+                Some(keys.first()),
+                "keys",
+                format!(
+                    "the call has {count} keys, but this backend can lock at most {max} keys at once; lock one broader key instead"
+                ),
+            )),
+            _ => Ok(()),
+        }
     }
 
     pub(crate) fn require_transactions(&self, key: &Key) -> Result<(), LockError> {

@@ -34,6 +34,7 @@ impl Candidate {
     /// mistake before any request is sent.
     pub(super) fn new(manager: LockManager, keys: Keys, options: &CallOptions) -> Result<Self, LockError> {
         keys.all().iter().try_for_each(Key::check)?;
+        manager.0.context.capabilities.check_key_count(&keys)?;
         manager.0.context.resolve_options(options, keys.first())?;
         Ok(Self {
             background: manager.0.background(keys.first())?,

@@ -274,6 +274,7 @@ impl LockManager {
         let context = &self.0.context;
         let checked = keys
             .try_change(|key| context.add_namespace(key))
+            .and_then(|()| context.capabilities.check_key_count(&keys))
             .and_then(|()| context.resolve_options(options, keys.first()));
         let mut resolved = match checked {
             Ok(resolved) => resolved,

@@ -3,10 +3,10 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use lock_runtime::{LockError, LockManager, LockRequest, current};
+use lock_runtime::{Key, LockError, LockManager, LockRequest, current};
 use lock_tests::{Fixture, each_backend, eventually, spawn};
 
-use crate::support::{SOON, held, ms, soon};
+use crate::support::{SOON, held, lease_here, ms, soon};
 
 /// A request that waits, and is woken only by a notification.
 fn both(locks: &LockManager, keys: [&str; 2]) -> LockRequest {
@@ -215,6 +215,29 @@ async fn several_locks_can_be_shared() {
         let second = both(two, ["b", "c"]).shared().try_acquire().await.unwrap();
         assert!(second.is_some());
         assert!(both(two, ["c", "a"]).try_acquire().await.unwrap().is_none());
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_waiter_gets_its_own_keys_whatever_characters_another_waiter_has_in_its_keys() {
+    each_backend(async |fixture: Fixture| {
+        let (one, two) = (fixture.manager(), fixture.another_manager());
+        let lists: [&[&str]; 4] = [&["a", "b\nlock:c"], &["a", "b", "c"], &["a", "b 1 c"], &["a", "b c"]];
+        let holder = two.lock("a").acquire().await.unwrap();
+        let calls = lists.map(|keys| {
+            let request = one.lock_all(keys.iter().copied()).wait(SOON * 4);
+            spawn(
+                request
+                    .run(async move { assert!(lease_here().keys().iter().map(Key::as_str).eq(keys.iter().copied())) }),
+            )
+        });
+        let waiters = async || two.inspect("a").await.unwrap().unwrap().waiters();
+        eventually("all wait", SOON, async || waiters().await >= 4).await;
+        holder.release().await.unwrap();
+        for call in calls {
+            call.await.unwrap().unwrap();
+        }
     })
     .await;
 }

@@ -179,7 +179,9 @@ async fn waiters_and_refused_calls_write_nothing() {
 async fn a_call_with_too_many_keys_is_refused_before_it_is_sent() {
     let locks = lock_runtime::LockManager::connect_lazy("postgres://127.0.0.1:1").unwrap();
     let keys = (0..1_001).map(|id| id.to_string());
-    assert_says(&locks.lock_all(keys).acquire().await.unwrap_err(), "at most 1000 keys");
+    let error = locks.lock_all(keys).acquire().await.unwrap_err();
+    assert_says(&error, "at most 1000 keys");
+    assert!(!error.is_unavailable(), "a retry cannot help");
 }
 
 #[tokio::test]

@@ -204,11 +204,6 @@ impl PostgresBackend {
         timeout: Duration,
         in_flight: &mut InFlight<PendingReply>,
     ) -> BackendResult<Acquired> {
-        if claim.keys.all().len() > MAX_KEYS {
-            return Err(BackendError::permanent(format!(
-                "with PostgreSQL, one call can lock at most {MAX_KEYS} keys; lock one broader key instead"
-            )));
-        }
         *in_flight = InFlight::Request(self.database.locks.send(
             Request::Acquire(Acquire::new(claim, request)).into(),
             timeout,
@@ -349,6 +344,7 @@ impl Backend for PostgresBackend {
             admin: Some(self),
             has_shared_holders: true,
             has_transactions: true,
+            max_keys: Some(MAX_KEYS),
             acquires_with_release: true,
             long_renewal_window: Some(RENEWAL_WINDOW),
         }
