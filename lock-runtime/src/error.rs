@@ -48,7 +48,7 @@ pub enum LockError {
     /// The lease was lost before the body finished. The body was dropped or, if it finished after
     /// the loss, its result was discarded. Check the body's last writes.
     #[error(
-        "the lease on lock `{key}` was lost ({reason}); the function may have written data without holding the lock: check its last writes, and use the fencing token to reject late writes"
+        "the lease on lock `{key}` was lost ({reason}); unless its transaction was tied to the lease, the function may have written data without holding the lock: check its last writes, and use the fencing token to reject late writes"
     )]
     #[non_exhaustive]
     Lost {
@@ -74,7 +74,7 @@ pub enum LockError {
     /// The call specifies no manager, and none is installed. Call
     /// [`install`](crate::LockManager::install) at application startup.
     #[error(
-        "no lock manager{}: call `LockManager::connect(url).await?.install()?` at application startup, or write `manager = …` in the attribute; in a test, write `let _guard = manager.set_default();`",
+        "no lock manager{}: call `LockManager::connect(url).await?.install()?` at application startup, or write `manager = …` in the attribute; in a test, write `let _guard = manager.set_default();`, which applies only to the test's own thread",
         for_key(.key.as_ref())
     )]
     #[non_exhaustive]

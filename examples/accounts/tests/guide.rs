@@ -119,8 +119,8 @@ async fn sqlx_ties_a_transaction_and_stores_a_call() -> Result<(), Error> {
     Ok(())
 }
 
-#[distributed_lock(key = "report:<due>", on_conflict = "retry", wait = "forever", once = "7 days")]
-async fn write_report(pool: &sqlx::PgPool, due: i64) -> Result<(), Error> {
+#[distributed_lock(key = "report:<due>", on_conflict = "retry", once = "7 days")]
+async fn write_report(pool: &sqlx::PgPool, due: &str) -> Result<(), Error> {
     sqlx::query("INSERT INTO reports VALUES ($1)")
         .bind(due)
         .execute(pool)
@@ -130,13 +130,18 @@ async fn write_report(pool: &sqlx::PgPool, due: i64) -> Result<(), Error> {
 
 /// Every replica runs this, for example with the pattern "0 6 * * MON-FRI".
 async fn schedule_reports(pool: &sqlx::PgPool, pattern: &str) -> Result<(), Error> {
-    let cron: croner::Cron = pattern.parse()?;
-    let mut due = chrono::Utc::now();
+    let (cron, now) = (pattern.parse::<croner::Cron>()?, chrono::Utc::now);
+    let mut next = cron.find_next_occurrence(&now(), false)?;
     loop {
-        due = cron.find_next_occurrence(&due.max(chrono::Utc::now()), false)?;
-        tokio::time::sleep((due - chrono::Utc::now()).to_std().unwrap_or_default()).await;
-        if let Err(error) = write_report(pool, due.timestamp()).await {
-            eprintln!("the report for {due} failed on this replica: {error}");
+        tokio::time::sleep((next - now()).to_std().unwrap_or_default()).await;
+        let due = next.format("%Y%m%dT%H%M%SZ").to_string();
+        next = cron.find_next_occurrence(&next.max(now()), false)?;
+        while let Err(error) = write_report(pool, &due).await {
+            eprintln!("the report {due} is not written yet: {error}");
+            if now() >= next {
+                break;
+            }
+            tokio::time::sleep(std::time::Duration::from_secs(10)).await;
         }
     }
 }
@@ -144,7 +149,7 @@ async fn schedule_reports(pool: &sqlx::PgPool, pattern: &str) -> Result<(), Erro
 #[tokio::test]
 async fn three_replicas_write_each_report_once() -> Result<(), Error> {
     let server = PostgresServer::start();
-    server.sql("SET ROLE shop; CREATE TABLE reports (due bigint)");
+    server.sql("SET ROLE shop; CREATE TABLE reports (due text)");
     let _guard = LockManager::connect(server.url()).await?.set_default();
     let pool = sqlx::PgPool::connect(&server.url()).await?;
     let replica = || schedule_reports(&pool, "* * * * * *");

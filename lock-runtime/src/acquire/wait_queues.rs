@@ -27,7 +27,7 @@ use crate::context::ManagerContext;
 use crate::error::{LockError, LostReason};
 use crate::fence::Fence;
 use crate::holder::LongHold;
-use crate::key::{Key, Keys, RESERVED_PREFIX};
+use crate::key::{Keys, RESERVED_PREFIX};
 use crate::lease::active_leases::{ActiveLeases, HandOff};
 use crate::lease::state::{HandOffBudget, LeaseInner, NewLease, next_renewal};
 use crate::mutex::Mutex;

@@ -26,6 +26,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// delayed in the network could arrive after the release and take the lock again. This period
 /// outlasts the 5 s for which TCP retransmits that acquire (`TCP_USER_TIMEOUT`).
 pub(super) const LATE_REQUEST_PERIOD: Duration = Duration::from_secs(10);
+/// How long to keep retrying the release after an unanswered acquire while the server hangs.
+const MAX_HANG: Duration = Duration::from_secs(5 * 60);
 /// Limits concurrent retries, because a burst would keep a slow server overloaded.
 const MAX_RETRIES_IN_FLIGHT: usize = 256;
 /// How many owner tokens [`ReleaseRetries::is_released`] remembers. This should exceed the number
@@ -194,8 +196,8 @@ impl ReleaseRetries {
     }
 
     /// Retries a release in the background until the server replies. Then keeps resending it for
-    /// `resend_for`, in case a delayed acquire arrives and takes the lock again. Stops after `ttl`
-    /// at the latest.
+    /// `resend_for`, in case a delayed acquire arrives and takes the lock again. Stops after `ttl`,
+    /// unless the server hangs and may still run such an acquire.
     fn repeat(
         &self,
         runtime: &Arc<BackgroundRuntime>,
@@ -223,7 +225,8 @@ impl ReleaseRetries {
                 // Read the shutdown signal before sending. If the signal arrives during this send,
                 // the loop then runs once more.
                 let is_last = retries.0.last_call.is_cancelled();
-                let reply = send(after.later(clock.now().since(started)), REPLY_TIMEOUT).await;
+                let sent = clock.now();
+                let reply = send(after.later(sent.since(started)), REPLY_TIMEOUT).await;
                 drop((permit, in_progress.take()));
                 let now = clock.now();
                 // Stop retrying on `WrongType` too: the Redis key has another data type, so it
@@ -231,6 +234,11 @@ impl ReleaseRetries {
                 let is_over = reply.map_or_else(|failure| failure.kind == BackendErrorKind::WrongType, |_| true);
                 if is_over && !std::mem::replace(&mut has_reply, true) {
                     deadline = deadline.min(now.plus(resend_for));
+                }
+                // A server that hangs runs the acquire when it resumes, and the ttl starts only
+                // then. A server that refuses connections at once has lost the acquire.
+                if !has_reply && !resend_for.is_zero() && now.since(sent) >= RESULT_TIMEOUT {
+                    deadline = deadline.max(now.plus(LATE_REQUEST_PERIOD).min(started.plus(MAX_HANG)));
                 }
                 if is_last || now >= deadline {
                     return;
@@ -433,6 +441,22 @@ mod tests {
             retries.give_up(TTL, late, send);
             sleep(LONG).await;
             assert_eq!(times(&sent).last().copied(), last);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_release_of_an_unanswered_acquire_outlasts_the_ttl_only_while_the_server_hangs() {
+        let (hangs, refuses) = ((4_000, Err(Applied::No)), (0, Err(Applied::No)));
+        // The server resumes after 30 requests, or never.
+        for (failure, failures, last_second) in [(hangs, 30, 146..160), (hangs, 999, 295..305), (refuses, 999, 60..62)]
+        {
+            let (_runtime, retries) = retries();
+            let replies = std::iter::repeat_n(failure, failures).chain([(0, Ok(Released::Done)); 20]);
+            let (sent, send) = server(replies);
+            retries.give_up(TTL, LateRequest::Possible, send);
+            sleep(MAX_HANG * 2).await;
+            let last = times(&sent).last().unwrap() / 1_000;
+            assert!(last_second.contains(&last), "{last} is not in {last_second:?}");
         }
     }
 

@@ -113,7 +113,8 @@ impl LockRequest {
             let lost = {
                 let body = pin!(async {
                     let time = UNIX_EPOCH + Duration::from_millis(tick.ms);
-                    let attempt = async { job(time).await.map_err(|error| error.to_string()) };
+                    // With `#`, anyhow and eyre also print the causes.
+                    let attempt = async { job(time).await.map_err(|error| format!("{error:#}")) };
                     outcome = Some(catch_panic(attempt).await);
                 });
                 run_while_held(&mut handle, OnLost::Abort, body).await.err()

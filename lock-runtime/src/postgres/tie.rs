@@ -46,7 +46,7 @@ impl Tie {
             LockError::invalid_option(
                 None,
                 "tie",
-                "`Tie::current()` was called outside of a locked body; call it in the annotated function itself, not in a spawned task. With a `LockGuard`, use `guard.lease().tie()`",
+                "`Tie::current()` was called outside of a locked body; call it in the annotated function itself, not in a spawned task. If `keys` is empty, nothing is locked, so return before the tie. With a `LockGuard`, use `guard.lease().tie()`",
             )
         };
         current().ok_or_else(outside)?.tie()
