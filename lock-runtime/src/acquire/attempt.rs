@@ -165,7 +165,9 @@ impl<'a> Attempt<'a> {
                 self.timeout = self.timeout.saturating_mul(2);
             }
             self.record_failure(claim.key(), sent, &failure);
-            self.acquirer.breaker.record_failure(sent, now, &failure);
+            self.acquirer
+                .breaker
+                .record_failure(&self.acquirer.active_leases, sent, &failure);
             NotGranted::Failed(failure)
         })?;
         (self.failing, self.latency) = (None, now.since(sent));

@@ -28,6 +28,9 @@ const OPENS_AFTER: Duration = Duration::from_secs(5);
 /// Probes start this long after an outage began, which is before the breaker opens. If only some
 /// nodes of a cluster are down, a probe reaches a working node in time to keep the breaker closed.
 const PROBES_AFTER: Duration = Duration::from_secs(3);
+/// The breaker opens only after probes have run for this long. Failures alone may come from one
+/// node of a cluster, or from a caller that blocked its own thread.
+const MIN_PROBING: Duration = Duration::from_millis(800);
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const PROBE_TTL: Duration = Duration::from_secs(2);
 /// The probes stop when no call has arrived or ended for this long.
@@ -60,6 +63,8 @@ struct State {
 struct Outage {
     since: BootInstant,
     last_failure: BootInstant,
+    /// When the probes first began. `None` if they have not begun yet.
+    probes_since: Option<BootInstant>,
     probes_until: BootInstant,
     reason: String,
 }
@@ -81,24 +86,32 @@ impl CircuitBreaker {
     }
 
     /// Records that a request failed. `sent` is when the request began.
-    pub(crate) fn record_failure(&self, sent: BootInstant, now: BootInstant, failure: &BackendError) {
+    pub(crate) fn record_failure(self: &Arc<Self>, leases: &ActiveLeases, sent: BootInstant, failure: &BackendError) {
         if !is_outage(failure) {
             return;
         }
-        let mut state = self.state.lock();
+        let (mut state, now) = (self.state.lock(), leases.background.clock.now());
         let continues = |outage: &Outage| sent <= outage.probes_until.max(outage.last_failure.plus(IDLE_TIMEOUT));
         let last_reply = BootInstant::from_nanos(self.last_reply.load(Ordering::Relaxed)).plus(REPLY_PRECISION);
-        let (since, probes_until) = match state.outage.take().filter(continues) {
-            Some(outage) => (outage.since, outage.probes_until),
-            None => (sent.max(last_reply), sent),
+        let began = sent.max(last_reply);
+        let (since, probes_since, probes_until) = match state.outage.take().filter(continues) {
+            // Requests do not fail in the order in which they were sent.
+            Some(outage) => (outage.since.min(began), outage.probes_since, outage.probes_until),
+            None => (began, None, sent),
         };
         state.outage = Some(Outage {
             since,
             last_failure: now,
+            probes_since,
             probes_until,
             reason: failure.reason.clone(),
         });
         self.is_failing.store(true, Ordering::Relaxed);
+        // Probe briefly even if only waiting calls have failed, so that the breaker can be open
+        // when the first other call arrives.
+        if probes_since.is_none() && now.since(since) >= PROBES_AFTER {
+            self.probe_until(&mut state, leases, now.plus(MIN_PROBING));
+        }
     }
 
     /// Returns an error if the breaker is open. Only calls that do not wait for the backend are
@@ -113,7 +126,8 @@ impl CircuitBreaker {
             self.close(&mut state);
             return Ok(());
         };
-        if now.since(outage.since) < OPENS_AFTER {
+        let is_confirmed = outage.probes_since.is_some_and(|since| now.since(since) >= MIN_PROBING);
+        if !is_confirmed || now.since(outage.since) < OPENS_AFTER {
             // Keep probing until this call's timeout. The call is waiting for the backend until
             // then, even if no other call arrives.
             self.probe_until(&mut state, leases, now.plus(NO_WAIT_TIMEOUT));
@@ -139,7 +153,12 @@ impl CircuitBreaker {
         let Some(outage) = &mut state.outage else {
             return;
         };
+        let now = leases.background.clock.now();
+        if now.since(outage.since) >= PROBES_AFTER {
+            outage.probes_since.get_or_insert(now);
+        }
         outage.probes_until = outage.probes_until.max(until);
+        leases.background.hedge_until.extend(until);
         if !std::mem::replace(&mut state.is_probing, true) {
             // Pass only the context and the clock. If the task owned the runtime that it runs on,
             // that runtime would outlive a dropped manager.
@@ -151,10 +170,10 @@ impl CircuitBreaker {
     async fn send_probes(self: Arc<Self>, context: Arc<ManagerContext>, clock: Clock) {
         loop {
             clock.sleep_until(clock.now().plus(PROBE_INTERVAL)).await;
-            let Some(since) = self.outage_to_probe(clock.now()) else {
+            let Some(is_due) = self.is_probe_due(clock.now()) else {
                 return;
             };
-            if clock.now().since(since) >= PROBES_AFTER && !context.is_closed_to(Caller::Outside) {
+            if is_due && !context.is_closed_to(Caller::Outside) {
                 // Spawn each probe, so that one that hangs on a dead connection does not delay the
                 // next.
                 let probe = Arc::clone(&self).probe(Arc::clone(&context), clock);
@@ -163,13 +182,22 @@ impl CircuitBreaker {
         }
     }
 
-    /// Returns the start of the outage, or `None` if the probes must stop.
-    fn outage_to_probe(&self, now: BootInstant) -> Option<BootInstant> {
+    /// Returns whether the outage is old enough to be probed, or `None` if the probes must stop.
+    fn is_probe_due(&self, now: BootInstant) -> Option<bool> {
         let mut state = self.state.lock();
-        let outage = state.outage.as_ref().filter(|outage| now <= outage.probes_until);
-        let since = outage.map(|outage| outage.since);
-        state.is_probing = since.is_some();
-        since
+        state.is_probing = state.outage.as_ref().is_some_and(|outage| now <= outage.probes_until);
+        let State {
+            outage: Some(outage),
+            is_probing: true,
+        } = &mut *state
+        else {
+            return None;
+        };
+        let is_due = now.since(outage.since) >= PROBES_AFTER;
+        if is_due {
+            outage.probes_since.get_or_insert(now);
+        }
+        Some(is_due)
     }
 
     /// Acquires and releases a lock that nobody else uses. A read would not do as a probe, because

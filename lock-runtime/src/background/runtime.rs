@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
 use crate::background::clock::{BootInstant, Clock};
+use crate::background::hedge::HedgeUntil;
 use crate::background::latency::Latency;
 use crate::background::thread::BackgroundThread;
 use crate::background::thread_exit;
@@ -28,6 +29,7 @@ pub(crate) struct BackgroundRuntime {
     pub(crate) clock: Clock,
     /// The latency of the manager's backend.
     pub(crate) latency: Latency,
+    pub(crate) hedge_until: HedgeUntil,
     handle: Handle,
     /// The wakers of tasks that wait for a timeout.
     wakers: Arc<Timer<Waker>>,
@@ -46,6 +48,7 @@ impl BackgroundRuntime {
         Ok(Self {
             clock: Clock::Real,
             latency: Latency::default(),
+            hedge_until: HedgeUntil::default(),
             handle,
             wakers: Arc::default(),
             thread: Some(thread),
@@ -56,6 +59,7 @@ impl BackgroundRuntime {
         Self {
             clock: Clock::Paused,
             latency: Latency::default(),
+            hedge_until: HedgeUntil::default(),
             handle,
             wakers: Arc::default(),
             thread: None,

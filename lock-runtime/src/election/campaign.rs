@@ -45,9 +45,9 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// - [`LockError::InvalidOption`] if [`wait`](Self::wait) or
-    ///   [`continue_when_lost`](Self::continue_when_lost) is set. They do not apply to leader
-    ///   election.
+    /// - [`LockError::InvalidOption`] if [`wait`](Self::wait), [`shared`](Self::shared),
+    ///   [`permits`](Self::permits) or [`continue_when_lost`](Self::continue_when_lost) is set.
+    ///   They do not apply to leader election.
     /// - [`LockError::InvalidKey`], [`LockError::InvalidOption`], [`LockError::Unsupported`] and
     ///   [`LockError::ShutDown`], as for [`acquire`](Self::acquire).
     ///
@@ -55,6 +55,11 @@ impl LockRequest {
     pub fn campaign(self) -> Result<Leadership, LockError> {
         let (manager, keys, options) = self.without_result()?;
         let options = options.lead(keys.first())?;
+        if options.shared || options.permits > Some(1) {
+            let option = if options.shared { "shared" } else { "permits" };
+            let reason = format!("a campaign elects a single leader; remove `{option}`");
+            return Err(LockError::invalid_option(Some(keys.first()), option, reason));
+        }
         let candidate = Candidate::new(manager, keys, &options)?;
         if candidate.context().is_closed_to(Caller::Outside) {
             let key = Some(candidate.key().clone());
@@ -65,6 +70,7 @@ impl LockRequest {
             handle: Mutex::new(None),
             changed: Notify::new(),
             resigned: CancellationToken::new(),
+            releasing: tokio::sync::Mutex::new(()),
         });
         let background = Arc::clone(&candidate.background);
         let task = Arc::clone(&campaign).run(candidate, options);
@@ -158,6 +164,7 @@ impl Leadership {
     ///
     /// Cancel safe: after the first poll, the release continues in the background.
     pub async fn resign(&self) {
+        let _releasing = unconstrained(self.campaign.0.releasing.lock()).await;
         if let Some(release) = self.campaign.0.resign() {
             wait_released(release).await;
         }
@@ -198,6 +205,8 @@ struct Campaign {
     /// Notified when `handle` changes.
     changed: Notify,
     resigned: CancellationToken,
+    /// Held during the release in `resign`, so that a concurrent `resign` also waits for the reply.
+    releasing: tokio::sync::Mutex<()>,
 }
 
 impl Campaign {

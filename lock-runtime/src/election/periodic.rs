@@ -312,13 +312,17 @@ impl Schedule {
         // and are about the same on all replicas, without a shared count of attempts.
         let delay = (now.since(tick.noticed) / 2).clamp(poll_interval, MAX_RETRY_DELAY);
         telemetry::periodic_run_failed(&self.key, context.redact_keys, tick.ms, error);
-        let sleep = |delay: Duration| until_shutdown(context, background.sleep(delay.min(tick.ends.since(self.now()))));
-        if lost.is_none() {
-            sleep(delay).await;
-        }
+        // Leave most of the tick for the retry.
+        let delay = delay.min(tick.ends.since(now) / 4);
+        let (held, released) = match lost {
+            None => (delay, poll_interval),
+            Some(_) => (Duration::ZERO, delay.max(poll_interval)),
+        };
+        until_shutdown(context, background.sleep(held)).await;
         drop(run::end(handle, lost.map_or(Ok(()), Err)).await);
-        // Let the other replicas go first, in case the job fails only on this one.
-        sleep(if lost.is_none() { poll_interval } else { delay }).await;
+        // Let the other replicas go first, also in the next tick, in case the job fails only on
+        // this one.
+        until_shutdown(context, background.sleep(released)).await;
     }
 }
 

@@ -114,6 +114,8 @@ fn a_bad_key_or_option_is_an_error_of_campaign_itself() {
         controller().wait(SOON),
         controller().ttl(ms(1)),
         controller().permits(0),
+        controller().permits(2),
+        controller().shared(),
     ] {
         assert!(matches!(request.campaign(), Err(LockError::InvalidOption { .. })));
     }

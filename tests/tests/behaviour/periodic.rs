@@ -181,13 +181,25 @@ async fn the_backoff_applies_to_all_replicas_together() {
 
 #[tokio::test(start_paused = true)]
 async fn a_replica_whose_runs_always_fail_does_not_keep_the_job() {
-    let (locks, successes) = (LockManager::in_memory(), Successes::default());
-    spawn(locks.lock("sweep").every(MINUTE, async |_| Err("a broken replica")));
-    sleep(ms(1)).await;
-    successes.replica(&locks, MINUTE, ms(1));
-    sleep(MINUTE * 20).await;
-    assert!(successes.ticks().len() >= 19);
-    assert!(successes.steps().iter().all(|step| *step == 1));
+    for fails_after in [Duration::ZERO, ms(50_000), ms(70_000)] {
+        let (locks, successes) = (LockManager::in_memory(), Successes::default());
+        spawn(locks.lock("sweep").every(MINUTE, move |_| async move {
+            sleep(fails_after).await;
+            Err("a broken replica")
+        }));
+        sleep(ms(1)).await;
+        successes.replica(&locks, MINUTE, ms(1));
+        sleep(MINUTE * 40).await;
+        // A run that takes longer than the period uses up its tick, so every other tick may be left
+        // out.
+        let (fewest, longest_step) = if fails_after < MINUTE { (38, 1) } else { (19, 2) };
+        assert!(
+            successes.ticks().len() >= fewest,
+            "{fails_after:?}: {:?}",
+            successes.steps()
+        );
+        assert!(successes.steps().iter().all(|step| *step <= longest_step));
+    }
 }
 
 #[tokio::test(start_paused = true)]

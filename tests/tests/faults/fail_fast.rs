@@ -121,8 +121,12 @@ async fn one_dead_node_does_not_fail_the_calls_for_the_other_nodes() {
     let locks = LockManager::connect(&cluster.url()).await.unwrap();
     let [dead, alive] = [0, 1].map(|node| cluster.key_on(node, "lock:").replace("lock:", ""));
     refuse(cluster.proxy(0), true);
-    for _ in 0..2 {
-        assert!(try_lock(&locks, &dead).await.unwrap_err().is_unavailable());
+    // Calls that wait and calls that do not wait start the probes in different ways.
+    for waits in [vec![ANSWER + SOON * 2], vec![Duration::ZERO; 2]] {
+        for wait in waits {
+            let failed = locks.lock(dead.as_str()).wait(wait).acquire().await;
+            assert!(failed.unwrap_err().is_unavailable());
+        }
+        try_lock(&locks, &alive).await.unwrap();
     }
-    try_lock(&locks, &alive).await.unwrap();
 }

@@ -26,6 +26,7 @@ use super::schema;
 use super::subscriptions::Subscriptions;
 use crate::backend::backlog::{Backlog, Sheddable, overloaded};
 use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, runtime_ended};
+use crate::background::hedge::hedged;
 use crate::background::latency::{Latency, STALL_GRACE, STALL_TIMEOUT};
 use crate::background::runtime::{Deadline, RuntimeRef};
 
@@ -94,12 +95,14 @@ impl Connector {
                 .max(self.first_timeout()),
             Instant::now(),
         );
-        let connection = Connection::open(&self.endpoints, &self.topics, longest)
-            .await
-            .inspect_err(|_| {
-                self.has_timed_out
-                    .store(!is_patient && started.elapsed() >= longest, Ordering::Relaxed);
-            })?;
+        let connection = hedged(&self.background, || {
+            Connection::open(&self.endpoints, &self.topics, longest)
+        })
+        .await
+        .inspect_err(|_| {
+            self.has_timed_out
+                .store(!is_patient && started.elapsed() >= longest, Ordering::Relaxed);
+        })?;
         self.has_connected.store(true, Ordering::Relaxed);
         match timeout(longest, self.prepare(&connection)).await {
             Ok(prepared) => prepared.map(|()| connection),

@@ -35,6 +35,7 @@ use super::native_commands::NativeCommands;
 use super::url;
 use crate::backend::{Applied, BackendError, BackendResult, BoxFuture, REPLY_TIMEOUT, runtime_ended};
 use crate::background::clock::BootInstant;
+use crate::background::hedge::hedged;
 use crate::background::latency::{STALL_GRACE, STALL_TIMEOUT};
 use crate::background::runtime::{BackgroundRuntime, Deadline, RuntimeRef};
 use crate::mutex::Mutex;
@@ -217,7 +218,7 @@ impl ConnectionsShared {
         // Read the epoch first, so that a failover during the lookup marks this connection as
         // outdated.
         let failover_epoch = self.epoch();
-        let open = async {
+        let open = || async {
             let endpoint = self.locator.endpoint().await.map_err(url::explain_missing_server)?;
             let opened = async {
                 self.check_server(&endpoint, endpoint.open().await?, failover_epoch)
@@ -231,7 +232,7 @@ impl ConnectionsShared {
         let result = tokio::select! {
             biased;
             connection = self.after_recovery(|| self.current_connection()) => return Ok(connection),
-            result = open => result,
+            result = hedged(&self.background, open) => result,
         };
         *self.last_error.lock() = result.as_ref().err().map(|failure| failure.reason.clone());
         let connection = result?;

@@ -1,0 +1,92 @@
+//! Starts new connection attempts beside one that hangs, so that the end of an outage is noticed
+//! soon.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::background::clock::BootInstant;
+use crate::background::runtime::RuntimeRef;
+
+/// The interval between extra attempts, which is also the timeout of each.
+const INTERVAL: Duration = Duration::from_millis(400);
+/// Connecting and logging in take up to eight round trips, so a slow server gets a longer interval.
+const ROUND_TRIPS: u32 = 9;
+
+/// The time until which [`hedged`] makes extra attempts. The circuit breaker extends it while it
+/// probes, so a manager without failing calls makes none.
+#[derive(Default)]
+pub(crate) struct HedgeUntil(AtomicU64);
+
+impl HedgeUntil {
+    pub(crate) fn extend(&self, until: BootInstant) {
+        self.0.fetch_max(until.as_nanos(), Ordering::Relaxed);
+    }
+}
+
+/// Returns the outcome of `connect`, or the connection of an extra attempt that succeeds first.
+///
+/// An attempt that began during an outage may never get a reply, although a new one would. The
+/// first attempt keeps its full timeout, because the server may only be slow. Needs tokio's timers.
+pub(crate) async fn hedged<T, E, F: Future<Output = Result<T, E>>>(
+    background: &RuntimeRef,
+    connect: impl Fn() -> F,
+) -> Result<T, E> {
+    let interval = || {
+        let background = background.get()?;
+        let is_on = background.clock.now().as_nanos() <= background.hedge_until.0.load(Ordering::Relaxed);
+        is_on.then(|| INTERVAL.max(background.latency.get() * ROUND_TRIPS))
+    };
+    let extra_attempts = async {
+        let mut next = Instant::now() + interval().unwrap_or(INTERVAL);
+        loop {
+            sleep_until(next).await;
+            let interval = interval();
+            next = Instant::now() + interval.unwrap_or(INTERVAL);
+            if let Some(interval) = interval
+                && let Ok(Ok(connection)) = timeout(interval, Box::pin(connect())).await
+            {
+                return connection;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        first = connect() => first,
+        connection = extra_attempts => Ok(connection),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::runtime::Handle;
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::background::runtime::BackgroundRuntime;
+
+    #[tokio::test(start_paused = true)]
+    async fn extra_attempts_are_made_only_on_request_and_never_cut_the_first_one_short() {
+        let ms = Duration::from_millis;
+        // An attempt takes 3 s if it begins during the outage.
+        for (hedges_for, outage, expected) in [(0, 1_000, 3_000), (9_000, 1_000, 1_200), (9_000, 9_000, 3_000)] {
+            let (runtime, reference) = (
+                BackgroundRuntime::on_caller_runtime(Handle::current()),
+                RuntimeRef::default(),
+            );
+            let (runtime, began) = (Arc::new(runtime), Instant::now());
+            reference.set(&runtime);
+            runtime.hedge_until.extend(runtime.clock.now().plus(ms(hedges_for)));
+            let connect = || async {
+                if began.elapsed() < ms(outage) {
+                    sleep(ms(3_000)).await;
+                }
+                Ok::<_, ()>(began.elapsed())
+            };
+            assert_eq!(hedged(&reference, connect).await, Ok(ms(expected)));
+        }
+    }
+}
