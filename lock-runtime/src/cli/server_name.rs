@@ -35,6 +35,7 @@ pub(super) fn of(url: &str, variable: impl Fn(&str) -> Option<String>) -> String
     for (name, variable_name, is_in_address) in [
         ("service", "PGSERVICE", false),
         ("host", "PGHOST", !hosts.is_empty()),
+        ("hostaddr", "PGHOSTADDR", false),
         ("port", "PGPORT", hosts.contains(':')),
         ("dbname", "PGDATABASE", path.len() > 1),
     ] {
@@ -92,9 +93,16 @@ mod tests {
         assert_eq!(name("postgres://?service=shop"), "postgres://?service=shop");
         assert_eq!(
             name("postgres://"),
-            "postgres://?host=PGHOST&port=PGPORT&dbname=PGDATABASE"
+            "postgres://?host=PGHOST&hostaddr=PGHOSTADDR&port=PGPORT&dbname=PGDATABASE"
         );
-        assert_eq!(name("postgres://a:1?dbname=shop"), "postgres://a:1?dbname=shop");
+        assert_eq!(
+            name("postgres://a:1?dbname=shop"),
+            "postgres://a:1?dbname=shop&hostaddr=PGHOSTADDR"
+        );
+        assert_eq!(
+            name("postgres://a:1/shop?hostaddr=::1"),
+            "postgres://a:1/shop?hostaddr=::1"
+        );
         assert_eq!(name("redis://a"), "redis://a");
     }
 }
