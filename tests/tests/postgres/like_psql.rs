@@ -30,6 +30,13 @@ host all shop all trust
 ";
 const URL: &str = "postgres://guarded:s3cret:?#@localhost:P/shop";
 const MODES: [&str; 6] = ["disable", "allow", "prefer", "require", "verify-ca", "verify-full"];
+const CA: &str = "-addext basicConstraints=critical,CA:TRUE";
+const NOT_CA: &str = "-addext basicConstraints=CA:FALSE";
+
+/// Adds an issuer to the `options` of [`Setup::issue`].
+fn signed_by(issuer: &str, options: &str) -> String {
+    format!("-CA {issuer}.crt -CAkey {issuer}.key {options}")
+}
 
 /// A server, and a home directory with `ca.crt` (its authority) and `other.crt` (another one).
 struct Setup {
@@ -184,6 +191,24 @@ impl Setup {
                 ));
             }
         }
+        self.identity(name)
+    }
+
+    /// Creates `NAME.crt` and `NAME.key` with only the extensions in `options`, which are arguments
+    /// of `openssl req`. The common name is `NAME`, and the key is P-256 unless `options` has one.
+    fn issue(&self, name: &str, options: &str) -> Identity {
+        let key = if options.contains("-newkey") {
+            ""
+        } else {
+            " -newkey ec -pkeyopt ec_paramgen_curve:P-256"
+        };
+        self.openssl(&format!(
+            "req -config /dev/null -x509 -nodes{key} -keyout {name}.key -out {name}.crt -subj /CN={name} {options}"
+        ));
+        self.identity(name)
+    }
+
+    fn identity(&self, name: &str) -> Identity {
         Identity {
             certificate: self.read(&format!("{name}.crt")),
             key: self.read(&format!("{name}.key")),
@@ -325,7 +350,9 @@ fn the_certificates_of_the_postgresql_manual_work_as_in_psql() {
 
     let client = setup.as_in_the_manual("client", "certified", Some("root"));
     setup.as_in_the_manual("stranger", "certified", Some("namesake"));
+    setup.openssl("pkey -in client.key -outform DER -out client.der");
     setup.both_connect(&[
+        "postgres://certified@localhost:P/shop?sslcert=~/client.crt&sslkey=~/client.der",
         "postgres://certified@localhost:P/shop?sslcert=~/client.crt&sslkey=~/client.key",
         "PGSSLCERT=~/client.crt PGSSLKEY=~/client.key postgres://certified@localhost:P/shop",
     ]);
@@ -338,6 +365,90 @@ fn the_certificates_of_the_postgresql_manual_work_as_in_psql() {
     setup.write(".postgresql/postgresql.crt", &client.certificate);
     setup.write(".postgresql/postgresql.key", &client.key);
     setup.both_connect(&["postgres://certified@localhost:P/shop"]);
+}
+
+#[test]
+fn a_host_that_is_not_a_dns_name_uses_tls_as_in_psql() {
+    let mut setup = Setup::without_tls();
+    setup.issue("root", CA);
+    let url = |host: &str, mode: &str| {
+        format!("postgres://shop@:P/shop?host={host}&hostaddr=127.0.0.1&sslrootcert=~/root.crt&sslmode={mode}")
+    };
+    setup.present(&setup.issue("project:instance", &signed_by("root", NOT_CA)));
+    for mode in &MODES[2..] {
+        setup.both_connect(&[&url("project:instance", mode)]);
+    }
+    setup.both_connect(&[&url("project:other", "verify-ca"), &url("/socket", "require")]);
+    setup.both_fail(&[&url("project:other", "verify-full")]);
+
+    let names = "-addext subjectAltName=DNS:123456789012,DNS:*.db.test,DNS:placeholder.invalid,IP:127.0.0.1";
+    setup.present(&setup.issue("project:instance", &signed_by("root", names)));
+    setup.both_connect(&[&url("123456789012", "verify-full"), &url("a-.db.test", "verify-full")]);
+    for host in ["project:instance", "123456789013", ".db.test"] {
+        setup.both_fail(&[&url(host, "verify-full")]);
+    }
+}
+
+#[test]
+fn key_usage_and_the_ca_flag_are_checked_as_in_psql() {
+    let mut setup = Setup::without_tls();
+    let url = |root: &str| format!("postgres://shop@localhost:P/shop?sslmode=verify-full&sslrootcert=~/{root}.crt");
+    setup.issue("root", CA);
+    for (extensions, is_accepted) in [
+        ("-addext keyUsage=digitalSignature".to_owned(), true),
+        ("-addext keyUsage=cRLSign".to_owned(), false),
+        (CA.to_owned(), true),
+        (format!("{CA} -addext extendedKeyUsage=clientAuth"), false),
+    ] {
+        setup.present(&setup.issue("localhost", &signed_by("root", &extensions)));
+        assert_eq!(setup.agree(&url("root")), is_accepted, "{extensions}");
+        setup.both_fail(&[&url("other")]);
+        setup.present(&setup.issue("localhost", &extensions));
+        assert_eq!(setup.agree(&url("localhost")), is_accepted, "self-signed, {extensions}");
+    }
+    for (extensions, is_accepted) in [
+        (format!("{CA} -addext keyUsage=keyCertSign"), true),
+        (format!("{CA} -addext keyUsage=digitalSignature"), false),
+        (format!("{CA} -addext extendedKeyUsage=clientAuth"), false),
+        (NOT_CA.to_owned(), false),
+    ] {
+        for (root, options) in [("issuer", extensions.clone()), ("root", signed_by("root", &extensions))] {
+            let issuer = setup.issue("issuer", &options);
+            let mut chain = setup.issue("localhost", &signed_by("issuer", NOT_CA));
+            chain.certificate += &issuer.certificate;
+            setup.present(&chain);
+            assert_eq!(setup.agree(&url(root)), is_accepted, "{options}");
+        }
+    }
+}
+
+#[test]
+fn a_certificate_that_only_psql_can_use_gets_an_error_that_says_why() {
+    let mut setup = Setup::without_tls();
+    let url = "postgres://shop@localhost:P/shop?sslmode=verify-full&sslrootcert=~/root.crt";
+    setup.issue("root", &format!("{CA} -newkey rsa:2048"));
+    let issuer = setup.issue("issuer", &signed_by("root", CA));
+    let pss = format!("{NOT_CA} -sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen");
+    for (options, reason) in [
+        (signed_by("issuer", CA), "reissue it with `CA:FALSE`"),
+        (signed_by("root", &format!("{pss}:max")), "`rsa_pss_saltlen:digest`"),
+        (signed_by("root", "-sha224"), "does not support the signature"),
+        (
+            signed_by("root", "-newkey ec -pkeyopt ec_paramgen_curve:P-521"),
+            "no algorithm in common",
+        ),
+    ] {
+        let mut chain = setup.issue("localhost", &options);
+        chain.certificate += &issuer.certificate;
+        setup.present(&chain);
+        match setup.manager(url) {
+            Err(error) => assert_says(&error, reason),
+            // AWS-LC supports this curve, and a build with all features uses AWS-LC.
+            Ok(_) => assert_says(&options, "P-521"),
+        }
+    }
+    setup.present(&setup.issue("localhost", &signed_by("root", &format!("{pss}:digest"))));
+    setup.both_connect(&[url]);
 }
 
 #[test]
@@ -386,6 +497,12 @@ fn hosts_variables_and_files_mean_what_they_mean_to_psql() {
         "PGOPTIONS=--no-such-setting=1 postgres://…",
         "PGPASSFILE=~/passwords postgres://guarded@127.0.0.1:P/shop",
         "PGSERVICEFILE=~/services PGSERVICE=missing postgres://…",
+        // `Setup::manager` checks that these errors do not show the password.
+        "PGHOST=postgres://u:s3cret@localhost/shop postgres://",
+        "PGDATABASE=postgres://u:s3cret@localhost/shop postgres://shop@localhost:P",
+        "PGUSER=postgres://u:s3cret@localhost/shop postgres://localhost:P/shop",
+        "PGOPTIONS=postgres://u:s3cret@localhost/shop postgres://…",
+        "PGSSLROOTCERT=postgres://u:s3cret@localhost/shop postgres://…?sslmode=verify-ca",
     ]);
 
     setup.write(".pgpass", "*:*:*:guarded:s3cret\\:?#\n");
@@ -430,6 +547,43 @@ fn unlike_in_psql_a_root_certificate_requires_verified_tls_whatever_the_environm
             "not for this host name",
         );
     }
+
+    // Only the URL may choose a Unix socket, which has no TLS.
+    setup.write("services", "[local]\nhost=SOCKET\n");
+    for root in ["&sslrootcert=~", " ~"] {
+        let url = format!("postgres://shop@/shop?port=PORT{root}/ca.crt");
+        for variables in [
+            "PGHOST=SOCKET",
+            "PGHOST=localhost,/socket",
+            "PGHOST=",
+            "PGSERVICEFILE=~/services PGSERVICE=local",
+        ] {
+            fails(format!("{variables} {url}"), "selects a Unix socket");
+        }
+        connects(format!("PGHOST=localhost {url}"));
+        setup.manager(&url.replace('?', "?host=SOCKET&")).unwrap();
+    }
+    setup.both_connect(&["PGHOST=SOCKET PGSSLROOTCERT=~/ca.crt postgres://shop@:P/shop"]);
+
+    // Another spelling does not weaken `sslmode`.
+    for query in [
+        "sslmode=verify-full&ssl=true",
+        "sslmode=verify-full&requiressl=1",
+        "sslmode=verify-full&ssl-mode=require",
+        "ssl-mode=verify-full&sslmode=verify-ca",
+        "ssl=true",
+        "requiressl=0",
+    ] {
+        fails(
+            format!("{unnamed}?sslrootcert=~/ca.crt&{query}"),
+            "not for this host name",
+        );
+    }
+    fails(
+        format!("PGSSLMODE=verify-full PGSSLROOTCERT=~/ca.crt {unnamed}?ssl=true"),
+        "not for this host name",
+    );
+    connects(format!("PGSSLMODE=disable {unnamed}?ssl=true"));
 
     // These are the spellings of sqlx.
     connects(format!("{unnamed}?ssl-mode=VERIFY-CA&ssl-root-cert=~/ca.crt"));

@@ -22,7 +22,7 @@ use crate::backend::{BackendFuture, BackendResult};
 pub(super) async fn cancel(client: &Client, endpoint: &Endpoint) -> BackendResult<()> {
     let stream = ClosedByServer(endpoint.open_stream().await?);
     let handshake = Handshake(|stream: ClosedByServer<Box<dyn Stream>>| {
-        let secured = endpoint.encryption.handshake(&endpoint.host, stream.0);
+        let secured = endpoint.encryption.handshake(stream.0);
         secured.map_ok(ClosedByServer)
     });
     send(&client.cancel_token(), stream, handshake).await

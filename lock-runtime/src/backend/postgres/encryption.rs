@@ -16,7 +16,7 @@ use super::parameters::{Parameters, Source, user_file};
 use super::password_file::is_accessible;
 use crate::backend::invalid;
 use crate::backend::net::stream::Stream;
-use crate::backend::net::tls::libpq::{Verify, client_config};
+use crate::backend::net::tls::libpq::{SharedConfig, Verify};
 use crate::backend::net::tls::{NO_PROVIDER, Tls};
 use crate::error::LockError;
 
@@ -40,8 +40,8 @@ const MODES: &[(&str, Mode)] = &[
     ("disable", Mode::Disable),
 ];
 
-/// The validated TLS parameters. Certificate files are read later, in [`Encryption::new`], which is
-/// skipped if the URL has only Unix sockets.
+/// The validated TLS parameters. Certificate files are read later, in [`SharedEncryption::new`],
+/// which is skipped if the URL has only Unix sockets.
 pub(super) struct TlsSettings<'a> {
     parameters: &'a Parameters,
     /// The value of `LockManagerBuilder::tls`.
@@ -78,21 +78,41 @@ impl<'a> TlsSettings<'a> {
             negotiation,
         })
     }
+
+    /// Checks that a Unix socket may be used, although it has no TLS. If `.tls(…)` or `sslrootcert`
+    /// requires verified TLS, a source with lower precedence, such as `PGHOST`, must not select a
+    /// socket.
+    pub(super) fn check_socket(&self) -> Result<(), LockError> {
+        let parameters = self.parameters;
+        let (setting, source) = match self.builder {
+            Some(_) => (".tls(…)", Some(Source::Url)),
+            None if is_verified_by_root(parameters) => ("sslrootcert", parameters.source("sslrootcert")),
+            None => return Ok(()),
+        };
+        if source > parameters.source("host").max(Some(Source::Environment)) {
+            let problem = format!(
+                "selects a Unix socket, which has no TLS, but `{setting}` requires TLS; write a host name in the URL, or `?host=DIRECTORY` to use the socket without TLS"
+            );
+            return Err(parameters.invalid("host", &problem));
+        }
+        Ok(())
+    }
 }
 
-/// The TLS client that all TCP hosts of a URL share.
-#[derive(Clone)]
-pub(super) struct Encryption {
+/// The TLS configuration that all TCP hosts of a URL share.
+pub(super) struct SharedEncryption {
     mode: Mode,
     /// `None` if `mode` is `Disable`.
-    client: Option<MakeRustlsConnect>,
+    config: Option<SharedConfig>,
+    /// The parameter `sslsni`.
+    sends_host_name: bool,
 }
 
-impl Encryption {
-    /// No TLS. As in libpq, Unix sockets always use this, whatever `sslmode` says.
+impl SharedEncryption {
     pub(super) const OFF: Self = Self {
         mode: Mode::Disable,
-        client: None,
+        config: None,
+        sends_host_name: false,
     };
 
     /// Reads the certificates, and builds the TLS client.
@@ -135,21 +155,51 @@ impl Encryption {
             let problem = "defaults to `~/.postgresql/root.crl`, which exists, but this library cannot check certificate revocation lists; move or rename that file to connect without the check";
             return Err(parameters.invalid("sslcrl", problem));
         }
-        let mut client = client_config(&tls, verify, &settings.versions, &provider).map_err(|error| match error {
+        let config = SharedConfig::new(&tls, verify, &settings.versions, &provider).map_err(|error| match error {
             LockError::InvalidOption { reason, .. } if builder.is_none() => invalid(
                 "query",
                 format!("check `sslrootcert`, `sslcert` and `sslkey`: {reason}"),
             ),
             error => error,
         })?;
-        client.enable_sni = parameters.get("sslsni").is_none_or(|value| value.starts_with('1'));
-        // Servers require this protocol name with `sslnegotiation=direct`.
-        client.alpn_protocols = vec![b"postgresql".to_vec()];
         Ok(Self {
             mode,
-            client: Some(MakeRustlsConnect::new(client)),
+            config: Some(config),
+            sends_host_name: parameters.get("sslsni").is_none_or(|value| value.starts_with('1')),
         })
     }
+
+    pub(super) fn checks_host_name(&self) -> bool {
+        self.mode == Mode::VerifyFull
+    }
+
+    pub(super) fn for_host(&self, host: &str) -> Encryption {
+        let client = self.config.as_ref().map(|shared| {
+            let (mut config, name) = shared.for_host(host);
+            config.enable_sni &= self.sends_host_name;
+            (MakeRustlsConnect::new(config), name.to_owned())
+        });
+        Encryption {
+            mode: self.mode,
+            client,
+        }
+    }
+}
+
+/// The TLS client for one host.
+#[derive(Clone)]
+pub(super) struct Encryption {
+    mode: Mode,
+    /// The client, and the server name to pass to it. `None` if `mode` is `Disable`.
+    client: Option<(MakeRustlsConnect, String)>,
+}
+
+impl Encryption {
+    /// No TLS. As in libpq, Unix sockets always use this, whatever `sslmode` says.
+    pub(super) const OFF: Self = Self {
+        mode: Mode::Disable,
+        client: None,
+    };
 
     /// Returns the TLS mode for the first login attempt, and the mode to fall back to, if any, when
     /// that attempt is rejected.
@@ -162,19 +212,13 @@ impl Encryption {
         }
     }
 
-    pub(super) fn checks_host_name(&self) -> bool {
-        self.mode == Mode::VerifyFull
-    }
-
-    /// Performs the TLS handshake with `host`. tokio-postgres calls this once the server has agreed
-    /// to TLS.
+    /// Performs the TLS handshake. tokio-postgres calls this once the server has agreed to TLS.
     pub(super) fn handshake(
         &self,
-        host: &str,
         stream: Box<dyn Stream>,
     ) -> impl Future<Output = io::Result<impl TlsStream + Send + Unpin + use<>>> + Send + use<> {
-        let started = self.client.clone().map(|mut client| {
-            let Ok(connector) = MakeTlsConnect::<Box<dyn Stream>>::make_tls_connect(&mut client, host);
+        let started = self.client.clone().map(|(mut client, name)| {
+            let Ok(connector) = MakeTlsConnect::<Box<dyn Stream>>::make_tls_connect(&mut client, &name);
             connector.connect(stream)
         });
         async { started.ok_or(io::ErrorKind::Unsupported)?.await }
@@ -201,6 +245,7 @@ where
 
 fn mode(parameters: &Parameters, builder: Option<&Tls>) -> Result<Mode, LockError> {
     let written = parameters.choice("sslmode", MODES)?;
+    let minimum = minimum_mode(parameters, written)?;
     if builder.is_some() {
         return match written.filter(|_| parameters.source("sslmode") == Some(Source::Url)) {
             Some(Mode::Disable) => Err(parameters.invalid(
@@ -217,7 +262,29 @@ fn mode(parameters: &Parameters, builder: Option<&Tls>) -> Result<Mode, LockErro
     if parameters.get("sslrootcert") == Some("system") && written != Some(Mode::VerifyFull) {
         return Err(parameters.invalid("sslrootcert", "is `system`, which needs `sslmode=verify-full`"));
     }
-    Ok(written.unwrap_or(Mode::Prefer))
+    Ok(written.max(minimum).unwrap_or(Mode::Prefer))
+}
+
+/// Returns the mode that the switches `ssl` and `requiressl` ask for. In libpq, they overwrite
+/// `sslmode`, so that `ssl=true` can turn verification off. Here they can only raise the mode.
+fn minimum_mode(parameters: &Parameters, written: Option<Mode>) -> Result<Option<Mode>, LockError> {
+    let switches: [(_, &[_]); 2] = [
+        ("ssl", &[("true", Mode::Require)]),
+        ("requiressl", &[("1", Mode::Require), ("0", Mode::Prefer)]),
+    ];
+    let mut minimum = None;
+    for (name, choices) in switches {
+        let Some(mode) = parameters.choice(name, choices)? else {
+            continue;
+        };
+        if parameters.source("sslmode") >= parameters.source(name)
+            && (written >= Some(Mode::Require)) != (mode == Mode::Require)
+        {
+            return Err(parameters.invalid(name, "contradicts `sslmode`; write only `sslmode`"));
+        }
+        minimum = minimum.max(Some(mode));
+    }
+    Ok(minimum)
 }
 
 /// Returns true if `sslrootcert` implies `sslmode=verify-full`. It does unless `sslmode` is set in
@@ -325,9 +392,9 @@ fn default_file(name: &str) -> Option<PathBuf> {
 mod tests {
     use super::*;
 
-    fn without_provider(query: &str, builder: Option<&Tls>) -> Result<Encryption, LockError> {
+    fn without_provider(query: &str, builder: Option<&Tls>) -> Result<SharedEncryption, LockError> {
         let parameters = Parameters::read(&format!("postgres://h?{query}"))?;
-        Encryption::new(&TlsSettings::new(&parameters, builder)?, None)
+        SharedEncryption::new(&TlsSettings::new(&parameters, builder)?, None)
     }
 
     #[test]
@@ -341,6 +408,6 @@ mod tests {
             let error = without_provider(query, builder).err().unwrap().to_string();
             assert!(error.contains(blamed) && error.contains("tls-ring"), "{error}");
         }
-        assert!(without_provider("sslmode=prefer", None).unwrap().client.is_none());
+        assert!(without_provider("sslmode=prefer", None).unwrap().config.is_none());
     }
 }

@@ -10,7 +10,7 @@ use tokio_postgres::config::SslMode;
 use tokio_postgres::tls::TlsStream;
 use tokio_postgres::{Client, Config, Connection};
 
-use super::encryption::{Encryption, Handshake, TlsSettings};
+use super::encryption::{Encryption, Handshake, SharedEncryption, TlsSettings};
 use super::error::{classify, depends_on_tls, wrong_part};
 use super::parameters::{Parameters, user_file};
 use super::password_file::PasswordFile;
@@ -33,8 +33,6 @@ type Session<T> = (Client, Connection<Box<dyn Stream>, T>);
 pub(super) struct Endpoint {
     /// A host name, an IP address, or the directory of a Unix socket.
     address: String,
-    /// The name in the server's certificate. It differs from `address` if `hostaddr` is set.
-    pub(super) host: String,
     port: u16,
     keepalive: Keepalive,
     /// The parameter `connect_timeout`, unless it is missing or 0.
@@ -57,24 +55,26 @@ impl Endpoint {
         config
             .channel_binding(tls.channel_binding)
             .ssl_negotiation(tls.negotiation);
+        if servers.iter().any(|server| is_socket(server.address)) {
+            tls.check_socket()?;
+        }
         let encryption = if servers.iter().all(|server| is_socket(server.address)) {
-            Encryption::OFF
+            SharedEncryption::OFF
         } else {
-            Encryption::new(&tls, crypto_provider())?
+            SharedEncryption::new(&tls, crypto_provider())?
         };
         if encryption.checks_host_name() && parameters.get("hostaddr").is_some() && parameters.get("host").is_none() {
             return Err(parameters.invalid("hostaddr", "is set without `host`, so the server's certificate cannot be verified; set `host` to the name in the certificate"));
         }
         let endpoint = |Server { address, host, port }| Self {
             address: address.to_owned(),
-            host: host.to_owned(),
             port,
             keepalive,
             connect_timeout,
             encryption: if is_socket(address) {
                 Encryption::OFF
             } else {
-                encryption.clone()
+                encryption.for_host(host)
             },
             config: config.clone(),
             credentials: settings.credentials.clone(),
@@ -143,7 +143,7 @@ impl Endpoint {
         let mut began_tls = false;
         let handshake = Handshake(|stream| {
             began_tls = true;
-            self.encryption.handshake(&self.host, stream)
+            self.encryption.handshake(stream)
         });
         // Without the box, the compiler cannot prove that this function's future is `Send`.
         let connecting: BoxFuture<'_, _> = Box::pin(config.ssl_mode(mode).connect_raw(stream, handshake));
@@ -188,10 +188,11 @@ impl Endpoint {
     }
 }
 
-/// One server from the comma-separated parameters `hostaddr`, `host` and `port`. The fields mean
-/// the same as in [`Endpoint`].
+/// One server from the comma-separated parameters `hostaddr`, `host` and `port`.
 struct Server<'a> {
+    /// See [`Endpoint::address`].
     address: &'a str,
+    /// The name in the server's certificate. It differs from `address` if `hostaddr` is set.
     host: &'a str,
     port: u16,
 }

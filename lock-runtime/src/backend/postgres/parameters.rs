@@ -41,7 +41,9 @@ const KNOWN: &[(&str, Option<&str>)] = &[
     ("replication", None),
     ("require_auth", Some("PGREQUIREAUTH")),
     ("requirepeer", Some("PGREQUIREPEER")),
+    ("requiressl", None),
     ("service", Some("PGSERVICE")),
+    ("ssl", None),
     ("ssl_max_protocol_version", Some("PGSSLMAXPROTOCOLVERSION")),
     ("ssl_min_protocol_version", Some("PGSSLMINPROTOCOLVERSION")),
     ("sslcert", Some("PGSSLCERT")),
@@ -57,6 +59,16 @@ const KNOWN: &[(&str, Option<&str>)] = &[
     ("target_session_attrs", Some("PGTARGETSESSIONATTRS")),
     ("tcp_user_timeout", None),
     ("user", Some("PGUSER")),
+];
+
+/// The spellings of sqlx and tokio-postgres, each with libpq's name for the parameter.
+const ALIASES: &[(&str, &str)] = &[
+    ("keepalives_retries", "keepalives_count"),
+    ("ssl-ca", "sslrootcert"),
+    ("ssl-cert", "sslcert"),
+    ("ssl-key", "sslkey"),
+    ("ssl-mode", "sslmode"),
+    ("ssl-root-cert", "sslrootcert"),
 ];
 
 /// Parameters whose feature this library lacks. Each entry has the name, the values that are
@@ -112,6 +124,9 @@ const SECURITY_NAMES: &[&str] = &[
     "sslrootcert",
 ];
 
+/// The values of `sslmode` that require TLS, from the weakest to the strongest.
+const TLS_MODES: &[&str] = &["require", "verify-ca", "verify-full"];
+
 /// Where a parameter was set, from the lowest to the highest precedence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
@@ -137,22 +152,13 @@ impl Parameters {
         parameters.read_url(url)?;
         parameters.read_environment();
         parameters.read_service_file()?;
+        parameters.resolve_aliases()?;
         for (name, harmless, advice) in UNSUPPORTED {
             if parameters.raw(name).is_some_and(|value| !harmless.contains(&value)) {
                 return Err(parameters.invalid(name, &format!("has a value that is not supported; {advice}")));
             }
         }
-        // A malformed URL can leave `password=…` inside one of these values. Reject it here,
-        // because a connection error would quote the value and leak the password.
-        for name in ["host", "dbname", "user"] {
-            let value = parameters.get(name).unwrap_or_default();
-            if value.to_ascii_lowercase().contains("password=") {
-                return Err(parameters.invalid(
-                    name,
-                    &format!("contains the text `password=`, probably because a separator is wrong; {EXAMPLE}"),
-                ));
-            }
-        }
+        parameters.reject_misplaced_passwords()?;
         if !parameters.ignored.is_empty() {
             tracing::info!(
                 parameters = parameters.ignored.join(", "),
@@ -229,23 +235,12 @@ impl Parameters {
         }
     }
 
-    /// Stores a known parameter under libpq's name for it. An unknown parameter is rejected if it
-    /// looks like a security setting, and ignored otherwise.
+    /// Stores a known parameter or an alias. An unknown parameter is rejected if it looks like a
+    /// security setting, and ignored otherwise.
     ///
     /// Errors and logs print `shown` instead of `name`. If a password in the URL contains an
     /// unescaped `&`, the rest of the password is parsed as a name.
     fn add(&mut self, (name, value): (&str, String), shown: &str, source: Source) -> Result<(), LockError> {
-        let (name, value) = match (name, value.as_str()) {
-            ("ssl", "true") | ("requiressl", "1") => ("sslmode", "require".to_owned()),
-            ("requiressl", "0") => ("sslmode", "prefer".to_owned()),
-            // These are the spellings of sqlx and tokio-postgres.
-            ("ssl-mode", _) => ("sslmode", value.to_ascii_lowercase()),
-            ("ssl-root-cert" | "ssl-ca", _) => ("sslrootcert", value),
-            ("ssl-cert", _) => ("sslcert", value),
-            ("ssl-key", _) => ("sslkey", value),
-            ("keepalives_retries", _) => ("keepalives_count", value),
-            _ => (name, value),
-        };
         if let Some(name) = known(name) {
             self.set(name, value, source);
         } else if is_about_security(name, &value) {
@@ -257,6 +252,67 @@ impl Parameters {
             ));
         } else {
             self.ignored.push(shown.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Moves the value of each alias to libpq's name. If one source sets both, they must agree,
+    /// except that the stronger of two modes that require TLS wins.
+    fn resolve_aliases(&mut self) -> Result<(), LockError> {
+        let strength = |mode: &str| TLS_MODES.iter().position(|known| *known == mode);
+        for (alias, name) in ALIASES {
+            let Some((mut value, source)) = self.values.remove(alias) else {
+                continue;
+            };
+            if *name == "sslmode" {
+                value.make_ascii_lowercase();
+            }
+            if let Some((other, _)) = self
+                .values
+                .get(name)
+                .filter(|other| other.1 == source && other.0 != value)
+            {
+                match strength(&value).zip(strength(other)).filter(|_| *name == "sslmode") {
+                    Some((of_alias, of_other)) if of_alias < of_other => continue,
+                    Some(_) => {}
+                    None => return Err(self.invalid(name, &format!("contradicts `{alias}`; write only `{name}`"))),
+                }
+            }
+            self.set(name, value, source);
+        }
+        Ok(())
+    }
+
+    /// Rejects a value that seems to contain a password, if a later error would quote the value. A
+    /// wrong separator can cause that, or a whole URL in a variable such as `PGHOST`.
+    fn reject_misplaced_passwords(&self) -> Result<(), LockError> {
+        for name in [
+            "host",
+            "dbname",
+            "user",
+            "options",
+            "passfile",
+            "sslcert",
+            "sslkey",
+            "sslrootcert",
+        ] {
+            let value = self.get(name).unwrap_or_default().to_ascii_lowercase();
+            // A server setting, as in `-c name=value`, may have any value.
+            if name == "options" && value.split_whitespace().any(|word| word.starts_with('-')) {
+                continue;
+            }
+            let has_login = |text: &str, start| text.split_once(start).is_some_and(|(_, rest)| rest.contains('@'));
+            // Look for `user:password@` without a scheme only where `:` and `@` are unusual.
+            let has_bare_login =
+                matches!(name, "host" | "dbname") && value.split(',').any(|entry| has_login(entry, ":"));
+            let problem = if value.contains("password=") {
+                "contains the text `password=`, probably because a separator is wrong"
+            } else if has_login(&value, "://") || has_bare_login {
+                "looks like a URL with a password, but must be only one part of a URL"
+            } else {
+                continue;
+            };
+            return Err(self.invalid(name, &format!("{problem}; {EXAMPLE}")));
         }
         Ok(())
     }
@@ -299,7 +355,7 @@ impl Parameters {
                 self.set(name, decode(part, value)?, Source::Url);
             }
         }
-        let mut follows_password = false;
+        let mut preceding_secret = None;
         for pair in pairs {
             let Some((name, value)) = pair.split_once('=').filter(|(_, value)| !value.contains('=')) else {
                 return Err(invalid(
@@ -308,15 +364,16 @@ impl Parameters {
                 ));
             };
             let name = decode("query", name)?;
-            // Do not print a name that follows `password`: if the password contains an unescaped
+            // Do not print a name that follows a password: if the password contains an unescaped
             // `&`, this "name" is the rest of the password.
-            let shown = if follows_password {
-                "after `password`".to_owned()
-            } else {
-                quote(&name)
+            let shown = match &preceding_secret {
+                Some(secret) => format!("after {secret}"),
+                None => quote(&name),
             };
             self.add((&name, decode("query", value)?), &shown, Source::Url)?;
-            follows_password = name == "password" || (follows_password && known(&name).is_none());
+            if preceding_secret.is_none() || known(&name).is_some() {
+                preceding_secret = is_secret(&name).then(|| quote(&name));
+            }
         }
         Ok(())
     }
@@ -383,7 +440,18 @@ pub(super) fn user_file(unix: &str, windows: &str) -> Option<PathBuf> {
 }
 
 fn known(name: &str) -> Option<&'static str> {
-    KNOWN.iter().map(|known| known.0).find(|known| *known == name)
+    let aliases = ALIASES.iter().map(|alias| alias.0);
+    KNOWN
+        .iter()
+        .map(|known| known.0)
+        .chain(aliases)
+        .find(|known| *known == name)
+}
+
+/// Returns true if the value of this parameter may be a password, for this client or another one.
+fn is_secret(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    name != "passfile" && ["pass", "secret", "token"].iter().any(|word| name.contains(word))
 }
 
 /// Returns true if ignoring this unknown parameter might leave the connection less protected than
@@ -394,7 +462,7 @@ fn is_about_security(name: &str, value: &str) -> bool {
     !WITHOUT_EFFECT.contains(&name)
         && (SECURITY_WORDS.iter().any(|word| lowercase.contains(word))
             || SECURITY_NAMES.iter().any(is_similar)
-            || ["require", "verify-ca", "verify-full"].contains(&value))
+            || TLS_MODES.contains(&value))
 }
 
 /// Formats a parameter name for errors and logs. A name with unusual characters is hidden, because

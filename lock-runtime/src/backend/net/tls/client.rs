@@ -13,7 +13,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
 };
 
 use super::Tls;
@@ -83,14 +83,17 @@ pub(crate) fn advice(error: &(dyn StdError + 'static)) -> Option<&'static str> {
     let inner = error.downcast_ref::<io::Error>()?.get_ref()?;
     Some(match inner.downcast_ref::<Error>()? {
         Error::InvalidCertificate(error) => certificate_advice(error),
-        Error::AlertReceived(_) => {
-            "TLS: the server refused this client; if it requires a client certificate, pass one that it trusts to `Tls::client`"
+        Error::AlertReceived(AlertDescription::HandshakeFailure) => {
+            "TLS: the server refused the handshake; if its key is ECDSA P-521, use the feature `tls-aws-lc-rs`; if it requires a client certificate, pass one that it trusts to `Tls::client`"
         }
         Error::InvalidMessage(_) => {
             "the server does not speak TLS on this port; begin the URL with `redis` instead of `rediss`"
         }
-        Error::PeerIncompatible(_) => {
+        Error::PeerIncompatible(_) | Error::AlertReceived(AlertDescription::ProtocolVersion) => {
             "TLS: the server and this client have no protocol version or cipher suite in common; check that the server allows TLS 1.2 or 1.3"
+        }
+        Error::AlertReceived(_) => {
+            "TLS: the server refused this client; if it requires a client certificate, pass one that it trusts to `Tls::client`"
         }
         _ => return None,
     })
@@ -115,7 +118,14 @@ fn certificate_advice(error: &CertificateError) -> &'static str {
         // Matched by its text, because the error type belongs to webpki, which is not a direct
         // dependency.
         CertificateError::Other(other) if other.to_string().contains("CaUsedAsEndEntity") => {
-            "TLS: the server's certificate is self-signed; pass that certificate to `Tls::ca`"
+            "TLS: the server's certificate is marked as a certificate authority; if it is self-signed, pass that certificate to `Tls::ca`; otherwise reissue it with `CA:FALSE`"
+        }
+        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
+            "TLS: the server's certificate is not meant for a TLS server; reissue it with the key usage `digitalSignature` and the extended key usage `serverAuth`"
+        }
+        CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+        | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
+            "TLS: the crypto provider does not support the signature of the server's certificate; sign it with SHA-256 and RSA or ECDSA P-256 (RSA-PSS needs `rsa_pss_saltlen:digest`), or use the feature `tls-aws-lc-rs` for ECDSA with P-521 or SHA-512"
         }
         _ => "TLS: the server's certificate failed verification; inspect it with `openssl x509 -text`",
     }
@@ -313,13 +323,14 @@ pub(super) fn warn_of_any_certificate() {
     );
 }
 
-/// Parses the client's certificate chain and private key.
+/// Parses the client's certificate chain and private key. As in libpq, the key may be PEM or DER.
 pub(super) fn parse_identity(
     certificate: &[u8],
     key: &[u8],
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), LockError> {
     let is_encrypted = key.windows(9).any(|word| word == b"ENCRYPTED");
-    let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| {
+    let parsed = PrivateKeyDer::from_pem_slice(key).or_else(|_| PrivateKeyDer::try_from(key.to_vec()));
+    let key = parsed.map_err(|_| {
         if is_encrypted {
             invalid("the client's private key is encrypted; decrypt it with `openssl pkey -in client.key`")
         } else {

@@ -3,12 +3,13 @@
 //! rustls rejects X.509 version 1 certificates, and never looks for the host name in the common
 //! name (CN). But the commands in the PostgreSQL manual ("Creating Certificates") put the host name
 //! only in the CN, and with OpenSSL before 3.2 they create version 1 certificates. This module
-//! accepts both kinds.
+//! accepts both kinds. It also checks the key usage of certificates, which rustls ignores.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use tokio_rustls::rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use tokio_rustls::rustls::crypto::{
     CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
     verify_tls13_signature_with_raw_key,
@@ -24,9 +25,10 @@ use tokio_rustls::rustls::{
 };
 use x509_cert::Certificate;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
+use x509_cert::der::oid::db::rfc5280::ID_KP_SERVER_AUTH;
 use x509_cert::der::{Decode, Encode, EncodeValue};
 use x509_cert::ext::pkix::name::GeneralName;
-use x509_cert::ext::pkix::{NameConstraints, SubjectAltName};
+use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage, NameConstraints, SubjectAltName};
 use x509_cert::spki::AlgorithmIdentifierOwned;
 
 use super::Tls;
@@ -43,53 +45,92 @@ pub(crate) enum Verify {
     ChainAndName,
 }
 
-/// Builds the rustls configuration for PostgreSQL connections. If `tls.ca` is not set, the server's
-/// certificate is checked against the certificate authorities of the operating system.
-///
-/// # Errors
-///
-/// [`LockError::InvalidOption`] if a certificate cannot be used.
-pub(crate) fn client_config(
-    tls: &Tls,
-    mut verify: Verify,
-    versions: &[&'static SupportedProtocolVersion],
-    provider: &Arc<CryptoProvider>,
-) -> Result<ClientConfig, LockError> {
-    if tls.accepts_any_certificate {
-        warn_of_any_certificate();
-        verify = Verify::Nothing;
+/// The TLS configuration that all hosts of a URL share.
+pub(crate) struct SharedConfig {
+    config: ClientConfig,
+    verifier: Verifier,
+}
+
+impl SharedConfig {
+    /// If `tls.ca` is not set, the server's certificate is checked against the certificate
+    /// authorities of the operating system.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidOption`] if a certificate cannot be used.
+    pub(crate) fn new(
+        tls: &Tls,
+        mut verify: Verify,
+        versions: &[&'static SupportedProtocolVersion],
+        provider: &Arc<CryptoProvider>,
+    ) -> Result<Self, LockError> {
+        if tls.accepts_any_certificate {
+            warn_of_any_certificate();
+            verify = Verify::Nothing;
+        }
+        let (roots, named) = match verify {
+            Verify::Nothing => (RootCertStore::empty(), Vec::new()),
+            Verify::Chain | Verify::ChainAndName => load_roots(tls.ca.as_deref())?,
+        };
+        let authority = |(index, anchor)| Authority {
+            anchor,
+            certificate: named.get(index).and_then(|der| parse(der).ok()),
+        };
+        let verifier = Verifier {
+            verify,
+            host: String::new(),
+            authorities: roots.roots.into_iter().enumerate().map(authority).collect(),
+            named,
+            algorithms: provider.signature_verification_algorithms,
+        };
+        let builder = ClientConfig::builder_with_provider(Arc::clone(provider))
+            .with_protocol_versions(versions)
+            .map_err(|error| invalid(format!("the rustls crypto provider does not support the requested TLS versions ({error}); install a provider with the default cipher suites")))?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier.clone()));
+        let mut config = match &tls.client {
+            Some((certificate, key)) => builder.with_client_cert_resolver(identity(certificate, key, provider)?),
+            None => builder.with_no_client_auth(),
+        };
+        // Servers require this protocol name with `sslnegotiation=direct`.
+        config.alpn_protocols = vec![b"postgresql".to_vec()];
+        // A resumed session skips the verifier, and several hosts may share the placeholder name.
+        config.resumption = Resumption::disabled();
+        Ok(Self { config, verifier })
     }
-    let (roots, named) = match verify {
-        Verify::Nothing => (RootCertStore::empty(), Vec::new()),
-        Verify::Chain | Verify::ChainAndName => load_roots(tls.ca.as_deref())?,
-    };
-    let authority = |(index, anchor)| Authority {
-        anchor,
-        certificate: named.get(index).and_then(|der| parse(der).ok()),
-    };
-    let verifier = Verifier {
-        verify,
-        authorities: roots.roots.into_iter().enumerate().map(authority).collect(),
-        named,
-        algorithms: provider.signature_verification_algorithms,
-    };
-    let config = ClientConfig::builder_with_provider(Arc::clone(provider))
-        .with_protocol_versions(versions)
-        .map_err(|error| invalid(format!("the rustls crypto provider does not support the requested TLS versions ({error}); install a provider with the default cipher suites")))?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier));
-    let Some((certificate, key)) = &tls.client else {
-        return Ok(config.with_no_client_auth());
-    };
+
+    /// Returns the configuration for `host`, and the server name to pass to rustls.
+    ///
+    /// libpq accepts any text as a host, such as Cloud SQL's `project:instance`, but rustls accepts
+    /// only DNS names and IP addresses. For other hosts, rustls gets a placeholder, which is
+    /// neither sent to the server nor compared with its certificate.
+    pub(crate) fn for_host<'a>(&self, host: &'a str) -> (ClientConfig, &'a str) {
+        let mut config = self.config.clone();
+        let verifier = Verifier {
+            host: host.to_owned(),
+            ..self.verifier.clone()
+        };
+        config.dangerous().set_certificate_verifier(Arc::new(verifier));
+        let is_valid = ServerName::try_from(host).is_ok();
+        config.enable_sni = is_valid;
+        (config, if is_valid { host } else { "placeholder.invalid" })
+    }
+}
+
+/// Loads the client's certificate and private key.
+fn identity(certificate: &[u8], key: &[u8], provider: &CryptoProvider) -> Result<Arc<SingleCertAndKey>, LockError> {
     let (chain, key) = parse_identity(certificate, key)?;
-    let key = provider.key_provider.load_private_key(key);
-    let identity = key.and_then(|key| check_keys(CertifiedKey::new(chain, key)));
-    let identity = identity.map_err(|error| {
+    let key = provider.key_provider.load_private_key(key).map_err(|error| {
+        invalid(format!(
+            "the crypto provider cannot use the client's private key ({error}); use RSA with 2048 to 4096 bits, or ECDSA with P-256 or P-384"
+        ))
+    })?;
+    let identity = check_keys(CertifiedKey::new(chain, key)).map_err(|error| {
         invalid(format!(
             "the client's certificate and private key cannot be used ({error}); check that they belong together"
         ))
     })?;
-    Ok(config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))))
+    Ok(Arc::new(identity.into()))
 }
 
 /// Checks that the private key belongs to the certificate. Unlike the check in rustls, this also
@@ -110,10 +151,12 @@ struct Authority {
     certificate: Option<Certificate>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Verifier {
     verify: Verify,
-    authorities: Vec<Authority>,
+    /// The name that the server's certificate must have. [`SharedConfig::for_host`] sets it.
+    host: String,
+    authorities: Arc<[Authority]>,
     /// The CA certificates that the user has configured. Empty if the system's authorities are
     /// used.
     named: Vec<CertificateDer<'static>>,
@@ -121,12 +164,12 @@ struct Verifier {
 }
 
 impl Verifier {
-    /// Returns the trusted authorities, except those whose certificate is not valid at `now`.
-    /// OpenSSL rejects an expired authority, but rustls does not check its dates.
-    fn current_authorities(&self, now: UnixTime) -> impl Iterator<Item = &Authority> {
-        let is_current = move |certificate| check_validity(certificate, now).is_ok();
+    /// Returns the trusted authorities, except those whose certificate is not valid at `now` or may
+    /// not issue certificates. OpenSSL rejects such an authority, but rustls checks neither.
+    fn usable_authorities(&self, now: UnixTime) -> impl Iterator<Item = &Authority> {
+        let is_usable = move |certificate| check_validity(certificate, now).is_ok() && may_issue(certificate);
         let authorities = self.authorities.iter();
-        authorities.filter(move |authority| authority.certificate.as_ref().is_none_or(is_current))
+        authorities.filter(move |authority| authority.certificate.as_ref().is_none_or(is_usable))
     }
 
     fn verify_chain(
@@ -135,53 +178,71 @@ impl Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        let parsed = match ParsedCertificate::try_from(server) {
-            Ok(parsed) => parsed,
-            Err(error) => match parse(server) {
-                Ok(old) if old.tbs_certificate.extensions.is_none() => return self.verify_version_1(&old, now),
-                _ => return Err(error),
-            },
+        let certificate = parse(server).ok();
+        if certificate.as_ref().is_some_and(|server| !may_serve(server)) {
+            return Err(CertificateError::InvalidPurpose.into());
+        }
+        let parsed = match (ParsedCertificate::try_from(server), &certificate) {
+            (Ok(parsed), _) => parsed,
+            (Err(_), Some(old)) if old.tbs_certificate.extensions.is_none() => return self.verify_directly(old, now),
+            (Err(error), _) => return Err(error),
         };
-        let anchors = self.current_authorities(now).map(|authority| authority.anchor.clone());
+        // If the user has configured the server's own certificate as a root, it needs no issuer.
+        if let Some(root) = &certificate
+            && self.named.contains(server)
+            && (is_authority(root) || root.tbs_certificate.subject == root.tbs_certificate.issuer)
+        {
+            return check_validity(root, now);
+        }
+        let anchors = self.usable_authorities(now).map(|authority| authority.anchor.clone());
         let roots = anchors.collect();
-        match verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, self.algorithms.all) {
-            // rustls rejects a self-signed server certificate that has the CA flag. If the user has
-            // configured exactly this certificate as trusted, check only its dates.
-            Err(Error::InvalidCertificate(CertificateError::Other(_))) if self.named.contains(server) => {
-                check_validity(&parse(server)?, now)
-            }
-            verified => verified,
+        let mut issuers = intermediates.to_vec();
+        issuers.retain(|der| parse(der).ok().is_none_or(|issuer| may_issue(&issuer)));
+        let verified = verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &issuers, now, self.algorithms.all);
+        // rustls rejects a server certificate that has the CA flag, but OpenSSL allows the flag.
+        match certificate.filter(is_authority) {
+            Some(server) if self.verify_directly(&server, now).is_ok() => Ok(()),
+            _ => verified,
         }
     }
 
-    /// Verifies an X.509 version 1 certificate, which rustls cannot parse. It must be signed
-    /// directly by a CA that the user has configured. Intermediate certificates and CAs with name
-    /// constraints are not supported.
-    fn verify_version_1(&self, server: &Certificate, now: UnixTime) -> Result<(), Error> {
+    /// Verifies a certificate that rustls rejects, because it has X.509 version 1 or the CA flag.
+    /// It must be signed directly by a CA that the user has configured. Intermediate certificates
+    /// and CAs with name constraints are not supported.
+    fn verify_directly(&self, server: &Certificate, now: UnixTime) -> Result<(), Error> {
         check_validity(server, now)?;
         let signed = server.tbs_certificate.to_der().map_err(bad_encoding)?;
         let signature = server.signature.raw_bytes();
+        let supported = self.algorithms.all.iter().copied();
+        let algorithms = supported
+            .clone()
+            .filter(|known| is(&server.signature_algorithm, &known.signature_alg_id()));
         let is_issuer = |issuer: &Certificate| {
-            let algorithms = self.algorithms.all.iter().copied();
-            let algorithms = algorithms.filter(|known| is(&server.signature_algorithm, &known.signature_alg_id()));
             issuer.tbs_certificate.subject == server.tbs_certificate.issuer
-                && has_signed(issuer, algorithms, &signed, signature)
+                && has_signed(issuer, algorithms.clone(), &signed, signature)
         };
-        let is_trusted = self.current_authorities(now).any(|authority| {
+        let is_trusted = self.usable_authorities(now).any(|authority| {
             authority.anchor.name_constraints.is_none() && authority.certificate.as_ref().is_some_and(is_issuer)
         });
-        is_trusted.then_some(()).ok_or(CertificateError::UnknownIssuer.into())
+        if is_trusted {
+            Ok(())
+        } else if algorithms.count() > 0 {
+            Err(CertificateError::UnknownIssuer.into())
+        } else {
+            Err(Error::InvalidCertificate(
+                CertificateError::UnsupportedSignatureAlgorithmContext {
+                    signature_algorithm_id: server.signature_algorithm.to_der().map_err(bad_encoding)?,
+                    supported_algorithms: supported.map(|known| known.signature_alg_id()).collect(),
+                },
+            ))
+        }
     }
 
-    fn verify_name(
-        &self,
-        server: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        host: &ServerName<'_>,
-    ) -> Result<(), Error> {
-        let verified = match ParsedCertificate::try_from(server) {
-            Ok(parsed) => verify_server_name(&parsed, host),
-            Err(_) => Err(CertificateError::NotValidForName.into()),
+    fn verify_name(&self, server: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>]) -> Result<(), Error> {
+        let host = self.host.as_str();
+        let verified = match (ParsedCertificate::try_from(server), ServerName::try_from(host)) {
+            (Ok(parsed), Ok(name)) => verify_server_name(&parsed, &name),
+            _ => Err(CertificateError::NotValidForName.into()),
         };
         // If rustls found no matching name, try the extra names that libpq accepts, such as the
         // common name. Nothing checks those against a CA's name constraints, so accept them only if
@@ -202,7 +263,7 @@ impl ServerCertVerifier for Verifier {
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
+        _server_name: &ServerName<'_>,
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
@@ -210,7 +271,7 @@ impl ServerCertVerifier for Verifier {
             self.verify_chain(end_entity, intermediates, now)?;
         }
         if self.verify == Verify::ChainAndName {
-            self.verify_name(end_entity, intermediates, server_name)?;
+            self.verify_name(end_entity, intermediates)?;
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -250,25 +311,62 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
+/// Returns true if the certificate has the CA flag.
+fn is_authority(certificate: &Certificate) -> bool {
+    matches!(
+        certificate.tbs_certificate.get(),
+        Ok(Some((_, BasicConstraints { ca: true, .. })))
+    )
+}
+
+/// Returns true if the certificate may sign the certificates of TLS servers. An old root has no
+/// extensions, and so no CA flag.
+fn may_issue(certificate: &Certificate) -> bool {
+    let fields = &certificate.tbs_certificate;
+    let is_old_root = matches!(fields.get::<BasicConstraints>(), Ok(None))
+        && (fields.extensions.is_none() || matches!(fields.get::<KeyUsage>(), Ok(Some(_))));
+    (is_authority(certificate) || is_old_root) && allows(certificate, KeyUsage::key_cert_sign)
+}
+
+/// Returns true if a TLS server may present the certificate.
+fn may_serve(certificate: &Certificate) -> bool {
+    allows(certificate, |usage| {
+        usage.digital_signature() || usage.key_encipherment() || usage.key_agreement()
+    })
+}
+
+/// Returns true if the certificate's key usage satisfies `is_enough`, and its extended key usage
+/// includes TLS servers. A missing extension allows everything (RFC 5280, 4.2.1.3 and 4.2.1.12).
+fn allows(certificate: &Certificate, is_enough: impl Fn(&KeyUsage) -> bool) -> bool {
+    let fields = &certificate.tbs_certificate;
+    let (Ok(usage), Ok(purposes)) = (fields.get::<KeyUsage>(), fields.get::<ExtendedKeyUsage>()) else {
+        return false;
+    };
+    usage.is_none_or(|(_, usage)| is_enough(&usage))
+        && purposes.is_none_or(|(_, purposes)| purposes.0.contains(&ID_KP_SERVER_AUTH))
+}
+
 /// Returns true if the certificate names `host` in a way that libpq accepts and rustls does not:
 ///
-/// - `host` is an IP address, and the certificate lists it as a DNS name.
+/// - The certificate lists `host` as a DNS name, although `host` is an IP address or is malformed.
 /// - `host` matches the common name, and the certificate has no subject alternative name of the
 ///   same type as `host` (DNS name or IP address).
-fn has_other_name(server: &Certificate, host: &ServerName<'_>) -> bool {
+fn has_other_name(server: &Certificate, host: &str) -> bool {
     let Ok(extension) = server.tbs_certificate.get::<SubjectAltName>() else {
         return false;
     };
     let alternatives = extension.map_or(Vec::new(), |(_, names)| names.0);
-    let (is_address, host) = (matches!(host, ServerName::IpAddress(_)), host.to_str());
+    let is_address = host.parse::<IpAddr>().is_ok();
     let is_host = |name: &[u8]| match (name.strip_prefix(b"*."), host.split_once('.')) {
-        (Some(domain), Some((_, parent))) => !is_address && domain.eq_ignore_ascii_case(parent.as_bytes()),
+        (Some(domain), Some((label, parent))) => {
+            !is_address && !label.is_empty() && !parent.is_empty() && domain.eq_ignore_ascii_case(parent.as_bytes())
+        }
         _ => name.eq_ignore_ascii_case(host.as_bytes()),
     };
     let mut has_same_kind = false;
     for name in &alternatives {
         match name {
-            GeneralName::DnsName(name) if is_address && is_host(name.as_bytes()) => return true,
+            GeneralName::DnsName(name) if is_host(name.as_bytes()) => return true,
             GeneralName::DnsName(_) => has_same_kind |= !is_address,
             GeneralName::IpAddress(_) => has_same_kind |= is_address,
             _ => {}
