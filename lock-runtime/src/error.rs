@@ -221,7 +221,7 @@ pub enum LockError {
 }
 
 fn after_conflict(holder: Option<&Holder>) -> &'static str {
-    if holder.is_some_and(Holder::has_open_tie) {
+    if holder.and_then(Holder::open_tie).is_some() {
         "if your code opened that transaction before this call, the two are waiting for each other: commit before the call, or take the lock once around the whole transaction. Otherwise, retry later"
     } else {
         "retry later, or use `on_conflict = \"retry\"` with a longer `wait`"

@@ -10,6 +10,10 @@ use crate::key::Key;
 use crate::options::LeaseOptions;
 use crate::telemetry::millis;
 
+/// It is normal for a transaction that is tied to a lease to commit shortly after the lease has
+/// ended. A waiting call logs a warning only if the transaction is still open this long afterwards.
+const OPEN_TIE_GRACE: Duration = Duration::from_millis(500);
+
 /// A lock as the backend stores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StoredLock {
@@ -20,7 +24,7 @@ pub(crate) struct StoredLock {
     pub(crate) remaining: Option<Duration>,
     /// If a request for several keys was refused, the index of the key that is held. Otherwise 0.
     pub(crate) key_index: usize,
-    /// Set if an acquire was refused because an open PostgreSQL transaction keeps the lock held.
+    /// Set if an open PostgreSQL transaction keeps the lock held after its lease has ended.
     pub(crate) tie: Option<Box<OpenTie>>,
 }
 
@@ -29,7 +33,8 @@ pub(crate) struct StoredLock {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct OpenTie {
     /// The id of the PostgreSQL process that runs the transaction. `None` after
-    /// `PREPARE TRANSACTION`, because a prepared transaction has no process.
+    /// `PREPARE TRANSACTION`, because a prepared transaction has no process. Also `None` if the
+    /// server cannot tell which of several transactions with many ties is the right one.
     pub(crate) pid: Option<u32>,
     /// The lock value of the lease that the transaction is tied to. If the lock has several
     /// holders, it may differ from [`StoredLock::value`], which describes the oldest holder.
@@ -49,10 +54,21 @@ impl OpenTie {
         ValueParts::of(&self.value).function
     }
 
+    /// The time until [`OPEN_TIE_GRACE`] is over, or `None` if it is over.
+    pub(crate) fn grace_left(&self) -> Option<Duration> {
+        OPEN_TIE_GRACE.checked_sub(self.overdue).filter(|left| !left.is_zero())
+    }
+
+    /// Names the transaction's process, or says where to look for it.
+    pub(crate) fn process(&self) -> String {
+        self.pid.map_or_else(
+            || "see `pg_stat_activity` and `pg_prepared_xacts`".to_owned(),
+            |pid| format!("pid {pid}"),
+        )
+    }
+
     fn describe(&self) -> String {
-        let process = self
-            .pid
-            .map_or_else(|| "see `pg_prepared_xacts`".to_owned(), |pid| format!("pid {pid}"));
+        let process = self.process();
         format!(
             "an open tied transaction ({process}) that must commit or roll back first; its lease was acquired in `{}` of `{}` and ended {:?} ago",
             self.function(),
@@ -324,8 +340,8 @@ impl Holder {
         &self.waiting
     }
 
-    pub(crate) fn has_open_tie(&self) -> bool {
-        self.lock.tie.is_some()
+    pub(crate) fn open_tie(&self) -> Option<&OpenTie> {
+        self.lock.tie.as_deref()
     }
 
     pub(crate) fn describe(&self) -> String {

@@ -243,9 +243,21 @@ impl Acquirer {
     /// Logs a rate-limited warning if the lock was refused because a PostgreSQL transaction that is
     /// tied to an earlier lease is still open. If the caller itself keeps that transaction open,
     /// waiting for the lock cannot succeed.
-    pub(crate) fn report_open_tie(&self, keys: &Keys, not_granted: &NotGranted, telemetry: &Telemetry) {
+    ///
+    /// The transaction normally gets a grace period in which to commit. A call that does not wait
+    /// cannot check again after that period, so it warns at once if the lease had this manager's
+    /// owner label. The transaction of another process cannot be the caller's own.
+    pub(crate) fn report_open_tie(
+        &self,
+        keys: &Keys,
+        options: &ResolvedOptions,
+        not_granted: &NotGranted,
+        telemetry: &Telemetry,
+    ) {
+        let waits = options.wait.holder > Some(Duration::ZERO);
         if let NotGranted::Busy(Some(holder)) | NotGranted::Queued(Some(holder)) = not_granted
             && let Some(tie) = &holder.tie
+            && (tie.grace_left().is_none() || (!waits && tie.owner() == &*self.context().owner))
             && self.context().must_report_tie(self.clock().now(), tie)
         {
             telemetry.blocked_by_tie(keys.all().get(holder.key_index).unwrap_or(keys.first()), tie);

@@ -263,7 +263,7 @@ impl Acquirer {
             };
             let now = clock.now();
             if is_final(&not_granted, options) {
-                self.report_open_tie(keys, &not_granted, &telemetry);
+                self.report_open_tie(keys, options, &not_granted, &telemetry);
                 return Err(not_granted);
             }
             if now >= retries_until {

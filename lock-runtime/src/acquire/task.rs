@@ -161,8 +161,8 @@ struct TaskClaim<'a> {
     /// released.
     is_stored: bool,
     position_ttl: Duration,
-    /// True if the claim holds the lock, but must request it again because the waiter needs a
-    /// different ttl.
+    /// True if a reply granted the lock, but the claim must request it again because the waiter
+    /// needs a different ttl.
     was_granted: bool,
     /// A waiter in this process has received the claim's lease.
     is_held_here: bool,
@@ -312,14 +312,20 @@ impl<'a> Acquisition<'a> {
             && self.reservation.until().is_none()
             && let Some(receiver) = self.receiver()
         {
-            self.claim.claim.value.long_hold = LongHold::label(&receiver.options.lease);
+            let value = &mut self.claim.claim.value;
+            value.function = receiver.options.site.function;
+            value.long_hold = LongHold::label(&receiver.options.lease);
         }
         let not_granted = match self.request(queue).await {
             Ok(granted) => return self.admit(granted).await,
             Err(not_granted) => not_granted,
         };
-        task.acquirer
-            .report_open_tie(&self.waiter.keys, &not_granted, &self.waiter.telemetry);
+        task.acquirer.report_open_tie(
+            &self.waiter.keys,
+            &self.waiter.options,
+            &not_granted,
+            &self.waiter.telemetry,
+        );
         task.refuse(&not_granted)?;
         if self.claim.is_stored && self.turn.as_ref().is_some_and(|turn| !turn.has_come()) {
             return Continue(());
@@ -460,6 +466,9 @@ impl<'a> Acquisition<'a> {
         let (delay, listens) = match not_granted {
             NotGranted::Busy(holder) | NotGranted::Queued(holder) => {
                 let remaining = holder.as_ref().and_then(|holder| holder.remaining);
+                // Poll when the warning about an open tie is due, however long the backoff is.
+                let grace = holder.as_ref().and_then(|holder| holder.tie.as_ref()?.grace_left());
+                let check_delay = grace.map_or(check_delay, |left| check_delay.min(left));
                 // Add 1 ms, because servers round the remaining ttl down.
                 (
                     remaining.map_or(check_delay, |left| check_delay.min(left + Duration::from_millis(1))),

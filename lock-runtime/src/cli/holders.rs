@@ -8,7 +8,7 @@ use super::output::{Output, age, duration, printable, timestamp};
 use super::status::{Status, is_standby};
 use super::target::Target;
 use super::{CliError, Outcome};
-use crate::holder::{HeldLock, Holder};
+use crate::holder::{HeldLock, Holder, OpenTie};
 use crate::key::{Key, RESERVED_PREFIX};
 
 /// Locks are sorted and printed in batches of this size, so that output starts before all of them
@@ -74,6 +74,14 @@ impl Held {
                 "standby": is_standby(holder, process),
             })
         });
+        let open_tie = holder.open_tie().map(|tie| {
+            json!({
+                "pid": tie.pid,
+                "owner": tie.owner(),
+                "function": tie.function(),
+                "overdue_seconds": tie.overdue.as_secs(),
+            })
+        });
         json!({
             "namespace": self.namespace,
             "key": holder.key().as_str(),
@@ -84,6 +92,7 @@ impl Held {
             "remaining_seconds": remaining(holder).map(|remaining| remaining.as_secs()),
             "status": Status::of(holder).name(),
             "hold_at_least_seconds": holder.hold_at_least().map(|time| time.as_secs()),
+            "open_tie": open_tie,
             "shared_by": holder.shared_by(),
             "waiters": holder.waiters(),
             "waiting": waiting.collect::<Vec<_>>(),
@@ -97,6 +106,12 @@ impl Held {
             Status::Leader => " (leader)",
             Status::LeaderNotRenewing => " (leader, not renewing)",
             Status::HoldAtLeast => " (hold_at_least)",
+            Status::OpenTie => " (open tie)",
+        };
+        let remaining = match remaining(holder) {
+            None => "forever".to_owned(),
+            Some(time) if time.as_secs() == 0 && holder.open_tie().is_some() => "until commit".to_owned(),
+            Some(time) => duration(time),
         };
         [
             printable(&self.namespace),
@@ -104,7 +119,7 @@ impl Held {
             self.duration().map_or_else(|| "?".to_owned(), duration),
             owner_and_others(holder),
             printable(holder.function()) + status,
-            remaining(holder).map_or_else(|| "forever".to_owned(), duration),
+            remaining,
             holder.waiters().to_string(),
         ]
     }
@@ -124,6 +139,17 @@ pub(super) fn owner_and_others(holder: &Holder) -> String {
         0 | 1 => owner,
         count => format!("{owner} +{}", count - 1),
     }
+}
+
+/// Explains that `tie` keeps a lock held, and how an operator can end it.
+pub(super) fn explain_tie(tie: &OpenTie) -> String {
+    let remedy = tie.pid.map_or_else(String::new, |pid| {
+        format!("; `SELECT pg_terminate_backend({pid})` rolls it back")
+    });
+    format!(
+        "an open tied transaction ({}) keeps the lock held until it commits or rolls back{remedy}",
+        tie.process()
+    )
 }
 
 /// Sorts the locks, longest-held first.

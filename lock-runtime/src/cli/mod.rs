@@ -29,7 +29,7 @@ use crate::queue::Ticket;
 const AFTER_HELP: &str = "\
 Exit codes:
   0  done
-  1  there is no such lock, job or cached result, or you declined
+  1  there is no such lock, job or cached result, you declined, or a tied transaction keeps the lock held
   2  invalid arguments
   3  the server is unreachable or rejected the request
 
@@ -135,7 +135,8 @@ enum QueueChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     Done,
-    /// The command found nothing to act on, or the operator declined. The exit code is 1.
+    /// The command found nothing to act on, the operator declined, or a released lock is still
+    /// held. The exit code is 1.
     Nothing,
 }
 

@@ -19,7 +19,7 @@ const DEAD_LETTERS: u32 = 100;
 const JOBS_PER_STATE: u32 = 100;
 
 pub(super) async fn show(target: &Target, output: &mut Output) -> Result<Outcome, CliError> {
-    let (mut dead, mut has_calls) = (Vec::new(), false);
+    let (mut dead, mut dead_count, mut has_calls) = (Vec::new(), 0, false);
     let (mut unfinished, mut unfinished_count) = (Vec::new(), 0);
     for name in target.namespaces().await? {
         let queue = target.in_namespace(&name)?.queue();
@@ -54,6 +54,7 @@ pub(super) async fn show(target: &Target, output: &mut Output) -> Result<Outcome
             let jobs = queue.list(state, 0, JOBS_PER_STATE).await?;
             unfinished.extend(jobs.into_iter().map(|job| (name.clone(), job)));
         }
+        dead_count += counts.dead;
         let letters = queue.dead_letters(0, DEAD_LETTERS).await?;
         dead.extend(letters.into_iter().map(|call| (name.clone(), call)));
     }
@@ -72,7 +73,7 @@ pub(super) async fn show(target: &Target, output: &mut Output) -> Result<Outcome
     } else if has_calls {
         let title = "Unfinished jobs, the oldest first";
         print_jobs(title, unfinished.iter().map(|(_, job)| job), unfinished_count, output)?;
-        print_dead_letters(dead.iter().map(|(_, call)| call), output)?;
+        print_dead_letters(dead.iter().map(|(_, call)| call), dead_count, output)?;
     } else {
         eprintln!("there are no jobs {target}");
     }
@@ -95,24 +96,31 @@ pub(super) fn print_jobs<'a>(
     output.line(&format!("\n{title}:"))?;
     let titles = ["TICKET", "AGE", "STATE", "ATTEMPTS", "FUNCTION", "KEY", "LAST ERROR"];
     output.rows(titles, &rows)?;
-    match count.saturating_sub(rows.len() as u64) {
-        0 => Ok(()),
-        more => Ok(output.line(&format!("and {more} more"))?),
-    }
+    print_omitted(rows.len(), count, output)
 }
 
-/// Prints a table of dead letters, if there are any.
+/// Prints a table of dead letters, if there are any. `count` is the total number, which may be
+/// larger than the number of `calls`.
 pub(super) fn print_dead_letters<'a>(
     calls: impl Iterator<Item = &'a Job>,
+    count: u64,
     output: &mut Output,
 ) -> Result<(), CliError> {
     let rows: Vec<_> = calls.map(dead_letter_row).collect();
-    if !rows.is_empty() {
-        output.end_table();
-        output.line("\nDead letters, the latest first:")?;
-        output.rows(["TICKET", "DEAD FOR", "FUNCTION", "KEY", "CAUSE", "ERROR"], &rows)?;
+    if rows.is_empty() {
+        return Ok(());
     }
-    Ok(())
+    output.end_table();
+    output.line("\nDead letters, the latest first:")?;
+    output.rows(["TICKET", "DEAD FOR", "FUNCTION", "KEY", "CAUSE", "ERROR"], &rows)?;
+    print_omitted(rows.len(), count, output)
+}
+
+fn print_omitted(listed: usize, count: u64, output: &Output) -> Result<(), CliError> {
+    match count.saturating_sub(listed as u64) {
+        0 => Ok(()),
+        more => Ok(output.line(&format!("and {more} more"))?),
+    }
 }
 
 pub(super) async fn change(target: &Target, change: QueueChange, output: &mut Output) -> Result<Outcome, CliError> {

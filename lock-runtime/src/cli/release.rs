@@ -1,6 +1,6 @@
 //! The `release` command: force-releases a lock.
 
-use super::holders::{Held, owner_and_others, say_free};
+use super::holders::{Held, explain_tie, owner_and_others, say_free};
 use super::output::{Output, duration};
 use super::target::Target;
 use super::{CliError, Outcome, confirm};
@@ -41,6 +41,18 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Outp
         eprintln!("the holder has already released {:?}; nothing was done", key.as_str());
         return Ok(Outcome::Nothing);
     }
+    // A tie to a running lease becomes visible only after that lease has ended, so look again.
+    if let Some(holder) = locks.inspect(key).await?
+        && let Some(tie) = holder.open_tie()
+    {
+        let line = format!(
+            "{:?} is still held: its lease has ended, but {}",
+            key.as_str(),
+            explain_tie(tie)
+        );
+        output.report(&Held::new(&held.namespace, holder).json(), &line)?;
+        return Ok(Outcome::Nothing);
+    }
     let owner = owner_and_others(&held.holder);
     let line = format!(
         "{:?} is released; {owner} may keep writing until its next renewal detects the loss",
@@ -53,6 +65,9 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Outp
 fn is_wanted(held: &Held) -> Result<bool, CliError> {
     confirm::require_terminal("release the lock")?;
     let holder = &held.holder;
+    if let Some(tie) = holder.open_tie() {
+        eprintln!("{}", explain_tie(tie));
+    }
     let owner = owner_and_others(holder);
     let since = held
         .duration()

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
-use super::holders::{Held, print, say_free};
+use super::holders::{Held, explain_tie, print, say_free};
 use super::output::{Output, age, date, duration, printable, timestamp};
 use super::queue::{dead_letter_json, job_json, print_dead_letters, print_jobs};
 use super::status::{Status, is_standby};
@@ -14,13 +14,13 @@ use crate::backend::LastSuccess;
 use crate::cached_result::CachedResult;
 use crate::encoding::object;
 use crate::error::LockError;
-use crate::queue::Job;
+use crate::queue::{Job, Queue};
 use crate::telemetry::millis;
 
 /// The maximum number of unfinished jobs, and of dead letters, listed for a key.
 const JOBS: u32 = 20;
 /// Dead letters have no index by key, so `show` searches only this many of the latest ones.
-const SEARCHED_DEAD_LETTERS: u32 = 1_000;
+const SEARCHED_DEAD_LETTERS: u64 = 10_000;
 const JOBS_PART: &str = "jobs";
 const DEAD_LETTERS_PART: &str = "dead letters";
 
@@ -35,7 +35,37 @@ struct Report {
     jobs: Vec<Job>,
     /// The total number of the key's unfinished jobs, including those that are not in `jobs`.
     job_count: u64,
-    dead_letters: Vec<Job>,
+    dead_letters: DeadLetters,
+}
+
+/// The result of a search for the dead letters of one key.
+#[derive(Default)]
+struct DeadLetters {
+    latest: Vec<Job>,
+    /// The number of dead letters that were found, including those that are not in `latest`.
+    count: u64,
+    /// True if the namespace has older dead letters that were not searched.
+    is_incomplete: bool,
+}
+
+impl DeadLetters {
+    async fn search(queue: &Queue, key: &str) -> Result<Self, LockError> {
+        let (mut found, mut searched) = (Self::default(), 0);
+        loop {
+            let page = queue.dead_letters(searched, u32::MAX).await?;
+            if page.is_empty() || searched >= SEARCHED_DEAD_LETTERS {
+                found.is_incomplete = !page.is_empty();
+                return Ok(found);
+            }
+            searched += page.len() as u64;
+            for job in page.into_iter().filter(|job| job.key().as_str() == key) {
+                found.count += 1;
+                if found.latest.len() < JOBS as usize {
+                    found.latest.push(job);
+                }
+            }
+        }
+    }
 }
 
 /// The parts of a report that could not be read, and their errors.
@@ -52,6 +82,12 @@ pub(super) async fn run(
         let (report, failed) = Report::read(target, candidate).await;
         if report.candidate.is_used {
             failures.extend(failed);
+        }
+        if report.dead_letters.is_incomplete {
+            eprintln!(
+                "distributed-lock: the key may have older dead letters; only the latest {SEARCHED_DEAD_LETTERS} in the namespace {:?} were searched",
+                report.candidate.namespace
+            );
         }
         if report.is_empty() {
             continue;
@@ -103,16 +139,14 @@ impl Report {
             locks.cached_result(key.clone()),
             locks.last_success(key.clone()),
             queue.unfinished(key.as_str(), JOBS),
-            queue.dead_letters(0, SEARCHED_DEAD_LETTERS),
+            DeadLetters::search(&queue, key.as_str()),
         );
         let mut failures = Failures::new();
         let held = or_empty(held, "lock", &mut failures);
         let result = or_empty(result, "cached result", &mut failures);
         let last_success = or_empty(last_success, "last success", &mut failures);
         let (jobs, job_count) = or_empty(jobs, JOBS_PART, &mut failures);
-        let mut dead_letters = or_empty(dead_letters, DEAD_LETTERS_PART, &mut failures);
-        dead_letters.retain(|job| job.key().as_str() == key.as_str());
-        dead_letters.truncate(JOBS as usize);
+        let dead_letters = or_empty(dead_letters, DEAD_LETTERS_PART, &mut failures);
         let report = Self {
             candidate,
             held,
@@ -130,7 +164,7 @@ impl Report {
             && self.result.is_none()
             && self.last_success.is_none()
             && self.jobs.is_empty()
-            && self.dead_letters.is_empty()
+            && self.dead_letters.latest.is_empty()
     }
 
     /// Returns the report as one JSON object. If the lock is held, the object includes all fields
@@ -142,7 +176,8 @@ impl Report {
         fields["last_success"] = self.last_success.as_ref().map(success_json).into();
         fields["jobs"] = self.jobs.iter().map(|job| job_json(namespace, job)).collect();
         fields["job_count"] = self.job_count.into();
-        let dead_letters = self.dead_letters.iter();
+        fields["dead_letter_count"] = self.dead_letters.count.into();
+        let dead_letters = self.dead_letters.latest.iter();
         fields["dead_letters"] = dead_letters.map(|job| dead_letter_json(namespace, job)).collect();
         let result = self.result.as_ref().map(|result| result_json(result, with_value));
         with_raw_field(&fields, "result", result.as_deref().unwrap_or("null"))
@@ -166,7 +201,7 @@ impl Report {
         }
         let title = "Unfinished jobs, in the order in which they run";
         print_jobs(title, self.jobs.iter(), self.job_count, output)?;
-        print_dead_letters(self.dead_letters.iter(), output)
+        print_dead_letters(self.dead_letters.latest.iter(), self.dead_letters.count, output)
     }
 }
 
@@ -177,7 +212,7 @@ fn print_holder(held: &Held, output: &mut Output) -> Result<(), CliError> {
         output.line(&format!("  held since {}", date(since)))?;
     }
     match Status::of(holder) {
-        Status::Held => {}
+        Status::Held | Status::OpenTie => {}
         Status::Leader => output.line("  the holder is a leader, which keeps the lock for as long as it lives")?,
         Status::LeaderNotRenewing => {
             output.line("  the leader has stopped renewing its lease; a standby can take over when it expires")?;
@@ -186,6 +221,15 @@ fn print_holder(held: &Held, output: &mut Output) -> Result<(), CliError> {
             "  `hold_at_least` keeps the lock for {} after the acquire, even if the call has finished",
             humantime::format_duration(holder.hold_at_least().unwrap_or_default())
         ))?,
+    }
+    if let Some(tie) = holder.open_tie() {
+        output.line(&format!(
+            "  the lease of {} in {} ended {} ago",
+            printable(tie.owner()),
+            printable(tie.function()),
+            duration(tie.overdue)
+        ))?;
+        output.line(&format!("  {}", explain_tie(tie)))?;
     }
     if holder.shared_by() > 1 {
         output.line(&format!(
@@ -202,10 +246,13 @@ fn print_holder(held: &Held, output: &mut Output) -> Result<(), CliError> {
             "" => String::new(),
             function => format!(" in {}", printable(function)),
         };
-        let waits = match process.calls() {
-            _ if is_standby(holder, process) => "is a standby".to_owned(),
-            1 => "waits with 1 call".to_owned(),
-            calls => format!("waits with {calls} calls"),
+        // The server knows only the first call of each process, so the others count as waiters.
+        let waits = match (is_standby(holder, process), process.calls()) {
+            (true, 0 | 1) => "is a standby".to_owned(),
+            (true, 2) => "is a standby, and waits with 1 more call".to_owned(),
+            (true, calls) => format!("is a standby, and waits with {} more calls", calls - 1),
+            (false, 1) => "waits with 1 call".to_owned(),
+            (false, calls) => format!("waits with {calls} calls"),
         };
         output.line(&format!("  {owner}{function} {waits}"))?;
     }

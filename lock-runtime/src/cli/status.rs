@@ -16,10 +16,15 @@ pub(super) enum Status {
     LeaderNotRenewing,
     /// `hold_at_least` keeps the lock held, even if the call has finished.
     HoldAtLeast,
+    /// A lease has ended, but a PostgreSQL transaction that is tied to it is still open.
+    OpenTie,
 }
 
 impl Status {
     pub(super) fn of(holder: &Holder) -> Self {
+        if holder.open_tie().is_some() {
+            return Self::OpenTie;
+        }
         let held_for = holder.since().map(age).unwrap_or_default();
         Self::new(holder.long_hold(), held_for, holder.remaining(), holder.shared_by())
     }
@@ -67,6 +72,7 @@ impl Status {
             Self::Leader => "leader",
             Self::LeaderNotRenewing => "leader_not_renewing",
             Self::HoldAtLeast => "hold_at_least",
+            Self::OpenTie => "open_tie",
         }
     }
 }

@@ -23,9 +23,6 @@ use crate::telemetry;
 
 /// The minimum interval between warnings about cancelled bodies of the same function.
 const CANCELLED_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// It is normal for a transaction that is tied to a lease to commit shortly after the lease has
-/// ended. A warning is logged only if the transaction is still open this long afterwards.
-const OPEN_TIE_GRACE: Duration = Duration::from_millis(500);
 /// The minimum interval between warnings about the same tied transaction.
 const OPEN_TIE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of tied transactions that get a warning within one `OPEN_TIE_LOG_INTERVAL`.
@@ -149,9 +146,6 @@ impl ManagerContext {
     /// Returns true if a warning should be logged that the open transaction `tie` is blocking a
     /// lock call. The warnings are rate-limited.
     pub(crate) fn must_report_tie(&self, now: BootInstant, tie: &OpenTie) -> bool {
-        if tie.overdue < OPEN_TIE_GRACE {
-            return false;
-        }
         let token = token_of(&tie.value);
         let mut logged = self.logged_ties.lock();
         logged.retain(|_, at| now.since(*at) < OPEN_TIE_LOG_INTERVAL);

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use lock_runtime::LostReason;
-use lock_tests::{Fixture, each_backend, eventually, spawn};
+use futures_util::FutureExt as _;
+use lock_runtime::{LockManager, LockRequest, LostReason};
+use lock_tests::{Fixture, Topology, each_backend, eventually, spawn, until_waited_for};
 
 use crate::support::{SOON, held, ms, soon};
 
@@ -93,9 +94,43 @@ async fn a_call_that_takes_the_place_of_a_standby_is_not_shown_as_a_leader() {
         until_waiting(2).await;
         standby.abort();
         until_waiting(1).await;
+        let holder = one.inspect("job").await.unwrap().unwrap();
+        assert!(!holder.waiting()[0].is_standby(), "{holder:?}");
         guard.release().await.unwrap();
         let _guard = plain.await.unwrap().unwrap();
         assert!(!one.inspect("job").await.unwrap().unwrap().is_leader());
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_holder_is_shown_correctly_if_the_first_waiter_left_just_before_the_release() {
+    each_backend(async |fixture: Fixture| {
+        let (one, two) = (fixture.manager(), fixture.another_manager());
+        for (key, permits) in [("exclusive", None), ("semaphore", Some(1))] {
+            if permits.is_some() && fixture.name() == Topology::Redlock.name() {
+                continue;
+            }
+            for hold in [None, Some(ms(1))] {
+                let key = format!("{key}:{}", hold.is_some());
+                let request = |locks: &LockManager, hold: Option<Duration>| {
+                    let request = locks.lock(&*key).wait_forever();
+                    let request = permits.into_iter().fold(request, LockRequest::permits);
+                    hold.into_iter().fold(request, LockRequest::hold_at_least)
+                };
+                let guard = request(one, None).acquire().await.unwrap();
+                let first = spawn(request(two, hold.xor(Some(ms(1)))).acquire());
+                until_waited_for(one, &key).await;
+                let mut second = request(two, hold).acquire().boxed();
+                assert!(second.as_mut().now_or_never().is_none());
+                first.abort();
+                first.await.unwrap_err();
+                guard.release().await.unwrap();
+                let guard = soon("the second call gets the lock", second).await.unwrap();
+                assert_eq!(one.inspect(&*key).await.unwrap().unwrap().hold_at_least(), hold);
+                guard.release().await.unwrap();
+            }
+        }
     })
     .await;
 }

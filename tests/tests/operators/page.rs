@@ -12,7 +12,7 @@ use lock_tests::{RedisServer, eventually, spawn, within};
 use serde_json::Value;
 
 use crate::browser::Browser;
-use crate::support::{SOON, dead_letter, lead, program, web_1};
+use crate::support::{SOON, dead_letter, lead, program, tied_transaction, web_1};
 
 /// The page for this server.
 struct Served {
@@ -148,6 +148,21 @@ async fn the_page_names_its_server_and_tells_healthy_locks_from_a_stuck_one() {
 
         let (_, red) = until_item_shows(page, "projector", "Healthy leader · 1 standby: web-2").await;
         assert_eq!(red, "");
+        let behind_standby = spawn(two.lock("projector").wait_forever().acquire());
+        let (item, red) = until_item_shows(page, "projector", "1 waiting").await;
+        assert_eq!(red, "1 waiting: web-2 (1)");
+        assert!(item.contains("1 standby: web-2"), "{item}");
+        behind_standby.abort();
+        if url.starts_with("postgres") {
+            let guard = one.lock("order:2").ttl(HOUR).acquire().await.unwrap();
+            let (_transaction, pid) = tied_transaction(&url, guard.lease()).await;
+            guard.release().await.unwrap();
+            let (_, red) = until_item_shows(page, "order:2", "until the transaction ends").await;
+            assert!(
+                red.starts_with(&format!("An open tied transaction (pid {pid})")),
+                "{red}"
+            );
+        }
         let (_, red) = until_item_shows(page, "hourly", "Kept by hold_at_least (1 h)").await;
         assert_eq!(red, "");
         let (item, red) = until_item_shows(page, "order:1", "1 waiting").await;

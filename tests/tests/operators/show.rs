@@ -8,7 +8,7 @@ use lock_runtime::{LockError, LockManager, Outcome, Ticket, distributed_lock};
 use lock_tests::{Fixture, RedisServer, Topology, each_topology, eventually, eventually_blocking, spawn, within};
 use serde_json::{Value, json};
 
-use crate::support::{SOON, dead_letter, lead, run, web_1};
+use crate::support::{SOON, dead_letter, lead, run, tied_transaction, web_1};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -168,6 +168,17 @@ async fn a_leader_and_hold_at_least_are_told_from_a_plain_lock(fixture: &Fixture
         json!(["leader", "project"])
     );
     assert!(run(url, &["list"]).line("projector").contains(" project (leader) "));
+    if fixture.name() != Topology::Redlock.name() {
+        let request = || fixture.another_manager().lock("projector").wait_forever();
+        let calls = spawn(try_join_all([request().acquire(), request().acquire()]));
+        let until_shown = |text| {
+            eventually_blocking(text, SOON, || run(url, &["show", "projector"]).output.contains(text));
+        };
+        until_shown(" is a standby, and waits with 2 more calls\n");
+        standby.abort();
+        until_shown(" waits with 2 calls\n");
+        calls.abort();
+    }
     standby.abort();
 
     let guard = locks.lock("hourly").hold_at_least(DAY).acquire().await.unwrap();
@@ -257,4 +268,54 @@ async fn show_says_which_parts_the_user_may_not_read() {
     assert!(said.errors.contains("could not read the jobs"), "{said:?}");
     server.cli(&["ACL", "SETUSER", "operator", "-pttl"]);
     assert_eq!(run(&url, &["show", "nightly"]).code, 3, "it may have a result");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn show_and_release_name_the_transaction_that_keeps_a_lock_held() {
+    let fixture = Fixture::postgres().await;
+    let (url, locks) = (fixture.url(), fixture.manager());
+    let guard = locks.lock("a").ttl(DAY).acquire().await.unwrap();
+    let (transaction, pid) = tied_transaction(url, guard.lease()).await;
+    assert_eq!(shown(url, "a")["status"], "held");
+    let named = format!("an open tied transaction (pid {pid})");
+    // The first release ends the lease, and the second one finds it ended.
+    for _ in 0..2 {
+        let said = run(url, &["release", "a", "--yes"]);
+        assert!(
+            said.code == 1 && said.line("is still held").contains(&named),
+            "{said:?}"
+        );
+    }
+    let said = run(url, &["show", "a"]);
+    assert!(said.output.contains(&named), "{said:?}");
+    assert!(said.line("(open tie)").contains("until commit"), "{said:?}");
+    assert!(run(url, &["list"]).output.contains("(open tie)"));
+    let object = shown(url, "a");
+    assert_eq!(
+        json!([object["status"], object["open_tie"]["pid"]]),
+        json!(["open_tie", pid])
+    );
+    transaction.batch_execute("COMMIT").await.unwrap();
+    assert_eq!(run(url, &["show", "a"]).code, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_dead_letter_is_found_or_the_limit_of_the_search_is_stated() {
+    let fixture = Fixture::postgres().await;
+    let (url, locks) = (fixture.url(), fixture.manager());
+    let old = dead_letter(locks, 7).await.to_string();
+    let copied = dead_letter(locks, 8).await;
+    let add_copies = |count: u32| {
+        fixture.database().unwrap().sql(&format!(
+            "INSERT INTO distributed_lock.job SELECT copy.* FROM distributed_lock.job, generate_series(1, {count}) n,
+             jsonb_populate_record(job, jsonb_build_object('id', md5('{count}:' || n))) copy WHERE job.id = '{copied}'"
+        ))
+    };
+    add_copies(1_000);
+    assert_eq!(shown(url, "mail:7")["dead_letters"][0]["ticket"], old);
+    assert_eq!(run(url, &["show", "mail:8"]).line("more"), "and 981 more");
+    assert_eq!(run(url, &["queue"]).line("more"), "and 902 more");
+    add_copies(9_000);
+    let said = run(url, &["show", "mail:7"]);
+    assert!(said.errors.contains("only the latest 10000"), "{said:?}");
 }

@@ -4,9 +4,12 @@ use std::error::Error;
 use std::process::Command;
 use std::time::Duration;
 
-use lock_runtime::{JobState, LockError, LockManager, LockRequest, Outcome, Ticket, distributed_lock};
+use lock_runtime::postgres::Tie;
+use lock_runtime::{JobState, Lease, LockError, LockManager, LockRequest, Outcome, Ticket, distributed_lock};
 use lock_tests::{RedisServer, eventually, process, spawn, within};
 use tokio::task::JoinHandle;
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, NoTls};
 
 /// The longest that something may take, on a machine with other work.
 pub(crate) const SOON: Duration = Duration::from_secs(20);
@@ -81,4 +84,18 @@ pub(crate) async fn dead_letter(locks: &LockManager, id: u32) -> Ticket {
     drop(stop);
     within(SOON, "the worker's end", worker).await.unwrap().unwrap();
     ticket
+}
+
+/// Begins a transaction and ties it to `lease`. Returns its connection and its pid.
+pub(crate) async fn tied_transaction(url: &str, lease: &Lease) -> (Client, i32) {
+    let (client, connection) = tokio_postgres::connect(url, NoTls).await.unwrap();
+    spawn(connection);
+    client.batch_execute("BEGIN").await.unwrap();
+    let tie = lease.tie().unwrap();
+    client
+        .query_typed(Tie::SQL, &[(&tie.locks(), Type::TEXT), (&tie.fence(), Type::INT8)])
+        .await
+        .unwrap();
+    let row = client.query_typed_one("SELECT pg_backend_pid()", &[]).await.unwrap();
+    (client, row.get(0))
 }

@@ -200,3 +200,76 @@ async fn a_transaction_that_commits_soon_after_the_release_causes_no_warning() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn among_transactions_with_many_ties_a_conflict_names_no_innocent_one() {
+    let fixture = Fixture::postgres().await;
+    let locks = fixture.manager();
+    let transactions = [Transaction::begin(&fixture).await, Transaction::begin(&fixture).await];
+    for transaction in &transactions {
+        for number in 0..18 {
+            let key = format!("{}:{number}", transaction.pid);
+            transaction.client.batch_execute("SAVEPOINT step").await.unwrap();
+            // Only the last tie runs inside its savepoint.
+            let (before, after) = if number < 17 {
+                ("RELEASE step", "")
+            } else {
+                ("", "RELEASE step")
+            };
+            transaction.client.batch_execute(before).await.unwrap();
+            book(locks, transaction, (&[&key], 1), SOON).await.unwrap();
+            transaction.client.batch_execute(after).await.unwrap();
+        }
+    }
+    let refusal = async |key: String| locks.lock(key).wait(Duration::ZERO).acquire().await;
+    for transaction in &transactions {
+        transaction.assert_blocks(refusal(format!("{}:16", transaction.pid)).await);
+        let error = refusal(format!("{}:17", transaction.pid)).await.unwrap_err();
+        assert_says(&error, "an open tied transaction (see `pg_stat_activity`");
+    }
+
+    let committed = Transaction::begin(&fixture).await;
+    let request = locks.lock("kept").hold_at_least(LONG);
+    request.run(committed.tie()).await.unwrap();
+    committed.commit().await;
+    assert_says(&refusal("kept".to_owned()).await.unwrap_err(), "is held by `one`");
+}
+
+#[tokio::test]
+async fn hold_at_least_does_not_hide_an_open_transaction() {
+    each_way(async |fixture| {
+        let (locks, transaction, traces) = (fixture.manager(), Transaction::begin(&fixture).await, new_traces());
+        let request = || locks.lock("a").ttl(LONG).hold_at_least(2 * LONG);
+        request().run(transaction.tie()).await.unwrap();
+
+        let second = request().wait(LONG).backoff(LONG / 2, LONG / 2).acquire();
+        let mut second = pin!(second.with_subscriber(traces.clone()));
+        let warned = eventually("the warning", SOON, async || !warnings(&traces).is_empty());
+        poll_until(&mut second, warned).await;
+        assert_eq!(warnings(&traces)[0].fields.get("pid"), transaction.pid);
+        let refusal = async || fixture.another_manager().lock("a").wait(Duration::ZERO).acquire().await;
+        transaction.assert_blocks(refusal().await);
+        transaction.commit().await;
+        assert_says(&refusal().await.unwrap_err(), "is held by `one`");
+    })
+    .await;
+}
+
+#[distributed_lock(key = "a", ttl = LONG, on_conflict = "skip", manager = locks)]
+async fn book_or_skip(locks: &LockManager, transaction: &Transaction) -> Result<Option<()>, LockError> {
+    transaction.tie().await;
+    Ok(Some(()))
+}
+
+#[tokio::test]
+async fn a_second_call_that_is_skipped_is_warned_at_once() {
+    each_way(async |fixture| {
+        let (locks, transaction, traces) = (fixture.manager(), Transaction::begin(&fixture).await, new_traces());
+        assert_eq!(book_or_skip(locks, &transaction).await.unwrap(), Some(()));
+        let second = book_or_skip(locks, &transaction).with_subscriber(traces.clone());
+        assert_eq!(second.await.unwrap(), None);
+        assert_eq!(warnings(&traces).len(), 1);
+        transaction.commit().await;
+    })
+    .await;
+}

@@ -14,7 +14,7 @@ use crate::acquire::wait_queues::{FENCES_PER_GRANT, hand_off_budget};
 use crate::acquire::waiter::Waiter;
 use crate::backend::{AcquireRequest, Claim};
 use crate::background::clock::BootInstant;
-use crate::holder::StoredLock;
+use crate::holder::{LongHold, StoredLock};
 use crate::lease::state::deadline;
 use crate::options::{Caller, LockMode};
 
@@ -124,16 +124,30 @@ impl Acquisition<'_> {
     }
 
     /// Gives the claim's lease to its [receiver](Self::receiver), if any. Returns `Continue` if the
-    /// receiver needs a different ttl.
+    /// claim must request the lock again, because the grant does not suit the receiver.
     pub(super) fn grant_to_first(&mut self, granted: Granted, how: Grant) -> ControlFlow<()> {
         while let Some(waiter) = self.receiver() {
             let options = &waiter.options.lease;
+            // The stored value tells operators whether the holder is a leader or has
+            // `hold_at_least`. It may be wrong if the receiver has changed since the last request.
+            let has_wrong_label = self.claim.claim.value.long_hold != LongHold::label(options);
+            if has_wrong_label && how != Grant::ByMessage {
+                // Not every backend can change the value of a held lock. So end this acquisition,
+                // which releases the lock. The next one has a new claim.
+                return Break(());
+            }
             // Request the lock again if the waiter needs a different ttl. Even a grant with a
             // longer ttl is unsafe: a renewal would shorten the ttl on the server, while the holder
             // still relies on the old deadline. A grant by notification has a short ttl, so it does
             // not suit a waiter that never renews.
-            if self.claim.ttl != options.ttl || (how == Grant::ByMessage && options.renew_every.is_none()) {
-                (self.claim.ttl, self.claim.was_granted) = (options.ttl, true);
+            if has_wrong_label
+                || self.claim.ttl != options.ttl
+                || (how == Grant::ByMessage && options.renew_every.is_none())
+            {
+                // After a notification, the next request may store a new value, as it does if the
+                // notification is lost.
+                self.claim.was_granted |= how != Grant::ByMessage;
+                self.claim.ttl = options.ttl;
                 return Continue(());
             }
             if self.task.grant_to(&waiter, &self.claim.claim, granted, how) {

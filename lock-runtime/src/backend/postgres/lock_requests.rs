@@ -191,8 +191,7 @@ pub(super) struct Lock {
     holders: u64,
     #[serde(default)]
     waiting: Vec<(String, u64)>,
-    /// Set if a tied transaction keeps the lock held after its lease has ended. Only the reply to a
-    /// refused acquire has this field.
+    /// Set if a tied transaction keeps the lock held after its lease has ended.
     tie: Option<Box<Tie>>,
 }
 

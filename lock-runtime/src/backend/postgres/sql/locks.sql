@@ -99,24 +99,50 @@ BEGIN
   RETURN true;
 END $$;
 
--- Finds a tied transaction that still blocks this lock although its lease has ended. Returns its
--- pid, the holder, and the time since the lease ended, or NULL if there is none. Only the lease
--- that ended first is checked.
+-- Returns when a holder's lease ends or has ended. A released holder's row can outlive its lease
+-- because of `hold_at_least`, so a release stores the time between the two in `ttl_ms`.
+CREATE OR REPLACE FUNCTION distributed_lock.lease_end(
+  is_released boolean, until timestamptz, ttl_ms bigint)
+RETURNS timestamptz LANGUAGE sql STABLE
+AS $$ SELECT CASE WHEN is_released THEN until - distributed_lock.from_ms(ttl_ms) ELSE until END $$;
+
+-- Finds a tied transaction that is still open although its lease on this lock has ended. Returns
+-- its pid, the holder, and the time since the lease ended, or NULL if there is none. The pid is
+-- NULL if it is not certain.
 CREATE OR REPLACE FUNCTION distributed_lock.open_tie(lock_name text, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
   ended record;
+  own_pids integer[];
+  pids integer[];
+  low bigint := horizon_of(lock_name);
 BEGIN
-  SELECT token, value, until INTO ended FROM holders(lock_name)
-  WHERE until <= clock ORDER BY until LIMIT 1;
-  RETURN (
-    SELECT jsonb_build_object('pid', pid, 'value', ended.value,
-      'overdue_ms', to_ms(clock - ended.until))
+  -- A row that no transaction has locked has `xmax = 0`.
+  FOR ended IN
+    SELECT token, value, xmax AS locker, lease_end(is_released, until, ttl_ms) AS ended_at
+    FROM holder WHERE is_of(name, fence, lock_name, low) AND (is_released OR until <= clock)
+      AND NOT xmax = 0 ORDER BY ended_at
+  LOOP
+    SELECT array_agg(pid) FILTER (WHERE objid <> 0), array_agg(pid) INTO own_pids, pids
     FROM pg_locks
     WHERE locktype = 'advisory' AND classid = 1819239277 AND objsubid = 2
       AND objid IN (hashtext(ended.token::text)::oid, 0)
-      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
-    ORDER BY objid DESC LIMIT 1);
+      AND database = (SELECT oid FROM pg_database WHERE datname = current_database());
+    CONTINUE WHEN pids IS NULL;
+    IF own_pids IS NULL THEN
+      -- Every transaction with more than 16 ties has advisory lock 0, so check that this row is
+      -- tied at all. Take the lock of `is_tied` first, so that it does not have to guess.
+      CONTINUE WHEN NOT pg_try_advisory_xact_lock(1819239275, hashtext(lock_name));
+      CONTINUE WHEN NOT is_tied(lock_name, ended.token);
+      -- Among several such transactions, pick the one that has locked the row. `xmax` does not
+      -- identify it if the tie ran in a savepoint, or if the row has had several lockers.
+      own_pids := CASE WHEN cardinality(pids) = 1 THEN pids ELSE ARRAY(SELECT pid FROM pg_locks
+        WHERE transactionid = ended.locker AND granted AND pid = ANY (pids)) END;
+    END IF;
+    RETURN jsonb_build_object('pid', own_pids[1], 'value', ended.value,
+      'overdue_ms', to_ms(clock - ended.ended_at));
+  END LOOP;
+  RETURN NULL;
 END $$;
 
 -- Returns how long a waiter that stops polling keeps its position after the lock becomes available:
@@ -183,7 +209,8 @@ BEGIN
   END IF;
   PERFORM delete_expired(lock_name, clock);
   SELECT count(*), bool_or(token = own) AS is_own, bool_or(mode <> request->>'mode') AS excludes,
-    bool_or(mode = 'exclusive') AS is_exclusive, min(until) AS first_end, max(until) AS last_end
+    bool_or(mode = 'exclusive') AS is_exclusive, min(until) AS first_end, max(until) AS last_end,
+    bool_or(is_released OR until <= clock) AS has_ended
   INTO held FROM holders(lock_name);
   -- The claim can overtake earlier waiters only if the lock has room for them too.
   SELECT count(*), bool_or(mode <> request->>'mode'
@@ -209,7 +236,7 @@ BEGIN
     'value', coalesce((SELECT value FROM holders(lock_name) ORDER BY fence LIMIT 1), ahead.value),
     'remaining_ms', remaining_ms(CASE WHEN held.excludes THEN held.last_end
       ELSE coalesce(held.first_end, ahead.first_end) END, clock),
-    'tie', CASE WHEN held.first_end <= clock THEN open_tie(lock_name, clock) END,
+    'tie', CASE WHEN held.has_ended THEN open_tie(lock_name, clock) END,
     'is_full', held.first_end > clock
       AND (held.is_exclusive OR (NOT held.excludes AND held.count >= room)));
 END $$;
@@ -222,7 +249,8 @@ RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT CASE WHEN until > clock THEN distributed_lock.to_ms(until - clock) ELSE 50 END $$;
 
 -- Adds the claim to a lock's wait queue. If it is already there, it keeps its position, and its row
--- is written only if a value has changed.
+-- is written only if a value has changed. Of the lock value, only the function field counts,
+-- because its time field changes with each request.
 CREATE OR REPLACE FUNCTION distributed_lock.wait(request jsonb, lock_name text, arrival timestamptz,
   deadline timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
@@ -235,9 +263,10 @@ BEGIN
   WHERE NOT EXISTS (
     SELECT FROM waiter WHERE name = lock_name AND token = (request->>'token')::uuid
       AND calls = (request->'calls')::bigint AND until IS NOT DISTINCT FROM deadline
-      AND ttl = position_ttl(request))
+      AND ttl = position_ttl(request)
+      AND split_part(value, chr(9), 2) = split_part(request->>'value', chr(9), 2))
   ON CONFLICT (name, token) DO UPDATE SET calls = excluded.calls, until = excluded.until,
-    ttl = excluded.ttl;
+    ttl = excluded.ttl, value = excluded.value;
 END $$;
 
 -- Returns true if the search for holders and waiters that began at `started` took ten times the
@@ -417,7 +446,7 @@ BEGIN
     SELECT ctid FROM holder
     WHERE name = lock_name AND token = own AND until > clock FOR UPDATE SKIP LOCKED);
   IF NOT FOUND THEN
-    UPDATE holder SET until = clock + from_ms(keep_ms), is_released = true
+    UPDATE holder SET until = clock + from_ms(keep_ms), is_released = true, ttl_ms = keep_ms
     WHERE name = lock_name AND token = own AND until > clock;
     -- The first DELETE skips a row that a renewal has locked, so try again. `WHERE FOUND` preserves
     -- the UPDATE's FOUND for the IF below, which PERFORM would otherwise overwrite.
@@ -451,8 +480,9 @@ BEGIN
     RETURN 'false';
   END IF;
   PERFORM set_memo('released by', token::text, request->>'by', from_ms(ttl_ms) + '1 minute')
-  FROM holders(lock_name);
-  UPDATE holder SET until = clock, is_released = true
+  FROM holders(lock_name) WHERE NOT is_released;
+  UPDATE holder SET until = clock, is_released = true,
+    ttl_ms = to_ms(clock - lease_end(is_released, until, ttl_ms))
   WHERE is_of(name, fence, lock_name, horizon_of(lock_name));
   PERFORM delete_expired(lock_name, clock);
   PERFORM announce_release(lock_name, request->>'namespace', clock);
@@ -481,6 +511,7 @@ BEGIN
     SELECT jsonb_build_object('name', lock_name, 'holders', count(*),
       'value', (array_agg(value ORDER BY fence))[1],
       'remaining_ms', remaining_ms(max(until), clock),
+      'tie', CASE WHEN bool_or(is_released OR until <= clock) THEN open_tie(lock_name, clock) END,
       'waiting', ARRAY(SELECT jsonb_build_array(w.value, calls) FROM waiters(lock_name) w
         WHERE (w.until IS NULL OR w.until > clock) ORDER BY since, w.token))
     FROM holders(lock_name) WHERE CASE WHEN until > clock THEN true ELSE is_tied(name, token) END
