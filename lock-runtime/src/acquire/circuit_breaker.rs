@@ -158,7 +158,7 @@ impl CircuitBreaker {
             outage.probes_since.get_or_insert(now);
         }
         outage.probes_until = outage.probes_until.max(until);
-        leases.background.hedge_until.extend(until);
+        leases.background.hedge_until(until);
         if !std::mem::replace(&mut state.is_probing, true) {
             // Pass only the context and the clock. If the task owned the runtime that it runs on,
             // that runtime would outlive a dropped manager.

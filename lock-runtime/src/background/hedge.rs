@@ -1,12 +1,10 @@
 //! Starts new connection attempts beside one that hangs, so that the end of an outage is noticed
 //! soon.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::background::clock::BootInstant;
 use crate::background::runtime::RuntimeRef;
 
 /// The interval between extra attempts, which is also the timeout of each.
@@ -14,18 +12,8 @@ const INTERVAL: Duration = Duration::from_millis(400);
 /// Connecting and logging in take up to eight round trips, so a slow server gets a longer interval.
 const ROUND_TRIPS: u32 = 9;
 
-/// The time until which [`hedged`] makes extra attempts. The circuit breaker extends it while it
-/// probes, so a manager without failing calls makes none.
-#[derive(Default)]
-pub(crate) struct HedgeUntil(AtomicU64);
-
-impl HedgeUntil {
-    pub(crate) fn extend(&self, until: BootInstant) {
-        self.0.fetch_max(until.as_nanos(), Ordering::Relaxed);
-    }
-}
-
 /// Returns the outcome of `connect`, or the connection of an extra attempt that succeeds first.
+/// Extra attempts are made only while the circuit breaker is probing.
 ///
 /// An attempt that began during an outage may never get a reply, although a new one would. The
 /// first attempt keeps its full timeout, because the server may only be slow. Needs tokio's timers.
@@ -35,8 +23,9 @@ pub(crate) async fn hedged<T, E, F: Future<Output = Result<T, E>>>(
 ) -> Result<T, E> {
     let interval = || {
         let background = background.get()?;
-        let is_on = background.clock.now().as_nanos() <= background.hedge_until.0.load(Ordering::Relaxed);
-        is_on.then(|| INTERVAL.max(background.latency.get() * ROUND_TRIPS))
+        background
+            .is_hedging()
+            .then(|| INTERVAL.max(background.latency.get() * ROUND_TRIPS))
     };
     let extra_attempts = async {
         let mut next = Instant::now() + interval().unwrap_or(INTERVAL);
@@ -79,7 +68,7 @@ mod tests {
             );
             let (runtime, began) = (Arc::new(runtime), Instant::now());
             reference.set(&runtime);
-            runtime.hedge_until.extend(runtime.clock.now().plus(ms(hedges_for)));
+            runtime.hedge_until(runtime.clock.now().plus(ms(hedges_for)));
             let connect = || async {
                 if began.elapsed() < ms(outage) {
                     sleep(ms(3_000)).await;

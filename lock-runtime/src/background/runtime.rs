@@ -6,6 +6,7 @@
 use std::future::{Future, pending, poll_fn};
 use std::io;
 use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -15,7 +16,6 @@ use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
 use crate::background::clock::{BootInstant, Clock};
-use crate::background::hedge::HedgeUntil;
 use crate::background::latency::Latency;
 use crate::background::thread::BackgroundThread;
 use crate::background::thread_exit;
@@ -29,7 +29,8 @@ pub(crate) struct BackgroundRuntime {
     pub(crate) clock: Clock,
     /// The latency of the manager's backend.
     pub(crate) latency: Latency,
-    pub(crate) hedge_until: HedgeUntil,
+    /// The nanoseconds of the [`BootInstant`] until which hanging connection attempts are hedged.
+    hedge_until: AtomicU64,
     handle: Handle,
     /// The wakers of tasks that wait for a timeout.
     wakers: Arc<Timer<Waker>>,
@@ -48,7 +49,7 @@ impl BackgroundRuntime {
         Ok(Self {
             clock: Clock::Real,
             latency: Latency::default(),
-            hedge_until: HedgeUntil::default(),
+            hedge_until: AtomicU64::new(0),
             handle,
             wakers: Arc::default(),
             thread: Some(thread),
@@ -59,7 +60,7 @@ impl BackgroundRuntime {
         Self {
             clock: Clock::Paused,
             latency: Latency::default(),
-            hedge_until: HedgeUntil::default(),
+            hedge_until: AtomicU64::new(0),
             handle,
             wakers: Arc::default(),
             thread: None,
@@ -72,6 +73,16 @@ impl BackgroundRuntime {
         let mut runtime = Self::on_caller_runtime(self.handle.clone());
         runtime.clock = self.clock;
         Arc::new(runtime)
+    }
+
+    /// Asks for extra connection attempts beside those that hang (see `hedge.rs`), at least until
+    /// `until`.
+    pub(crate) fn hedge_until(&self, until: BootInstant) {
+        self.hedge_until.fetch_max(until.as_nanos(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_hedging(&self) -> bool {
+        self.clock.now().as_nanos() <= self.hedge_until.load(Ordering::Relaxed)
     }
 
     pub(crate) fn handle(&self) -> &Handle {

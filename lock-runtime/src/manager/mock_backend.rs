@@ -230,6 +230,10 @@ impl Backend for MockBackend {
         _request: &'a AcquireRequest,
         timeout: Duration,
     ) -> BackendFuture<'a, Acquired> {
+        // The scripted replies are for the test's calls, so the circuit breaker's probes get none.
+        if claim.key().as_str().starts_with(crate::key::RESERVED_PREFIX) {
+            return Box::pin(reply(None, timeout));
+        }
         self.record(Request::Acquire(claim.value.text()));
         let scripted = self.acquires.lock().unwrap().pop_front();
         Box::pin(reply(scripted, timeout))
