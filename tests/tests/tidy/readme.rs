@@ -60,20 +60,22 @@ fn the_readme_lists_every_page_of_the_guide() {
     assert_none("README.md does not link to this page", missing.map(|page| page.path));
 }
 
-/// The documentation tests have neither sqlx nor diesel-async.
+/// The documentation tests have no sqlx, diesel-async or croner.
 #[test]
 fn the_example_accounts_runs_the_code_that_the_documentation_tests_leave_out() {
     let compact = |code: &str| code.split_whitespace().collect::<String>();
-    let tested = compact(&read("examples/accounts/tests/guide.rs"));
-    let page = read("lock-runtime/src/guide/transactions.md");
-    let blocks: Vec<_> = page
+    let tested = compact(&(read("examples/accounts/tests/guide.rs") + &read("examples/accounts/src/tests.rs")));
+    let pages =
+        ["transactions", "testing", "periodic_jobs"].map(|page| read(&format!("lock-runtime/src/guide/{page}.md")));
+    let pages = pages.concat();
+    let blocks: Vec<_> = pages
         .split("```")
         .filter_map(|block| block.strip_prefix("rust,ignore"))
         .collect();
     assert!(!blocks.is_empty());
     let untested = blocks.into_iter().filter(|block| !tested.contains(&compact(block)));
     assert_none(
-        "examples/accounts/tests/guide.rs does not have this",
+        "the tests of examples/accounts do not have this",
         untested.map(str::to_owned),
     );
 }
