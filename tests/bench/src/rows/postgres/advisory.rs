@@ -78,8 +78,9 @@ pub(super) fn run(bench: &Bench, row: Row, url: &str, tasks: usize, keys: i64) -
     }
     let mut row = row.base(ADVISORY).samples("µs for a transaction");
     let runtime = runtime()?;
-    let sessions = runtime.block_on(try_join_all((0..tasks).map(|_| Session::connect(url))))?;
+    // The manager connects first, because it creates the function that the sessions prepare.
     let locks = runtime.block_on(LockManager::connect(url))?;
+    let sessions = runtime.block_on(try_join_all((0..tasks).map(|_| Session::connect(url))))?;
     bench.rounds(&mut row, bench.size(7, 2), &[ADVISORY, OURS], |variant| {
         let cycle = &async |session: &Session, id: i64| match variant {
             ADVISORY => session.with_advisory_lock(id).await,
