@@ -78,7 +78,8 @@ async fn ticks_that_pass_during_a_long_run_are_left_out() {
 #[tokio::test]
 async fn far_from_the_server_no_tick_is_doubled_or_reordered() {
     each_topology(ms(40), async |fixture| {
-        let (period, successes) = (ms(100), Successes::default());
+        // A run takes five round trips, so a period has room for a second one.
+        let (period, successes) = (ms(600), Successes::default());
         let replicas = [fixture.manager(), fixture.another_manager(), fixture.manager()];
         let [first, _, _] = replicas.map(|locks| successes.replica(locks, period, ms(1)));
         if fixture.name() == "redlock" {
