@@ -220,8 +220,14 @@ impl CircuitBreaker {
         };
         let request = AcquireRequest::new(PROBE_TTL);
         let reply = context.backend.acquire(&claim, &request, REPLY_TIMEOUT).await;
-        if !reply.as_ref().is_err_and(is_outage) {
-            self.record_reply(clock.now());
+        match &reply {
+            // No call is sent while the breaker is open, so only probes learn of a new cause.
+            Err(failure) if is_outage(failure) => {
+                if let Some(outage) = &mut self.state.lock().outage {
+                    outage.reason.clone_from(&failure.reason);
+                }
+            }
+            Ok(_) | Err(_) => self.record_reply(clock.now()),
         }
         if let Ok(Acquired::Granted { .. }) = reply {
             // A failed release is retried in the background.
