@@ -19,6 +19,7 @@ use crate::error::LockError;
 use crate::key::Key;
 use crate::manager::{LockManager, ManagerInner};
 use crate::options::{MAX_DURATION, check_ttl};
+use crate::store::LockStore;
 
 /// How long [`LockManagerBuilder::connect`] waits for the backend. This must stay below 5 s,
 /// because that method's documentation promises to fail within 5 s.
@@ -83,7 +84,7 @@ impl std::fmt::Debug for LockManagerBuilder {
 impl LockManagerBuilder {
     /// Sets the URL of the backend, such as `redis://127.0.0.1:6379`. See
     /// [`servers`](crate::guide::servers) for all URL formats. Required, unless
-    /// [`redlock`](Self::redlock) is set.
+    /// [`redlock`](Self::redlock) or [`store`](Self::store) is set.
     pub fn url(mut self, url: impl Into<String>) -> Self {
         self.address = Some(BackendAddress::Url(url.into()));
         self
@@ -96,6 +97,16 @@ impl LockManagerBuilder {
     /// `redlock://host:port,host:port,host:port` does the same.
     pub fn redlock<U: Into<String>>(mut self, urls: impl IntoIterator<Item = U>) -> Self {
         self.address = Some(BackendAddress::Redlock(urls.into_iter().map(Into::into).collect()));
+        self
+    }
+
+    /// Keeps the locks in `store`, which can be any database or service: see
+    /// [`stores`](crate::guide::stores). Replaces [`url`](Self::url).
+    ///
+    /// [`connect`](Self::connect) sends no request to a store, so the first call reports a store
+    /// that cannot be reached.
+    pub fn store(mut self, store: impl LockStore) -> Self {
+        self.address = Some(BackendAddress::Store(Arc::new(store)));
         self
     }
 
@@ -196,7 +207,7 @@ impl LockManagerBuilder {
     /// a request to the backend. Default: true.
     ///
     /// The waiter gets a new fencing token, but the owner token that identifies the holder in the
-    /// backend stays the same. Redlock and PostgreSQL do not support hand-offs.
+    /// backend stays the same. Redlock, PostgreSQL and a [`LockStore`] make no hand-offs.
     ///
     /// So that other processes get their turn, a lease is handed off only in the first 100 ms after
     /// the backend granted it. It is handed off at most as many times as there were waiters at the
@@ -355,7 +366,7 @@ impl LockManagerBuilder {
         let Some(address) = self.address else {
             return Err(invalid(
                 "url",
-                "it is missing; set it on the builder, as in `.url(\"redis://127.0.0.1:6379\")`",
+                "it is missing; set it on the builder, as in `.url(\"redis://127.0.0.1:6379\")`, or pass a `LockStore` to `.store(…)`",
             ));
         };
         let (backend, clock_source) = url::open(&address, &self.settings)?;

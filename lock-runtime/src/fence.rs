@@ -6,7 +6,7 @@ use std::fmt;
 /// write, and reject writes with a smaller token, because they come from a former holder whose
 /// lease has ended.
 ///
-/// A key's fencing tokens keep increasing across `FLUSHALL`, a restart without persistence and a
+/// On Redis, a key's tokens keep increasing across `FLUSHALL`, a restart without persistence and a
 /// failover, as long as the server's clock moves forward: the server issues the last token + 1 or
 /// its current time in microseconds, whichever is larger. A renewal does not change the token, and
 /// a nested call that shares the lease gets the same token.
@@ -20,6 +20,12 @@ use std::fmt;
 pub struct Fence(u64);
 
 impl Fence {
+    /// Creates a fencing token, for a [`LockStore`](crate::store::LockStore) or a test.
+    #[must_use]
+    pub const fn new(number: u64) -> Self {
+        Self(number)
+    }
+
     /// Returns the fencing token as a number.
     #[must_use]
     pub const fn get(self) -> u64 {

@@ -217,6 +217,10 @@ pub(crate) fn token_of(value: &str) -> &str {
     ValueParts::of(value).token
 }
 
+pub(crate) fn owner_of(value: &str) -> &str {
+    ValueParts::of(value).owner
+}
+
 impl Holder {
     pub(crate) fn of_conflict(key: Key, lock: StoredLock) -> Self {
         Self {

@@ -24,6 +24,7 @@
 //! | `tower` | no | `ShieldLayer`, for axum and tonic: [`guide::cancellation`] |
 //! | `metrics` | no | metrics through the `metrics` crate: [`guide::operating`] |
 //! | `postgres` | no | URLs with `postgres://`, and transactions that are tied to a lease: [`guide::postgres`] |
+//! | `conformance` | no | a test suite for your own [`LockStore`](store::LockStore): [`guide::stores`] |
 //! | `tls-ring`, `tls-aws-lc-rs`, `tls` | no | TLS, for URLs with `rediss://` or `sslmode`. The first two include a crypto provider; `tls`, which `postgres` enables, does not: [`guide::servers`] |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![cfg_attr(
@@ -33,11 +34,11 @@
 
 mod acquire;
 #[cfg_attr(
-    not(all(feature = "queue", feature = "redis")),
+    not(all(feature = "queue", feature = "redis", feature = "postgres")),
     allow(
         dead_code,
         unused_imports,
-        reason = "some items are used only by job workers or by the Redis backend"
+        reason = "some items are used only by job workers, or by one backend"
     )
 )]
 mod backend;
@@ -77,6 +78,7 @@ mod queue;
 mod queue_settings;
 mod request;
 mod shield;
+pub mod store;
 mod telemetry;
 
 pub use backend::net::tls::Tls;

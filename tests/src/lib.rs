@@ -60,6 +60,7 @@ pub mod backends;
 pub mod cancellation;
 pub mod cluster_group;
 pub mod config;
+pub mod contest;
 pub mod history;
 pub mod load;
 pub mod migration;
@@ -72,6 +73,9 @@ pub mod replication;
 pub mod resource;
 pub mod sentinel_group;
 pub mod server;
+#[cfg(feature = "sqlite")]
+#[path = "../../lock-runtime/src/guide/sqlite_store.rs"]
+pub mod sqlite_store;
 pub mod task;
 pub mod traces;
 pub mod waiting;

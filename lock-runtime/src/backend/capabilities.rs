@@ -27,6 +27,8 @@ pub(crate) struct Capabilities {
     pub(crate) has_shared_holders: bool,
     /// Locks and jobs can be used in the application's database transactions.
     pub(crate) has_transactions: bool,
+    /// The fencing tokens of different keys are unrelated, so one lease cannot have several keys.
+    pub(crate) has_single_keys_only: bool,
     /// The maximum number of keys in one call, if there is one.
     pub(crate) max_keys: Option<usize>,
     /// Just before it sends a release, the backend wakes the next waiter of this process. That
@@ -81,6 +83,12 @@ impl Capabilities {
     }
 
     pub(crate) fn check_key_count(&self, keys: &Keys) -> Result<(), LockError> {
+        require(
+            (!self.has_single_keys_only || !keys.are_several()).then_some(()),
+            Some(keys.first()),
+            "several keys in one call",
+            "one broader key, or a `LockStore` whose `orders_fences_across_keys` returns true",
+        )?;
         match (keys.all().len(), self.max_keys) {
             (count, Some(max)) if count > max => Err(LockError::invalid_option(
                 Some(keys.first()),

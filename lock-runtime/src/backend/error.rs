@@ -69,6 +69,11 @@ impl BackendError {
     pub(crate) fn into_lock_error(self, key: &Key) -> LockError {
         match self.kind {
             BackendErrorKind::WrongType => LockError::WrongType { key: key.clone() },
+            BackendErrorKind::Unsupported => LockError::Unsupported {
+                key: Some(key.clone()),
+                option: "`inspect` and `force_release`",
+                backends: "a `LockStore` that implements `inspect`",
+            },
             _ => LockError::backend(Some(key.clone()), self.reason, self.source),
         }
     }
@@ -90,12 +95,14 @@ pub(crate) enum BackendErrorKind {
     Permanent,
     /// The lock's Redis key holds a value whose Redis type is not that of a lock.
     WrongType,
+    /// A `LockStore` lacks the optional method for this operation.
+    Unsupported,
 }
 
 impl BackendErrorKind {
     /// Returns true if a retry would also fail.
     pub(crate) const fn is_final(self) -> bool {
-        matches!(self, Self::Permanent | Self::WrongType)
+        matches!(self, Self::Permanent | Self::WrongType | Self::Unsupported)
     }
 }
 

@@ -13,6 +13,7 @@ pub(crate) mod backlog;
 pub(crate) mod capabilities;
 mod claim;
 mod cleanup;
+pub(crate) mod custom;
 mod error;
 #[cfg(feature = "queue")]
 pub(crate) mod job_store;
@@ -191,7 +192,7 @@ pub(crate) fn in_order(mut claims: Vec<Claim>) -> Vec<Claim> {
     claims
 }
 
-/// The lock operations that every backend (Redis, PostgreSQL, memory) implements.
+/// The lock operations that every backend (Redis, PostgreSQL, memory, a `LockStore`) implements.
 ///
 /// Every operation can be polled on any executor.
 pub(crate) trait Backend: Send + Sync + 'static {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use url::Url;
 
+use super::custom::{CustomBackend, DynStore};
 use super::memory::MemoryBackend;
 use super::net::url::{check_login, parse};
 #[cfg(feature = "redis")]
@@ -23,6 +24,7 @@ pub(crate) enum BackendAddress {
     Url(String),
     /// The URLs of the Redlock servers.
     Redlock(Vec<String>),
+    Store(Arc<dyn DynStore>),
 }
 
 /// Creates the backend, without connecting.
@@ -51,6 +53,7 @@ pub(crate) fn open(
     }
     let backend = match address {
         BackendAddress::Url(url) => open_url(&replace_valkey(url), settings)?,
+        BackendAddress::Store(store) => Arc::new(CustomBackend::new(Arc::clone(store), settings)?),
         #[cfg(feature = "redis")]
         BackendAddress::Redlock(urls) => {
             let urls: Result<Vec<_>, _> = urls.iter().map(|url| single_server_url(url)).collect();

@@ -45,7 +45,7 @@ impl BackgroundRuntime {
     ///
     /// The operating system's error, if it cannot start a thread.
     pub(crate) fn on_own_thread() -> io::Result<Self> {
-        let (handle, thread) = BackgroundThread::start()?;
+        let (handle, thread) = BackgroundThread::start("distributed-lock")?;
         Ok(Self {
             clock: Clock::Real,
             latency: Latency::default(),

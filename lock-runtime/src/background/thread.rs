@@ -26,7 +26,7 @@ impl BackgroundThread {
     /// # Errors
     ///
     /// The operating system's error, if the thread or its tokio runtime cannot be created.
-    pub(crate) fn start() -> io::Result<(Handle, Self)> {
+    pub(crate) fn start(name: &str) -> io::Result<(Handle, Self)> {
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         let (report, started) = mpsc::sync_channel(1);
@@ -42,7 +42,7 @@ impl BackgroundThread {
             }
         };
         thread_exit::wait_at_thread_exit();
-        thread::Builder::new().name("distributed-lock".to_owned()).spawn(run)?;
+        thread::Builder::new().name(name.to_owned()).spawn(run)?;
         let handle = started.recv().map_err(io::Error::other)??;
         Ok((handle, Self { stop }))
     }

@@ -15,6 +15,7 @@
 //! | [`periodic_jobs`] | a job every minute, and cron schedules |
 //! | [`servers`] | URLs, TLS, passwords, Redis ACL permissions |
 //! | [`postgres`] | locks in PostgreSQL: poolers, permissions, the schema |
+//! | [`stores`] | locks in any other store: three methods, a SQLite example, and Kubernetes |
 //! | [`deploying`] | graceful shutdown and rolling deploys |
 //! | [`testing`] | tests that run in parallel, with and without a server |
 //! | [`choosing`] | which options suit which task, and when not to use a lock |
@@ -79,6 +80,14 @@ pub mod servers {}
 #[doc = include_str!("../backend/postgres/sql/jobs.sql")]
 #[doc = "```"]
 pub mod postgres {}
+
+#[doc(alias = "sqlite")]
+#[doc(alias = "kubernetes")]
+#[doc = include_str!("stores.md")]
+#[doc = "```"]
+#[doc = include_str!("sqlite_store.rs")]
+#[doc = "```"]
+pub mod stores {}
 
 #[doc = include_str!("deploying.md")]
 pub mod deploying {}

@@ -10,7 +10,7 @@ use futures_util::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
 use tokio::task::unconstrained;
 use uuid::Uuid;
 
-use crate::backend::BackendError;
+use crate::backend::{BackendError, BackendErrorKind};
 use crate::error::LockError;
 use crate::fence::Fence;
 use crate::holder::{HeldLock, Holder};
@@ -44,7 +44,14 @@ impl Holders {
                 let (namespace, fences) = (namespace.clone(), Arc::clone(&fences));
                 stream::iter(page).map(move |held| Ok(holder(held, &namespace, &fences)))
             });
-            let failed = |BackendError { reason, source, .. }| LockError::backend(None, reason, source);
+            let failed = |error: BackendError| match error.kind {
+                BackendErrorKind::Unsupported => LockError::Unsupported {
+                    key: None,
+                    option: "`holders`",
+                    backends: "a backend with a URL, or list the locks with the store's own tools",
+                },
+                _ => LockError::backend(None, error.reason, error.source),
+            };
             Ok(holders.map_err(failed).try_flatten())
         };
         Self {

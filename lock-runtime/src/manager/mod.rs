@@ -114,6 +114,7 @@ impl LockManager {
     /// [`LockError::Unavailable`] if the backend does not reply, after 5 s at most.
     /// [`LockError::WrongType`] if the lock's Redis key holds a data type that locks do not use.
     /// [`LockError::InvalidKey`] if the key is invalid. [`LockError::ShutDown`] after a shutdown.
+    /// [`LockError::Unsupported`] for a [`LockStore`](crate::store::LockStore) without `inspect`.
     pub async fn inspect(&self, key: impl Into<Key>) -> Result<Option<Holder>, LockError> {
         let key = key.into();
         let admin = self.0.context.capabilities.admin(Some(&key))?;
@@ -146,7 +147,8 @@ impl LockManager {
     /// # Errors
     ///
     /// The stream ends after an error. [`LockError::Unavailable`] if the backend does not reply,
-    /// after 5 s at most. [`LockError::ShutDown`] after a shutdown.
+    /// after 5 s at most. [`LockError::ShutDown`] after a shutdown. [`LockError::Unsupported`] for
+    /// a [`LockStore`](crate::store::LockStore).
     pub fn holders(&self, prefix: impl Into<String>) -> Holders {
         Holders::new(self.clone(), prefix.into())
     }

@@ -208,6 +208,13 @@ pub(crate) fn candidate_refused(key: &Key, redact: bool, reason: &str) {
     warn!(key = %shown(key, redact), reason, "requests to the lock backend fail, so this replica cannot become the leader or run the periodic job; retrying");
 }
 
+pub(crate) fn store_watch_failed(reason: &str) {
+    warn!(
+        reason,
+        "the lock store cannot report releases, so waiters poll and get their locks later"
+    );
+}
+
 pub(crate) fn periodic_run_failed(key: &Key, redact: bool, tick_ms: u64, error: &str) {
     warn!(key = %shown(key, redact), tick_ms, error, "a run of a periodic job failed; it is retried until the next tick is due");
 }

@@ -344,6 +344,7 @@ impl Backend for PostgresBackend {
             admin: Some(self),
             has_shared_holders: true,
             has_transactions: true,
+            has_single_keys_only: false,
             max_keys: Some(MAX_KEYS),
             acquires_with_release: true,
             long_renewal_window: Some(RENEWAL_WINDOW),

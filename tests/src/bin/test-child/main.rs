@@ -14,6 +14,7 @@ mod exit;
 mod lock;
 mod periodic;
 mod queue;
+mod stores;
 
 use std::process::ExitCode;
 
@@ -32,7 +33,11 @@ fn main() -> ExitCode {
         ["lock", ref arguments @ ..] => lock::run(arguments),
         ["periodic", ref arguments @ ..] => periodic::run(arguments),
         ["queue", ref arguments @ ..] => queue::run(arguments),
-        _ => panic!("usage: connect | contend | distributed-lock | exit | lock | periodic | queue, and its arguments"),
+        #[cfg(feature = "sqlite")]
+        ["sqlite", database, log] => stores::contend_on_sqlite(database, log),
+        _ => panic!(
+            "usage: connect | contend | distributed-lock | exit | lock | periodic | queue | sqlite, and its arguments"
+        ),
     }
     ExitCode::SUCCESS
 }

@@ -1,0 +1,143 @@
+//! Calls the methods of a [`LockStore`], and turns its errors, hangs and panics into results.
+
+use std::any::Any;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::{JoinError, JoinHandle};
+
+use super::thread::StoreThread;
+use crate::backend::{
+    Applied, BackendError, BackendErrorKind, BackendResult, BoxFuture, REPLY_TIMEOUT, deadline, runtime_ended,
+};
+use crate::background::runtime::{BackgroundRuntime, RuntimeRef};
+use crate::fence::Fence;
+use crate::store::{LockRecord, LockStore, Ownership, StoreError};
+
+pub(super) type StoreFuture<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
+
+/// [`LockStore`] with boxed futures, so that the manager need not be generic.
+pub(crate) trait DynStore: Send + Sync {
+    fn try_acquire<'a>(&'a self, key: &'a str, token: &'a str, ttl: Duration) -> StoreFuture<'a, Option<Fence>>;
+    fn renew<'a>(&'a self, key: &'a str, token: &'a str, ttl: Duration) -> StoreFuture<'a, Ownership>;
+    fn release<'a>(&'a self, key: &'a str, token: &'a str) -> StoreFuture<'a, Ownership>;
+    fn inspect<'a>(&'a self, key: &'a str) -> StoreFuture<'a, Option<LockRecord>>;
+    fn released<'a>(&'a self, key: &'a str) -> StoreFuture<'a, ()>;
+    fn orders_fences_across_keys(&self) -> bool;
+}
+
+impl<S: LockStore> DynStore for S {
+    fn try_acquire<'a>(&'a self, key: &'a str, token: &'a str, ttl: Duration) -> StoreFuture<'a, Option<Fence>> {
+        Box::pin(LockStore::try_acquire(self, key, token, round_up(ttl)))
+    }
+
+    fn renew<'a>(&'a self, key: &'a str, token: &'a str, ttl: Duration) -> StoreFuture<'a, Ownership> {
+        Box::pin(LockStore::renew(self, key, token, round_up(ttl)))
+    }
+
+    fn release<'a>(&'a self, key: &'a str, token: &'a str) -> StoreFuture<'a, Ownership> {
+        Box::pin(LockStore::release(self, key, token))
+    }
+
+    fn inspect<'a>(&'a self, key: &'a str) -> StoreFuture<'a, Option<LockRecord>> {
+        Box::pin(LockStore::inspect(self, key))
+    }
+
+    fn released<'a>(&'a self, key: &'a str) -> StoreFuture<'a, ()> {
+        Box::pin(LockStore::released(self, key))
+    }
+
+    fn orders_fences_across_keys(&self) -> bool {
+        LockStore::orders_fences_across_keys(self)
+    }
+}
+
+/// Rounds up to whole milliseconds, so that a store that calls `as_millis` does not shorten a ttl.
+fn round_up(ttl: Duration) -> Duration {
+    let millis = ttl.as_nanos().div_ceil(1_000_000).max(1);
+    Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX))
+}
+
+pub(super) struct Client {
+    pub(super) store: Arc<dyn DynStore>,
+    pub(super) thread: StoreThread,
+    pub(super) runtime: RuntimeRef,
+}
+
+impl Client {
+    pub(super) fn background(&self) -> BackendResult<Arc<BackgroundRuntime>> {
+        self.runtime.get().ok_or_else(runtime_ended)
+    }
+
+    /// Runs `request` on the store's thread, and waits for its reply for `timeout`. The request
+    /// continues if the caller stops waiting.
+    pub(super) async fn send<T, F>(
+        &self,
+        timeout: Duration,
+        request: impl FnOnce(Arc<dyn DynStore>) -> F,
+    ) -> BackendResult<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, StoreError>> + Send + 'static,
+    {
+        let sent = self.background()?.clock.now();
+        let mut task = self.thread.spawn(limited(timeout, request(Arc::clone(&self.store))));
+        let reply = self.reply(&mut task, timeout).await?;
+        let background = self.background()?;
+        background.latency.record(background.clock.now().since(sent));
+        Ok(reply)
+    }
+
+    /// Waits for a task on the store's thread. The timeout runs on the manager's thread, so it also
+    /// ends the wait if the store blocks its own. Cancel safe.
+    pub(super) async fn reply<T>(
+        &self,
+        task: &mut JoinHandle<BackendResult<T>>,
+        timeout: Duration,
+    ) -> BackendResult<T> {
+        let joined = deadline(&self.runtime, timeout)?.limit(task).await;
+        joined.map_err(|_| no_reply())?.map_err(panicked)?
+    }
+}
+
+/// Awaits a store's future on the store's thread. Even after a short `timeout`, the future gets
+/// [`REPLY_TIMEOUT`] to finish, because many clients close their connection if it is dropped.
+pub(super) async fn limited<T>(
+    timeout: Duration,
+    request: impl Future<Output = Result<T, StoreError>>,
+) -> BackendResult<T> {
+    let reply = tokio::time::timeout(timeout.max(REPLY_TIMEOUT), request).await;
+    reply.map_err(|_| no_reply())?.map_err(failed)
+}
+
+pub(super) fn no_reply() -> BackendError {
+    BackendError::unknown("the lock store did not reply in time; it hangs, is overloaded, or the network is down")
+}
+
+pub(super) fn failed(error: StoreError) -> BackendError {
+    let (kind, applied) = if error.is_unsupported() {
+        (BackendErrorKind::Unsupported, Applied::No)
+    } else if error.is_permanent() {
+        (BackendErrorKind::Permanent, Applied::No)
+    } else {
+        (BackendErrorKind::Transient, Applied::Unknown)
+    };
+    BackendError {
+        kind,
+        applied,
+        reason: error.with_sources(),
+        source: Some(error.into()),
+    }
+}
+
+pub(super) fn panicked(error: JoinError) -> BackendError {
+    let payload = error.try_into_panic().ok();
+    let message = payload.as_deref().and_then(panic_message).unwrap_or("no message");
+    BackendError::unknown(format!("the lock store panicked: {message}"))
+}
+
+fn panic_message(payload: &(dyn Any + Send)) -> Option<&str> {
+    let literal = payload.downcast_ref::<&str>().copied();
+    literal.or_else(|| payload.downcast_ref::<String>().map(String::as_str))
+}

@@ -1,0 +1,114 @@
+//! What the requests and waiters of one manager share about one key.
+
+use std::collections::HashMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Weak};
+
+use tokio::sync::{Notify, watch};
+
+use super::turn::Turn;
+use crate::backend::BackendError;
+use crate::backend::notifier::Notifier;
+use crate::mutex::Mutex;
+
+/// The keys that have a request, a release or a waiter.
+#[derive(Clone, Default)]
+pub(super) struct KeyStates(Arc<Mutex<HashMap<Arc<str>, Weak<KeyState>>>>);
+
+impl KeyStates {
+    pub(super) fn get(&self, name: &str) -> Arc<KeyState> {
+        let mut states = self.0.lock();
+        if let Some(state) = states.get(name).and_then(Weak::upgrade) {
+            return state;
+        }
+        let state = Arc::new(KeyState {
+            name: name.into(),
+            all: self.clone(),
+            acquires: AtomicU64::new(0),
+            last_refusal: tokio::sync::Mutex::default(),
+            releases: Mutex::default(),
+            waiters: Arc::default(),
+            refused: Notify::new(),
+            is_watched: Mutex::default(),
+            turn: Mutex::default(),
+        });
+        states.insert(Arc::clone(&state.name), Arc::downgrade(&state));
+        state
+    }
+}
+
+pub(super) struct KeyState {
+    pub(super) name: Arc<str>,
+    all: KeyStates,
+    /// How many acquires have begun. The count numbers them, from 1.
+    pub(super) acquires: AtomicU64,
+    /// Locked during an acquire, so that the others for this key wait for its reply.
+    pub(super) last_refusal: tokio::sync::Mutex<Option<Refusal>>,
+    /// The owner tokens that this manager has given up, but that may still hold the lock.
+    releases: Mutex<Vec<PendingRelease>>,
+    pub(super) waiters: Arc<Notifier>,
+    /// Notified when a waiter finds the lock held, which starts a watch for its release.
+    pub(super) refused: Notify,
+    /// True while the task in `watch.rs` runs.
+    pub(super) is_watched: Mutex<bool>,
+    pub(super) turn: Mutex<Turn>,
+}
+
+/// An acquire that was refused or has failed.
+pub(super) struct Refusal {
+    pub(super) number: u64,
+    pub(super) error: Option<BackendError>,
+}
+
+#[derive(Clone)]
+pub(super) struct PendingRelease {
+    pub(super) token: Arc<str>,
+    /// The channel is closed when the retries have ended.
+    pub(super) state: watch::Receiver<ReleaseState>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReleaseState {
+    InFlight,
+    /// A request with this token has failed, so the release may take a while.
+    Failed,
+    Confirmed,
+}
+
+impl KeyState {
+    /// Records that `token` is being released. Report the progress through the returned sender.
+    pub(super) fn begin_release(&self, token: &Arc<str>) -> watch::Sender<ReleaseState> {
+        let (sender, state) = watch::channel(ReleaseState::InFlight);
+        let mut releases = self.releases.lock();
+        releases.retain(PendingRelease::is_pending);
+        let token = Arc::clone(token);
+        releases.push(PendingRelease { token, state });
+        sender
+    }
+
+    pub(super) fn pending_releases(&self) -> Vec<PendingRelease> {
+        let mut releases = self.releases.lock();
+        releases.retain(PendingRelease::is_pending);
+        releases.clone()
+    }
+
+    pub(super) fn confirm_release(&self, token: &str) {
+        self.releases.lock().retain(|release| &*release.token != token);
+    }
+}
+
+impl PendingRelease {
+    fn is_pending(&self) -> bool {
+        self.state.has_changed().is_ok() && *self.state.borrow() != ReleaseState::Confirmed
+    }
+}
+
+impl Drop for KeyState {
+    fn drop(&mut self) {
+        let mut states = self.all.0.lock();
+        // Another thread may already have replaced the entry with a new state.
+        if states.get(&self.name).is_some_and(|state| state.strong_count() == 0) {
+            states.remove(&self.name);
+        }
+    }
+}

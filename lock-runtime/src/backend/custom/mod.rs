@@ -1,0 +1,191 @@
+//! The backend for an application's own [`LockStore`](crate::store::LockStore).
+//!
+//! It never retries with the same owner token after an error, so a lease always counts from the
+//! token's only request, and a released token is never used again. It reserves one fencing token
+//! for each grant, so there are no hand-offs.
+
+mod acquire;
+mod client;
+mod key_state;
+mod release;
+mod thread;
+mod turn;
+mod watch;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::{self, BoxStream};
+use tokio::sync::Semaphore;
+
+pub(crate) use self::client::DynStore;
+use self::client::{Client, failed};
+use self::key_state::KeyStates;
+use self::release::Release;
+use self::thread::StoreThread;
+use super::release_retries::ReleaseRetries;
+use super::settings::BackendSettings;
+use super::{
+    AcquireRequest, Acquired, Admin, AfterRelease, AnyOf, Backend, BackendFuture, BackendResult, BoxFuture,
+    Capabilities, Claim, HeldLock, Released, Renewed, StoredLock, SubscribeTo, Subscription, deadline,
+};
+use crate::background::clock::BootInstant;
+use crate::background::join_all::join_all;
+use crate::background::runtime::RuntimeRef;
+use crate::error::LockError;
+use crate::holder::token_of;
+use crate::mutex::Mutex;
+use crate::store::{LockRecord, Ownership, StoreError};
+
+/// Limits the acquires in flight, so that a burst cannot delay renewals for long in a store that
+/// serves one request at a time.
+const MAX_ACQUIRES_IN_FLIGHT: usize = 128;
+
+pub(crate) struct CustomBackend(Arc<Shared>);
+
+/// The state that the backend shares with its background tasks.
+struct Shared {
+    client: Client,
+    releases: ReleaseRetries,
+    keys: KeyStates,
+    acquire_permits: Semaphore,
+    /// The earliest time of the next warning about a failed watch.
+    next_warning: Mutex<Option<BootInstant>>,
+}
+
+impl CustomBackend {
+    /// # Errors
+    ///
+    /// [`LockError::InvalidOption`] for a setting that only applies to a URL.
+    /// [`LockError::Unavailable`] if no thread can be started.
+    pub(crate) fn new(store: Arc<dyn DynStore>, settings: &BackendSettings) -> Result<Self, LockError> {
+        let for_urls = [
+            ("min_replicas", settings.min_replicas > 0),
+            ("tls", settings.tls.is_some()),
+            ("credentials", settings.credentials.is_some()),
+        ];
+        if let Some((option, _)) = for_urls.into_iter().find(|(_, is_set)| *is_set) {
+            let reason = "it does not apply to a `LockStore`; leave it out, and configure the store's own client";
+            return Err(LockError::invalid_option(None, option, reason));
+        }
+        let thread = StoreThread::new().map_err(|error| {
+            let reason = format!(
+                "the lock store's thread could not be started: {error}; check the process's limits on threads, open files and memory"
+            );
+            LockError::backend(None, reason, None)
+        })?;
+        let runtime = RuntimeRef::default();
+        Ok(Self(Arc::new(Shared {
+            releases: ReleaseRetries::new(runtime.clone()),
+            client: Client { store, thread, runtime },
+            keys: KeyStates::default(),
+            acquire_permits: Semaphore::new(MAX_ACQUIRES_IN_FLIGHT),
+            next_warning: Mutex::default(),
+        })))
+    }
+
+    async fn renew_one(&self, claim: &Claim, ttl: Duration, timeout: Duration) -> BackendResult<Renewed> {
+        let (name, token) = (claim.name().to_owned(), claim.value.text());
+        let renew = async move |store: Arc<dyn DynStore>| store.renew(&name, &token, ttl).await;
+        Ok(match self.0.client.send(timeout, renew).await? {
+            Ownership::Held => Renewed::Extended,
+            Ownership::Missing => Renewed::Missing,
+            Ownership::Taken => Renewed::Taken,
+        })
+    }
+
+    async fn record(&self, name: &str, timeout: Duration) -> BackendResult<Option<LockRecord>> {
+        let name = name.to_owned();
+        let inspect = async move |store: Arc<dyn DynStore>| store.inspect(&name).await;
+        self.0.client.send(timeout, inspect).await
+    }
+}
+
+impl Backend for CustomBackend {
+    fn capabilities(self: Arc<Self>, _namespace: &str) -> Capabilities {
+        Capabilities {
+            has_single_keys_only: !self.0.client.store.orders_fences_across_keys(),
+            releases: self.0.releases.clone(),
+            admin: Some(self),
+            ..Capabilities::default()
+        }
+    }
+
+    fn acquire<'a>(
+        &'a self,
+        claim: &'a Claim,
+        request: &'a AcquireRequest,
+        timeout: Duration,
+    ) -> BackendFuture<'a, Acquired> {
+        Box::pin(acquire::acquire(&self.0, claim, request, timeout))
+    }
+
+    fn renew<'a>(
+        &'a self,
+        claims: &'a [(&'a Claim, Duration)],
+        timeout: Duration,
+    ) -> BoxFuture<'a, Vec<BackendResult<Renewed>>> {
+        let renewals = claims
+            .iter()
+            .map(move |(claim, ttl)| self.renew_one(claim, *ttl, timeout));
+        Box::pin(join_all(renewals))
+    }
+
+    fn release<'a>(&'a self, claim: &'a Claim, after: AfterRelease, ttl: Duration) -> BackendFuture<'a, Released> {
+        let release = Release::begin(&self.0, self.0.keys.get(claim.name()), claim.value.text().into());
+        Box::pin(self.0.releases.release(after, ttl, release.sender()))
+    }
+
+    fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
+        match to {
+            SubscribeTo::Grant(claim) if claim.keys.are_several() => {
+                AnyOf::each_lock(claim, |part| self.subscribe_to(part.name()))
+            }
+            _ => self.subscribe_to(to.name()),
+        }
+    }
+}
+
+impl Admin for CustomBackend {
+    fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<HeldLock>> {
+        Box::pin(async move {
+            Ok(self.record(name, timeout).await?.map(|record| HeldLock {
+                name: name.to_owned(),
+                lock: StoredLock {
+                    value: record.token,
+                    remaining: Some(record.remaining),
+                    key_index: 0,
+                    tie: None,
+                },
+                holders: 1,
+                waiting: Vec::new(),
+            }))
+        })
+    }
+
+    fn list(&self, _prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>> {
+        Box::pin(stream::iter([Err(failed(StoreError::unsupported()))]))
+    }
+
+    fn force_release<'a>(
+        &'a self,
+        name: &'a str,
+        _by: &'a str,
+        only: Option<&'a str>,
+        timeout: Duration,
+    ) -> BackendFuture<'a, bool> {
+        Box::pin(async move {
+            let deadline = deadline(&self.0.client.runtime, timeout)?;
+            let record = self.record(name, timeout).await?;
+            let Some(record) = record.filter(|record| only.is_none_or(|only| only == token_of(&record.token))) else {
+                return Ok(false);
+            };
+            let release = Release::begin(&self.0, self.0.keys.get(name), record.token.into());
+            Ok(release.send(AfterRelease::Nothing, deadline.left()).await? == Released::Done)
+        })
+    }
+
+    fn released_by<'a>(&'a self, _claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
+        Box::pin(std::future::ready(None))
+    }
+}

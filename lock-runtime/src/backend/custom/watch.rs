@@ -1,0 +1,108 @@
+//! Wakes the waiters for a key when [`LockStore::released`](crate::store::LockStore::released)
+//! returns.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::client::{failed, panicked};
+use super::key_state::KeyState;
+use super::{CustomBackend, Shared};
+use crate::backend::{BackendErrorKind, BackendResult, Subscription};
+use crate::background::clock::{BootInstant, Clock};
+use crate::telemetry;
+
+/// A watch outlives its last waiter by up to this long, so that a series of waiters shares it.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A watch is restarted after this long, because its connection may have died silently.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
+/// Limits the request rate if a store reports releases that did not happen.
+const MIN_WATCH_INTERVAL: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+impl CustomBackend {
+    pub(super) fn subscribe_to(&self, name: &str) -> Box<dyn Subscription> {
+        let key = self.0.keys.get(name);
+        // Subscribe under this mutex, so that the task cannot end between its check and its exit.
+        let mut is_watched = key.is_watched.lock();
+        let subscription = key.waiters.subscribe();
+        if !*is_watched && let Ok(background) = self.0.client.background() {
+            *is_watched = true;
+            let (shared, key, clock) = (Arc::clone(&self.0), Arc::clone(&key), background.clock);
+            background.spawn(async move {
+                tokio::select! {
+                    () = until_idle(&key, clock) => {}
+                    _ = shared.forward_releases(&key, clock) => {}
+                }
+            });
+        }
+        Box::new(subscription)
+    }
+}
+
+async fn until_idle(key: &KeyState, clock: Clock) {
+    loop {
+        clock.sleep_until(clock.now().plus(IDLE_TIMEOUT)).await;
+        let mut is_watched = key.is_watched.lock();
+        // Each subscription holds a reference to the notifier.
+        if Arc::strong_count(&key.waiters) == 1 {
+            *is_watched = false;
+            return;
+        }
+    }
+}
+
+impl Shared {
+    async fn forward_releases(&self, key: &KeyState, clock: Clock) -> Infallible {
+        loop {
+            key.refused.notified().await;
+            let started = clock.now();
+            let outcome = self.until_released(key).await;
+            key.turn.lock().is_polled = outcome.is_err();
+            let delay = match outcome {
+                Ok(()) => {
+                    // Discard refusals from before the release. The next watch would end at once.
+                    key.refused.notified().now_or_never();
+                    key.waiters.notify();
+                    MIN_WATCH_INTERVAL
+                }
+                Err(error) if error.kind == BackendErrorKind::Unsupported => pending().await,
+                Err(error) => {
+                    if self.is_warning_due(started) {
+                        telemetry::store_watch_failed(&error.reason);
+                    }
+                    if error.kind.is_final() {
+                        WATCH_TIMEOUT
+                    } else {
+                        RETRY_DELAY
+                    }
+                }
+            };
+            clock.sleep_until(started.plus(delay)).await;
+        }
+    }
+
+    fn is_warning_due(&self, now: BootInstant) -> bool {
+        let mut next = self.next_warning.lock();
+        let is_due = next.is_none_or(|next| now >= next);
+        if is_due {
+            *next = Some(now.plus(WARNING_INTERVAL));
+        }
+        is_due
+    }
+
+    async fn until_released(&self, key: &KeyState) -> BackendResult<()> {
+        let (store, name) = (Arc::clone(&self.client.store), Arc::clone(&key.name));
+        let watch = async move {
+            let released = tokio::time::timeout(WATCH_TIMEOUT, store.released(&name)).await;
+            released.unwrap_or(Ok(())).map_err(failed)
+        };
+        let task = AbortOnDropHandle::new(self.client.thread.spawn(watch));
+        task.await.map_err(panicked)?
+    }
+}

@@ -1,0 +1,113 @@
+//! A `LockStore` in a SQLite file, which the processes of one machine share.
+
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use lock_runtime::Fence;
+use lock_runtime::store::{LockRecord, LockStore, Ownership, StoreError};
+use rusqlite::{Connection, OptionalExtension, Transaction, TransactionBehavior};
+
+/// AUTOINCREMENT never reuses a number, even after its row is deleted. So `fence` is a fencing
+/// token that increases across all keys.
+const SCHEMA: &str = "
+    PRAGMA synchronous = FULL; -- a power failure must not undo a grant
+    CREATE TABLE IF NOT EXISTS locks (
+        fence      INTEGER PRIMARY KEY AUTOINCREMENT,
+        key        TEXT NOT NULL UNIQUE,
+        token      TEXT NOT NULL,
+        expires_at REAL NOT NULL -- Unix seconds
+    );
+    CREATE INDEX IF NOT EXISTS locks_by_expiry ON locks (expires_at);";
+
+/// Locks in the table `locks` of a SQLite database.
+pub struct SqliteStore(Arc<Mutex<Connection>>);
+
+impl SqliteStore {
+    /// Opens the database, and creates the table if it is missing.
+    pub fn open(path: impl AsRef<Path>) -> rusqlite::Result<Self> {
+        let connection = Connection::open(path)?;
+        connection.execute_batch(SCHEMA)?;
+        Ok(Self(Arc::new(Mutex::new(connection))))
+    }
+
+    /// Runs `work` atomically, after deleting the locks that have expired.
+    async fn transaction<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Transaction<'_>) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let connection = Arc::clone(&self.0);
+        let task = tokio::task::spawn_blocking(move || {
+            let mut connection = connection.lock().unwrap_or_else(PoisonError::into_inner);
+            let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+            tx.execute("DELETE FROM locks WHERE expires_at < unixepoch('subsec')", [])?;
+            let output = work(&tx)?;
+            tx.commit().map(|()| output)
+        });
+        task.await.map_err(StoreError::new)?.map_err(StoreError::new)
+    }
+}
+
+/// Returns whether `token` holds the lock `key`.
+fn ownership(tx: &Transaction<'_>, key: &str, token: &str) -> rusqlite::Result<Ownership> {
+    let is_own = tx.query_row("SELECT token = ?2 FROM locks WHERE key = ?1", (key, token), |row| {
+        row.get(0)
+    });
+    Ok(match is_own.optional()? {
+        Some(true) => Ownership::Held,
+        Some(false) => Ownership::Taken,
+        None => Ownership::Missing,
+    })
+}
+
+impl LockStore for SqliteStore {
+    async fn try_acquire(&self, key: &str, token: &str, ttl: Duration) -> Result<Option<Fence>, StoreError> {
+        let (key, token) = (key.to_owned(), token.to_owned());
+        self.transaction(move |tx| {
+            if ownership(tx, &key, &token)? == Ownership::Missing {
+                let insert = "INSERT INTO locks VALUES (NULL, ?1, ?2, unixepoch('subsec') + ?3)";
+                tx.execute(insert, (&key, &token, ttl.as_secs_f64()))?;
+            }
+            let select = "SELECT fence FROM locks WHERE key = ?1 AND token = ?2";
+            let fence: Option<i64> = tx.query_row(select, (&key, &token), |row| row.get(0)).optional()?;
+            Ok(fence.map(|fence| Fence::new(fence.unsigned_abs())))
+        })
+        .await
+    }
+
+    async fn renew(&self, key: &str, token: &str, ttl: Duration) -> Result<Ownership, StoreError> {
+        let (key, token) = (key.to_owned(), token.to_owned());
+        self.transaction(move |tx| {
+            let update = "UPDATE locks SET expires_at = unixepoch('subsec') + ?3 WHERE key = ?1 AND token = ?2";
+            tx.execute(update, (&key, &token, ttl.as_secs_f64()))?;
+            ownership(tx, &key, &token)
+        })
+        .await
+    }
+
+    async fn release(&self, key: &str, token: &str) -> Result<Ownership, StoreError> {
+        let (key, token) = (key.to_owned(), token.to_owned());
+        self.transaction(move |tx| {
+            let before = ownership(tx, &key, &token)?;
+            tx.execute("DELETE FROM locks WHERE key = ?1 AND token = ?2", (&key, &token))?;
+            Ok(before)
+        })
+        .await
+    }
+
+    async fn inspect(&self, key: &str) -> Result<Option<LockRecord>, StoreError> {
+        let key = key.to_owned();
+        self.transaction(move |tx| {
+            let select = "SELECT token, max(0.0, expires_at - unixepoch('subsec')) FROM locks WHERE key = ?1";
+            let row = tx.query_row(select, [key], |row| Ok((row.get::<_, String>(0)?, row.get(1)?)));
+            Ok(row
+                .optional()?
+                .map(|(token, left)| LockRecord::new(token, Duration::from_secs_f64(left))))
+        })
+        .await
+    }
+
+    fn orders_fences_across_keys(&self) -> bool {
+        true
+    }
+}

@@ -1,0 +1,116 @@
+//! The rules about when a lock expires.
+
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use tokio::time::{Instant, sleep};
+
+use super::subject::{
+    LONG_TTL, MAX_LATENESS, POLL_INTERVAL, SHORT_TTL, Subject, Verdict, ensure, expect, new_token, not_expired,
+};
+use crate::store::{LockStore, Ownership};
+
+/// A store may be this much early, because its clock ticks in milliseconds and runs at its own
+/// rate. A manager ends each lease earlier than that.
+const CLOCK_TOLERANCE: Duration = Duration::from_millis(10);
+/// Start delays and ttls in milliseconds. Rounding a ttl down or to the nearest second shortens the
+/// first. Cutting the fraction off the current time shortens at least one of the others.
+const CASES: [(u64, u64); 4] = [(0, 1_450), (0, 2_000), (333, 2_000), (667, 2_000)];
+
+pub(super) async fn a_lock_expires(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, second, key } = subject;
+    let (expired, _) = first.acquire(key, SHORT_TTL).await?;
+    let (token, _) = subject.take_over(key, SHORT_TTL).await?;
+    let reply = first.release(key, &expired).await?;
+    expect(reply, Ownership::Taken, "`release` after a takeover")?;
+    second.release_held(key, &token).await
+}
+
+pub(super) async fn a_lock_does_not_expire_early(subject: &Subject<impl LockStore>) -> Verdict {
+    let case = async |(delay, ttl)| {
+        sleep(Duration::from_millis(delay)).await;
+        let (key, ttl) = (format!("{}-{delay}-{ttl}", subject.key), Duration::from_millis(ttl));
+        let sent = Instant::now();
+        subject.first.acquire(&key, ttl).await?;
+        ensure_held_for(subject, &key, sent, ttl, "`try_acquire`").await
+    };
+    try_join_all(CASES.map(case)).await.map(drop)
+}
+
+pub(super) async fn renew_extends_the_lock(subject: &Subject<impl LockStore>) -> Verdict {
+    let case = async |(delay, ttl)| {
+        let (key, ttl) = (format!("{}-{delay}-{ttl}", subject.key), Duration::from_millis(ttl));
+        // On a busy machine, the lock may expire before the renewal arrives. Try again then, with a
+        // longer ttl.
+        let mut first_ttl = ttl;
+        loop {
+            let acquired = Instant::now();
+            let (token, _) = subject.first.acquire(&key, first_ttl).await?;
+            sleep(Duration::from_millis(500 + delay)).await;
+            let sent = Instant::now();
+            let reply = subject.first.renew(&key, &token, first_ttl).await?;
+            if reply == Ownership::Held || acquired.elapsed() + CLOCK_TOLERANCE < first_ttl {
+                expect(reply, Ownership::Held, "`renew` before the expiry")?;
+                return ensure_held_for(subject, &key, sent, first_ttl, "`renew`").await;
+            }
+            first_ttl *= 2;
+        }
+    };
+    try_join_all(CASES.map(case)).await.map(drop)
+}
+
+/// `hold_at_least` relies on this rule.
+pub(super) async fn renew_can_shorten_the_lock(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, second, key } = subject;
+    let (token, _) = first.acquire(key, LONG_TTL).await?;
+    expect(
+        first.renew(key, &token, SHORT_TTL).await?,
+        Ownership::Held,
+        "`renew` by the holder",
+    )?;
+    let taken = subject.take_over(key, SHORT_TTL).await;
+    let (token, _) = taken.map_err(|reason| format!("after `renew` with a shorter ttl, {reason}"))?;
+    second.release_held(key, &token).await
+}
+
+pub(super) async fn other_tokens_do_not_change_the_expiry(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, second, key } = subject;
+    first.acquire(key, SHORT_TTL).await?;
+    second.renew(key, &new_token(), LONG_TTL).await?;
+    let taken = subject.take_over(key, SHORT_TTL).await;
+    let (token, _) = taken.map_err(|reason| format!("after `renew` and `try_acquire` with other tokens, {reason}"))?;
+    second.release_held(key, &token).await
+}
+
+pub(super) async fn takeover_is_atomic(subject: &Subject<impl LockStore>) -> Verdict {
+    subject.first.acquire(&subject.key, SHORT_TTL).await?;
+    let limit = Instant::now() + SHORT_TTL + MAX_LATENESS;
+    loop {
+        sleep(POLL_INTERVAL * 5).await;
+        let is_last = Instant::now() > limit;
+        if let Some((token, _)) = subject.race(&subject.key).await? {
+            return subject.first.release_held(&subject.key, &token).await;
+        }
+        ensure(!is_last, &not_expired(SHORT_TTL))?;
+    }
+}
+
+/// Fails if another token gets `key` sooner than `ttl` after `sent`. The time is read after the
+/// reply, so a slow reply cannot fail a correct store.
+async fn ensure_held_for(
+    subject: &Subject<impl LockStore>,
+    key: &str,
+    sent: Instant,
+    ttl: Duration,
+    method: &str,
+) -> Verdict {
+    let (token, _) = subject.take_over(key, ttl).await?;
+    let held = sent.elapsed();
+    let message = format!(
+        "another token got the lock {} ms after {method} with a ttl of {} ms; round the expiry up, never down",
+        held.as_millis(),
+        ttl.as_millis()
+    );
+    ensure(held + CLOCK_TOLERANCE >= ttl, &message)?;
+    subject.second.release_held(key, &token).await
+}

@@ -1,0 +1,127 @@
+//! A test suite for implementations of [`LockStore`].
+//!
+//! ```no_run
+//! # use lock_runtime::store::LockStore;
+//! # async fn example<S: LockStore>(connect: impl Fn() -> S) {
+//! // In a `#[tokio::test]`. Each call of the closure returns a new client of the same store.
+//! lock_runtime::store::conformance::check(async || connect()).await.unwrap();
+//! # }
+//! ```
+
+mod expiry;
+mod optional;
+mod ownership;
+mod subject;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+
+use self::subject::{Subject, Verdict};
+use crate::store::LockStore;
+
+/// How long one rule may take. It only ends the test of a store that hangs.
+const RULE_TIMEOUT: Duration = Duration::from_secs(120);
+
+type Rule<S> = (&'static str, fn(Arc<Subject<S>>) -> BoxFuture<'static, Verdict>);
+
+fn rules<S: LockStore>() -> Vec<Rule<S>> {
+    macro_rules! rules {
+        ($($module:ident::$rule:ident),* $(,)?) => {
+            vec![$((stringify!($rule), |subject| Box::pin(async move { $module::$rule(&subject).await }))),*]
+        };
+    }
+    rules![
+        ownership::a_held_lock_is_refused,
+        ownership::acquire_is_atomic,
+        ownership::acquire_can_be_repeated,
+        ownership::keys_are_independent,
+        ownership::release_frees_the_lock,
+        ownership::release_checks_the_token,
+        ownership::renew_checks_the_token,
+        ownership::renew_does_not_revive_a_released_lock,
+        ownership::fencing_tokens_increase,
+        expiry::a_lock_expires,
+        expiry::a_lock_does_not_expire_early,
+        expiry::renew_extends_the_lock,
+        expiry::renew_can_shorten_the_lock,
+        expiry::other_tokens_do_not_change_the_expiry,
+        expiry::takeover_is_atomic,
+        optional::inspect_returns_the_holder,
+        optional::released_waits_for_the_release,
+        optional::fencing_tokens_increase_across_keys,
+    ]
+}
+
+/// Checks a store against the rules of [`LockStore`], including those of the optional methods that
+/// it implements. Takes about five seconds, or longer if locks expire late.
+///
+/// `connect` is called twice, and must return a new client of the same store each time, as two
+/// processes would have. The keys begin with `conformance-` and a random part, so several runs can
+/// share a store.
+///
+/// A lock may expire up to 10 s late, so a store may round a ttl up to whole seconds. A slow or
+/// busy machine does not fail a correct store, but can hide a race or an early expiry.
+///
+/// # Errors
+///
+/// [`Violations`], which names each broken rule and says what happened. An error, a panic or a hang
+/// of the store breaks the rule during which it occurs.
+///
+/// # Panics
+///
+/// If it is not called on a tokio runtime with timers. The runtime's clock must not be paused.
+pub async fn check<S: LockStore>(mut connect: impl AsyncFnMut() -> S) -> Result<(), Violations> {
+    let clients = [Arc::new(connect().await), Arc::new(connect().await)];
+    // The rules mostly wait for expiries, so run them concurrently, each with its own keys.
+    let start = |(rule, check): Rule<S>| {
+        let verdict = check(Arc::new(Subject::new(clients.clone())));
+        (rule, tokio::spawn(tokio::time::timeout(RULE_TIMEOUT, verdict)))
+    };
+    let tasks: Vec<_> = rules().into_iter().map(start).collect();
+    let mut violations = Vec::new();
+    for (rule, task) in tasks {
+        let reason = match task.await {
+            Ok(Ok(Ok(()))) => continue,
+            Ok(Ok(Err(reason))) => reason,
+            Ok(Err(_)) => format!("the check has not finished after {RULE_TIMEOUT:?}; the store is too slow"),
+            Err(error) => error.to_string(),
+        };
+        violations.push((rule, reason));
+    }
+    if violations.is_empty() {
+        Ok(())
+    } else {
+        Err(Violations(violations))
+    }
+}
+
+/// The rules that a store has broken. `Display` and `Debug` both print one line for each.
+pub struct Violations(Vec<(&'static str, String)>);
+
+impl Violations {
+    /// Returns the names of the broken rules, such as `release_checks_the_token`.
+    pub fn rules(&self) -> impl Iterator<Item = &'static str> {
+        self.0.iter().map(|(rule, _)| *rule)
+    }
+}
+
+impl fmt::Display for Violations {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the store breaks these rules of `LockStore`:")?;
+        self.0
+            .iter()
+            .try_for_each(|(rule, reason)| write!(f, "\n- {rule}: {reason}"))
+    }
+}
+
+// Not derived, because `unwrap` prints this form.
+impl fmt::Debug for Violations {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl std::error::Error for Violations {}

@@ -1,0 +1,101 @@
+//! The rules of the optional methods. A store that lacks a method passes its rule.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use super::subject::{
+    LONG_TTL, MAX_LATENESS, POLL_INTERVAL, SHORT_TTL, Subject, Verdict, ensure, ensure_larger, request,
+};
+use crate::store::{LockStore, StoreError};
+
+/// How long `released` must stay pending while the lock is held.
+const QUIET_PERIOD: Duration = Duration::from_millis(500);
+
+/// Turns the error of a missing method into `Ok(None)`.
+fn if_supported<T>(reply: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
+    match reply {
+        Err(error) if error.is_unsupported() => Ok(None),
+        reply => reply.map(Some),
+    }
+}
+
+pub(super) async fn inspect_returns_the_holder(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, second, key } = subject;
+    let Some(record) = request("inspect", async { if_supported(second.0.inspect(key).await) }).await? else {
+        return Ok(());
+    };
+    ensure(
+        record.is_none(),
+        "`inspect` found a holder for a key that was never locked",
+    )?;
+    let inspect = || request("inspect", second.0.inspect(key));
+
+    let sent = Instant::now();
+    let (token, _) = first.acquire(key, LONG_TTL).await?;
+    let record = inspect().await?.ok_or("`inspect` returned `None` for a held lock")?;
+    ensure(
+        record.token == token,
+        "`inspect` did not return the holder's token unchanged",
+    )?;
+    let error = record.remaining.abs_diff(LONG_TTL);
+    let message = format!(
+        "`inspect` reported {:?} left of a new lock with a ttl of {LONG_TTL:?}",
+        record.remaining
+    );
+    ensure(error <= sent.elapsed() + MAX_LATENESS, &message)?;
+    // `force_release` does this: it releases a lock that another client has acquired.
+    second.release_held(key, &record.token).await?;
+    ensure(inspect().await?.is_none(), "`inspect` found a holder after the release")?;
+
+    first.acquire(key, SHORT_TTL).await?;
+    let limit = Instant::now() + SHORT_TTL + MAX_LATENESS;
+    loop {
+        let is_last = Instant::now() > limit;
+        if inspect().await?.is_none() {
+            return Ok(());
+        }
+        ensure(!is_last, "`inspect` found a holder long after the lock had expired")?;
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+pub(super) async fn released_waits_for_the_release(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, second, key } = subject;
+    let (token, _) = first.acquire(key, LONG_TTL).await?;
+    let mut released = pin!(second.0.released(key));
+    if let Ok(reply) = timeout(QUIET_PERIOD, released.as_mut()).await {
+        let returned = request("released", async { if_supported(reply) }).await?;
+        ensure(returned.is_none(), "`released` returned while the lock was held")?;
+        return first.release_held(key, &token).await;
+    }
+    // Keep polling `released`, because it may hold a connection that the release needs.
+    let woken = async {
+        let woken = timeout(MAX_LATENESS, request("released", released)).await;
+        woken.map_err(|_| "`released` did not return after another client had released the lock")?
+    };
+    tokio::try_join!(first.release_held(key, &token), woken)?;
+    let at_once = timeout(MAX_LATENESS, request("released", second.0.released(key))).await;
+    at_once.map_err(|_| "`released` did not return for a lock that was already free; subscribe, then read the lock")?
+}
+
+pub(super) async fn fencing_tokens_increase_across_keys(subject: &Subject<impl LockStore>) -> Verdict {
+    if !subject.first.0.orders_fences_across_keys() {
+        return Ok(());
+    }
+    let mut last = None;
+    for (round, suffix) in ["a", "a", "a", "b", "a", "c", "b"].into_iter().enumerate() {
+        let (client, key) = (subject.client(round / 2), format!("{}-{suffix}", subject.key));
+        let (token, fence) = client.acquire(&key, LONG_TTL).await?;
+        if let Some(earlier) = last.replace(fence) {
+            ensure_larger(
+                earlier,
+                fence,
+                "an earlier grant, although `orders_fences_across_keys` is true",
+            )?;
+        }
+        client.release_held(&key, &token).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,166 @@
+//! The rules about who holds a lock.
+
+use super::subject::{LONG_TTL, SHORT_TTL, Subject, Verdict, ensure, ensure_larger, expect, new_token};
+use crate::store::{LockStore, Ownership};
+
+/// The largest integer that JSON and Lua do not round.
+const MAX_FENCE: u64 = (1 << 53) - 1;
+
+pub(super) async fn a_held_lock_is_refused(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, second, key } = subject;
+    let (token, _) = first.acquire(key, LONG_TTL).await?;
+    first.ensure_refused(key, "a second token got a held lock").await?;
+    let message = "a second client got a held lock; all clients must use the same store";
+    second.ensure_refused(key, message).await?;
+    first.release_held(key, &token).await
+}
+
+pub(super) async fn acquire_is_atomic(subject: &Subject<impl LockStore>) -> Verdict {
+    // Race for a new key and then for a released one, because many stores insert in the first case
+    // and update in the second.
+    for round in 0..20 {
+        let key = format!("{}-{}", subject.key, round / 2);
+        let grant = subject.race(&key).await?;
+        let (token, _) = grant.ok_or("all concurrent calls of `try_acquire` were refused a free lock")?;
+        subject.first.release_held(&key, &token).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn acquire_can_be_repeated(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, second, key } = subject;
+    let (token, fence) = first.acquire(key, LONG_TTL).await?;
+    let repeated = first.try_acquire(key, &token, LONG_TTL).await?;
+    let repeated = repeated.ok_or("`try_acquire` refused the token that holds the lock; it must succeed again")?;
+    ensure(
+        repeated >= fence,
+        "a repeated `try_acquire` returned a smaller fencing token",
+    )?;
+    second
+        .ensure_refused(key, "a repeated `try_acquire` freed the lock")
+        .await?;
+    first.release_held(key, &token).await?;
+    let token = new_token();
+    let next = second.try_acquire(key, &token, LONG_TTL).await?;
+    let next = next.ok_or("one `release` did not free a lock that was acquired twice with one token")?;
+    ensure_larger(repeated, next, "a repeated `try_acquire` and a release")?;
+    second.release_held(key, &token).await
+}
+
+pub(super) async fn keys_are_independent(subject: &Subject<impl LockStore>) -> Verdict {
+    let long = "k".repeat(980);
+    let (long_a, long_b) = (format!("{long}a"), format!("{long}b"));
+    let suffixes = [
+        "", ":a", ":A", ":a ", "-a", ".a", "/a", ":a/b", ":%", ":*", ":'", ":\n", ":ä", ":🔒", &long_a, &long_b,
+    ];
+    let mut held = Vec::new();
+    for suffix in suffixes {
+        // One token for all keys, as in a call with several keys.
+        let token = held.first().map_or_else(new_token, |(_, token)| String::clone(token));
+        let key = format!("{}{suffix}", subject.key);
+        let name = format!("the key that ends in {:?}", suffix.get(..8).unwrap_or(suffix));
+        let (other, _) = subject.second.acquire(&key, LONG_TTL).await.map_err(|reason| {
+            format!("while similar keys were held, {name} could not be acquired: {reason}; compare keys byte by byte")
+        })?;
+        subject.second.release_held(&key, &other).await?;
+        let fence = subject.first.try_acquire(&key, &token, LONG_TTL).await?;
+        ensure(
+            fence.is_some(),
+            &format!("a token that holds another key was refused {name}"),
+        )?;
+        held.push((key, token));
+    }
+    for (key, token) in &held {
+        subject.first.release_held(key, token).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn release_frees_the_lock(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, second, key } = subject;
+    let unknown = first.release(key, &new_token()).await?;
+    expect(unknown, Ownership::Missing, "`release` of a key that was never locked")?;
+    let (token, _) = first.acquire(key, LONG_TTL).await?;
+    first.release_held(key, &token).await?;
+    expect(
+        first.release(key, &token).await?,
+        Ownership::Missing,
+        "a repeated `release`",
+    )?;
+    let (token, _) = second.acquire(key, LONG_TTL).await?;
+    second.release_held(key, &token).await
+}
+
+pub(super) async fn release_checks_the_token(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, second, key } = subject;
+    let (former, _) = first.acquire(key, LONG_TTL).await?;
+    first.release_held(key, &former).await?;
+    let (token, _) = second.acquire(key, LONG_TTL).await?;
+    for (client, other) in [(first, former), (second, new_token())] {
+        let reply = client.release(key, &other).await?;
+        first
+            .ensure_refused(key, "`release` with another token freed the lock")
+            .await?;
+        expect(reply, Ownership::Taken, "`release` with another token")?;
+    }
+    second.release_held(key, &token).await
+}
+
+pub(super) async fn renew_checks_the_token(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, second, key } = subject;
+    let (former, _) = first.acquire(key, SHORT_TTL).await?;
+    let (token, _) = subject.take_over(key, SHORT_TTL).await?;
+    for (client, other) in [(first, former), (second, new_token())] {
+        let reply = client.renew(key, &other, LONG_TTL).await?;
+        expect(reply, Ownership::Taken, "`renew` with another token")?;
+    }
+    // Repeat it at once: some databases report no change for an update that writes the same value.
+    for _ in 0..2 {
+        expect(
+            second.renew(key, &token, LONG_TTL).await?,
+            Ownership::Held,
+            "`renew` by the holder",
+        )?;
+    }
+    second.release_held(key, &token).await
+}
+
+pub(super) async fn renew_does_not_revive_a_released_lock(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, second, key } = subject;
+    let unknown = first.renew(key, &new_token(), LONG_TTL).await?;
+    expect(unknown, Ownership::Missing, "`renew` of a key that was never locked")?;
+    // In the later rounds, the renewal races with the release.
+    for round in 0..10 {
+        let token = new_token();
+        let fence = second.try_acquire(key, &token, LONG_TTL).await?;
+        ensure(fence.is_some(), "after a `renew`, a released lock was held again")?;
+        let (renew, release) = (second.renew(key, &token, LONG_TTL), second.release_held(key, &token));
+        if round == 0 || round == 9 {
+            release.await?;
+            expect(renew.await?, Ownership::Missing, "`renew` after the release")?;
+        } else if round % 2 == 0 {
+            tokio::try_join!(renew, release)?;
+        } else {
+            tokio::try_join!(release, renew)?;
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn fencing_tokens_increase(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, second, key } = subject;
+    let (token, mut last) = first.acquire(key, LONG_TTL).await?;
+    first.release_held(key, &token).await?;
+    // The clients take uneven turns, so that a counter in each client falls behind.
+    for client in [first, first, second, first, second] {
+        let (token, fence) = client.acquire(key, LONG_TTL).await?;
+        ensure_larger(std::mem::replace(&mut last, fence), fence, "a release")?;
+        client.release_held(key, &token).await?;
+    }
+    let (_, expired) = first.acquire(key, SHORT_TTL).await?;
+    let (token, fence) = subject.take_over(key, SHORT_TTL).await?;
+    ensure_larger(expired, fence, "an expiry")?;
+    let message = format!("the fencing token {fence} is not below 2^53, so JSON and Lua would round it");
+    ensure(fence.get() <= MAX_FENCE, &message)?;
+    second.release_held(key, &token).await
+}

@@ -1,0 +1,152 @@
+//! The store under test, and the steps that several rules share.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use uuid::Uuid;
+
+use crate::fence::Fence;
+use crate::store::{LockStore, Ownership, StoreError};
+
+/// The error says how the rule was broken.
+pub(super) type Verdict<T = ()> = Result<T, String>;
+
+/// A ttl that outlasts every rule.
+pub(super) const LONG_TTL: Duration = Duration::from_secs(300);
+pub(super) const SHORT_TTL: Duration = Duration::from_secs(1);
+/// How long after its ttl a lock must have expired.
+pub(super) const MAX_LATENESS: Duration = Duration::from_secs(10);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const RACERS: usize = 8;
+
+/// Two clients of one store.
+pub(super) struct Subject<S> {
+    pub(super) first: Client<S>,
+    pub(super) second: Client<S>,
+    /// A key that no other rule or run uses.
+    pub(super) key: String,
+}
+
+impl<S: LockStore> Subject<S> {
+    pub(super) fn new([first, second]: [Arc<S>; 2]) -> Self {
+        Self {
+            first: Client(first),
+            second: Client(second),
+            key: format!("conformance-{}", Uuid::new_v4().simple()),
+        }
+    }
+
+    pub(super) fn client(&self, number: usize) -> &Client<S> {
+        [&self.first, &self.second][number % 2]
+    }
+
+    /// Lets several new tokens request `key` at the same time. Returns the grant, if there is one.
+    pub(super) async fn race(&self, key: &str) -> Verdict<Option<(String, Fence)>> {
+        let mut racers = JoinSet::new();
+        for number in 0..RACERS {
+            let (client, key) = (Client(Arc::clone(&self.client(number).0)), key.to_owned());
+            racers.spawn(async move {
+                let token = new_token();
+                let fence = client.try_acquire(&key, &token, LONG_TTL).await?;
+                Verdict::Ok(fence.map(|fence| (token, fence)))
+            });
+        }
+        let mut grants = Vec::new();
+        while let Some(reply) = racers.join_next().await {
+            grants.extend(reply.map_err(|error| error.to_string())??);
+        }
+        match grants.len() {
+            0 | 1 => Ok(grants.pop()),
+            count => Err(format!(
+                "{count} of {RACERS} concurrent calls of `try_acquire` got the same lock; check and write in one atomic step"
+            )),
+        }
+    }
+
+    /// Polls with the second client until it gets `key`, whose lock has `ttl` left from now.
+    pub(super) async fn take_over(&self, key: &str, ttl: Duration) -> Verdict<(String, Fence)> {
+        let (token, limit) = (new_token(), Instant::now() + ttl + MAX_LATENESS);
+        loop {
+            let is_last = Instant::now() > limit;
+            if let Some(fence) = self.second.try_acquire(key, &token, LONG_TTL).await? {
+                return Ok((token, fence));
+            }
+            ensure(!is_last, &not_expired(ttl))?;
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+pub(super) fn not_expired(ttl: Duration) -> String {
+    format!("a lock with a ttl of {ttl:?} was still held {MAX_LATENESS:?} after it should have expired")
+}
+
+/// A store whose errors and hangs are failures of the rule.
+pub(super) struct Client<S>(pub(super) Arc<S>);
+
+impl<S: LockStore> Client<S> {
+    pub(super) async fn try_acquire(&self, key: &str, token: &str, ttl: Duration) -> Verdict<Option<Fence>> {
+        request("try_acquire", self.0.try_acquire(key, token, ttl)).await
+    }
+
+    pub(super) async fn renew(&self, key: &str, token: &str, ttl: Duration) -> Verdict<Ownership> {
+        request("renew", self.0.renew(key, token, ttl)).await
+    }
+
+    pub(super) async fn release(&self, key: &str, token: &str) -> Verdict<Ownership> {
+        request("release", self.0.release(key, token)).await
+    }
+
+    /// Acquires a lock that must be free, with a new token.
+    pub(super) async fn acquire(&self, key: &str, ttl: Duration) -> Verdict<(String, Fence)> {
+        let token = new_token();
+        let fence = self.try_acquire(key, &token, ttl).await?;
+        Ok((token, fence.ok_or("`try_acquire` returned `None` for a free lock")?))
+    }
+
+    /// Releases a lock that `token` must hold.
+    pub(super) async fn release_held(&self, key: &str, token: &str) -> Verdict {
+        expect(
+            self.release(key, token).await?,
+            Ownership::Held,
+            "`release` by the holder",
+        )
+    }
+
+    /// Fails with `message` if a new token gets the lock.
+    pub(super) async fn ensure_refused(&self, key: &str, message: &str) -> Verdict {
+        ensure(self.try_acquire(key, &new_token(), LONG_TTL).await?.is_none(), message)
+    }
+}
+
+pub(super) async fn request<T>(method: &str, request: impl Future<Output = Result<T, StoreError>>) -> Verdict<T> {
+    match timeout(REQUEST_TIMEOUT, request).await {
+        Ok(reply) => reply.map_err(|error| format!("`{method}` failed: {}", error.with_sources())),
+        Err(_) => Err(format!("`{method}` has not returned after {REQUEST_TIMEOUT:?}")),
+    }
+}
+
+/// Returns an owner token of the kind that a manager sends, with a long owner label.
+pub(super) fn new_token() -> String {
+    let owner = format!("{}:4711", "conformance-".repeat(20));
+    format!("{} {owner}\tshop::ship\t1797621638209", Uuid::new_v4())
+}
+
+pub(super) fn ensure(condition: bool, message: &str) -> Verdict {
+    condition.then_some(()).ok_or_else(|| message.to_owned())
+}
+
+pub(super) fn expect(found: Ownership, expected: Ownership, call: &str) -> Verdict {
+    let message = format!("{call} returned `{found:?}`; it must return `{expected:?}`");
+    ensure(found == expected, &message)
+}
+
+/// `after` says what happened between the two grants.
+pub(super) fn ensure_larger(earlier: Fence, later: Fence, after: &str) -> Verdict {
+    let message = format!("the fencing token {later} followed {earlier} after {after}; it must be larger");
+    ensure(later > earlier, &message)
+}

@@ -1,0 +1,90 @@
+//! `StoreError`: a failed request to a [`LockStore`](super::LockStore).
+
+use std::error::Error;
+use std::fmt;
+use std::iter::successors;
+
+/// A failed request to a [`LockStore`](super::LockStore). The caller of the locked function gets
+/// its message in a [`LockError::Unavailable`](crate::LockError::Unavailable).
+///
+/// ```
+/// use lock_runtime::store::StoreError;
+///
+/// let timeout = std::io::Error::from(std::io::ErrorKind::TimedOut);
+/// assert!(!StoreError::new(timeout).is_permanent());
+/// assert!(StoreError::permanent("the table `locks` is missing; run the migrations").is_permanent());
+/// ```
+#[derive(Debug)]
+pub struct StoreError {
+    kind: Kind,
+    inner: Box<dyn Error + Send + Sync>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Transient,
+    Permanent,
+    Unsupported,
+}
+
+impl StoreError {
+    /// Wraps an error or a message. The manager assumes that the request may have taken effect, and
+    /// that a retry may succeed. If in doubt, use this constructor.
+    pub fn new(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self {
+            kind: Kind::Transient,
+            inner: error.into(),
+        }
+    }
+
+    /// Wraps an error after which **nothing has changed** in the store, and which only an operator
+    /// can fix, such as a missing permission. The call fails at once, without retries.
+    pub fn permanent(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self {
+            kind: Kind::Permanent,
+            inner: error.into(),
+        }
+    }
+
+    /// The result of an optional method that the store does not implement.
+    pub(crate) fn unsupported() -> Self {
+        Self {
+            kind: Kind::Unsupported,
+            inner: "the store does not implement this method".into(),
+        }
+    }
+
+    /// Returns true if a retry cannot succeed.
+    #[must_use]
+    pub fn is_permanent(&self) -> bool {
+        self.kind != Kind::Transient
+    }
+
+    pub(crate) fn is_unsupported(&self) -> bool {
+        self.kind == Kind::Unsupported
+    }
+
+    /// Returns the message, followed by the messages of the sources that it does not include yet.
+    pub(crate) fn with_sources(&self) -> String {
+        let mut text = self.to_string();
+        for source in successors(self.source(), |error| Error::source(*error)) {
+            let source = source.to_string();
+            if !text.contains(&source) {
+                text.extend([": ", &source]);
+            }
+        }
+        text
+    }
+}
+
+impl fmt::Display for StoreError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.fmt(f)
+    }
+}
+
+impl Error for StoreError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.inner.source()
+    }
+}

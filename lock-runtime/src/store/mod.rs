@@ -1,0 +1,166 @@
+//! Locks in any store: implement the three methods of [`LockStore`], and pass it to
+//! [`LockManagerBuilder::store`](crate::LockManagerBuilder::store).
+//!
+//! [`guide::stores`](crate::guide::stores) has a complete store for SQLite. With the feature
+//! `conformance`, one call in your tests checks every rule on this page.
+
+#[cfg(feature = "conformance")]
+pub mod conformance;
+mod error;
+
+use std::future::{Future, ready};
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use self::error::StoreError;
+use crate::fence::Fence;
+
+/// A database or service in which a [`LockManager`](crate::LockManager) keeps exclusive locks.
+///
+/// For each key, a store keeps the holder's owner token and the time when its lock expires. Each
+/// method must be **atomic** and **safe to repeat**. The manager does the rest: timeouts, retries,
+/// renewals, waiting, and the cleanup after a lost reply or a cancelled call.
+///
+/// | parameter | meaning |
+/// | --- | --- |
+/// | `key` | The manager's namespace, followed by a key of up to 1,024 bytes. Any UTF-8 text; case and spaces matter. |
+/// | `token` | The owner token, unique to one acquisition. A line of text with tabs, usually 100 to 200 bytes long, without a fixed limit. Store it unchanged. |
+/// | `ttl` | A whole number of milliseconds, at least 1. Count it from any moment after the method was called. |
+///
+/// A lock may expire late, but never early, so round a ttl **up** to the store's precision. Never
+/// decide on expiry by comparing the clocks of two machines.
+///
+/// Implement the methods as `async fn`. They run on a tokio runtime that has a thread of its own,
+/// so a method that blocks delays the store's other requests: use `spawn_blocking`. A future that
+/// is still pending after 4.5 s may be dropped. A panic counts as an error.
+pub trait LockStore: Send + Sync + 'static {
+    /// Makes `token` the holder of `key` for `ttl`, unless another token holds a lock that has not
+    /// expired. Returns the new fencing token, or `None` without waiting if the lock is held.
+    ///
+    /// The fencing token must be larger than that of every earlier holder of `key`, so the counter
+    /// must survive a release and a restart. Keep it below 2<sup>53</sup>.
+    ///
+    /// If `token` already holds the lock, this method must succeed again, with the same fencing
+    /// token or a larger one. It need not extend the lock.
+    fn try_acquire(
+        &self,
+        key: &str,
+        token: &str,
+        ttl: Duration,
+    ) -> impl Future<Output = Result<Option<Fence>, StoreError>> + Send;
+
+    /// If `token` holds `key`, makes the lock expire `ttl` from now, which may be earlier than
+    /// before. Otherwise changes nothing. Returns who held the lock before the call.
+    ///
+    /// A released lock must stay released. An expired lock may be renewed if nobody has acquired it
+    /// in the meantime.
+    fn renew(
+        &self,
+        key: &str,
+        token: &str,
+        ttl: Duration,
+    ) -> impl Future<Output = Result<Ownership, StoreError>> + Send;
+
+    /// If `token` holds `key`, frees the lock. Otherwise changes nothing. Returns who held the lock
+    /// before the call.
+    ///
+    /// After a failed [`try_acquire`](Self::try_acquire), the manager also calls this method for a
+    /// token that may never have held the lock.
+    fn release(&self, key: &str, token: &str) -> impl Future<Output = Result<Ownership, StoreError>> + Send;
+
+    /// Optional. Returns the holder of `key`, or `None` if the lock is free or has expired.
+    ///
+    /// Without this method, [`LockManager::inspect`](crate::LockManager::inspect) and
+    /// [`force_release`](crate::LockManager::force_release) return
+    /// [`LockError::Unsupported`](crate::LockError::Unsupported).
+    fn inspect(&self, key: &str) -> impl Future<Output = Result<Option<LockRecord>, StoreError>> + Send {
+        let _ = key;
+        ready(Err(StoreError::unsupported()))
+    }
+
+    /// Optional. Waits until `key` is released, and returns at once if it already is. It need not
+    /// notice that a lock expires.
+    ///
+    /// This method only wakes waiters early. They also poll with their
+    /// [`backoff`](crate::LockRequest::backoff), so a missed release or an error only delays them.
+    /// The future may be dropped at any time.
+    fn released(&self, key: &str) -> impl Future<Output = Result<(), StoreError>> + Send {
+        let _ = key;
+        ready(Err(StoreError::unsupported()))
+    }
+
+    /// Optional. Return true if each new fencing token is larger than all earlier ones **of any
+    /// key**, as with one counter for the whole store.
+    ///
+    /// A call with several keys has a single fencing token, which must be valid for each of them.
+    /// So unless this method returns true, such a call fails with
+    /// [`LockError::Unsupported`](crate::LockError::Unsupported).
+    fn orders_fences_across_keys(&self) -> bool {
+        false
+    }
+}
+
+impl<S: LockStore> LockStore for Arc<S> {
+    async fn try_acquire(&self, key: &str, token: &str, ttl: Duration) -> Result<Option<Fence>, StoreError> {
+        S::try_acquire(self, key, token, ttl).await
+    }
+
+    async fn renew(&self, key: &str, token: &str, ttl: Duration) -> Result<Ownership, StoreError> {
+        S::renew(self, key, token, ttl).await
+    }
+
+    async fn release(&self, key: &str, token: &str) -> Result<Ownership, StoreError> {
+        S::release(self, key, token).await
+    }
+
+    async fn inspect(&self, key: &str) -> Result<Option<LockRecord>, StoreError> {
+        S::inspect(self, key).await
+    }
+
+    async fn released(&self, key: &str) -> Result<(), StoreError> {
+        S::released(self, key).await
+    }
+
+    fn orders_fences_across_keys(&self) -> bool {
+        S::orders_fences_across_keys(self)
+    }
+}
+
+/// Who held a lock when [`LockStore::renew`] or [`LockStore::release`] was called.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Ownership {
+    /// The caller's token held the lock, which is now renewed or released.
+    Held,
+    /// Nobody held the lock. Nothing was changed.
+    Missing,
+    /// Another token held the lock. Nothing was changed.
+    Taken,
+}
+
+/// A held lock, as [`LockStore::inspect`] returns it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LockRecord {
+    /// The holder's owner token.
+    pub token: String,
+    /// How long the lock stays held without a renewal.
+    pub remaining: Duration,
+}
+
+impl LockRecord {
+    /// Creates the record of a lock that `token` holds for `remaining`.
+    pub fn new(token: impl Into<String>, remaining: Duration) -> Self {
+        Self {
+            token: token.into(),
+            remaining,
+        }
+    }
+}
+
+/// Returns the [owner label](crate::LockManagerBuilder::owner) in an owner token, such as
+/// `web-1:4711`, for a store that shows operators who holds a lock. Returns an empty string if the
+/// token has no label.
+#[must_use]
+pub fn owner_label(token: &str) -> &str {
+    crate::holder::owner_of(token)
+}

@@ -1,0 +1,74 @@
+//! The conformance suite accepts correct stores, and names the rule that a broken one breaks.
+
+use futures_util::future::join_all;
+use lock_runtime::store::conformance::check;
+
+use crate::test_store::{Fault, FullStore, Method, Quirk, TestStore, ms};
+
+#[tokio::test]
+async fn correct_stores_pass_also_if_they_are_far_away_or_round_up_to_seconds() {
+    let stores = [
+        TestStore::default(),
+        TestStore::with_rtt(ms(80)),
+        TestStore::with_quirk(Quirk::RoundsTtlUp),
+    ];
+    let checks = stores.iter().map(async |store| {
+        tokio::try_join!(check(async || store.clone()), check(async || FullStore(store.clone()))).unwrap();
+    });
+    join_all(checks).await;
+}
+
+#[tokio::test]
+async fn each_broken_store_fails_the_rule_that_it_breaks() {
+    let cases = [
+        (Quirk::ReleaseIgnoresToken, "release_checks_the_token"),
+        (Quirk::RenewIgnoresToken, "renew_checks_the_token"),
+        (Quirk::RenewRevives, "renew_does_not_revive_a_released_lock"),
+        (Quirk::RenewDoesNothing, "renew_extends_the_lock"),
+        (Quirk::RenewOnlyExtends, "renew_can_shorten_the_lock"),
+        (Quirk::NeverExpires, "a_lock_expires"),
+        (Quirk::RoundsTtlDown, "a_lock_does_not_expire_early"),
+        (Quirk::RoundsClockDown, "a_lock_does_not_expire_early"),
+        (Quirk::AcquireIsNotAtomic, "acquire_is_atomic"),
+        (Quirk::TakeoverIsNotAtomic, "takeover_is_atomic"),
+        (Quirk::RefusesRepeatedAcquire, "acquire_can_be_repeated"),
+        (Quirk::RefusalExtends, "other_tokens_do_not_change_the_expiry"),
+        (Quirk::FencesRestart, "fencing_tokens_increase"),
+        (Quirk::FencesPerKey, "fencing_tokens_increase_across_keys"),
+        (Quirk::IgnoresCase, "keys_are_independent"),
+        (Quirk::InspectsExpired, "inspect_returns_the_holder"),
+        (Quirk::ReleasedReturnsAtOnce, "released_waits_for_the_release"),
+        (Quirk::ReleasedMissesFreeLock, "released_waits_for_the_release"),
+    ];
+    let checks = cases.map(async |(quirk, rule)| {
+        // A stall of the machine can hide an early expiry, as the suite's documentation says.
+        for attempts_left in (0..3).rev() {
+            let store = FullStore(TestStore::with_quirk(quirk));
+            let result = check(async || store.clone()).await;
+            if result
+                .as_ref()
+                .is_err_and(|violations| violations.rules().any(|broken| broken == rule))
+            {
+                return;
+            }
+            assert!(attempts_left > 0, "{quirk:?}: {result:?}");
+        }
+    });
+    join_all(checks).await;
+}
+
+#[tokio::test]
+async fn an_error_or_a_panic_of_the_store_is_reported_with_its_rule() {
+    for (fault, text) in [
+        (Fault::Fails, "`try_acquire` failed: the connection was reset"),
+        (Fault::Panics, "a bug in the store"),
+    ] {
+        let store = TestStore::default();
+        store.inject(Method::Acquire, fault, usize::MAX);
+        let report = format!("{:?}", check(async || store.clone()).await.unwrap_err());
+        let line = report
+            .lines()
+            .find(|line| line.starts_with("- a_held_lock_is_refused: "));
+        assert!(line.unwrap().contains(text), "{report}");
+    }
+}

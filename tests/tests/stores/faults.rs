@@ -1,0 +1,209 @@
+//! A store that fails, hangs, panics or loses replies, and callers that hang up.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use lock_runtime::LostReason;
+use lock_runtime::store::LockStore as _;
+use lock_tests::{eventually, poll_until, within};
+
+use crate::test_store::{Fault, Method, TestStore, manager, ms};
+
+const LONG: Duration = Duration::from_secs(600);
+const SOON: Duration = Duration::from_secs(5);
+
+async fn until_free(store: &TestStore, key: &str) {
+    eventually("the lock is free", SOON, async || store.remaining(key).is_none()).await;
+}
+
+#[tokio::test]
+async fn a_broken_store_makes_calls_unavailable_and_leases_lost_on_time_and_harms_no_other_manager() {
+    let cases = [
+        (Fault::Fails, "the connection was reset"),
+        (Fault::Refuses, "permission denied"),
+        (Fault::Hangs, "did not reply in time"),
+        (Fault::Panics, "panicked: a bug in the store"),
+        (Fault::Blocks(ms(6_000)), "did not reply in time"),
+    ];
+    let checks = cases.map(async |(fault, text)| {
+        let store = TestStore::default();
+        let (locks, healthy) = (manager(&store).await, manager(&TestStore::default()).await);
+        let other = healthy.lock("held").ttl(ms(3_000)).acquire().await.unwrap();
+        let guard = locks.lock("held").ttl(ms(2_000)).acquire().await.unwrap();
+        store.break_down(fault);
+        let (error, reason) = tokio::join!(
+            within(SOON, "the call", locks.lock("new").try_acquire()),
+            within(ms(2_200), "the loss", guard.lease().lost()),
+        );
+        let error = error.unwrap_err();
+        assert!(
+            error.is_unavailable() && error.to_string().contains(text),
+            "{fault:?}: {error}"
+        );
+        assert_eq!(reason, LostReason::Expired);
+        other.release().await.unwrap();
+
+        store.recover();
+        let guard = locks.lock("new").wait(ms(20_000)).acquire().await;
+        guard.unwrap().release().await.unwrap();
+        store.assert_no_acquire_after_release();
+    });
+    join_all(checks).await;
+}
+
+#[tokio::test]
+async fn a_permanent_error_is_neither_retried_nor_followed_by_a_release() {
+    let store = TestStore::default();
+    store.break_down(Fault::Refuses);
+    let locks = manager(&store).await;
+    assert!(locks.lock("a").wait(LONG).acquire().await.unwrap_err().is_unavailable());
+    locks.shutdown(Duration::ZERO).await;
+    assert_eq!(store.state().requests.len(), 1);
+}
+
+#[tokio::test]
+async fn a_call_whose_first_reply_is_lost_does_not_conflict_with_itself() {
+    let store = TestStore::with_rtt(ms(40));
+    store.inject(Method::Acquire, Fault::FailsAfterApplying, 2);
+    store.inject(Method::Release, Fault::Fails, 2);
+    let guard = manager(&store).await.lock("a").ttl(LONG).try_acquire().await.unwrap();
+    guard.expect("nobody else wants the lock").release().await.unwrap();
+    assert_eq!(store.remaining("a"), None);
+    store.assert_no_acquire_after_release();
+}
+
+#[tokio::test]
+async fn an_outage_leaves_one_token_to_clean_up_however_many_calls_fail() {
+    let store = TestStore::with_rtt(ms(10));
+    store.break_down(Fault::Fails);
+    let locks = manager(&store).await;
+    locks.lock("a").ttl(LONG).wait(ms(100)).acquire().await.unwrap_err();
+    let calls = join_all((0..200).map(|_| locks.lock("a").ttl(LONG).try_acquire())).await;
+    assert!(
+        calls
+            .iter()
+            .all(|call| call.as_ref().is_err_and(|error| error.is_unavailable()))
+    );
+    // The circuit breaker's probes have keys of their own.
+    let is_for_key = |(method, token): &&(_, String)| *method == Method::Acquire && !token.contains("\tprobe\t");
+    assert_eq!(store.state().requests.iter().filter(is_for_key).count(), 1);
+}
+
+#[tokio::test]
+async fn a_grant_whose_caller_has_gone_is_released_before_the_next_call_asks() {
+    for fault in [None, Some(Fault::HangsAfterApplying), Some(Fault::FailsAfterApplying)] {
+        let store = TestStore::with_rtt(ms(200));
+        fault
+            .into_iter()
+            .for_each(|fault| store.inject(Method::Acquire, fault, 1));
+        let locks = manager(&store).await;
+        let sent = eventually("the request is sent", SOON, async || store.count(Method::Acquire) > 0);
+        // On a busy machine, the call may finish first. Its guard is then dropped.
+        tokio::select! {
+            biased;
+            () = sent => {}
+            guard = locks.lock("a").ttl(LONG).acquire() => guard.unwrap().release().await.unwrap(),
+        }
+        let next = locks.lock("a").try_acquire().await.unwrap();
+        next.expect("the first call has ended").release().await.unwrap();
+        store.assert_no_acquire_after_release();
+    }
+}
+
+#[tokio::test]
+async fn an_acquire_that_arrives_after_its_release_is_released_again() {
+    let store = TestStore::default();
+    store.inject(Method::Acquire, Fault::ArrivesLate(ms(1_500)), 1);
+    let locks = manager(&store).await;
+    locks
+        .lock("a")
+        .ttl(LONG)
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
+    // The late request draws the second fencing token, so a probe sees a gap.
+    let mut expected = 1;
+    eventually("the late request has arrived", SOON, async || {
+        expected += 1;
+        let fence = store.try_acquire(&expected.to_string(), "probe", LONG).await.unwrap();
+        fence.unwrap().get() > expected
+    })
+    .await;
+    until_free(&store, "a").await;
+}
+
+#[tokio::test]
+async fn a_failed_release_is_retried_and_a_lost_reply_to_one_is_no_lost_lease() {
+    let store = TestStore::default();
+    let locks = manager(&store).await;
+    store.inject(Method::Release, Fault::FailsAfterApplying, 1);
+    locks.lock("a").acquire().await.unwrap().release().await.unwrap();
+    for fault in [Fault::Fails, Fault::Hangs, Fault::Panics] {
+        let guard = locks.lock("a").ttl(LONG).acquire().await.unwrap();
+        store.inject(Method::Release, fault, usize::MAX);
+        assert!(guard.release().await.unwrap_err().is_unavailable());
+        store.recover();
+        eventually("the lock is free", SOON * 2, async || store.remaining("a").is_none()).await;
+    }
+}
+
+#[tokio::test]
+async fn a_lease_counts_from_its_request_and_a_slow_store_still_works() {
+    let store = TestStore::with_rtt(ms(1_200));
+    let guard = manager(&store).await.lock("a").ttl(ms(12_000)).acquire().await.unwrap();
+    assert!(guard.lease().remaining() <= ms(10_800));
+    eventually("a renewal counts", SOON * 2, async || store.count(Method::Renew) > 0).await;
+    guard.release().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_crowd_at_a_key_that_hangs_does_not_delay_other_keys() {
+    let store = TestStore::default();
+    store.state().faulty_key = Some("stuck");
+    store.break_down(Fault::Hangs);
+    let locks = manager(&store).await;
+    let crowd = join_all((0..1_000).map(|_| locks.lock("stuck").wait(LONG).acquire()));
+    let hurried = join_all((0..1_000).map(|_| locks.lock("stuck").try_acquire()));
+    let other = async {
+        drop(
+            within(ms(1_000), "another key", locks.lock("free").acquire())
+                .await
+                .unwrap(),
+        )
+    };
+    poll_until(async { tokio::join!(crowd, hurried) }, other).await;
+}
+
+#[tokio::test]
+async fn a_shutdown_releases_held_locks_and_those_that_are_granted_during_it() {
+    let store = TestStore::with_rtt(ms(200));
+    let locks = manager(&store).await;
+    let _guard = locks.lock("held").ttl(LONG).acquire().await.unwrap();
+    let call = tokio::spawn(locks.lock("late").ttl(LONG).acquire());
+    eventually("the request is sent", SOON, async || store.count(Method::Acquire) == 2).await;
+    call.abort();
+    locks.shutdown(Duration::ZERO).await;
+    assert_eq!([store.remaining("held"), store.remaining("late")], [None, None]);
+}
+
+/// A store may share a connection pool with the application.
+#[tokio::test]
+async fn the_runtime_of_a_store_outlives_the_manager() {
+    let store = TestStore::default();
+    let locks = manager(&store).await;
+    locks.lock("a").acquire().await.unwrap().release().await.unwrap();
+    locks.shutdown(Duration::ZERO).await;
+    drop(locks);
+    eventually("the manager has dropped the store", SOON, async || {
+        store.is_last_clone()
+    })
+    .await;
+    let runtime = store.state().runtime.take().unwrap();
+    runtime
+        .spawn(async { tokio::time::sleep(ms(100)).await })
+        .await
+        .unwrap();
+}

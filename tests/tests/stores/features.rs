@@ -1,0 +1,142 @@
+//! What works on a store, and what is unsupported.
+
+use std::time::Duration;
+
+use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
+use lock_tests::{eventually, until_renewed, within};
+
+use crate::test_store::{FullStore, Method, TestStore, manager, ms};
+
+const LONG: Duration = Duration::from_secs(600);
+
+#[distributed_lock(key = "a", once = "1h", manager = locks)]
+async fn pay(locks: &LockManager) -> Result<u32, LockError> {
+    Ok(1)
+}
+
+#[distributed_lock(key = "a", on_conflict = "queue", manager = locks())]
+async fn enqueue() -> Result<(), LockError> {
+    Ok(())
+}
+
+fn locks() -> LockManager {
+    LockManager::current().unwrap()
+}
+
+#[tokio::test]
+async fn what_a_store_cannot_do_is_unsupported_before_any_request() {
+    let store = TestStore::default();
+    let locks = manager(&store).await;
+    let _default = locks.set_default();
+    let errors = [
+        locks.lock("a").shared().acquire().await.unwrap_err(),
+        locks.lock("a").permits(2).acquire().await.unwrap_err(),
+        locks.lock_all(["a", "b"]).acquire().await.unwrap_err(),
+        locks.lock_all(["a", "b"]).campaign().unwrap_err(),
+        locks
+            .lock("a")
+            .every(LONG, async |_| Ok::<_, LockError>(()))
+            .await
+            .unwrap_err(),
+        pay(&locks).await.unwrap_err(),
+        enqueue().await.unwrap_err(),
+        locks.inspect("a").await.unwrap_err(),
+        locks.force_release("a").await.unwrap_err(),
+        locks.holders("").next().await.unwrap().unwrap_err(),
+    ];
+    for error in errors {
+        assert!(matches!(error, LockError::Unsupported { .. }), "{error}");
+    }
+    assert_eq!(store.state().requests, []);
+}
+
+#[tokio::test]
+async fn a_setting_for_servers_is_refused() {
+    let error = LockManager::builder()
+        .store(TestStore::default())
+        .min_replicas(1)
+        .connect()
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(
+            error,
+            LockError::InvalidOption {
+                option: "min_replicas",
+                ..
+            }
+        ),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+async fn a_lease_is_renewed_and_is_lost_when_its_lock_is_gone() {
+    let store = TestStore::default();
+    let guard = manager(&store).await.lock("a").ttl(ms(3_000)).acquire().await.unwrap();
+    until_renewed(guard.lease()).await;
+    store.delete("a");
+    assert_eq!(guard.lease().lost().await, LostReason::Missing);
+}
+
+#[tokio::test]
+async fn hold_at_least_keeps_the_lock_for_the_rest_of_its_time() {
+    let store = TestStore::default();
+    let locks = manager(&store).await;
+    let guard = locks
+        .lock("a")
+        .ttl(LONG)
+        .hold_at_least(LONG / 2)
+        .acquire()
+        .await
+        .unwrap();
+    guard.release().await.unwrap();
+    assert!(locks.lock("a").try_acquire().await.unwrap().is_none());
+    assert!((LONG / 4..=LONG / 2).contains(&store.remaining("a").unwrap()));
+}
+
+#[tokio::test]
+async fn with_inspect_operators_see_the_holder_and_can_release_its_lock() {
+    let store = FullStore::default();
+    let (locks, operator) = (manager(&store).await, manager(&store).await);
+    let guard = locks.lock("a").name("ship").ttl(ms(3_000)).acquire().await.unwrap();
+    let holder = operator.inspect("a").await.unwrap().unwrap();
+    assert_eq!((holder.owner(), holder.function()), ("web-1", "ship"));
+    assert!(operator.force_release("a").await.unwrap());
+    assert_eq!(guard.lease().lost().await, LostReason::Missing);
+    assert!(!operator.force_release("a").await.unwrap());
+}
+
+#[tokio::test]
+async fn with_ordered_fencing_tokens_a_call_gets_all_its_keys_or_none() {
+    let store = FullStore(TestStore::with_rtt(ms(10)));
+    let (locks, other) = (manager(&store).await, manager(&store).await);
+    let single = other.lock("b").acquire().await.unwrap();
+    assert!(locks.lock_all(["a", "b"]).try_acquire().await.unwrap().is_none());
+    assert_eq!(store.0.remaining("a"), None);
+
+    let (earlier, before) = (single.fence(), store.0.count(Method::Acquire));
+    let both = tokio::spawn(locks.lock_all(["a", "b"]).wait(LONG).acquire());
+    eventually("the call waits", LONG, async || {
+        store.0.count(Method::Acquire) > before + 4
+    })
+    .await;
+    single.release().await.unwrap();
+    let both = both.await.unwrap().unwrap();
+    let fence = both.fence();
+    both.release().await.unwrap();
+    assert!(earlier < fence && fence < other.lock("a").acquire().await.unwrap().fence());
+    store.0.assert_no_acquire_after_release();
+}
+
+#[tokio::test]
+async fn a_standby_leads_after_the_leader_has_resigned() {
+    let store = TestStore::default();
+    let first = manager(&store).await.lock("leader").campaign().unwrap();
+    assert!(first.changed().await);
+    let second = manager(&store).await.lock("leader").campaign().unwrap();
+    eventually("the standby polls", LONG, async || store.count(Method::Acquire) > 3).await;
+    assert!(!second.is_leader());
+    first.resign().await;
+    assert!(within(ms(1_500), "the takeover", second.changed()).await);
+}

@@ -1,0 +1,354 @@
+//! A `LockStore` in memory, which can be slow, fail, or have a bug.
+
+use std::collections::{HashMap, HashSet};
+use std::future::pending;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use lock_runtime::store::{LockRecord, LockStore, Ownership, StoreError};
+use lock_runtime::{Fence, LockManager};
+use tokio::runtime::Handle;
+use tokio::time::sleep;
+
+pub(crate) const fn ms(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+pub(crate) async fn manager(store: &(impl LockStore + Clone)) -> LockManager {
+    let builder = LockManager::builder().store(store.clone()).namespace("");
+    builder.owner("web-1").connect().await.unwrap()
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Method {
+    Acquire,
+    Renew,
+    Release,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fault {
+    Fails,
+    Refuses,
+    Hangs,
+    Panics,
+    Blocks(Duration),
+    FailsAfterApplying,
+    HangsAfterApplying,
+    /// The request fails at once, but still takes effect after this time.
+    ArrivesLate(Duration),
+}
+
+/// A way to break the rules of `LockStore`, or a permitted quirk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Quirk {
+    ReleaseIgnoresToken,
+    RenewIgnoresToken,
+    RenewRevives,
+    RenewDoesNothing,
+    RenewOnlyExtends,
+    NeverExpires,
+    RoundsTtlDown,
+    RoundsClockDown,
+    RoundsTtlUp,
+    AcquireIsNotAtomic,
+    TakeoverIsNotAtomic,
+    RefusesRepeatedAcquire,
+    RefusalExtends,
+    FencesRestart,
+    FencesPerKey,
+    IgnoresCase,
+    InspectsExpired,
+    ReleasedReturnsAtOnce,
+    ReleasedMissesFreeLock,
+}
+
+#[derive(Default)]
+pub(crate) struct State {
+    locks: HashMap<String, (String, Fence, Instant)>,
+    counters: HashMap<String, u64>,
+    quirk: Option<Quirk>,
+    /// Half of it passes before a request takes effect.
+    pub(crate) rtt: Duration,
+    /// Each fault, with the number of requests that it still affects.
+    faults: HashMap<Method, (Fault, usize)>,
+    /// Faults affect only this key, if it is set.
+    pub(crate) faulty_key: Option<&'static str>,
+    /// The runtime of the last request.
+    pub(crate) runtime: Option<Handle>,
+    /// Each request's method and token, in the order in which they were sent.
+    pub(crate) requests: Vec<(Method, String)>,
+}
+
+/// Has only the three required methods.
+#[derive(Clone, Default)]
+pub(crate) struct TestStore(Arc<Mutex<State>>);
+
+/// Has the optional methods too.
+#[derive(Clone, Default)]
+pub(crate) struct FullStore(pub(crate) TestStore);
+
+impl TestStore {
+    pub(crate) fn with_rtt(rtt: Duration) -> Self {
+        let store = Self::default();
+        store.state().rtt = rtt;
+        store
+    }
+
+    pub(crate) fn with_quirk(quirk: Quirk) -> Self {
+        let store = Self::default();
+        store.state().quirk = Some(quirk);
+        store
+    }
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap()
+    }
+
+    pub(crate) fn inject(&self, method: Method, fault: Fault, times: usize) {
+        self.state().faults.insert(method, (fault, times));
+    }
+
+    pub(crate) fn break_down(&self, fault: Fault) {
+        for method in [Method::Acquire, Method::Renew, Method::Release] {
+            self.inject(method, fault, usize::MAX);
+        }
+    }
+
+    pub(crate) fn is_last_clone(&self) -> bool {
+        Arc::strong_count(&self.0) == 1
+    }
+
+    pub(crate) fn recover(&self) {
+        self.state().faults.clear();
+    }
+
+    pub(crate) fn count(&self, method: Method) -> usize {
+        self.state()
+            .requests
+            .iter()
+            .filter(|request| request.0 == method)
+            .count()
+    }
+
+    /// Returns how long `key` stays held.
+    pub(crate) fn remaining(&self, key: &str) -> Option<Duration> {
+        self.state()
+            .holder(key)
+            .map(|(.., expiry)| expiry.saturating_duration_since(Instant::now()))
+    }
+
+    pub(crate) fn delete(&self, key: &str) {
+        self.state().locks.remove(key);
+    }
+
+    pub(crate) fn assert_no_acquire_after_release(&self) {
+        let mut released = HashSet::new();
+        for (method, token) in &self.state().requests {
+            assert!(*method != Method::Acquire || !released.contains(token), "{token}");
+            if *method == Method::Release {
+                released.insert(token.clone());
+            }
+        }
+    }
+
+    fn has(&self, quirk: Quirk) -> bool {
+        self.state().has(quirk)
+    }
+
+    async fn request<T>(
+        &self,
+        (method, key, token): (Method, &str, &str),
+        apply: impl FnOnce(&mut State, &str, &str) -> T + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let (fault, rtt) = self.state().begin(method, key, token);
+        let key = if self.has(Quirk::IgnoresCase) {
+            key.to_lowercase()
+        } else {
+            key.to_owned()
+        };
+        let failure = || StoreError::new("the connection was reset");
+        let half_trip = async || {
+            if !rtt.is_zero() {
+                sleep(rtt / 2).await;
+            }
+        };
+        half_trip().await;
+        match fault {
+            Some(Fault::Fails) => return Err(failure()),
+            Some(Fault::Refuses) => return Err(StoreError::permanent("permission denied")),
+            Some(Fault::Hangs) => pending().await,
+            Some(Fault::Panics) => panic!("a bug in the store"),
+            Some(Fault::Blocks(time)) => std::thread::sleep(time),
+            Some(Fault::ArrivesLate(time)) => {
+                let (store, token) = (self.clone(), token.to_owned());
+                tokio::spawn(async move {
+                    sleep(time).await;
+                    apply(&mut store.state(), &key, &token);
+                });
+                return Err(failure());
+            }
+            Some(Fault::FailsAfterApplying | Fault::HangsAfterApplying) | None => {}
+        }
+        let output = apply(&mut self.state(), &key, token);
+        half_trip().await;
+        match fault {
+            Some(Fault::FailsAfterApplying) => Err(failure()),
+            Some(Fault::HangsAfterApplying) => pending().await,
+            _ => Ok(output),
+        }
+    }
+}
+
+impl State {
+    fn has(&self, quirk: Quirk) -> bool {
+        self.quirk == Some(quirk)
+    }
+
+    fn begin(&mut self, method: Method, key: &str, token: &str) -> (Option<Fault>, Duration) {
+        self.runtime = Some(Handle::current());
+        self.requests.push((method, token.to_owned()));
+        let is_affected = self.faulty_key.is_none_or(|faulty| faulty == key);
+        let fault = self
+            .faults
+            .get_mut(&method)
+            .filter(|(_, times)| is_affected && *times > 0);
+        let fault = fault.map(|(fault, times)| {
+            *times -= 1;
+            *fault
+        });
+        (fault, self.rtt)
+    }
+
+    fn holder(&self, key: &str) -> Option<&(String, Fence, Instant)> {
+        let lock = self.locks.get(key);
+        lock.filter(|(.., expiry)| self.has(Quirk::NeverExpires) || Instant::now() < *expiry)
+    }
+
+    fn ownership(&self, key: &str, token: &str) -> Ownership {
+        match self.holder(key) {
+            Some((holder, ..)) if holder == token => Ownership::Held,
+            Some(_) => Ownership::Taken,
+            None => Ownership::Missing,
+        }
+    }
+
+    fn expiry(&self, ttl: Duration) -> Instant {
+        let whole_seconds = Duration::from_secs(ttl.as_millis().div_ceil(1_000).try_into().unwrap());
+        let fraction = std::time::UNIX_EPOCH.elapsed().unwrap().subsec_millis();
+        match self.quirk {
+            Some(Quirk::RoundsTtlDown) => Instant::now() + Duration::from_secs(ttl.as_secs()),
+            Some(Quirk::RoundsTtlUp) => Instant::now() + whole_seconds,
+            Some(Quirk::RoundsClockDown) => Instant::now() + whole_seconds - ms(fraction.into()),
+            _ => Instant::now() + ttl,
+        }
+    }
+
+    fn grant(&mut self, key: &str, token: &str, ttl: Duration) -> Fence {
+        let is_per_key = self.has(Quirk::FencesRestart) || self.has(Quirk::FencesPerKey);
+        let counter = self
+            .counters
+            .entry(if is_per_key { key } else { "" }.to_owned())
+            .or_default();
+        *counter += 1;
+        let fence = Fence::new(*counter);
+        self.locks
+            .insert(key.to_owned(), (token.to_owned(), fence, self.expiry(ttl)));
+        fence
+    }
+}
+
+impl LockStore for TestStore {
+    async fn try_acquire(&self, key: &str, token: &str, ttl: Duration) -> Result<Option<Fence>, StoreError> {
+        let is_takeover = self.has(Quirk::TakeoverIsNotAtomic) && self.state().locks.contains_key(key);
+        if (is_takeover || self.has(Quirk::AcquireIsNotAtomic)) && self.remaining(key).is_none() {
+            tokio::task::yield_now().await;
+            return Ok(Some(self.state().grant(key, token, ttl)));
+        }
+        self.request((Method::Acquire, key, token), move |state, key, token| {
+            match state.ownership(key, token) {
+                Ownership::Missing => Some(state.grant(key, token, ttl)),
+                // As the trait allows, a repeated acquire does not extend the lock.
+                Ownership::Held => Some(state.locks[key].1).filter(|_| !state.has(Quirk::RefusesRepeatedAcquire)),
+                Ownership::Taken => {
+                    if state.has(Quirk::RefusalExtends) {
+                        state.locks.get_mut(key).unwrap().2 = state.expiry(ttl);
+                    }
+                    None
+                }
+            }
+        })
+        .await
+    }
+
+    async fn renew(&self, key: &str, token: &str, ttl: Duration) -> Result<Ownership, StoreError> {
+        self.request((Method::Renew, key, token), move |state, key, token| {
+            let (ownership, expiry) = (state.ownership(key, token), state.expiry(ttl));
+            match (ownership, state.quirk) {
+                (Ownership::Held, Some(Quirk::RenewDoesNothing)) => {}
+                (Ownership::Held, Some(Quirk::RenewOnlyExtends)) if state.locks[key].2 > expiry => {}
+                (Ownership::Held, _) | (Ownership::Taken, Some(Quirk::RenewIgnoresToken)) => {
+                    state.locks.get_mut(key).unwrap().2 = expiry;
+                    return Ownership::Held;
+                }
+                (Ownership::Missing, Some(Quirk::RenewRevives)) => drop(state.grant(key, token, ttl)),
+                (Ownership::Missing | Ownership::Taken, _) => {}
+            }
+            ownership
+        })
+        .await
+    }
+
+    async fn release(&self, key: &str, token: &str) -> Result<Ownership, StoreError> {
+        self.request((Method::Release, key, token), |state, key, token| {
+            let ownership = state.ownership(key, token);
+            if ownership == Ownership::Held || state.has(Quirk::ReleaseIgnoresToken) {
+                state.locks.remove(key);
+                state
+                    .counters
+                    .retain(|name, _| name != key || state.quirk != Some(Quirk::FencesRestart));
+            }
+            ownership
+        })
+        .await
+    }
+}
+
+impl LockStore for FullStore {
+    async fn try_acquire(&self, key: &str, token: &str, ttl: Duration) -> Result<Option<Fence>, StoreError> {
+        self.0.try_acquire(key, token, ttl).await
+    }
+
+    async fn renew(&self, key: &str, token: &str, ttl: Duration) -> Result<Ownership, StoreError> {
+        self.0.renew(key, token, ttl).await
+    }
+
+    async fn release(&self, key: &str, token: &str) -> Result<Ownership, StoreError> {
+        self.0.release(key, token).await
+    }
+
+    async fn inspect(&self, key: &str) -> Result<Option<LockRecord>, StoreError> {
+        let state = self.0.state();
+        let lock = if state.has(Quirk::InspectsExpired) {
+            state.locks.get(key)
+        } else {
+            state.holder(key)
+        };
+        Ok(lock.map(|(token, _, expiry)| LockRecord::new(token, expiry.saturating_duration_since(Instant::now()))))
+    }
+
+    async fn released(&self, key: &str) -> Result<(), StoreError> {
+        let is_stored = || self.0.state().locks.contains_key(key);
+        if self.0.has(Quirk::ReleasedMissesFreeLock) && !is_stored() {
+            return pending().await;
+        }
+        while is_stored() && !self.0.has(Quirk::ReleasedReturnsAtOnce) {
+            sleep(ms(2)).await;
+        }
+        Ok(())
+    }
+
+    fn orders_fences_across_keys(&self) -> bool {
+        true
+    }
+}

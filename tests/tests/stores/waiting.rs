@@ -1,0 +1,138 @@
+//! Waiting and crowds on a store, which has no wait queue.
+
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use lock_runtime::LockManager;
+use lock_runtime::store::LockStore;
+use lock_tests::{eventually, poll_until, within};
+use tokio::time::sleep;
+
+use crate::test_store::{FullStore, Method, Quirk, TestStore, manager, ms};
+
+const LONG: Duration = Duration::from_secs(600);
+
+#[tokio::test]
+async fn a_crowd_that_does_not_wait_shares_its_refusals() {
+    let store = TestStore::with_rtt(ms(200));
+    let locks = manager(&store).await;
+    let calls = join_all((0..1_000).map(|_| locks.lock("a").try_acquire())).await;
+    assert_eq!(calls.iter().filter(|call| call.as_ref().unwrap().is_some()).count(), 1);
+    assert!(store.count(Method::Acquire) <= 20, "{}", store.count(Method::Acquire));
+}
+
+#[tokio::test]
+async fn a_call_does_not_share_a_refusal_that_is_older_than_itself() {
+    let store = TestStore::with_rtt(ms(400));
+    let locks = manager(&store).await;
+    store.try_acquire("a", "other", LONG).await.unwrap();
+    let early = tokio::spawn(locks.lock("a").try_acquire());
+    eventually("the request is sent", LONG, async || store.count(Method::Acquire) == 2).await;
+    // The first call has been refused by now, but its reply is still on the way.
+    sleep(ms(300)).await;
+    store.delete("a");
+    let late = locks.lock("a").try_acquire().await.unwrap();
+    assert!(late.is_some() != early.await.unwrap().unwrap().is_some());
+}
+
+#[tokio::test]
+async fn a_thousand_calls_for_keys_of_their_own_succeed_at_80_ms() {
+    let locks = manager(&TestStore::with_rtt(ms(80))).await;
+    let call = async |number: u32| locks.lock(number.to_string()).wait(LONG).acquire().await.map(drop);
+    let calls = within(ms(4_000), "the calls", join_all((0..1_000).map(call))).await;
+    assert!(calls.iter().all(Result::is_ok));
+}
+
+#[tokio::test]
+async fn each_waiter_gets_its_own_grant_from_the_store_with_its_own_ttl() {
+    let store = TestStore::with_rtt(ms(4));
+    let locks = manager(&store).await;
+    let inside = AtomicU32::new(0);
+    let call = async |number: u32| {
+        let ttl = LONG * (1 + number % 3);
+        // Some callers hang up, so a grant may go to a waiter with another ttl.
+        let patience = if number.is_multiple_of(2) {
+            ms(u64::from(number) * 4)
+        } else {
+            LONG
+        };
+        let request = locks.lock("a").ttl(ttl).wait(LONG).backoff(LONG / 2, LONG);
+        let guard = tokio::time::timeout(patience, request.acquire()).await.ok()?.unwrap();
+        assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0);
+        assert!(store.remaining("a").unwrap() >= guard.lease().remaining());
+        tokio::task::yield_now().await;
+        inside.fetch_sub(1, Ordering::SeqCst);
+        let fence = guard.fence();
+        guard.release().await.unwrap();
+        Some(fence)
+    };
+    let fences = within(ms(20_000), "the waiters", join_all((0..200).map(call))).await;
+    assert!(store.count(Method::Release) >= fences.iter().flatten().count());
+    store.assert_no_acquire_after_release();
+}
+
+#[tokio::test]
+async fn released_wakes_a_waiter_that_would_not_poll_for_minutes() {
+    let store = FullStore::default();
+    let guard = manager(&store).await.lock("a").acquire().await.unwrap();
+    let waiter = tokio::spawn(
+        manager(&store)
+            .await
+            .lock("a")
+            .wait(LONG)
+            .backoff(LONG / 2, LONG)
+            .acquire(),
+    );
+    eventually("the call waits", LONG, async || store.0.count(Method::Acquire) >= 3).await;
+    guard.release().await.unwrap();
+    drop(within(ms(1_000), "the waiter", waiter).await.unwrap().unwrap());
+}
+
+#[tokio::test]
+async fn false_reports_of_a_release_cause_no_busy_loop() {
+    let store = FullStore(TestStore::with_quirk(Quirk::ReleasedReturnsAtOnce));
+    let _guard = manager(&store).await.lock("a").acquire().await.unwrap();
+    let started = std::time::Instant::now();
+    let error = manager(&store)
+        .await
+        .lock("a")
+        .wait(ms(500))
+        .acquire()
+        .await
+        .unwrap_err();
+    assert!(error.is_conflict(), "{error}");
+    assert!(store.0.count(Method::Acquire) as u128 <= 20 + started.elapsed().as_millis() / 10);
+}
+
+async fn a_crowded_process_lets_another_one_in(store: impl LockStore + Clone) {
+    let (crowded, other) = (manager(&store).await, manager(&store).await);
+    let is_busy = AtomicBool::new(false);
+    let keep_busy = async |locks: &LockManager| {
+        loop {
+            let guard = locks.lock("a").wait(LONG).acquire().await.unwrap();
+            is_busy.store(true, Ordering::Relaxed);
+            sleep(ms(300)).await;
+            guard.release().await.unwrap();
+        }
+    };
+    let turns = async {
+        for _ in 0..3 {
+            eventually("the crowd has the lock", LONG, async || is_busy.load(Ordering::Relaxed)).await;
+            let guard = other.lock("a").wait(ms(30_000)).acquire().await.unwrap();
+            is_busy.store(false, Ordering::Relaxed);
+            guard.release().await.unwrap();
+        }
+    };
+    poll_until(join_all((0..5).map(|_| keep_busy(&crowded))), turns).await;
+}
+
+#[tokio::test]
+async fn a_crowded_process_lets_a_polling_one_in() {
+    a_crowded_process_lets_another_one_in(TestStore::default()).await;
+}
+
+#[tokio::test]
+async fn a_crowded_process_lets_a_notified_one_in() {
+    a_crowded_process_lets_another_one_in(FullStore::default()).await;
+}
