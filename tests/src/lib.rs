@@ -62,6 +62,7 @@ pub mod cluster_group;
 pub mod config;
 pub mod contest;
 pub mod history;
+pub mod kubernetes;
 pub mod load;
 pub mod migration;
 pub mod platform;

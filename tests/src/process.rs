@@ -57,6 +57,11 @@ impl Owned {
         self.signal(Signal::CONT);
     }
 
+    /// SIGTERM, which asks the process to stop gracefully.
+    pub fn terminate(&self) {
+        self.signal(Signal::TERM);
+    }
+
     /// SIGKILL, and waits until the process is gone.
     pub fn kill(&mut self) {
         // Fails when it is gone already, which is what we want.

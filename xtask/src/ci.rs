@@ -6,7 +6,7 @@ use std::{fs, panic, thread};
 use anyhow::{Context, Result, ensure};
 
 use crate::shell::Shell;
-use crate::{bench, changes, dependencies, instructions, packages, programs, readme, test};
+use crate::{bench, changes, dependencies, instructions, kubernetes, packages, programs, readme, test};
 
 /// The oldest toolchain that the packages promise to work with.
 const OLDEST: &str = env!("CARGO_PKG_RUST_VERSION");
@@ -54,12 +54,22 @@ const PAYMENTS: &[&str] = &[
     "lock-macros/src",
 ];
 
+/// `lock-kubernetes`, the code that it runs on, and its test server.
+const KUBERNETES: &[&str] = &[
+    "lock-kubernetes",
+    "lock-runtime/src/store",
+    "lock-runtime/src/backend/custom",
+    "tests/src/kubernetes.rs",
+    "tests/src/contest.rs",
+    "xtask/src/kubernetes.rs",
+];
+
 /// These build in directories of their own and depend on no timing, so they can use the processor
 /// while the tests wait.
 const BACKGROUND: [&str; 3] = ["newest dependencies", "oldest dependencies", "simulation"];
 
 /// In the order in which they fail soonest.
-const STEPS: [Step; 24] = [
+const STEPS: [Step; 26] = [
     ("format", When::Always, format),
     ("clippy", When::Always, clippy),
     ("without features", When::Always, |shell| clippy_with(shell, "")),
@@ -74,6 +84,8 @@ const STEPS: [Step; 24] = [
     ("payments", When::Changed(PAYMENTS), |shell| {
         programs::payments(shell, 300)
     }),
+    ("kubernetes", When::Changed(KUBERNETES), kubernetes::check),
+    ("newest kube", When::Thorough, dependencies::newest_kube),
     ("feature sets", When::Thorough, feature_sets),
     ("seeds of all tests", When::Thorough, simulation_tests),
     ("soak", When::Thorough, soak),
@@ -178,6 +190,7 @@ fn clippy(shell: &Shell) -> Result<()> {
         "clippy",
         "--locked",
         "--workspace",
+        "--exclude=lock-kubernetes",
         "--all-targets",
         "--test",
         "ui",
@@ -208,7 +221,8 @@ fn clippy_with(shell: &Shell, features: &str) -> Result<()> {
 /// With `--examples` the dependencies have the features that they had for clippy, so they are not
 /// checked again.
 fn documentation(shell: &Shell) -> Result<()> {
-    let mut command = shell.cargo(["doc", "--workspace", "--no-deps", "--lib", "--examples"]);
+    let mut command = shell.cargo(["doc", "--workspace", "--exclude=lock-kubernetes", "--no-deps"]);
+    command.args(["--lib", "--examples"]);
     shell.run(command.env("RUSTDOCFLAGS", "-D warnings"))
 }
 
@@ -259,7 +273,7 @@ fn accounts(shell: &Shell) -> Result<()> {
     Ok(())
 }
 
-/// Both libraries as crates.io would get them, built from there. A change that is not committed yet
+/// The libraries as crates.io would get them, built from there. A change that is not committed yet
 /// may be checked, hence `--allow-dirty`.
 fn package(shell: &Shell) -> Result<()> {
     let arguments = [
@@ -269,6 +283,8 @@ fn package(shell: &Shell) -> Result<()> {
         "lock-macros",
         "--package",
         "lock-runtime",
+        "--package",
+        "lock-kubernetes",
     ];
     shell.run(&mut shell.cargo(arguments))
 }

@@ -35,10 +35,25 @@ pub(crate) fn oldest(shell: &Shell) -> Result<()> {
     })
 }
 
+/// `lock-kubernetes` with the newest kube, which needs a newer Rust than Cargo.lock allows.
+///
+/// # Errors
+/// When clippy has something to say.
+pub(crate) fn newest_kube(shell: &Shell) -> Result<()> {
+    let copy = shell.target().join("dependencies/kube");
+    copy_sources(shell, &copy, r#"members = ["lock-kubernetes"]"#)?;
+    let mut clippy = shell.cargo(["clippy", "--package", "lock-kubernetes", "--", "-D", "warnings"]);
+    fs::remove_file(copy.join("Cargo.lock")).context("cannot remove the copy of Cargo.lock")?;
+    clippy
+        .current_dir(&copy)
+        .env("CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS", "allow");
+    shell.run(clippy.env("CARGO_TARGET_DIR", shell.target().join("dependencies/target")))
+}
+
 /// Works on a copy: neither the user's lock file nor what is built from it may change.
 fn check(shell: &Shell, name: &str, choose: impl FnOnce(&mut Command) -> &mut Command) -> Result<()> {
     let copy = shell.target().join("dependencies").join(name);
-    copy_sources(shell, &copy)?;
+    copy_sources(shell, &copy, MEMBERS)?;
     let cargo = |arguments: &[&str]| {
         let mut command = shell.cargo(arguments);
         command.current_dir(&copy);
@@ -64,7 +79,7 @@ fn check(shell: &Shell, name: &str, choose: impl FnOnce(&mut Command) -> &mut Co
     ]))
 }
 
-fn copy_sources(shell: &Shell, copy: &Path) -> Result<()> {
+fn copy_sources(shell: &Shell, copy: &Path, members: &str) -> Result<()> {
     if copy.exists() {
         fs::remove_dir_all(copy).with_context(|| format!("cannot remove {}", copy.display()))?;
     }
@@ -73,15 +88,15 @@ fn copy_sources(shell: &Shell, copy: &Path) -> Result<()> {
     shell.run(
         shell
             .command("cp")
-            .args(["-R", "Cargo.lock", "lock-macros", "lock-runtime"])
+            .args(["-R", "Cargo.lock", "lock-macros", "lock-runtime", "lock-kubernetes"])
             .arg(copy),
     )?;
     shell.run(shell.command("cp").args(["-R", "tests/consumers"]).arg(&consumers))?;
 
     let manifest = fs::read_to_string(shell.root().join("Cargo.toml")).context("cannot read Cargo.toml")?;
-    fs::write(copy.join("Cargo.toml"), with_members(&manifest)?)
+    fs::write(copy.join("Cargo.toml"), with_members(&manifest, members)?)
         .with_context(|| format!("cannot write Cargo.toml in {}", copy.display()))?;
-    for library in ["lock-macros", "lock-runtime"] {
+    for library in ["lock-macros", "lock-runtime", "lock-kubernetes"] {
         let path = copy.join(library).join("Cargo.toml");
         let manifest = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
         fs::write(&path, without_dev_dependencies(&manifest))
@@ -103,7 +118,7 @@ fn without_dev_dependencies(manifest: &str) -> String {
 }
 
 /// The root manifest, of a workspace with these members only.
-fn with_members(manifest: &str) -> Result<String> {
+fn with_members(manifest: &str, members: &str) -> Result<String> {
     let (before, rest) = manifest
         .split_once("\nmembers = [")
         .context("Cargo.toml names no members")?;
@@ -114,5 +129,5 @@ fn with_members(manifest: &str) -> Result<String> {
         .lines()
         .filter(|line| !line.starts_with("default-members"))
         .collect();
-    Ok(format!("{before}\n{MEMBERS}\n{}\n", after.join("\n")))
+    Ok(format!("{before}\n{members}\n{}\n", after.join("\n")))
 }

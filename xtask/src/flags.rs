@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::{Args, Parser};
 
-use crate::{bench, ci, fuzz, servers};
+use crate::{bench, ci, fuzz, kubernetes, servers};
 
 /// Development tasks of this workspace
 #[derive(Parser)]
@@ -22,6 +22,11 @@ pub(crate) enum Task {
         #[arg(long, value_name = "NAME", value_parser = servers::names())]
         server: Option<String>,
     },
+    /// Run the tests of lock-kubernetes on a real kube-apiserver and etcd
+    ///
+    /// The servers are installed from conda-forge into target/servers, and run on 127.0.0.1 without
+    /// a container.
+    Kubernetes(kubernetes::Flags),
     /// Run the compile-time tests and the snapshots of expansions
     Ui {
         /// Accept the new output: write it over the expected one

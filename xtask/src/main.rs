@@ -8,6 +8,7 @@ mod expand;
 mod flags;
 mod fuzz;
 mod instructions;
+mod kubernetes;
 mod mutants;
 mod packages;
 mod programs;
@@ -41,6 +42,7 @@ fn run(task: Task) -> anyhow::Result<()> {
     match task {
         Task::Test { server: None } => test::run(&shell),
         Task::Test { server: Some(name) } => test::run_on(&shell, &name),
+        Task::Kubernetes(flags) => kubernetes::run(&shell, &flags),
         Task::Ui { bless } => ui::run(&shell, bless),
         Task::Expand { file } => expand::run(&shell, &file),
         Task::Sim(flags) => programs::simulation(&shell, &flags.arguments),

@@ -16,6 +16,8 @@ pub(crate) const POSTGRES: &[Program] = &[
     ("pgbouncer", "pgbouncer"),
     ("pgrep", "procps"),
 ];
+/// Shifts the clock of a process.
+pub(crate) const FAKETIME: &[Program] = &[("faketime", "faketime")];
 /// For all tests.
 pub(crate) const ALL: &[Program] = &[
     ("redis-server", "redis-server"),

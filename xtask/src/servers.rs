@@ -118,30 +118,39 @@ pub(crate) fn provide(shell: &Shell, name: &str) -> Result<Installed> {
 }
 
 fn fetch(shell: &Shell, source: &Source, folder: &Path, program: &Path) -> Result<()> {
-    // What an earlier attempt left half done.
-    if folder.exists() {
-        fs::remove_dir_all(folder)?;
-    }
     match source {
-        Source::CondaForge(package) => {
-            let client = ["micromamba", "mamba", "conda"].into_iter().find_map(find_program);
-            let client = client.context("it comes from conda-forge: put micromamba, mamba or conda on the PATH")?;
-            let mut create = shell.command(client);
-            create.args([
-                "create",
-                "--yes",
-                "--quiet",
-                "--override-channels",
-                "--channel",
-                "conda-forge",
-            ]);
-            shell.run(create.arg("--prefix").arg(folder).arg(package))
-        }
+        Source::CondaForge(package) => from_conda_forge(shell, &[package], folder),
         Source::Debian(releases, package) => {
+            remove_earlier_attempt(folder)?;
             unpack_debian(shell, releases, package, folder)?;
             write_start(shell, folder, &format!("usr/bin/{package}"), program)
         }
     }
+}
+
+/// Installs packages into `folder`, in place of what is there.
+///
+/// # Errors
+/// When this machine has no client for conda-forge, or the installation fails.
+pub(crate) fn from_conda_forge(shell: &Shell, packages: &[&str], folder: &Path) -> Result<()> {
+    remove_earlier_attempt(folder)?;
+    let client = ["micromamba", "mamba", "conda"].into_iter().find_map(find_program);
+    let client = client.context("it comes from conda-forge: put micromamba, mamba or conda on the PATH")?;
+    let mut create = shell.command(client);
+    create.args(["create", "--yes", "--quiet", "--override-channels"]);
+    shell.run(
+        create
+            .args(["--channel", "conda-forge", "--prefix"])
+            .arg(folder)
+            .args(packages),
+    )
+}
+
+fn remove_earlier_attempt(folder: &Path) -> Result<()> {
+    if folder.exists() {
+        fs::remove_dir_all(folder)?;
+    }
+    Ok(())
 }
 
 /// By an apt that knows these releases only, and takes nothing for installed.

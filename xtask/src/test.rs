@@ -11,8 +11,9 @@ use crate::servers::{self, Kind};
 use crate::shell::Shell;
 
 /// The same for every run: with other packages, cargo would build the libraries again with other
-/// features. The models do not link the library, so they are a step of `cargo xtask ci`.
-const PACKAGES: [&str; 3] = ["--workspace", "--exclude", "lock-models"];
+/// features. The models do not link the library, and Kubernetes needs servers of its own, so
+/// both are steps of `cargo xtask ci`.
+const PACKAGES: [&str; 3] = ["--workspace", "--exclude=lock-models", "--exclude=lock-kubernetes"];
 
 /// The test programs that run on every backend.
 const BACKEND_SUITES: [&str; 4] = ["behaviour", "contention", "queue", "faults"];
@@ -27,7 +28,7 @@ const THREADS: &str = "12";
 pub(crate) fn run(shell: &Shell) -> Result<()> {
     let missing = packages::missing(shell, packages::ALL);
     println!("cargo xtask test: the tests of the workspace, doctests and examples included, without retries");
-    println!("  `cargo xtask ui` runs the compile-fail tests");
+    println!("  `cargo xtask ui` runs the compile-fail tests, `cargo xtask kubernetes` those of lock-kubernetes");
     println!("  {}", missing.describe());
     missing.provide(shell)?;
     let has_nextest = shell.succeeds(&mut shell.cargo(["nextest", "--version"]));

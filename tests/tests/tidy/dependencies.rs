@@ -135,9 +135,12 @@ fn needed<'a>(features: &str, packages: &[&'a str]) -> Vec<&'a str> {
 }
 
 /// From the root; or a bare path, without a version that could differ: under another name, or where
-/// only that keeps a dependency of the tests out of the package.
+/// only that keeps a dependency of the tests out of the package. Or a path without default
+/// features, which Cargo cannot turn off for an inherited dependency.
 fn declared_once(line: &str) -> bool {
-    line.contains("workspace = true") || line.contains(" path = ") && !line.contains("version")
+    let is_path = line.contains(" path = ");
+    line.contains("workspace = true")
+        || is_path && (!line.contains("version") || line.contains("default-features = false"))
 }
 
 /// What `cargo metadata` says of the workspace and of what this platform needs of the lock file.

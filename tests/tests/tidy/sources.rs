@@ -30,6 +30,7 @@ fn no_file_is_longer_than_700_lines() {
 fn the_comments_of_the_libraries_are_wrapped_at_100_columns() {
     let mut findings = Vec::new();
     for (folder, extension) in [
+        ("lock-kubernetes/src", ".rs"),
         ("lock-macros/src", ".rs"),
         ("lock-runtime/src", ".rs"),
         ("lock-runtime/src", ".lua"),

@@ -30,13 +30,14 @@ fn main() -> ExitCode {
         ["connect", ref arguments @ ..] => connect::run(arguments),
         ["contend", ref arguments @ ..] => contend::run(arguments),
         ["exit", ref arguments @ ..] => exit::run(arguments),
+        ["kubernetes"] => stores::serve_kubernetes(),
         ["lock", ref arguments @ ..] => lock::run(arguments),
         ["periodic", ref arguments @ ..] => periodic::run(arguments),
         ["queue", ref arguments @ ..] => queue::run(arguments),
         #[cfg(feature = "sqlite")]
         ["sqlite", database, log] => stores::contend_on_sqlite(database, log),
         _ => panic!(
-            "usage: connect | contend | distributed-lock | exit | lock | periodic | queue | sqlite, and its arguments"
+            "usage: connect | contend | distributed-lock | exit | kubernetes | lock | periodic | queue | sqlite, and its arguments"
         ),
     }
     ExitCode::SUCCESS

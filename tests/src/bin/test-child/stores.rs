@@ -1,5 +1,19 @@
 //! The roles for stores other than the built-in backends.
 
+use lock_tests::kubernetes::ApiServer;
+
+/// Runs a Kubernetes API server until the standard input ends, or the process is killed.
+pub(crate) fn serve_kubernetes() {
+    let server = ApiServer::start();
+    println!("The API server runs until you press Enter. In another terminal:\n");
+    println!("  export KUBECONFIG={}", server.admin_config("default").display());
+    println!(
+        "  export PATH=\"{}:$PATH\"",
+        lock_tests::kubernetes::programs().display()
+    );
+    std::io::stdin().read_line(&mut String::new()).unwrap();
+}
+
 #[cfg(feature = "sqlite")]
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn contend_on_sqlite(database: &str, log: &str) {

@@ -1,0 +1,96 @@
+//! Deletes the Leases that this crate has created, once nobody holds them.
+//!
+//! A release does not delete its Lease, for two reasons: a holder that crashes sends no release,
+//! and a Lease that is deleted too soon could be followed by a smaller fencing token.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use lock_runtime::store::StoreError;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use crate::api::{Api, Dated};
+
+/// The shortest time between two sweeps. A Lease that was just released can be deleted after it.
+const MIN_INTERVAL: Duration = Duration::from_secs(3);
+const MAX_INTERVAL: Duration = Duration::from_secs(60);
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(120);
+const CONCURRENT_DELETES: usize = 8;
+/// A leader needs no permission to delete its one Lease. So a sweep that is refused is only
+/// reported, and repeated, after this many Leases have been created.
+const TOLERATED_LEASES: u32 = 10;
+
+/// What the store tells the cleanup task.
+#[derive(Default)]
+pub(crate) struct Activity {
+    /// The number of Leases created since the last sweep that succeeded.
+    created: AtomicU32,
+    changed: Notify,
+}
+
+impl Activity {
+    pub(crate) fn record_creation(&self) {
+        self.created.fetch_add(1, Ordering::Relaxed);
+        self.changed.notify_one();
+    }
+
+    pub(crate) fn record_release(&self) {
+        self.changed.notify_one();
+    }
+
+    fn has_created_many(&self) -> bool {
+        self.created.load(Ordering::Relaxed) >= TOLERATED_LEASES
+    }
+}
+
+/// Sweeps at once, so that short-lived processes clean up after each other, and then periodically.
+pub(crate) async fn run(api: Api, activity: Arc<Activity>) {
+    loop {
+        let swept = timeout(SWEEP_TIMEOUT, sweep(&api)).await;
+        let interval = match swept.unwrap_or(Ok(MIN_INTERVAL)) {
+            Ok(interval) => {
+                activity.created.store(0, Ordering::Relaxed);
+                interval
+            }
+            Err(error) if activity.has_created_many() => {
+                tracing::warn!(%error, "unused Leases cannot be deleted, so they pile up");
+                sleep(MAX_INTERVAL).await;
+                continue;
+            }
+            Err(error) if error.is_permanent() => {
+                while !activity.has_created_many() {
+                    activity.changed.notified().await;
+                }
+                MIN_INTERVAL
+            }
+            Err(_) => MAX_INTERVAL,
+        };
+        let _changed_or_due = timeout(interval.saturating_sub(MIN_INTERVAL), activity.changed.notified()).await;
+        sleep(MIN_INTERVAL).await;
+    }
+}
+
+/// Returns the time until the first of the remaining Leases may be deleted.
+async fn sweep(api: &Api) -> Result<Duration, StoreError> {
+    let (mut page_token, mut interval) = (None, MAX_INTERVAL);
+    loop {
+        let Dated { value: page, now } = api.list_own(page_token).await?;
+        let mut unused = Vec::new();
+        for lease in page.leases {
+            match lease.deletable_at() {
+                Some(time) if time <= now => unused.push(lease),
+                Some(time) => interval = interval.min(Duration::from_secs(time - now)),
+                None => {}
+            }
+        }
+        let deletes = stream::iter(unused).map(|lease| async move { api.delete(&lease).await });
+        deletes.buffer_unordered(CONCURRENT_DELETES).try_collect::<()>().await?;
+        page_token = page.next;
+        if page_token.is_none() {
+            return Ok(interval);
+        }
+    }
+}

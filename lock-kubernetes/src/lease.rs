@@ -1,0 +1,290 @@
+//! A Lease: who holds it, when it expires, and its fencing token.
+//!
+//! All times here are whole Unix seconds on the API server's clock. `renewTime` comes from the
+//! holder's clock, so it is written for other clients and never read.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use lock_runtime::Fence;
+use lock_runtime::store::{Ownership, owner_label};
+use serde_json::{Value, json};
+
+use crate::name::hash;
+
+/// The field manager of our writes, and the value of [`MANAGED_BY`].
+pub(crate) const MANAGER: &str = "distributed-lock";
+/// The label of the Leases that this crate has created, and may therefore delete.
+pub(crate) const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
+
+/// The owner token of our holder. Only its own release or a takeover by one of us removes it. So it
+/// keeps us out even after client-go has emptied `holderIdentity` by mistake.
+const TOKEN: &str = "distributed-lock/token";
+/// Our holder's `leaseDurationSeconds`, which such a mistake also overwrites.
+const DURATION: &str = "distributed-lock/duration";
+/// The time of the last acquire, or of an earlier one if that is later.
+const EPOCH: &str = "distributed-lock/epoch";
+/// A hash of the Lease's state, and a time when it had that state. Used without `managedFields`.
+const OBSERVED: &str = "distributed-lock/observed";
+/// The key, for operators.
+const KEY: &str = "distributed-lock/key";
+
+/// Timestamps are rounded down, so a write may have happened this much later than its timestamp.
+const PRECISION: u64 = 1;
+/// How far the clocks of the API servers may differ. It is added to `leaseDurationSeconds`, where
+/// it also protects us from client-go, which misses a renewal within the same second.
+const MAX_SKEW: u64 = 1;
+/// A kube-scheduler that is cut off keeps leading for up to this long after its Lease has expired.
+const FOREIGN_MARGIN: u64 = 2;
+/// Assumed for a foreign holder that states no duration. It is the default of Kubernetes itself.
+const DEFAULT_DURATION: u64 = 15;
+
+/// A Lease as JSON, so that an update keeps all fields that this crate does not know.
+#[derive(Clone)]
+pub(crate) struct Lease(Value);
+
+/// When the next holder may take a Lease.
+#[derive(Clone, Copy)]
+pub(crate) enum Expiry {
+    At(u64),
+    /// The time of the last renewal is unknown. The Lease expires this many seconds after it.
+    After(u64),
+}
+
+impl Lease {
+    /// Returns `None` unless `object` has the shape that the other methods rely on.
+    pub(crate) fn from_json(object: Value) -> Option<Self> {
+        let is_map = |value: &Value| value.is_object() || value.is_null();
+        let metadata = &object["metadata"];
+        let is_lease = metadata["name"].is_string() && is_map(&metadata["annotations"]) && is_map(&object["spec"]);
+        is_lease.then_some(Self(object))
+    }
+
+    /// A Lease that does not exist yet. With this `resourceVersion`, a PUT creates it, or gets a
+    /// conflict if someone else was faster. Unlike a POST, that works with `resourceNames`.
+    pub(crate) fn new(name: &str, key: &str) -> Self {
+        Self(json!({
+            "apiVersion": "coordination.k8s.io/v1",
+            "kind": "Lease",
+            "metadata": {
+                "name": name,
+                "resourceVersion": "1",
+                "labels": { MANAGED_BY: MANAGER },
+                "annotations": { KEY: key },
+            },
+            "spec": {},
+        }))
+    }
+
+    pub(crate) fn json(&self) -> &Value {
+        &self.0
+    }
+
+    pub(crate) fn metadata(&self, field: &str) -> &str {
+        self.0["metadata"][field].as_str().unwrap_or_default()
+    }
+
+    fn annotation(&self, name: &str) -> Option<&str> {
+        self.0["metadata"]["annotations"][name].as_str()
+    }
+
+    fn number(&self, annotation: &str) -> Option<u64> {
+        self.annotation(annotation)?.parse().ok()
+    }
+
+    fn annotate(&mut self, name: &str, value: impl ToString) {
+        self.0["metadata"]["annotations"][name] = value.to_string().into();
+    }
+
+    fn remove_annotations(&mut self, names: &[&str]) {
+        if let Some(annotations) = self.0["metadata"]["annotations"].as_object_mut() {
+            annotations.retain(|name, _| !names.contains(&name.as_str()));
+        }
+    }
+
+    fn holder_identity(&self) -> Option<&str> {
+        let holder = self.0["spec"]["holderIdentity"].as_str();
+        holder.filter(|holder| !holder.is_empty())
+    }
+
+    /// Returns `holderIdentity` if another client library wrote it.
+    fn foreign_holder(&self) -> Option<&str> {
+        let ours = self.annotation(TOKEN).map(identity);
+        self.holder_identity().filter(|holder| Some(*holder) != ours.as_deref())
+    }
+
+    /// Returns the owner token of our holder, or the identity of a foreign one. It may have
+    /// expired.
+    pub(crate) fn holder(&self) -> Option<&str> {
+        self.foreign_holder().or(self.annotation(TOKEN))
+    }
+
+    pub(crate) fn ownership(&self, token: &str) -> Ownership {
+        match (self.holder(), self.holder_identity()) {
+            (Some(holder), Some(_)) if holder == token => Ownership::Held,
+            (Some(holder), _) if holder != token => Ownership::Taken,
+            // If another client has emptied our Lease, a third one may have held it since then.
+            _ => Ownership::Missing,
+        }
+    }
+
+    /// Returns when both our holder and a foreign one, if any, have expired.
+    pub(crate) fn expiry(&self) -> Expiry {
+        let owns_token = |fields: &Value| fields["f:metadata"]["f:annotations"][format!("f:{TOKEN}")].is_object();
+        let owns_renew_time = |fields: &Value| fields["f:spec"]["f:renewTime"].is_object();
+        let spec_changed = self
+            .changed_at(owns_renew_time)
+            .and(self.changed_at(|fields| fields["f:spec"].is_object()));
+        let duration = self.0["spec"]["leaseDurationSeconds"]
+            .as_u64()
+            .unwrap_or(DEFAULT_DURATION);
+
+        let ours = self.annotation(TOKEN).map(|token| {
+            let changed = self.changed_at(owns_token);
+            let changed = match self.ownership(token) {
+                Ownership::Held => changed.zip(spec_changed).map(|(token, spec)| token.max(spec)),
+                Ownership::Missing | Ownership::Taken => changed,
+            };
+            (changed, self.number(DURATION).unwrap_or(duration))
+        });
+        let foreign = self
+            .foreign_holder()
+            .map(|_| (spec_changed, duration.saturating_add(MAX_SKEW + FOREIGN_MARGIN)));
+
+        let holders = || [ours, foreign].into_iter().flatten();
+        let mut latest = 0;
+        for (changed, duration) in holders() {
+            let Some(changed) = changed.or_else(|| self.observed_at()) else {
+                let longest = holders().map(|(_, duration)| duration).max().unwrap_or_default();
+                return Expiry::After(longest);
+            };
+            latest = latest.max(changed.saturating_add(PRECISION).saturating_add(duration));
+        }
+        Expiry::At(latest)
+    }
+
+    pub(crate) fn is_free_at(&self, now: u64) -> bool {
+        matches!(self.expiry(), Expiry::At(expiry) if now >= expiry)
+    }
+
+    /// Returns the time of the last write by a field manager whose fields satisfy `owns`. The API
+    /// server records it in `managedFields`.
+    fn changed_at(&self, owns: impl Fn(&Value) -> bool) -> Option<u64> {
+        let entries = self.0["metadata"]["managedFields"].as_array()?.iter();
+        let times = entries
+            .filter(|entry| owns(&entry["fieldsV1"]))
+            .map(|entry| parse_time(entry["time"].as_str()?));
+        times.collect::<Option<Vec<_>>>()?.into_iter().max()
+    }
+
+    /// Returns a time that is not later than the present.
+    pub(crate) fn last_written(&self) -> u64 {
+        self.changed_at(|_| true).unwrap_or_default()
+    }
+
+    fn state_hash(&self) -> String {
+        // Not the JSON of `spec`, whose field order depends on a feature of serde_json.
+        let spec = ["holderIdentity", "renewTime", "leaseDurationSeconds"].map(|field| &self.0["spec"][field]);
+        hash(
+            &json!([self.metadata("uid"), self.annotation(TOKEN), spec]).to_string(),
+            32,
+        )
+    }
+
+    /// Returns the time of [`observe`](Self::observe), unless the Lease has changed since.
+    fn observed_at(&self) -> Option<u64> {
+        let (hash, time) = self.annotation(OBSERVED)?.split_once(' ')?;
+        time.parse().ok().filter(|_| hash == self.state_hash())
+    }
+
+    /// Records that the last renewal was no later than `now`. The record is in the Lease, so that a
+    /// process that tries only once can use what an earlier one has seen.
+    pub(crate) fn observe(&mut self, now: u64) {
+        self.annotate(OBSERVED, format!("{} {now}", self.state_hash()));
+    }
+
+    pub(crate) fn acquire(&mut self, token: &str, ttl: Duration, now: u64) {
+        let transitions = self.0["spec"]["leaseTransitions"].as_i64();
+        let transitions = transitions.map_or(0, |count| count.saturating_add(1).min(i32::MAX.into()));
+        self.annotate(EPOCH, self.epoch().max(now));
+        self.annotate(TOKEN, token);
+        self.renew(ttl);
+        let spec = &mut self.0["spec"];
+        spec["holderIdentity"] = identity(token).into();
+        spec["acquireTime"] = spec["renewTime"].clone();
+        spec["leaseTransitions"] = transitions.into();
+    }
+
+    pub(crate) fn renew(&mut self, ttl: Duration) {
+        let seconds = ttl
+            .as_secs()
+            .saturating_add(u64::from(ttl.subsec_nanos() > 0) + MAX_SKEW);
+        let seconds = seconds.min(i32::MAX.unsigned_abs().into());
+        self.annotate(DURATION, seconds);
+        self.remove_annotations(&[OBSERVED]);
+        self.0["spec"]["leaseDurationSeconds"] = seconds.into();
+        self.set_renew_time();
+    }
+
+    /// Removes what `token` has in this Lease. Returns false if it has nothing.
+    pub(crate) fn release(&mut self, token: &str) -> bool {
+        let (is_holder, has_token) = (
+            self.ownership(token) == Ownership::Held,
+            self.annotation(TOKEN) == Some(token),
+        );
+        if is_holder {
+            // The same values that client-go writes.
+            self.0["spec"]["holderIdentity"] = "".into();
+            self.0["spec"]["leaseDurationSeconds"] = 1.into();
+            self.set_renew_time();
+        }
+        if has_token {
+            self.remove_annotations(&[TOKEN, DURATION, OBSERVED]);
+        }
+        is_holder || has_token
+    }
+
+    /// Always writes a new value, because the API server ignores an update that changes nothing.
+    fn set_renew_time(&mut self) {
+        let format = |time: SystemTime| Value::from(humantime::format_rfc3339_micros(time.max(UNIX_EPOCH)).to_string());
+        let (now, renew_time) = (SystemTime::now(), &mut self.0["spec"]["renewTime"]);
+        let is_new = *renew_time != format(now);
+        *renew_time = format(if is_new { now } else { now + Duration::from_micros(1) });
+    }
+
+    fn epoch(&self) -> u64 {
+        let created = parse_time(self.metadata("creationTimestamp"));
+        self.number(EPOCH).max(created).unwrap_or_default()
+    }
+
+    /// Returns the fencing token of the write that has returned this Lease.
+    ///
+    /// `resourceVersion` increases with every write, also across a deletion, but repeats after etcd
+    /// is restored from a backup. The epoch covers that case.
+    pub(crate) fn fence(&self) -> Option<Fence> {
+        let version = self.metadata("resourceVersion").parse().ok()?;
+        Some(Fence::new(self.epoch().checked_mul(1_000_000)?.checked_add(version)?))
+    }
+
+    /// Returns the time from which this Lease may be deleted, if it is known. The epoch of its
+    /// successor must not be smaller, even if an API server with a slow clock creates it.
+    pub(crate) fn deletable_at(&self) -> Option<u64> {
+        match self.expiry() {
+            Expiry::At(expiry) => Some(expiry.max(self.epoch().saturating_add(PRECISION + MAX_SKEW))),
+            Expiry::After(_) => None,
+        }
+    }
+}
+
+/// Returns the `holderIdentity` for an owner token, in the form that client-go uses: the host, and
+/// a part that is unique.
+fn identity(token: &str) -> String {
+    format!("{}_{}", owner_label(token), hash(token, 16))
+}
+
+fn parse_time(text: &str) -> Option<u64> {
+    unix_seconds(humantime::parse_rfc3339(text).ok()?)
+}
+
+pub(crate) fn unix_seconds(time: SystemTime) -> Option<u64> {
+    Some(time.duration_since(UNIX_EPOCH).ok()?.as_secs())
+}

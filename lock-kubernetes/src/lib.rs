@@ -1,0 +1,16 @@
+//! Kubernetes Leases as a [`LockStore`](lock_runtime::store::LockStore).
+//!
+#![doc = include_str!("../README.md")]
+#![cfg_attr(
+    test,
+    allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests may panic")
+)]
+
+mod api;
+mod cleanup;
+mod lease;
+mod name;
+mod store;
+
+pub use name::lease_name;
+pub use store::LeaseStore;

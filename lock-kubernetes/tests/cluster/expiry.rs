@@ -1,0 +1,80 @@
+//! When a Lease expires, whatever its holder's clock says and whatever others write into it.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use lock_runtime::store::{LockStore, Ownership};
+use lock_tests::eventually;
+use serde_json::json;
+
+use crate::support::{LATE, LONG_TTL, Namespace, secs};
+
+/// Tries `key` with a new store each time, as a CronJob would. Returns when it was granted.
+async fn take_over(namespace: &Namespace, key: &str) -> Instant {
+    let is_granted = async || {
+        let fence = namespace.store().await.try_acquire(key, "next", LONG_TTL).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        fence.unwrap().is_some()
+    };
+    eventually("the takeover", LATE, is_granted).await;
+    Instant::now()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_foreign_lease_expires_after_its_duration_whatever_its_renew_time_says() {
+    let namespace = Namespace::new();
+    let hour = secs(3_600);
+    for (name, time) in [
+        ("behind", SystemTime::now() - hour),
+        ("ahead", SystemTime::now() + hour),
+    ] {
+        let time = humantime::format_rfc3339_micros(time).to_string();
+        let lease = json!({
+            "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": { "name": name },
+            "spec": { "holderIdentity": "other", "leaseDurationSeconds": 3, "renewTime": time },
+        });
+        let written = Instant::now();
+        namespace.kubectl_with(&["create", "-f-"], &lease.to_string());
+        // 2 s are for a scheduler that is cut off.
+        assert!(take_over(&namespace, name).await >= written + secs(3 + 2));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_managed_fields_a_renewed_lease_stays_held_and_an_abandoned_one_expires() {
+    let namespace = Namespace::new();
+    let (holder, other) = (namespace.store().await, namespace.store().await);
+    holder.try_acquire("a", "token", LONG_TTL).await.unwrap().unwrap();
+    namespace.patch("a", &json!({ "metadata": { "managedFields": [{}] } }));
+    let (started, mut renewed) = (Instant::now(), Instant::now());
+    while started.elapsed() < secs(8) {
+        renewed = Instant::now();
+        assert_eq!(holder.renew("a", "token", secs(3)).await.unwrap(), Ownership::Held);
+        assert_eq!(other.try_acquire("a", "other", LONG_TTL).await.unwrap(), None);
+        tokio::time::sleep(Duration::from_millis(300)).await;
+    }
+    assert!(namespace.lease("a")["metadata"]["managedFields"].is_null());
+    assert!(take_over(&namespace, "a").await >= renewed + secs(3));
+}
+
+/// The patch is what a kube-scheduler writes when it stops, even after it has lost the Lease.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stray_release_by_another_client_does_not_admit_a_second_holder() {
+    let namespace = Namespace::new();
+    let (holder, other) = (namespace.store().await, namespace.store().await);
+    let stray_release = json!({ "spec": { "holderIdentity": "", "leaseDurationSeconds": 1 } });
+
+    holder.try_acquire("alive", "token", LONG_TTL).await.unwrap().unwrap();
+    namespace.patch("alive", &stray_release);
+    let acquired = Instant::now();
+    holder.try_acquire("dead", "token", secs(6)).await.unwrap().unwrap();
+    namespace.patch("dead", &stray_release);
+    assert!(take_over(&namespace, "dead").await >= acquired + secs(6));
+
+    assert_eq!(other.try_acquire("alive", "other", LONG_TTL).await.unwrap(), None);
+    assert_eq!(
+        holder.renew("alive", "token", LONG_TTL).await.unwrap(),
+        Ownership::Missing
+    );
+    assert_eq!(holder.release("alive", "token").await.unwrap(), Ownership::Missing);
+    assert!(other.try_acquire("alive", "other", LONG_TTL).await.unwrap().is_some());
+}

@@ -1,0 +1,182 @@
+//! The smallest Role, and the errors for what is missing.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use lock_kubernetes::LeaseStore;
+use lock_runtime::{LockError, LockManager};
+use lock_tests::process::{self, Piped};
+use lock_tests::traces::Traces;
+use lock_tests::{Stopwatch, eventually};
+
+use crate::support::{LATE, Namespace, client, manager, secs};
+
+const ROLE: &str = include_str!("../../examples/role.yaml");
+const VERBS: &str = "get, create, update, watch";
+
+/// Applies the example's Role without one verb, or without its `resourceNames`.
+fn account_without(namespace: &Namespace, missing: &str) -> PathBuf {
+    let verbs: Vec<_> = VERBS.split(", ").filter(|verb| *verb != missing).collect();
+    let role = ROLE.replace(VERBS, &verbs.join(", "));
+    let lines = role.lines().filter(|line| !line.contains(&format!(" {missing}: [")));
+    namespace.kubectl_with(&["apply", "-f-"], &lines.collect::<Vec<_>>().join("\n"));
+    namespace.until_allowed("my-controller", verbs[0], "leases/my-controller");
+    namespace.config_of("my-controller")
+}
+
+async fn error_of(locks: &LockManager) -> String {
+    let error = locks.lock("my-controller").wait(LATE).acquire().await.unwrap_err();
+    assert!(matches!(error, LockError::Unavailable { .. }), "{error}");
+    error.to_string()
+}
+
+/// Runs the last command that `error` suggests.
+fn follow_advice(namespace: &Namespace, error: &str) {
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", error.rsplit('`').nth(1).unwrap()]);
+    shell
+        .env("PATH", lock_tests::kubernetes::programs())
+        .env("KUBECONFIG", namespace.server.admin_config("default"));
+    assert!(shell.output().unwrap().status.success(), "{error}");
+}
+
+#[test]
+fn the_example_controller_elects_a_leader_with_exactly_its_role() {
+    let namespace = Namespace::new();
+    let config = account_without(&namespace, "nothing");
+    let start = || {
+        let folder = std::env::current_exe()
+            .unwrap()
+            .parent()
+            .unwrap()
+            .with_file_name("examples");
+        let mut command = process::command("sh");
+        // A warning is an unexpected line.
+        command
+            .args(["-c", r#"exec "$0" 2>&1"#])
+            .arg(folder.join("controller"))
+            .env("KUBECONFIG", &config);
+        Piped::spawn(command)
+    };
+    let fence_of_term = |replica: &mut Piped| -> u64 {
+        let line = std::iter::repeat_with(|| replica.line())
+            .find(|line| line != "standing by")
+            .unwrap();
+        line.strip_prefix("leading with fencing token ")
+            .expect(&line)
+            .parse()
+            .unwrap()
+    };
+    let mut first = start();
+    let earlier = fence_of_term(&mut first);
+    let mut second = start();
+    assert!(first.line().starts_with("reconciling"));
+    assert_eq!(second.lines(), ["standing by"]);
+    let stopwatch = Stopwatch::start();
+    first.terminate();
+    assert!(fence_of_term(&mut second) > earlier);
+    assert!(stopwatch.elapsed() < secs(5), "the leader did not resign");
+    assert!(first.finish().0.success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_permission_is_an_error_whose_command_grants_it() {
+    for verb in ["get", "create", "update"] {
+        let namespace = Namespace::new();
+        let locks = manager(
+            namespace.store_with(&account_without(&namespace, verb)).await.0,
+            "web-1",
+        );
+        let error = error_of(&locks).await;
+        assert!(error.contains("forbidden"), "{error}");
+        follow_advice(&namespace, &error);
+        eventually("the lock", LATE, async || {
+            locks.lock("my-controller").acquire().await.is_ok()
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_watch_a_waiter_warns_and_polls() {
+    let (traces, namespace) = (Traces::of_process(), Namespace::new());
+    let locks = manager(
+        namespace.store_with(&account_without(&namespace, "watch")).await.0,
+        "web-1",
+    );
+    let guard = namespace
+        .manager("web-2")
+        .await
+        .lock("my-controller")
+        .acquire()
+        .await
+        .unwrap();
+    let waiter = tokio::spawn(locks.lock("my-controller").wait(LATE).acquire());
+    until_warned(traces, &namespace, "cannot watch").await;
+    guard.release().await.unwrap();
+    drop(waiter.await.unwrap().unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_list_and_delete_many_leases_cause_a_warning() {
+    let (traces, namespace) = (Traces::of_process(), Namespace::new());
+    let locks = manager(
+        namespace
+            .store_with(&account_without(&namespace, "resourceNames"))
+            .await
+            .0,
+        "web-1",
+    );
+    for number in 0..10 {
+        locks
+            .lock(format!("order:{number}"))
+            .acquire()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
+    }
+    until_warned(traces, &namespace, "cannot list").await;
+}
+
+async fn until_warned(traces: &Traces, namespace: &Namespace, text: &str) {
+    let warnings =
+        || traces.events(|event| event.is_warning() && event.fields.say(text) && event.fields.say(&namespace.name));
+    eventually("a warning", LATE, async || !warnings().is_empty()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_invalid_or_terminating_namespace_and_a_wrong_token_are_explained() {
+    let namespace = Namespace::new();
+    let server = &namespace.server;
+    let in_namespace = async |name: &str, token| {
+        let (client, _) = client(&server.config(server.port(), "", token)).await;
+        manager(LeaseStore::new(client, name), "web-1")
+    };
+    let missing = in_namespace(&format!("{}-missing", namespace.name), None).await;
+    follow_advice(&namespace, &error_of(&missing).await);
+    drop(missing.lock("a").acquire().await.unwrap());
+
+    for name in ["", "Shop", "a/../b"] {
+        let error = error_of(&in_namespace(name, None).await).await;
+        assert!(error.contains("is not the name of a Kubernetes namespace"), "{error}");
+    }
+    let error = error_of(&in_namespace(&namespace.name, Some("expired")).await).await;
+    assert!(error.contains("check the client's token"), "{error}");
+
+    namespace.kubectl(&["delete", "namespace", &namespace.name, "--wait=false"]);
+    let (locks, mut number) = (namespace.manager("web-1").await, 0);
+    eventually("the server knows of the deletion", LATE, async || {
+        number += 1;
+        let error = locks.lock(number.to_string()).acquire().await.err();
+        error.is_some_and(|error| error.to_string().contains("use a namespace that is not being deleted"))
+    })
+    .await;
+}
+
+#[test]
+fn the_readme_shows_the_tested_role() {
+    let rule = &ROLE[ROLE.find("rules:").unwrap()..ROLE.rfind("---").unwrap()];
+    assert!(include_str!("../../README.md").contains(rule));
+}

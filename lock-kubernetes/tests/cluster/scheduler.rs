@@ -1,0 +1,66 @@
+//! One Lease, shared with client-go: a real kube-scheduler.
+
+use std::time::Instant;
+
+use lock_tests::{Stopwatch, eventually, until_renewed};
+
+use crate::support::{LATE, Namespace, secs};
+
+const NAME: &str = "scheduler";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn we_and_a_kube_scheduler_exclude_each_other_and_take_over_after_a_stop_or_a_kill() {
+    let namespace = Namespace::new();
+    let holder = || {
+        namespace.lease(NAME)["spec"]["holderIdentity"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned()
+    };
+    let until_scheduler_leads = async || {
+        let leads = async || !holder().is_empty() && !holder().starts_with("us_");
+        eventually("the scheduler leads", LATE, leads).await;
+    };
+    let start_scheduler = || namespace.server.scheduler(&namespace.name, NAME);
+    let locks = namespace.manager("us").await;
+    let request = || locks.lock(NAME).ttl(secs(4)).wait(LATE);
+
+    // The scheduler leads for longer than its Lease lasts, and then stops.
+    let scheduler = start_scheduler();
+    until_scheduler_leads().await;
+    assert!(request().wait(secs(12)).acquire().await.unwrap_err().is_conflict());
+    assert_eq!(locks.inspect(NAME).await.unwrap().unwrap().token(), holder());
+    let stopwatch = Stopwatch::start();
+    scheduler.terminate();
+    let guard = request().acquire().await.unwrap();
+    assert!(stopwatch.elapsed() < secs(5), "we waited for the expiry");
+
+    // We lead for longer than our Lease lasts, and then release it.
+    let mut scheduler = start_scheduler();
+    for _ in 0..5 {
+        until_renewed(guard.lease()).await;
+    }
+    let earlier = guard.fence();
+    guard.release().await.unwrap();
+    until_scheduler_leads().await;
+
+    // The scheduler is killed. Its last renewal was at most about a second earlier.
+    scheduler.kill();
+    let renewed = humantime::parse_rfc3339(namespace.lease(NAME)["spec"]["renewTime"].as_str().unwrap()).unwrap();
+    let guard = request().never_renew().acquire().await.unwrap();
+    assert!(renewed.elapsed().unwrap() >= secs(6 + 2) && guard.fence() > earlier);
+
+    // We stop renewing, as if we were killed.
+    let deadline = Instant::now() + guard.lease().remaining();
+    std::mem::forget(guard);
+    let scheduler = start_scheduler();
+    until_scheduler_leads().await;
+    assert!(Instant::now() >= deadline);
+
+    // What our dead holder has left in the Lease does not delay the next takeover.
+    assert!(request().wait(secs(3)).acquire().await.unwrap_err().is_conflict());
+    let stopwatch = Stopwatch::start();
+    scheduler.terminate();
+    let _guard = request().acquire().await.unwrap();
+    assert!(stopwatch.elapsed() < secs(4), "we waited for an expiry");
+}
