@@ -8,12 +8,14 @@ use clap::builder::PossibleValuesParser;
 
 use crate::servers::Kind;
 use crate::shell::Shell;
-use crate::{packages, servers};
+use crate::{kubernetes, packages, servers};
 
 const PROGRAM: &str = "lock-bench";
 const MANIFEST: &str = "tests/bench/Cargo.toml";
 /// The subcommand for PostgreSQL, and the prefix of its rows.
 const POSTGRES: &str = "postgres";
+/// The prefix of the rows for SQLite and Kubernetes.
+const STORES: &str = "store";
 
 #[derive(clap::Args)]
 pub(crate) struct Flags {
@@ -47,6 +49,12 @@ impl Flags {
 /// # Errors
 /// When there is no server, something cannot be built, or no row has that name.
 pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
+    if flags.may_select(STORES) {
+        stores(shell, flags)?;
+    }
+    if flags.only.as_ref().is_some_and(|only| only.starts_with(STORES)) {
+        return Ok(());
+    }
     let named = flags.servers.iter().map(|name| servers::provide(shell, name));
     let named = named.collect::<Result<Vec<_>>>()?;
     let redis = match &flags.only {
@@ -134,7 +142,7 @@ fn of_kind(shell: &Shell, named: &[servers::Installed], kind: Kind) -> Result<Ve
 /// When one of them has something to say.
 pub(crate) fn check(shell: &Shell) -> Result<()> {
     shell.run(shell.cargo(["fmt", "--check", "--manifest-path"]).arg(MANIFEST))?;
-    let warnings = ["--locked", "--all-targets", "--", "-D", "warnings"];
+    let warnings = ["--locked", "--all-targets", "--features=stores", "--", "-D", "warnings"];
     shell.run(cargo(shell, "clippy").args(warnings))?;
     shell.run(cargo(shell, "test").arg("--locked"))
 }
@@ -163,4 +171,24 @@ fn cargo(shell: &Shell, task: &str) -> Command {
 /// Where the workspace of the bench is built.
 fn built(shell: &Shell) -> PathBuf {
     shell.target().join("bench-build")
+}
+
+/// Runs the rows for SQLite and Kubernetes. They have a program of their own, which prints its
+/// results.
+fn stores(shell: &Shell, flags: &Flags) -> Result<()> {
+    let mut command = cargo(shell, "run");
+    command.args(["--release", "--features", "stores", "--bin", "lock-bench-stores", "--"]);
+    if flags.may_select("store-kubernetes") {
+        command
+            .env("KUBERNETES_BIN", kubernetes::provide(shell)?)
+            .arg("--kubernetes");
+    }
+    // SQLite has no network.
+    if flags.may_select("store-sqlite") && flags.rtt.is_none() {
+        command.arg("--sqlite");
+    }
+    if let Some(rtt) = flags.rtt {
+        command.args(["--rtt", &rtt.to_string()]);
+    }
+    shell.run(command.args(flags.quick.then_some("--quick")))
 }
