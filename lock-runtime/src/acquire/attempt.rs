@@ -81,7 +81,8 @@ impl Granted {
             claim,
             fence: self.fences.first,
             deadline: deadline(self.sent, self.ttl),
-            next_renewal: next_renewal(self.sent, options),
+            // After a slow reply the renewal is due at once, but the renewal task is not late.
+            next_renewal: next_renewal(self.sent, options).max(self.granted_at),
             granted_at: self.granted_at,
             hand_offs: HandOffBudget::NONE,
         }
