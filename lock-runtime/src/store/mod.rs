@@ -2,7 +2,7 @@
 //! [`LockManagerBuilder::store`](crate::LockManagerBuilder::store).
 //!
 //! [`guide::stores`](crate::guide::stores) has a complete store for SQLite. With the feature
-//! `conformance`, one call in your tests checks every rule on this page.
+//! `conformance`, one call in your tests checks the rules on this page.
 
 #[cfg(feature = "conformance")]
 pub mod conformance;

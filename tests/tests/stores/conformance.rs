@@ -26,6 +26,14 @@ async fn each_broken_store_fails_the_rule_that_it_breaks() {
         (Quirk::RenewRevives, "renew_does_not_revive_a_released_lock"),
         (Quirk::RenewDoesNothing, "renew_extends_the_lock"),
         (Quirk::RenewOnlyExtends, "renew_can_shorten_the_lock"),
+        (Quirk::RenewTakesExpired, "renew_does_not_take_an_expired_lock"),
+        (Quirk::RenewIsNotAtomic, "a_late_renew_does_not_affect_the_next_holder"),
+        (
+            Quirk::ReleaseIsNotAtomic,
+            "a_late_release_does_not_affect_the_next_holder",
+        ),
+        (Quirk::DrawsFenceFirst, "fencing_tokens_follow_the_order_of_holders"),
+        (Quirk::IgnoresTtl, "a_long_ttl_outlasts_a_short_one"),
         (Quirk::NeverExpires, "a_lock_expires"),
         (Quirk::RoundsTtlDown, "a_lock_does_not_expire_early"),
         (Quirk::RoundsClockDown, "a_lock_does_not_expire_early"),
@@ -41,9 +49,10 @@ async fn each_broken_store_fails_the_rule_that_it_breaks() {
         (Quirk::ReleasedMissesFreeLock, "released_waits_for_the_release"),
     ];
     let checks = cases.map(async |(quirk, rule)| {
-        // A stall of the machine can hide an early expiry, as the suite's documentation says.
+        // A stall of the machine can hide a race or an early expiry, as the suite's documentation says.
         for attempts_left in (0..3).rev() {
             let store = FullStore(TestStore::with_quirk(quirk));
+            store.0.state().rtt = ms(2);
             let result = check(async || store.clone()).await;
             if result
                 .as_ref()
@@ -68,7 +77,18 @@ async fn an_error_or_a_panic_of_the_store_is_reported_with_its_rule() {
         let report = format!("{:?}", check(async || store.clone()).await.unwrap_err());
         let line = report
             .lines()
-            .find(|line| line.starts_with("- a_held_lock_is_refused: "));
+            .find(|line| line.starts_with("- a_free_lock_is_granted: "));
         assert!(line.unwrap().contains(text), "{report}");
     }
+}
+
+#[tokio::test]
+async fn a_store_that_forgets_its_locks_when_a_client_connects_fails() {
+    let store = TestStore::default();
+    let connect = async || {
+        store.clear();
+        store.clone()
+    };
+    let violations = check(connect).await.unwrap_err();
+    assert!(violations.rules().eq(["a_lock_survives_a_new_client"]), "{violations}");
 }

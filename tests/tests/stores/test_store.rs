@@ -33,6 +33,7 @@ pub(crate) enum Fault {
     Hangs,
     Panics,
     Blocks(Duration),
+    IsSlow(Duration),
     FailsAfterApplying,
     HangsAfterApplying,
     /// The request fails at once, but still takes effect after this time.
@@ -47,7 +48,12 @@ pub(crate) enum Quirk {
     RenewRevives,
     RenewDoesNothing,
     RenewOnlyExtends,
+    RenewTakesExpired,
+    RenewIsNotAtomic,
+    ReleaseIsNotAtomic,
+    DrawsFenceFirst,
     NeverExpires,
+    IgnoresTtl,
     RoundsTtlDown,
     RoundsClockDown,
     RoundsTtlUp,
@@ -72,7 +78,7 @@ pub(crate) struct State {
     pub(crate) rtt: Duration,
     /// Each fault, with the number of requests that it still affects.
     faults: HashMap<Method, (Fault, usize)>,
-    /// Faults affect only this key, if it is set.
+    /// Faults affect only the keys with this prefix, if it is set.
     pub(crate) faulty_key: Option<&'static str>,
     /// The runtime of the last request.
     pub(crate) runtime: Option<Handle>,
@@ -138,6 +144,10 @@ impl TestStore {
             .map(|(.., expiry)| expiry.saturating_duration_since(Instant::now()))
     }
 
+    pub(crate) fn clear(&self) {
+        self.state().locks.clear();
+    }
+
     pub(crate) fn delete(&self, key: &str) {
         self.state().locks.remove(key);
     }
@@ -180,6 +190,7 @@ impl TestStore {
             Some(Fault::Hangs) => pending().await,
             Some(Fault::Panics) => panic!("a bug in the store"),
             Some(Fault::Blocks(time)) => std::thread::sleep(time),
+            Some(Fault::IsSlow(time)) => sleep(time).await,
             Some(Fault::ArrivesLate(time)) => {
                 let (store, token) = (self.clone(), token.to_owned());
                 tokio::spawn(async move {
@@ -201,6 +212,11 @@ impl TestStore {
 }
 
 impl State {
+    /// An expired lock is not deleted.
+    pub(crate) fn has_granted_and_deleted_all(&self) -> bool {
+        !self.counters.is_empty() && self.locks.is_empty()
+    }
+
     fn has(&self, quirk: Quirk) -> bool {
         self.quirk == Some(quirk)
     }
@@ -208,7 +224,7 @@ impl State {
     fn begin(&mut self, method: Method, key: &str, token: &str) -> (Option<Fault>, Duration) {
         self.runtime = Some(Handle::current());
         self.requests.push((method, token.to_owned()));
-        let is_affected = self.faulty_key.is_none_or(|faulty| faulty == key);
+        let is_affected = self.faulty_key.is_none_or(|faulty| key.starts_with(faulty));
         let fault = self
             .faults
             .get_mut(&method)
@@ -238,6 +254,7 @@ impl State {
         let fraction = std::time::UNIX_EPOCH.elapsed().unwrap().subsec_millis();
         match self.quirk {
             Some(Quirk::RoundsTtlDown) => Instant::now() + Duration::from_secs(ttl.as_secs()),
+            Some(Quirk::IgnoresTtl) => Instant::now() + ms(5_000),
             Some(Quirk::RoundsTtlUp) => Instant::now() + whole_seconds,
             Some(Quirk::RoundsClockDown) => Instant::now() + whole_seconds - ms(fraction.into()),
             _ => Instant::now() + ttl,
@@ -260,6 +277,13 @@ impl State {
 
 impl LockStore for TestStore {
     async fn try_acquire(&self, key: &str, token: &str, ttl: Duration) -> Result<Option<Fence>, StoreError> {
+        if self.has(Quirk::DrawsFenceFirst) {
+            let fence = self.state().grant("counter", token, ttl);
+            sleep(ms(fastrand::u64(..10))).await;
+            let mut state = self.state();
+            let is_free = state.ownership(key, token) != Ownership::Taken;
+            return Ok(is_free.then(|| state.grant(key, token, ttl)).map(|_| fence));
+        }
         let is_takeover = self.has(Quirk::TakeoverIsNotAtomic) && self.state().locks.contains_key(key);
         if (is_takeover || self.has(Quirk::AcquireIsNotAtomic)) && self.remaining(key).is_none() {
             tokio::task::yield_now().await;
@@ -282,6 +306,15 @@ impl LockStore for TestStore {
     }
 
     async fn renew(&self, key: &str, token: &str, ttl: Duration) -> Result<Ownership, StoreError> {
+        if self.has(Quirk::RenewIsNotAtomic) && self.state().ownership(key, token) == Ownership::Held {
+            sleep(ms(5)).await;
+            let expiry = Instant::now() + ttl;
+            self.state()
+                .locks
+                .entry(key.to_owned())
+                .and_modify(|lock| lock.2 = expiry);
+            return Ok(Ownership::Held);
+        }
         self.request((Method::Renew, key, token), move |state, key, token| {
             let (ownership, expiry) = (state.ownership(key, token), state.expiry(ttl));
             match (ownership, state.quirk) {
@@ -292,6 +325,10 @@ impl LockStore for TestStore {
                     return Ownership::Held;
                 }
                 (Ownership::Missing, Some(Quirk::RenewRevives)) => drop(state.grant(key, token, ttl)),
+                (Ownership::Missing, Some(Quirk::RenewTakesExpired)) if state.locks.contains_key(key) => {
+                    state.grant(key, token, ttl);
+                    return Ownership::Held;
+                }
                 (Ownership::Missing | Ownership::Taken, _) => {}
             }
             ownership
@@ -300,6 +337,11 @@ impl LockStore for TestStore {
     }
 
     async fn release(&self, key: &str, token: &str) -> Result<Ownership, StoreError> {
+        if self.has(Quirk::ReleaseIsNotAtomic) && self.state().ownership(key, token) == Ownership::Held {
+            sleep(ms(fastrand::u64(..5))).await;
+            self.delete(key);
+            return Ok(Ownership::Held);
+        }
         self.request((Method::Release, key, token), |state, key, token| {
             let ownership = state.ownership(key, token);
             if ownership == Ownership::Held || state.has(Quirk::ReleaseIgnoresToken) {

@@ -13,9 +13,10 @@ use crate::store::{LockStore, Ownership};
 /// A store may be this much early, because its clock ticks in milliseconds and runs at its own
 /// rate. A manager ends each lease earlier than that.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(10);
-/// Start delays and ttls in milliseconds. Rounding a ttl down or to the nearest second shortens the
-/// first. Cutting the fraction off the current time shortens at least one of the others.
-const CASES: [(u64, u64); 4] = [(0, 1_450), (0, 2_000), (333, 2_000), (667, 2_000)];
+/// Start delays and ttls in milliseconds. Rounding a ttl to the nearest second shortens the first.
+/// Rounding it down shortens the second, even in a store such as etcd, which has a minimum ttl and
+/// expires late. Cutting the fraction off the current time shortens at least one of the others.
+const CASES: [(u64, u64); 5] = [(0, 1_450), (0, 3_990), (0, 2_000), (333, 2_000), (667, 2_000)];
 
 pub(super) async fn a_lock_expires(subject: &Subject<impl LockStore>) -> Verdict {
     let Subject { first, second, key } = subject;
@@ -59,7 +60,44 @@ pub(super) async fn renew_extends_the_lock(subject: &Subject<impl LockStore>) ->
     try_join_all(CASES.map(case)).await.map(drop)
 }
 
-/// `hold_at_least` relies on this rule.
+/// Catches a store that ignores the ttl, and uses a fixed one that the other rules tolerate.
+pub(super) async fn a_long_ttl_outlasts_a_short_one(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, second, key } = subject;
+    let (acquired, renewed) = (format!("{key}-acquired"), format!("{key}-renewed"));
+    let (acquired_token, _) = first.acquire(&acquired, LONG_TTL).await?;
+    let (renewed_token, _) = first.acquire(&renewed, LONG_TTL).await?;
+    first.renew(&renewed, &renewed_token, LONG_TTL).await?;
+    first.acquire(key, SHORT_TTL).await?;
+    let (token, _) = subject.take_over(key, SHORT_TTL).await?;
+    second.release_held(key, &token).await?;
+    sleep(SHORT_TTL).await;
+    for (key, token, method) in [
+        (acquired, acquired_token, "try_acquire"),
+        (renewed, renewed_token, "renew"),
+    ] {
+        let message =
+            format!("after `{method}` with a ttl of {LONG_TTL:?}, a lock expired like one with {SHORT_TTL:?}");
+        second.ensure_refused(&key, &message).await?;
+        first.release_held(&key, &token).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn renew_does_not_take_an_expired_lock(subject: &Subject<impl LockStore>) -> Verdict {
+    let Subject { first, second, key } = subject;
+    // When this later lock has expired, the first one has too.
+    let timer = format!("{key}-timer");
+    first.acquire(key, SHORT_TTL).await?;
+    first.acquire(&timer, SHORT_TTL).await?;
+    let (token, _) = subject.take_over(&timer, SHORT_TTL).await?;
+    second.release_held(&timer, &token).await?;
+    let reply = second.renew(key, &new_token(), LONG_TTL).await?;
+    ensure(
+        reply != Ownership::Held,
+        "`renew` returned `Held` for a token that never held the lock",
+    )
+}
+
 pub(super) async fn renew_can_shorten_the_lock(subject: &Subject<impl LockStore>) -> Verdict {
     let Subject { first, second, key } = subject;
     let (token, _) = first.acquire(key, LONG_TTL).await?;
@@ -69,7 +107,8 @@ pub(super) async fn renew_can_shorten_the_lock(subject: &Subject<impl LockStore>
         "`renew` by the holder",
     )?;
     let taken = subject.take_over(key, SHORT_TTL).await;
-    let (token, _) = taken.map_err(|reason| format!("after `renew` with a shorter ttl, {reason}"))?;
+    let (token, _) =
+        taken.map_err(|reason| format!("after `renew` with a shorter ttl, which `hold_at_least` needs, {reason}"))?;
     second.release_held(key, &token).await
 }
 

@@ -11,19 +11,20 @@
 mod expiry;
 mod optional;
 mod ownership;
+mod races;
 mod subject;
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt};
 
-use self::subject::{Subject, Verdict};
+use self::subject::{LONG_TTL, Subject, Verdict};
 use crate::store::LockStore;
 
 /// How long one rule may take. It only ends the test of a store that hangs.
-const RULE_TIMEOUT: Duration = Duration::from_secs(120);
+const RULE_TIMEOUT: Duration = Duration::from_secs(240);
 
 type Rule<S> = (&'static str, fn(Arc<Subject<S>>) -> BoxFuture<'static, Verdict>);
 
@@ -43,7 +44,12 @@ fn rules<S: LockStore>() -> Vec<Rule<S>> {
         ownership::renew_checks_the_token,
         ownership::renew_does_not_revive_a_released_lock,
         ownership::fencing_tokens_increase,
+        races::a_late_release_does_not_affect_the_next_holder,
+        races::a_late_renew_does_not_affect_the_next_holder,
+        races::fencing_tokens_follow_the_order_of_holders,
         expiry::a_lock_expires,
+        expiry::a_long_ttl_outlasts_a_short_one,
+        expiry::renew_does_not_take_an_expired_lock,
         expiry::a_lock_does_not_expire_early,
         expiry::renew_extends_the_lock,
         expiry::renew_can_shorten_the_lock,
@@ -56,7 +62,7 @@ fn rules<S: LockStore>() -> Vec<Rule<S>> {
 }
 
 /// Checks a store against the rules of [`LockStore`], including those of the optional methods that
-/// it implements. Takes about five seconds, or longer if locks expire late.
+/// it implements. Takes about ten seconds, or longer if locks expire late.
 ///
 /// `connect` is called twice, and must return a new client of the same store each time, as two
 /// processes would have. The keys begin with `conformance-` and a random part, so several runs can
@@ -64,6 +70,7 @@ fn rules<S: LockStore>() -> Vec<Rule<S>> {
 ///
 /// A lock may expire up to 10 s late, so a store may round a ttl up to whole seconds. A slow or
 /// busy machine does not fail a correct store, but can hide a race or an early expiry.
+/// The suite does not restart the store, and does not wait to see whether a long ttl is cut short.
 ///
 /// # Errors
 ///
@@ -74,13 +81,24 @@ fn rules<S: LockStore>() -> Vec<Rule<S>> {
 ///
 /// If it is not called on a tokio runtime with timers. The runtime's clock must not be paused.
 pub async fn check<S: LockStore>(mut connect: impl AsyncFnMut() -> S) -> Result<(), Violations> {
-    let clients = [Arc::new(connect().await), Arc::new(connect().await)];
+    let first = Arc::new(connect().await);
+    let early = Arc::new(Subject::new([Arc::clone(&first), Arc::clone(&first)]));
+    let holder = Arc::clone(&early);
+    let held = tokio::spawn(async move { holder.first.acquire(&holder.key, LONG_TTL).await }).await;
+    // If the store cannot even do this, the other rules would only repeat the error.
+    let (token, _) = held
+        .unwrap_or_else(|error| Err(error.to_string()))
+        .map_err(|reason| Violations(vec![("a_free_lock_is_granted", reason)]))?;
+    let clients = [first, Arc::new(connect().await)];
+    let survives = async move { ownership::a_lock_survives_a_new_client(&early, &token).await };
     // The rules mostly wait for expiries, so run them concurrently, each with its own keys.
-    let start = |(rule, check): Rule<S>| {
-        let verdict = check(Arc::new(Subject::new(clients.clone())));
-        (rule, tokio::spawn(tokio::time::timeout(RULE_TIMEOUT, verdict)))
-    };
-    let tasks: Vec<_> = rules().into_iter().map(start).collect();
+    let verdicts = rules()
+        .into_iter()
+        .map(|(rule, check)| (rule, check(Arc::new(Subject::new(clients.clone())))));
+    let tasks: Vec<_> = verdicts
+        .chain([("a_lock_survives_a_new_client", survives.boxed())])
+        .map(|(rule, verdict)| (rule, tokio::spawn(tokio::time::timeout(RULE_TIMEOUT, verdict))))
+        .collect();
     let mut violations = Vec::new();
     for (rule, task) in tasks {
         let reason = match task.await {

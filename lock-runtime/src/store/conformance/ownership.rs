@@ -164,3 +164,13 @@ pub(super) async fn fencing_tokens_increase(subject: &Subject<impl LockStore>) -
     ensure(fence.get() <= MAX_FENCE, &message)?;
     second.release_held(key, &token).await
 }
+
+/// `token` acquired the subject's key before the second client connected.
+pub(super) async fn a_lock_survives_a_new_client(subject: &Subject<impl LockStore>, token: &str) -> Verdict {
+    let reply = subject.first.release(&subject.key, token).await?;
+    expect(
+        reply,
+        Ownership::Held,
+        "after another client had connected, `release` by the holder",
+    )
+}

@@ -1,0 +1,96 @@
+//! The rules that a store breaks if it checks and writes in two steps. A rule can only miss such a
+//! race, never report one that is not there.
+
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use tokio::time::{Instant, sleep};
+
+use super::subject::{LONG_TTL, Subject, Verdict, ensure, ensure_larger, expect, new_token};
+use crate::mutex::Mutex;
+use crate::store::{LockStore, Ownership};
+
+/// How long each rule keeps trying.
+const DURATION: Duration = Duration::from_secs(3);
+const MAX_ROUNDS: usize = 100;
+const RACERS: u32 = 4;
+
+#[derive(Clone, Copy)]
+enum Late {
+    Release,
+    Renew,
+}
+
+pub(super) async fn a_late_release_does_not_affect_the_next_holder(subject: &Subject<impl LockStore>) -> Verdict {
+    race_with_the_next_holder(subject, Late::Release).await
+}
+
+pub(super) async fn a_late_renew_does_not_affect_the_next_holder(subject: &Subject<impl LockStore>) -> Verdict {
+    race_with_the_next_holder(subject, Late::Renew).await
+}
+
+/// Sends requests of a holder while its lock passes to the next one, as retries do.
+async fn race_with_the_next_holder(subject: &Subject<impl LockStore>, late: Late) -> Verdict {
+    let Subject { first, second, key } = subject;
+    let end = Instant::now() + DURATION;
+    for _ in (0..MAX_ROUNDS).take_while(|_| Instant::now() < end) {
+        let sent = Instant::now();
+        let (former, _) = first.acquire(key, LONG_TTL).await?;
+        let (round_trip, token) = (sent.elapsed(), new_token());
+        let stagger = || sleep(round_trip.mul_f64(fastrand::f64() * 2.0));
+        let late_request = async |_| {
+            stagger().await;
+            match late {
+                Late::Release => first.release(key, &former).await,
+                Late::Renew => first.renew(key, &former, Duration::from_millis(1)).await,
+            }
+        };
+        let next_holder = async |_| {
+            stagger().await;
+            second.try_acquire(key, &token, LONG_TTL).await
+        };
+        let (.., grants) = tokio::try_join!(
+            async {
+                stagger().await;
+                first.release(key, &former).await
+            },
+            try_join_all((0..RACERS).map(late_request)),
+            try_join_all((0..RACERS).map(next_holder)),
+        )?;
+        if grants.iter().any(Option::is_some) {
+            sleep(Duration::from_millis(5)).await;
+            let message = "a request of the former holder ended the next holder's lock; check the token and write in one atomic step";
+            first.ensure_refused(key, message).await?;
+            expect(
+                second.release(key, &token).await?,
+                Ownership::Held,
+                "`release` by the next holder",
+            )?;
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn fencing_tokens_follow_the_order_of_holders(subject: &Subject<impl LockStore>) -> Verdict {
+    let (key, last, end) = (&subject.key, Mutex::new(None), Instant::now() + DURATION);
+    let contend = async |number| {
+        let client = subject.client(number);
+        for _ in (0..MAX_ROUNDS).take_while(|_| Instant::now() < end) {
+            let (token, sent) = (new_token(), Instant::now());
+            if let Some(fence) = client.try_acquire(key, &token, LONG_TTL).await? {
+                let earlier = last.lock().replace(fence);
+                let after = "a release, while several calls competed";
+                earlier.map_or(Ok(()), |earlier| ensure_larger(earlier, fence, after))?;
+                client.release_held(key, &token).await?;
+            }
+            sleep(sent.elapsed().mul_f64(fastrand::f64())).await;
+        }
+        Verdict::Ok(())
+    };
+    try_join_all((0..RACERS as usize).map(contend)).await?;
+    let is_granted = last.lock().is_some();
+    ensure(
+        is_granted,
+        "all concurrent calls of `try_acquire` were refused a free lock",
+    )
+}
