@@ -323,6 +323,7 @@ impl LockError {
             .and_then(|holder| keys.all().get(holder.key_index))
             .unwrap_or(keys.first())
             .clone();
+        let holder = holder.filter(StoredLock::is_known);
         let holder = holder.map(|stored| Box::new(Holder::of_conflict(key.clone(), stored)));
         Self::Conflict { key, waited, holder }
     }

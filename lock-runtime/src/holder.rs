@@ -28,6 +28,25 @@ pub(crate) struct StoredLock {
     pub(crate) tie: Option<Box<OpenTie>>,
 }
 
+impl StoredLock {
+    /// Stands for the value if the backend only says that a lock is held.
+    const UNKNOWN: &str = "\0unknown";
+
+    /// A lock whose holder is unknown. Unlike `None`, it still says which key is held.
+    pub(crate) fn unknown(remaining: Option<Duration>) -> Self {
+        Self {
+            value: Self::UNKNOWN.to_owned(),
+            remaining,
+            key_index: 0,
+            tie: None,
+        }
+    }
+
+    pub(crate) fn is_known(&self) -> bool {
+        self.value != Self::UNKNOWN
+    }
+}
+
 /// A PostgreSQL transaction that is still open although the lease that it is tied to has ended. It
 /// keeps the lock held until it commits or rolls back.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -52,7 +52,8 @@ impl LockManager {
     ///
     /// The order of the keys does not matter: two requests cannot deadlock. Duplicate keys are
     /// ignored. A waiting request normally holds none of the locks. Only if other callers overtake
-    /// it repeatedly does it keep some of them, for a limited time.
+    /// it repeatedly does it keep some of them, for a limited time. On a
+    /// [`LockStore`](crate::store::LockStore) it never does, so all keys must be free at once.
     ///
     /// ```
     /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), lock_runtime::LockError> {

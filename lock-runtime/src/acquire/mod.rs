@@ -234,7 +234,10 @@ impl Acquirer {
                 (end, end.plus(REPLY_GRACE))
             }
         };
-        let request = AcquireRequest::new(options.lease.ttl);
+        let request = AcquireRequest {
+            max_wait: options.wait.holder.unwrap_or_default(),
+            ..AcquireRequest::new(options.lease.ttl)
+        };
         let mut attempt = Attempt::new(self, options.caller);
         let mut delays = JitteredBackoff::new(FAILURE_BACKOFF.0, FAILURE_BACKOFF.1);
         let mut previous = None;

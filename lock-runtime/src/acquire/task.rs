@@ -380,6 +380,7 @@ impl<'a> Acquisition<'a> {
         let request = AcquireRequest {
             ttl: self.claim.ttl,
             waited: sent.since(self.waiter.started().plus(delay)),
+            max_wait: self.waiter.options.wait.holder.unwrap_or_default(),
             queue,
         };
         self.claim.requests += 1;

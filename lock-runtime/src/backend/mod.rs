@@ -108,6 +108,8 @@ pub(crate) struct AcquireRequest {
     pub(crate) ttl: Duration,
     /// How long the caller has waited, which determines its place in the wait queue.
     pub(crate) waited: Duration,
+    /// How long the caller waits for a held lock in total. Zero if it does not wait.
+    pub(crate) max_wait: Duration,
     /// `None` if the claim does not join the wait queue.
     pub(crate) queue: Option<QueueRequest>,
 }
@@ -117,6 +119,7 @@ impl AcquireRequest {
         Self {
             ttl,
             waited: Duration::ZERO,
+            max_wait: Duration::ZERO,
             queue: None,
         }
     }

@@ -1,12 +1,13 @@
 //! A `LockStore` in a SQLite file, which the processes of one machine share.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use lock_runtime::Fence;
 use lock_runtime::store::{LockRecord, LockStore, Ownership, StoreError};
-use rusqlite::{Connection, OptionalExtension, Transaction, TransactionBehavior};
+use rusqlite::{Connection, ErrorCode, OptionalExtension, Transaction, TransactionBehavior};
+use tokio::sync::Mutex;
 
 /// AUTOINCREMENT never reuses a number, even after its row is deleted. So `fence` is a fencing
 /// token that increases across all keys.
@@ -27,6 +28,11 @@ impl SqliteStore {
     /// Opens the database, and creates the table if it is missing.
     pub fn open(path: impl AsRef<Path>) -> rusqlite::Result<Self> {
         let connection = Connection::open(path)?;
+        // SQLite's own handler backs off to 100 ms, and then loses against a busy process.
+        connection.busy_handler(Some(|attempts| {
+            std::thread::sleep(Duration::from_micros(500));
+            attempts < 8_000
+        }))?;
         connection.execute_batch(SCHEMA)?;
         Ok(Self(Arc::new(Mutex::new(connection))))
     }
@@ -36,15 +42,20 @@ impl SqliteStore {
         &self,
         work: impl FnOnce(&Transaction<'_>) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let connection = Arc::clone(&self.0);
+        let mut connection = Arc::clone(&self.0).lock_owned().await;
         let task = tokio::task::spawn_blocking(move || {
-            let mut connection = connection.lock().unwrap_or_else(PoisonError::into_inner);
             let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
             tx.execute("DELETE FROM locks WHERE expires_at < unixepoch('subsec')", [])?;
             let output = work(&tx)?;
             tx.commit().map(|()| output)
         });
-        task.await.map_err(StoreError::new)?.map_err(StoreError::new)
+        task.await
+            .map_err(StoreError::new)?
+            .map_err(|error| match error.sqlite_error_code() {
+                // `Unknown` is SQLITE_ERROR, such as a missing table.
+                Some(ErrorCode::Unknown | ErrorCode::ReadOnly) => StoreError::permanent(error),
+                _ => StoreError::new(error),
+            })
     }
 }
 

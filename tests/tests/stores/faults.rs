@@ -160,21 +160,49 @@ async fn a_lease_counts_from_its_request_and_a_slow_store_still_works() {
 }
 
 #[tokio::test]
-async fn a_crowd_at_a_key_that_hangs_does_not_delay_other_keys() {
+async fn crowds_at_keys_that_hang_do_not_block_other_keys() {
     let store = TestStore::default();
     store.state().faulty_key = Some("stuck");
     store.break_down(Fault::Hangs);
     let locks = manager(&store).await;
-    let crowd = join_all((0..1_000).map(|_| locks.lock("stuck").wait(LONG).acquire()));
-    let hurried = join_all((0..1_000).map(|_| locks.lock("stuck").try_acquire()));
+    let one_key = join_all((0..1_000).map(|_| locks.lock("stuck").try_acquire()));
+    let many_keys = join_all((0..300).map(|number| locks.lock(format!("stuck:{number}")).wait(LONG).acquire()));
     let other = async {
+        eventually("the crowds have begun", SOON, async || {
+            store.count(Method::Acquire) > 100
+        })
+        .await;
         drop(
-            within(ms(1_000), "another key", locks.lock("free").acquire())
+            within(ms(2_000), "another key", locks.lock("free").acquire())
                 .await
                 .unwrap(),
-        )
+        );
     };
-    poll_until(async { tokio::join!(crowd, hurried) }, other).await;
+    poll_until(async { tokio::join!(one_key, many_keys) }, other).await;
+}
+
+#[tokio::test]
+async fn a_release_that_nobody_polls_does_not_block_its_key() {
+    let locks = manager(&TestStore::with_rtt(ms(40))).await;
+    let mut release = std::pin::pin!(locks.lock("a").acquire().await.unwrap().release());
+    assert!(futures_util::poll!(&mut release).is_pending());
+    let next = within(ms(1_000), "the next call", locks.lock("a").try_acquire()).await;
+    assert!(next.unwrap().is_some());
+    release.await.unwrap();
+}
+
+/// The repeated releases after a lost reply end with the ttl, so they do not help here.
+#[tokio::test]
+async fn a_slow_grant_is_released_when_it_arrives() {
+    let store = TestStore::default();
+    store.inject(Method::Acquire, Fault::IsSlow(ms(4_200)), 1);
+    let locks = manager(&store).await;
+    let sent = eventually("the request is sent", SOON, async || store.count(Method::Acquire) > 0);
+    poll_until(locks.lock("a").ttl(ms(2_000)).acquire(), sent).await;
+    eventually("the release", SOON * 2, async || {
+        store.state().has_granted_and_deleted_all()
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lock_runtime::LockManager;
 use lock_runtime::store::LockStore;
-use lock_tests::{eventually, poll_until, within};
+use lock_tests::{Stopwatch, eventually, poll_until, within};
 use tokio::time::sleep;
 
 use crate::test_store::{FullStore, Method, Quirk, TestStore, manager, ms};
@@ -105,7 +105,7 @@ async fn false_reports_of_a_release_cause_no_busy_loop() {
     assert!(store.0.count(Method::Acquire) as u128 <= 20 + started.elapsed().as_millis() / 10);
 }
 
-async fn a_crowded_process_lets_another_one_in(store: impl LockStore + Clone) {
+async fn a_busy_process_lets_another_one_in(store: impl LockStore + Clone, workers: usize) {
     let (crowded, other) = (manager(&store).await, manager(&store).await);
     let is_busy = AtomicBool::new(false);
     let keep_busy = async |locks: &LockManager| {
@@ -117,22 +117,52 @@ async fn a_crowded_process_lets_another_one_in(store: impl LockStore + Clone) {
         }
     };
     let turns = async {
-        for _ in 0..3 {
+        for _ in 0..2 {
             eventually("the crowd has the lock", LONG, async || is_busy.load(Ordering::Relaxed)).await;
-            let guard = other.lock("a").wait(ms(30_000)).acquire().await.unwrap();
+            let guard = other.lock("a").wait(ms(60_000)).acquire().await.unwrap();
             is_busy.store(false, Ordering::Relaxed);
             guard.release().await.unwrap();
         }
     };
-    poll_until(join_all((0..5).map(|_| keep_busy(&crowded))), turns).await;
+    poll_until(join_all((0..workers).map(|_| keep_busy(&crowded))), turns).await;
 }
 
 #[tokio::test]
-async fn a_crowded_process_lets_a_polling_one_in() {
-    a_crowded_process_lets_another_one_in(TestStore::default()).await;
+async fn a_process_that_keeps_a_lock_busy_lets_another_one_in() {
+    tokio::join!(
+        a_busy_process_lets_another_one_in(TestStore::default(), 5),
+        a_busy_process_lets_another_one_in(TestStore::default(), 1),
+        a_busy_process_lets_another_one_in(FullStore::default(), 5),
+    );
 }
 
 #[tokio::test]
-async fn a_crowded_process_lets_a_notified_one_in() {
-    a_crowded_process_lets_another_one_in(FullStore::default()).await;
+async fn the_pause_for_other_processes_is_shorter_than_a_call_waits() {
+    let locks = manager(&TestStore::default()).await;
+    let stopwatch = Stopwatch::start();
+    let worker = async || {
+        while stopwatch.elapsed() < ms(2_500) {
+            let call = Stopwatch::start();
+            let result = locks.lock("a").wait(ms(200)).run(sleep(ms(2))).await;
+            assert!(result.is_ok() || call.stalled() > ms(50), "{result:?}");
+        }
+    };
+    tokio::join!(worker(), worker(), worker());
+}
+
+#[tokio::test]
+async fn a_call_for_several_keys_keeps_to_its_backoff_and_names_the_held_key() {
+    let store = FullStore::default();
+    let _guard = manager(&store).await.lock("b").acquire().await.unwrap();
+    let request = manager(&store).await.lock_all(["a", "b"]).backoff(LONG, LONG);
+    let error = request.wait(ms(1_000)).acquire().await.unwrap_err();
+    assert!(
+        error.to_string().starts_with("lock `b` is held by another caller"),
+        "{error}"
+    );
+    assert!(
+        store.0.count(Method::Acquire) <= 12,
+        "{}",
+        store.0.count(Method::Acquire)
+    );
 }

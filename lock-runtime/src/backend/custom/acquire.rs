@@ -9,18 +9,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
 
 use super::Shared;
-use super::client::{limited, no_reply, panicked};
+use super::client::{no_reply, panicked};
 use super::key_state::{KeyState, Refusal};
 use super::release::Release;
 use crate::backend::release_retries::LateRequest;
-use crate::backend::{AcquireRequest, Acquired, AfterRelease, Applied, BackendResult, Claim, Fences, Released};
+use crate::backend::{
+    AcquireRequest, Acquired, AfterRelease, Applied, BackendResult, Claim, Fences, Released, StoredLock, deadline,
+};
 use crate::background::latency::STALL_TIMEOUT;
-use crate::background::runtime::Deadline;
+use crate::background::runtime::{Deadline, Elapsed};
 use crate::fence::Fence;
 use crate::store::Ownership;
+
+const MAX_RECENT_KEYS: usize = 256;
+/// An acquire that takes longer than this, and than twice the last one, stops counting against the
+/// limit of acquires in flight. Keys that hang would otherwise block all others.
+const PERMIT_TIMEOUT: Duration = Duration::from_millis(250);
 
 type Task = JoinHandle<BackendResult<Option<Fence>>>;
 
@@ -31,9 +37,10 @@ pub(super) async fn acquire(
     timeout: Duration,
 ) -> BackendResult<Acquired> {
     let (background, key) = (shared.client.background()?, shared.keys.get(claim.name()));
-    let is_waiter = request.queue.is_some();
-    if is_waiter && !request.is_repeated() && key.turn.lock().is_paused(background.clock.now()) {
-        return Ok(Acquired::Busy(None));
+    let requested = background.clock.now();
+    let pause = key.turn.lock().pause_left(request, requested);
+    if pause.is_some() && !request.is_repeated() {
+        return Ok(Acquired::Busy(Some(StoredLock::unknown(pause))));
     }
     let acquire = Arc::new(Acquire {
         shared: Arc::clone(shared),
@@ -59,19 +66,19 @@ pub(super) async fn acquire(
     guard.task = None;
     let reply = joined.map_err(panicked).and_then(|reply| reply);
     guard.must_release = !matches!(reply, Ok(Some(_))) && acquire.may_hold(&reply);
-    match (reply?, is_waiter) {
-        (Some(fence), _) => {
-            if is_waiter {
-                acquire.key.turn.lock().record_grant_to_waiter(background.clock.now());
-            }
-            Ok(Acquired::granted(Fences::one(fence)))
+    let key = &acquire.key;
+    let Some(fence) = reply? else {
+        if request.queue.is_some() {
+            key.record_refusal_of(claim.value.token);
+            key.refused.notify_one();
         }
-        (None, true) => {
-            acquire.key.refused.notify_one();
-            Ok(Acquired::Busy(None))
-        }
-        (None, false) => Ok(Acquired::Busy(None)),
-    }
+        return Ok(Acquired::Busy(Some(StoredLock::unknown(None))));
+    };
+    key.turn.lock().record_grant(request, requested);
+    let mut recent_keys = shared.recent_keys.lock();
+    recent_keys.truncate(MAX_RECENT_KEYS - 1);
+    recent_keys.push_front(Arc::clone(key));
+    Ok(Acquired::granted(Fences::one(fence)))
 }
 
 /// One acquire, shared by its caller and its task on the store's thread.
@@ -94,7 +101,7 @@ struct Acquire {
 
 impl Acquire {
     async fn run(self: Arc<Self>) -> BackendResult<Option<Fence>> {
-        let mut last_refusal = self.key.last_refusal.lock().await;
+        let last_refusal = self.key.last_refusal.lock().await;
         if let Some(refusal) = &*last_refusal
             && refusal.number > self.arrived_after
             && !self.is_repeated
@@ -105,12 +112,8 @@ impl Acquire {
                 .map_or(Ok(None), |error| Err(error.without_source()));
         }
         let number = self.key.acquires.fetch_add(1, Ordering::AcqRel) + 1;
-        let mut request = pin!(self.request(number));
-        let Ok(reply) = tokio::time::timeout(self.stall_timeout, request.as_mut()).await else {
-            drop(last_refusal);
-            return request.await;
-        };
-        if !matches!(reply, Ok(Some(_))) {
+        let (reply, last_refusal) = holding_for(self.stall_timeout, last_refusal, self.request(number)).await;
+        if let Some(mut last_refusal) = last_refusal.filter(|_| !matches!(reply, Ok(Some(_)))) {
             let error = reply.as_ref().err().map(|error| error.without_source());
             *last_refusal = Some(Refusal { number, error });
         }
@@ -118,29 +121,33 @@ impl Acquire {
     }
 
     async fn request(&self, number: u64) -> BackendResult<Option<Fence>> {
-        let (store, name) = (&self.shared.client.store, &self.key.name);
-        self.shared.finish_releases(&self.key).await?;
-        let _permit = self.shared.acquire_permits.acquire().await;
+        let (client, name) = (&self.shared.client, &self.key.name);
+        self.shared.finish_releases(&self.key, self.stall_timeout).await?;
+        let permit = self.shared.acquire_permits.acquire().await;
+        let permit_timeout = client.background()?.latency.at_least(PERMIT_TIMEOUT);
         if self.is_decided.swap(true, Ordering::AcqRel) {
             return Err(no_reply());
         }
-        let sent = Instant::now();
-        let mut fence = limited(self.timeout, store.try_acquire(name, &self.token, self.ttl)).await?;
-        if let Ok(background) = self.shared.client.background() {
-            background.latency.record(sent.elapsed());
-        }
+        let request = client.call(self.timeout, client.store.try_acquire(name, &self.token, self.ttl));
+        let mut fence = holding_for(permit_timeout, permit, request).await.0?;
         // A repeated `try_acquire` need not set the ttl.
         if self.is_repeated
             && fence.is_some()
-            && limited(self.timeout, store.renew(name, &self.token, self.ttl)).await? != Ownership::Held
+            && client
+                .call(self.timeout, client.store.renew(name, &self.token, self.ttl))
+                .await?
+                != Ownership::Held
         {
             fence = None;
         }
-        match fence {
-            Some(_) => self.key.turn.lock().record_grant(),
-            None => self.key.turn.lock().record_refusal(number),
+        if fence.is_none() {
+            self.key.turn.lock().record_refusal(number);
         }
         Ok(fence)
+    }
+
+    fn begin_release(&self) -> Arc<Release> {
+        Release::begin(&self.shared, Arc::clone(&self.key), Arc::clone(&self.token))
     }
 
     /// Returns true if the token may hold the lock, or still get it, after this reply of the task.
@@ -151,6 +158,16 @@ impl Acquire {
             Err(error) => self.is_repeated || (was_sent && error.applied == Applied::Unknown),
         }
     }
+}
+
+/// Awaits `future`, and drops `guard` if that takes longer than `time`.
+async fn holding_for<G, T>(time: Duration, guard: G, future: impl Future<Output = T>) -> (T, Option<G>) {
+    let mut future = pin!(future);
+    if let Ok(output) = tokio::time::timeout(time, future.as_mut()).await {
+        return (output, Some(guard));
+    }
+    drop(guard);
+    (future.await, None)
 }
 
 /// When dropped, releases in the background whatever the acquire may have locked.
@@ -174,7 +191,7 @@ impl Drop for CleanupGuard<'_> {
                 return;
             }
         }
-        let release = Release::begin(&acquire.shared, Arc::clone(&acquire.key), Arc::clone(&acquire.token));
+        let release = acquire.begin_release();
         let late = match task {
             Some(task) => LateRequest::Before(Box::pin(release_after(task, Arc::clone(acquire), Arc::clone(&release)))),
             None => {
@@ -189,12 +206,30 @@ impl Drop for CleanupGuard<'_> {
 /// Waits for the reply to an acquire whose caller has gone, and releases the lock if it was
 /// granted. After an error, the release is repeated for as long as a late grant is likely.
 async fn release_after(mut task: Task, acquire: Arc<Acquire>, release: Arc<Release>) -> BackendResult<Released> {
-    match acquire.shared.client.reply(&mut task, acquire.stall_timeout).await {
-        Ok(Some(_)) => release.send(AfterRelease::Nothing, acquire.stall_timeout).await,
-        reply if !acquire.may_hold(&reply) => Ok(Released::Missing),
-        _ => {
-            release.record_failure();
-            Err(no_reply())
-        }
+    let shared = &acquire.shared;
+    let deadline = deadline(&shared.client.runtime, acquire.stall_timeout)?;
+    match deadline.limit(&mut task).await {
+        Ok(Ok(Ok(Some(_)))) => return release.send(AfterRelease::Nothing, acquire.stall_timeout).await,
+        Ok(Ok(reply)) if !acquire.may_hold(&reply) => return Ok(Released::Missing),
+        Ok(_) => {}
+        // The reply may be lost, so release now. If it is only slow, release again when it comes.
+        Err(Elapsed) => drop(
+            shared
+                .client
+                .thread
+                .spawn(release_late_grant(task, Arc::clone(&acquire))),
+        ),
+    }
+    release.record_failure();
+    Err(no_reply())
+}
+
+async fn release_late_grant(task: Task, acquire: Arc<Acquire>) {
+    if let Ok(Ok(Some(_))) = task.await {
+        let release = acquire.begin_release();
+        acquire
+            .shared
+            .releases
+            .give_up(acquire.ttl, LateRequest::None, release.sender());
     }
 }

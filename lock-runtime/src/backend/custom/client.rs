@@ -5,7 +5,8 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::{JoinError, JoinHandle};
+use tokio::task::JoinError;
+use tokio::time::Instant;
 
 use super::thread::StoreThread;
 use crate::backend::{
@@ -70,6 +71,11 @@ impl Client {
         self.runtime.get().ok_or_else(runtime_ended)
     }
 
+    /// Awaits a request, for a task that already runs on the store's thread.
+    pub(super) async fn call<T>(&self, timeout: Duration, request: StoreFuture<'_, T>) -> BackendResult<T> {
+        limited(self.runtime.clone(), timeout, request).await
+    }
+
     /// Runs `request` on the store's thread, and waits for its reply for `timeout`. The request
     /// continues if the caller stops waiting.
     pub(super) async fn send<T, F>(
@@ -81,21 +87,9 @@ impl Client {
         T: Send + 'static,
         F: Future<Output = Result<T, StoreError>> + Send + 'static,
     {
-        let sent = self.background()?.clock.now();
-        let mut task = self.thread.spawn(limited(timeout, request(Arc::clone(&self.store))));
-        let reply = self.reply(&mut task, timeout).await?;
-        let background = self.background()?;
-        background.latency.record(background.clock.now().since(sent));
-        Ok(reply)
-    }
-
-    /// Waits for a task on the store's thread. The timeout runs on the manager's thread, so it also
-    /// ends the wait if the store blocks its own. Cancel safe.
-    pub(super) async fn reply<T>(
-        &self,
-        task: &mut JoinHandle<BackendResult<T>>,
-        timeout: Duration,
-    ) -> BackendResult<T> {
+        let request = limited(self.runtime.clone(), timeout, request(Arc::clone(&self.store)));
+        let task = self.thread.spawn(request);
+        // This timeout runs on the manager's thread, so it also fires if the store blocks its own.
         let joined = deadline(&self.runtime, timeout)?.limit(task).await;
         joined.map_err(|_| no_reply())?.map_err(panicked)?
     }
@@ -103,12 +97,18 @@ impl Client {
 
 /// Awaits a store's future on the store's thread. Even after a short `timeout`, the future gets
 /// [`REPLY_TIMEOUT`] to finish, because many clients close their connection if it is dropped.
-pub(super) async fn limited<T>(
+async fn limited<T>(
+    runtime: RuntimeRef,
     timeout: Duration,
     request: impl Future<Output = Result<T, StoreError>>,
 ) -> BackendResult<T> {
+    let sent = Instant::now();
     let reply = tokio::time::timeout(timeout.max(REPLY_TIMEOUT), request).await;
-    reply.map_err(|_| no_reply())?.map_err(failed)
+    let reply = reply.map_err(|_| no_reply())?.map_err(failed)?;
+    if let Some(background) = runtime.get() {
+        background.latency.record(sent.elapsed());
+    }
+    Ok(reply)
 }
 
 pub(super) fn no_reply() -> BackendError {

@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 
 use tokio::sync::{Notify, watch};
+use uuid::Uuid;
 
 use super::turn::Turn;
 use crate::backend::BackendError;
@@ -29,7 +30,7 @@ impl KeyStates {
             releases: Mutex::default(),
             waiters: Arc::default(),
             refused: Notify::new(),
-            is_watched: Mutex::default(),
+            watchers: Mutex::default(),
             turn: Mutex::default(),
         });
         states.insert(Arc::clone(&state.name), Arc::downgrade(&state));
@@ -49,9 +50,16 @@ pub(super) struct KeyState {
     pub(super) waiters: Arc<Notifier>,
     /// Notified when a waiter finds the lock held, which starts a watch for its release.
     pub(super) refused: Notify,
-    /// True while the task in `watch.rs` runs.
-    pub(super) is_watched: Mutex<bool>,
+    pub(super) watchers: Mutex<Watchers>,
     pub(super) turn: Mutex<Turn>,
+}
+
+#[derive(Default)]
+pub(super) struct Watchers {
+    /// The owner token of each claim that has subscribed, and whether it was refused this key.
+    pub(super) claims: HashMap<Uuid, bool>,
+    /// True while the task in `watch.rs` runs.
+    pub(super) has_task: bool,
 }
 
 /// An acquire that was refused or has failed.
@@ -90,6 +98,13 @@ impl KeyState {
         let mut releases = self.releases.lock();
         releases.retain(PendingRelease::is_pending);
         releases.clone()
+    }
+
+    /// Starts waking the subscription of the claim with this owner token, if it has one.
+    pub(super) fn record_refusal_of(&self, token: Uuid) {
+        if let Some(was_refused) = self.watchers.lock().claims.get_mut(&token) {
+            *was_refused = true;
+        }
     }
 
     pub(super) fn confirm_release(&self, token: &str) {

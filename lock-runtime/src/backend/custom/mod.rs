@@ -12,6 +12,7 @@ mod thread;
 mod turn;
 mod watch;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,9 +21,10 @@ use tokio::sync::Semaphore;
 
 pub(crate) use self::client::DynStore;
 use self::client::{Client, failed};
-use self::key_state::KeyStates;
+use self::key_state::{KeyState, KeyStates};
 use self::release::Release;
 use self::thread::StoreThread;
+use super::notifier::Notifier;
 use super::release_retries::ReleaseRetries;
 use super::settings::BackendSettings;
 use super::{
@@ -48,6 +50,8 @@ struct Shared {
     client: Client,
     releases: ReleaseRetries,
     keys: KeyStates,
+    /// The keys of the last grants. This keeps their `Turn` alive between two calls.
+    recent_keys: Mutex<VecDeque<Arc<KeyState>>>,
     acquire_permits: Semaphore,
     /// The earliest time of the next warning about a failed watch.
     next_warning: Mutex<Option<BootInstant>>,
@@ -79,6 +83,7 @@ impl CustomBackend {
             releases: ReleaseRetries::new(runtime.clone()),
             client: Client { store, thread, runtime },
             keys: KeyStates::default(),
+            recent_keys: Mutex::default(),
             acquire_permits: Semaphore::new(MAX_ACQUIRES_IN_FLIGHT),
             next_warning: Mutex::default(),
         })))
@@ -138,10 +143,9 @@ impl Backend for CustomBackend {
 
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
         match to {
-            SubscribeTo::Grant(claim) if claim.keys.are_several() => {
-                AnyOf::each_lock(claim, |part| self.subscribe_to(part.name()))
-            }
-            _ => self.subscribe_to(to.name()),
+            SubscribeTo::Grant(claim) => AnyOf::each_lock(claim, |part| self.subscribe_claim(part)),
+            // Only job workers subscribe to anything else, and a store has no jobs.
+            _ => Box::new(Arc::<Notifier>::default().subscribe()),
         }
     }
 }

@@ -7,11 +7,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::Shared;
-use super::client::limited;
 use super::key_state::{KeyState, ReleaseState};
 use crate::backend::release_retries::SendRelease;
-use crate::backend::{AfterRelease, BackendErrorKind, BackendResult, REPLY_TIMEOUT, Released};
-use crate::store::Ownership;
+use crate::backend::{AfterRelease, BackendResult, REPLY_TIMEOUT, Released};
+use crate::store::{Ownership, StoreError};
 
 /// The release of one owner token. Until it is confirmed or dropped, this manager's next acquire
 /// for the key waits for it. That acquire would otherwise report a conflict with a call that has
@@ -40,30 +39,43 @@ impl Release {
         }
     }
 
-    pub(super) async fn send(&self, after: AfterRelease, timeout: Duration) -> BackendResult<Released> {
-        let (name, token) = (Arc::clone(&self.key.name), Arc::clone(&self.token));
+    pub(super) async fn send(self: &Arc<Self>, after: AfterRelease, timeout: Duration) -> BackendResult<Released> {
         if after != AfterRelease::Nothing {
             // The lock is meant to stay held, so the next acquire must not release it.
             self.state.send_replace(ReleaseState::Confirmed);
         }
-        let reply = self.shared.client.send(timeout, async move |store| match after {
-            AfterRelease::Nothing => store.release(&name, &token).await,
-            AfterRelease::TakenFor(time) => store.renew(&name, &token, time).await,
+        let release = Arc::clone(self);
+        let reply = self.shared.client.send(timeout, async move |store| {
+            let (name, token) = (&release.key.name, &release.token);
+            match after {
+                AfterRelease::Nothing => release.record(store.release(name, token).await),
+                AfterRelease::TakenFor(time) => store.renew(name, token, time).await,
+            }
         });
-        let reply = reply.await;
-        if after == AfterRelease::Nothing && matches!(reply, Ok(Ownership::Held)) {
-            self.wake_waiters();
-        }
-        match &reply {
-            Err(error) if error.kind == BackendErrorKind::Transient => self.record_failure(),
-            // After a permanent error, let the next acquire find out whether it is affected too.
-            Ok(_) | Err(_) => drop(self.state.send_replace(ReleaseState::Confirmed)),
-        }
-        reply.map(|ownership| match ownership {
+        Ok(match reply.await.inspect_err(|_| self.record_failure())? {
             Ownership::Held => Released::Done,
             Ownership::Missing => Released::Missing,
             Ownership::Taken => Released::Taken,
         })
+    }
+
+    /// Tells other calls about the reply. This runs on the store's thread, because nobody may be
+    /// polling the caller.
+    fn record(&self, reply: Result<Ownership, StoreError>) -> Result<Ownership, StoreError> {
+        if let (Ok(Ownership::Held), Ok(background)) = (&reply, self.shared.client.background()) {
+            let (acquires, now) = (self.key.acquires.load(Ordering::Acquire), background.clock.now());
+            self.key
+                .turn
+                .lock()
+                .record_release(acquires, background.latency.get(), now);
+            self.key.waiters.notify();
+        }
+        match &reply {
+            Err(error) if !error.is_permanent() => self.record_failure(),
+            // After a permanent error, let the next acquire find out whether it is affected too.
+            Ok(_) | Err(_) => drop(self.state.send_replace(ReleaseState::Confirmed)),
+        }
+        reply
     }
 
     pub(super) fn record_failure(&self) {
@@ -71,22 +83,6 @@ impl Release {
             if *state == ReleaseState::InFlight {
                 *state = ReleaseState::Failed;
             }
-        });
-    }
-
-    fn wake_waiters(&self) {
-        let Ok(background) = self.shared.client.background() else {
-            return;
-        };
-        let (clock, acquires) = (background.clock, self.key.acquires.load(Ordering::Acquire));
-        let latency = background.latency.get();
-        let Some(pause_ends) = self.key.turn.lock().record_release(acquires, latency, clock.now()) else {
-            return self.key.waiters.notify();
-        };
-        let key = Arc::clone(&self.key);
-        background.spawn(async move {
-            clock.sleep_until(pause_ends).await;
-            key.waiters.notify();
         });
     }
 }
@@ -97,11 +93,17 @@ impl Shared {
     ///
     /// A release that has failed is sent again here, so that calls succeed as soon as the store has
     /// recovered. While it fails, no new token is sent, which would need a release of its own.
-    pub(super) async fn finish_releases(&self, key: &KeyState) -> BackendResult<()> {
+    pub(super) async fn finish_releases(&self, key: &KeyState, stall_timeout: Duration) -> BackendResult<()> {
         for mut release in key.pending_releases() {
-            let state = release.state.wait_for(|state| *state != ReleaseState::InFlight).await;
-            if state.is_ok_and(|state| *state == ReleaseState::Failed) {
-                limited(REPLY_TIMEOUT, self.client.store.release(&key.name, &release.token)).await?;
+            let ended = release.state.wait_for(|state| *state != ReleaseState::InFlight);
+            let has_failed = match tokio::time::timeout(stall_timeout * 2, ended).await {
+                Ok(state) => state.is_ok_and(|state| *state == ReleaseState::Failed),
+                Err(_) => true,
+            };
+            if has_failed {
+                self.client
+                    .call(REPLY_TIMEOUT, self.client.store.release(&key.name, &release.token))
+                    .await?;
                 key.confirm_release(&release.token);
             }
         }

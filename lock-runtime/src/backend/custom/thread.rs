@@ -9,6 +9,7 @@ use std::io;
 
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+use tokio_util::task::TaskTracker;
 
 use crate::background::runtime::boxed;
 use crate::background::thread::BackgroundThread;
@@ -20,6 +21,7 @@ static IDLE: Mutex<Vec<(Handle, BackgroundThread)>> = Mutex::new(Vec::new());
 
 pub(super) struct StoreThread {
     handle: Handle,
+    requests: TaskTracker,
     /// `None` only during the drop.
     thread: Option<BackgroundThread>,
 }
@@ -28,22 +30,30 @@ impl StoreThread {
     pub(super) fn new() -> io::Result<Self> {
         let idle = IDLE.lock().pop();
         let (handle, thread) = idle.map_or_else(|| BackgroundThread::start("lock-store"), Ok)?;
-        let thread = Some(thread);
-        Ok(Self { handle, thread })
+        Ok(Self {
+            handle,
+            requests: TaskTracker::new(),
+            thread: Some(thread),
+        })
     }
 
     pub(super) fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        self.handle.spawn(boxed(future))
+        self.handle.spawn(boxed(self.requests.track_future(future)))
     }
 }
 
 impl Drop for StoreThread {
     fn drop(&mut self) {
         let idle = self.thread.take().map(|thread| (self.handle.clone(), thread));
-        // The thread adds itself to the list, so no other manager gets one that is still blocked.
-        self.spawn(async move { IDLE.lock().extend(idle) });
+        let requests = self.requests.clone();
+        requests.close();
+        // The thread adds itself to the list, so no other manager gets one that this store blocks.
+        self.handle.spawn(boxed(async move {
+            requests.wait().await;
+            IDLE.lock().extend(idle);
+        }));
     }
 }

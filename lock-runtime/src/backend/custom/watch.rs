@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio_util::task::AbortOnDropHandle;
+use uuid::Uuid;
 
 use super::client::{failed, panicked};
 use super::key_state::KeyState;
 use super::{CustomBackend, Shared};
-use crate::backend::{BackendErrorKind, BackendResult, Subscription};
+use crate::backend::notifier::NotifierSubscription;
+use crate::backend::{BackendErrorKind, BackendResult, BoxFuture, Claim, Notification, Subscription};
 use crate::background::clock::{BootInstant, Clock};
 use crate::telemetry;
 
@@ -26,13 +28,15 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 impl CustomBackend {
-    pub(super) fn subscribe_to(&self, name: &str) -> Box<dyn Subscription> {
-        let key = self.0.keys.get(name);
-        // Subscribe under this mutex, so that the task cannot end between its check and its exit.
-        let mut is_watched = key.is_watched.lock();
-        let subscription = key.waiters.subscribe();
-        if !*is_watched && let Ok(background) = self.0.client.background() {
-            *is_watched = true;
+    /// Subscribes a claim with a single key.
+    pub(super) fn subscribe_claim(&self, claim: &Claim) -> Box<dyn Subscription> {
+        let (key, token) = (self.0.keys.get(claim.name()), claim.value.token);
+        let mut watchers = key.watchers.lock();
+        watchers.claims.insert(token, false);
+        if !watchers.has_task
+            && let Ok(background) = self.0.client.background()
+        {
+            watchers.has_task = true;
             let (shared, key, clock) = (Arc::clone(&self.0), Arc::clone(&key), background.clock);
             background.spawn(async move {
                 tokio::select! {
@@ -41,17 +45,46 @@ impl CustomBackend {
                 }
             });
         }
-        Box::new(subscription)
+        drop(watchers);
+        let releases = key.waiters.subscribe();
+        Box::new(KeySubscription { key, token, releases })
+    }
+}
+
+/// Reports the releases of a key only to a claim that was refused that key. A claim with several
+/// keys would otherwise be woken each time that it gives back the ones it got.
+struct KeySubscription {
+    key: Arc<KeyState>,
+    token: Uuid,
+    releases: NotifierSubscription,
+}
+
+impl Subscription for KeySubscription {
+    fn ready(&mut self) -> BoxFuture<'_, ()> {
+        self.releases.ready()
+    }
+
+    fn notified(&mut self) -> BoxFuture<'_, Notification> {
+        if self.key.watchers.lock().claims.get(&self.token) == Some(&true) {
+            self.releases.notified()
+        } else {
+            Box::pin(pending())
+        }
+    }
+}
+
+impl Drop for KeySubscription {
+    fn drop(&mut self) {
+        self.key.watchers.lock().claims.remove(&self.token);
     }
 }
 
 async fn until_idle(key: &KeyState, clock: Clock) {
     loop {
         clock.sleep_until(clock.now().plus(IDLE_TIMEOUT)).await;
-        let mut is_watched = key.is_watched.lock();
-        // Each subscription holds a reference to the notifier.
-        if Arc::strong_count(&key.waiters) == 1 {
-            *is_watched = false;
+        let mut watchers = key.watchers.lock();
+        if watchers.claims.is_empty() {
+            watchers.has_task = false;
             return;
         }
     }
@@ -63,7 +96,7 @@ impl Shared {
             key.refused.notified().await;
             let started = clock.now();
             let outcome = self.until_released(key).await;
-            key.turn.lock().is_polled = outcome.is_err();
+            key.turn.lock().is_notified = outcome.is_ok();
             let delay = match outcome {
                 Ok(()) => {
                     // Discard refusals from before the release. The next watch would end at once.
