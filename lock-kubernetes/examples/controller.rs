@@ -23,10 +23,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let control = async {
         loop {
-            let Some(lease) = leadership.lease() else {
-                println!("standing by");
-                leadership.changed().await;
-                continue;
+            println!("standing by");
+            let lease = loop {
+                match leadership.lease() {
+                    Some(lease) => break lease,
+                    None => leadership.changed().await,
+                };
             };
             println!("leading with fencing token {}", lease.fence());
             tokio::select! {

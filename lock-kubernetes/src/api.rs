@@ -3,16 +3,18 @@
 //! `kube::Api` is not used, because it drops the `Date` header and the fields that it does not
 //! know.
 
-use futures_util::{Stream, StreamExt};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures_util::{AsyncBufReadExt, Stream, StreamExt};
 use http::header::{CONTENT_TYPE, DATE};
 use http::{Method, Request, StatusCode};
-use kube::core::WatchEvent;
 use kube::core::params::{ListParams, WatchParams};
 use lock_runtime::store::StoreError;
 use serde_json::{Value, json};
 
+use crate::access::{Access, Verb};
 use crate::lease::{Lease, MANAGED_BY, MANAGER, unix_seconds};
-use crate::name::is_label;
+use crate::name::{is_label, lease_name};
 
 const PAGE_SIZE: u32 = 500;
 const MAX_NAMESPACE_LENGTH: usize = 63;
@@ -21,9 +23,10 @@ const MAX_NAMESPACE_LENGTH: usize = 63;
 pub(crate) struct Api {
     client: kube::Client,
     pub(crate) namespace: String,
+    access: Arc<Mutex<Access>>,
 }
 
-/// A result of a read, and the API server's time in Unix seconds.
+/// The result of a request, and the API server's time in Unix seconds.
 pub(crate) struct Dated<T> {
     pub(crate) value: T,
     pub(crate) now: u64,
@@ -35,6 +38,12 @@ pub(crate) struct Page {
     pub(crate) next: Option<String>,
 }
 
+/// A new state of a watched Lease.
+pub(crate) struct Event {
+    pub(crate) lease: Lease,
+    pub(crate) is_deletion: bool,
+}
+
 struct Response {
     status: StatusCode,
     body: Value,
@@ -43,25 +52,41 @@ struct Response {
 
 impl Api {
     pub(crate) fn new(client: kube::Client, namespace: String) -> Self {
-        Self { client, namespace }
+        Self {
+            client,
+            namespace,
+            access: Arc::default(),
+        }
+    }
+
+    pub(crate) fn access(&self) -> MutexGuard<'_, Access> {
+        self.access.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) async fn get(&self, name: &str) -> Result<Dated<Option<Lease>>, StoreError> {
-        let response = self.send(self.request(Method::GET, name, None)?).await?;
-        if response.is_missing_lease() {
-            return response.dated(|_| Ok(None));
-        }
-        self.check(response)?.dated(|body| parse(body).map(Some))
+        let response = self.send(Verb::Get, self.request(Method::GET, name, None)?).await?;
+        let is_missing = response.is_missing_lease();
+        response.dated(|body| (!is_missing).then(|| parse(body)).transpose())
     }
 
     /// Creates or updates a Lease. Returns `None` if it has changed since it was read.
-    pub(crate) async fn put(&self, lease: &Lease) -> Result<Option<Lease>, StoreError> {
+    pub(crate) async fn put(&self, lease: &Lease) -> Result<Option<Dated<Lease>>, StoreError> {
         let path = format!("{}?fieldManager={MANAGER}", lease.metadata("name"));
-        let response = self.send(self.request(Method::PUT, &path, Some(lease.json()))?).await?;
-        if response.is_outdated() {
-            return Ok(None);
+        let response = self
+            .send(Verb::Update, self.request(Method::PUT, &path, Some(lease.json()))?)
+            .await?;
+        (!response.is_outdated()).then(|| response.dated(parse)).transpose()
+    }
+
+    /// Fails if this client may not update the Lease. Sends a dry run unless an update has worked.
+    pub(crate) async fn check_update(&self, lease: &Lease) -> Result<(), StoreError> {
+        if self.access().is_allowed(Verb::Update) {
+            return Ok(());
         }
-        parse(self.check(response)?.body).map(Some)
+        let path = format!("{}?dryRun=All", lease.metadata("name"));
+        self.send(Verb::Update, self.request(Method::PUT, &path, Some(lease.json()))?)
+            .await
+            .map(drop)
     }
 
     /// Deletes a Lease, unless it has changed since it was read.
@@ -69,11 +94,7 @@ impl Api {
         let (uid, version) = (lease.metadata("uid"), lease.metadata("resourceVersion"));
         let options = json!({ "preconditions": { "uid": uid, "resourceVersion": version } });
         let request = self.request(Method::DELETE, lease.metadata("name"), Some(&options))?;
-        let response = self.send(request).await?;
-        if response.is_outdated() {
-            return Ok(());
-        }
-        self.check(response).map(drop)
+        self.send(Verb::Delete, request).await.map(drop)
     }
 
     /// Lists the Leases that this crate has created.
@@ -83,8 +104,8 @@ impl Api {
             .limit(PAGE_SIZE);
         parameters.continue_token = page;
         let request = kube::core::Request::new(self.path()?).list(&parameters);
-        let response = self.send(request.map_err(StoreError::permanent)?).await?;
-        self.check(response)?.dated(|body| {
+        let response = self.send(Verb::List, request.map_err(StoreError::permanent)?).await?;
+        response.dated(|body| {
             let items = body["items"].as_array().into_iter().flatten();
             let next = body["metadata"]["continue"].as_str().filter(|next| !next.is_empty());
             Ok(Page {
@@ -94,28 +115,36 @@ impl Api {
         })
     }
 
-    /// Watches one Lease. The stream yields its current state if it exists, and then each new one.
-    /// `None` means that it was deleted.
-    pub(crate) async fn watch(
-        &self,
-        name: &str,
-    ) -> Result<impl Stream<Item = Result<Option<Lease>, StoreError>>, StoreError> {
+    /// Watches one Lease. The stream begins with the state in the server's cache, which may be old.
+    pub(crate) async fn watch(&self, name: &str) -> Result<impl Stream<Item = Result<Event, StoreError>>, StoreError> {
         let parameters = WatchParams::default()
             .fields(&format!("metadata.name={name}"))
             .disable_bookmarks();
-        // Without a `resourceVersion`, because the Lease's own may be too old for a watch.
-        let request = kube::core::Request::new(self.path()?).watch(&parameters, "");
-        let events = self
+        // The Lease's own `resourceVersion` may be too old for a watch, and without any the server
+        // may time out while it waits for its cache.
+        let request = kube::core::Request::new(self.path()?).watch(&parameters, "0");
+        // Not `request_events`, which in kube 4 ignores the status code.
+        let body = self
             .client
-            .request_events::<Value>(request.map_err(StoreError::permanent)?);
-        let events = events.await.map_err(unreachable_server)?;
-        Ok(StreamExt::map(events, |event| match event {
-            Ok(WatchEvent::Added(lease) | WatchEvent::Modified(lease)) => parse(lease).map(Some),
-            Ok(WatchEvent::Deleted(_) | WatchEvent::Bookmark(_)) => Ok(None),
-            Ok(WatchEvent::Error(status)) | Err(kube::Error::Api(status)) => {
-                Err(self.error(status.code, &json!(*status)))
+            .request_stream(request.map_err(StoreError::permanent)?)
+            .await;
+        let body = body.map_err(|error| match error {
+            kube::Error::Api(status) => self.error(Verb::Watch, status.code, &json!(*status)),
+            error => self.unreachable(&error),
+        })?;
+        self.access().record_allowed(Verb::Watch);
+        Ok(body.lines().map(|line| {
+            let line = line.map_err(|error| self.unreachable(&error))?;
+            let mut event: Value = serde_json::from_str(&line).map_err(StoreError::new)?;
+            let object = event.get_mut("object").map(Value::take).unwrap_or_default();
+            if event["type"] == "ERROR" {
+                let code = object["code"].as_u64().and_then(|code| code.try_into().ok());
+                return Err(self.error(Verb::Watch, code.unwrap_or_default(), &object));
             }
-            Err(error) => Err(unreachable_server(error)),
+            Ok(Event {
+                lease: parse(object)?,
+                is_deletion: event["type"] == "DELETED",
+            })
         }))
     }
 
@@ -140,29 +169,37 @@ impl Api {
             .map_err(StoreError::permanent)
     }
 
-    async fn send(&self, request: Request<Vec<u8>>) -> Result<Response, StoreError> {
+    /// Returns the response if it is a success, or only says that the Lease has changed or is gone.
+    async fn send(&self, verb: Verb, request: Request<Vec<u8>>) -> Result<Response, StoreError> {
         let response = self.client.send(request.map(Into::into)).await;
-        let (head, body) = response.map_err(unreachable_server)?.into_parts();
-        let body = body.collect_bytes().await.map_err(unreachable_server)?;
+        let (head, body) = response.map_err(|error| self.unreachable(&error))?.into_parts();
+        let body = body.collect_bytes().await.map_err(|error| self.unreachable(&error))?;
         let date = head.headers.get(DATE).and_then(|date| date.to_str().ok());
-        Ok(Response {
+        let response = Response {
             status: head.status,
             // A proxy's error page is not JSON. Its status code says enough.
             body: serde_json::from_slice(&body).unwrap_or_default(),
             date: date.and_then(|date| unix_seconds(httpdate::parse_http_date(date).ok()?)),
-        })
+        };
+        if !response.status.is_success() && !response.is_outdated() {
+            return Err(self.error(verb, response.status.as_u16(), &response.body));
+        }
+        self.access().record_allowed(verb);
+        Ok(response)
     }
 
-    fn check(&self, response: Response) -> Result<Response, StoreError> {
-        if response.status.is_success() {
-            Ok(response)
-        } else {
-            Err(self.error(response.status.as_u16(), &response.body))
-        }
+    fn unreachable(&self, error: &(dyn std::error::Error + 'static)) -> StoreError {
+        self.access().record_outage();
+        let cause = std::iter::successors(Some(error), |error| error.source())
+            .last()
+            .unwrap_or(error);
+        StoreError::new(format!(
+            "a request to the Kubernetes API server failed: {cause}; if this persists, check the client's configuration and the network policies"
+        ))
     }
 
     /// Explains a `Status` of the API server.
-    fn error(&self, code: u16, status: &Value) -> StoreError {
+    fn error(&self, verb: Verb, code: u16, status: &Value) -> StoreError {
         let namespace = &self.namespace;
         let message = status["message"].as_str().unwrap_or("no message");
         let mut causes = status["details"]["causes"].as_array().into_iter().flatten();
@@ -173,18 +210,38 @@ impl Api {
         let advice = match (code, denied_user) {
             (401, _) => "check the client's token or certificate".to_owned(),
             (403, _) if is_terminating => "use a namespace that is not being deleted".to_owned(),
-            (403, Some((user, _))) => format!(
-                "if the namespace exists, grant the permission: `kubectl -n {namespace} create role {MANAGER} --resource=leases --verb=get,create,update,watch,list,delete && kubectl -n {namespace} create rolebinding {MANAGER} --role={MANAGER} --user={user}`"
-            ),
+            (403, Some((user, _))) => self.how_to_grant(verb, user),
             (404, _) if status["details"]["kind"] == "namespaces" => {
                 format!("create it: `kubectl create namespace {namespace}`")
             }
             (400 | 403 | 422, _) => "check the namespace's quotas and admission policies".to_owned(),
-            _ => return StoreError::new(format!("the Kubernetes API server answered {code}: {message}")),
+            _ => {
+                if code >= 500 {
+                    self.access().record_outage();
+                }
+                return StoreError::new(format!("the Kubernetes API server answered {code}: {message}"));
+            }
         };
-        StoreError::permanent(format!(
-            "the Kubernetes API server refused the request: {message}; {advice}"
-        ))
+        let reason = format!("the Kubernetes API server refused the request: {message}; {advice}");
+        if (code == 401 || denied_user.is_some()) && self.access().record_denied(verb) {
+            StoreError::new(reason)
+        } else {
+            StoreError::permanent(reason)
+        }
+    }
+
+    fn how_to_grant(&self, verb: Verb, user: &str) -> String {
+        let (purpose, verbs) = match verb {
+            Verb::Get | Verb::Update | Verb::Watch => ("locks", "get,create,update,watch"),
+            Verb::List | Verb::Delete => ("lock-cleanup", "list,delete"),
+        };
+        // Each user gets objects of its own, so that the command also works for a second one.
+        let account = user.strip_prefix(&format!("system:serviceaccount:{}:", self.namespace));
+        let name = format!("{}-{purpose}", lease_name(account.unwrap_or(user)));
+        let kubectl = format!("kubectl -n {}", self.namespace);
+        format!(
+            "check the namespace's name, and add the verb and the Lease to your Role, or run `{kubectl} create role {name} --resource=leases --verb={verbs} && {kubectl} create rolebinding {name} --role={name} --user={user}`"
+        )
     }
 }
 
@@ -215,10 +272,4 @@ fn parse(object: Value) -> Result<Lease, StoreError> {
     Lease::from_json(object).ok_or_else(|| {
         StoreError::new("the response is not a Lease; check that the client's URL leads to a Kubernetes API server")
     })
-}
-
-fn unreachable_server(error: kube::Error) -> StoreError {
-    let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-    let cause = causes.last().map(ToString::to_string).unwrap_or_default();
-    StoreError::new(format!("a request to the Kubernetes API server failed: {cause}"))
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use futures_util::stream::{self, StreamExt, TryStreamExt};
+use futures_util::stream::{self, StreamExt};
 use lock_runtime::store::StoreError;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -18,7 +18,8 @@ use crate::api::{Api, Dated};
 const MIN_INTERVAL: Duration = Duration::from_secs(3);
 const MAX_INTERVAL: Duration = Duration::from_secs(60);
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(120);
-const CONCURRENT_DELETES: usize = 8;
+/// High enough to delete Leases as fast as one manager can create them.
+const CONCURRENT_DELETES: usize = 64;
 /// A leader needs no permission to delete its one Lease. So a sweep that is refused is only
 /// reported, and repeated, after this many Leases have been created.
 const TOLERATED_LEASES: u32 = 10;
@@ -73,24 +74,29 @@ pub(crate) async fn run(api: Api, activity: Arc<Activity>) {
     }
 }
 
-/// Returns the time until the first of the remaining Leases may be deleted.
+/// Returns the time until the first of the remaining Leases may be deleted. Fails if the list or
+/// every deletion fails.
 async fn sweep(api: &Api) -> Result<Duration, StoreError> {
-    let (mut page_token, mut interval) = (None, MAX_INTERVAL);
+    let (mut page_token, mut interval, mut failure) = (None, MAX_INTERVAL, None);
+    let mut has_deleted = false;
     loop {
         let Dated { value: page, now } = api.list_own(page_token).await?;
         let mut unused = Vec::new();
         for lease in page.leases {
-            match lease.deletable_at() {
+            match lease.deletable_at(now) {
                 Some(time) if time <= now => unused.push(lease),
                 Some(time) => interval = interval.min(Duration::from_secs(time - now)),
                 None => {}
             }
         }
         let deletes = stream::iter(unused).map(|lease| async move { api.delete(&lease).await });
-        deletes.buffer_unordered(CONCURRENT_DELETES).try_collect::<()>().await?;
+        let results: Vec<_> = deletes.buffer_unordered(CONCURRENT_DELETES).collect().await;
+        // A policy may protect single Leases, which must not stop the cleanup of the others.
+        has_deleted |= results.iter().any(Result::is_ok);
+        failure = failure.or(results.into_iter().find_map(Result::err));
         page_token = page.next;
         if page_token.is_none() {
-            return Ok(interval);
+            return failure.filter(|_| !has_deleted).map_or(Ok(interval), Err);
         }
     }
 }

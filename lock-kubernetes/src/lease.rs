@@ -1,7 +1,7 @@
 //! A Lease: who holds it, when it expires, and its fencing token.
 //!
 //! All times here are whole Unix seconds on the API server's clock. `renewTime` comes from the
-//! holder's clock, so it is written for other clients and never read.
+//! holder's clock, so it is written for other clients and never compared with a clock.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -21,6 +21,9 @@ pub(crate) const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 const TOKEN: &str = "distributed-lock/token";
 /// Our holder's `leaseDurationSeconds`, which such a mistake also overwrites.
 const DURATION: &str = "distributed-lock/duration";
+/// A copy of our holder's `renewTime`. It changes with every renewal, so the entry of
+/// `managedFields` that owns it has the time of that renewal, whatever others do to `spec`.
+const RENEWED: &str = "distributed-lock/renewed";
 /// The time of the last acquire, or of an earlier one if that is later.
 const EPOCH: &str = "distributed-lock/epoch";
 /// A hash of the Lease's state, and a time when it had that state. Used without `managedFields`.
@@ -128,32 +131,27 @@ impl Lease {
     }
 
     /// Returns when both our holder and a foreign one, if any, have expired.
-    pub(crate) fn expiry(&self) -> Expiry {
-        let owns_token = |fields: &Value| fields["f:metadata"]["f:annotations"][format!("f:{TOKEN}")].is_object();
-        let owns_renew_time = |fields: &Value| fields["f:spec"]["f:renewTime"].is_object();
-        let spec_changed = self
-            .changed_at(owns_renew_time)
-            .and(self.changed_at(|fields| fields["f:spec"].is_object()));
-        let duration = self.0["spec"]["leaseDurationSeconds"]
-            .as_u64()
-            .unwrap_or(DEFAULT_DURATION);
-
-        let ours = self.annotation(TOKEN).map(|token| {
-            let changed = self.changed_at(owns_token);
-            let changed = match self.ownership(token) {
-                Ownership::Held => changed.zip(spec_changed).map(|(token, spec)| token.max(spec)),
-                Ownership::Missing | Ownership::Taken => changed,
-            };
-            (changed, self.number(DURATION).unwrap_or(duration))
+    pub(crate) fn expiry(&self, now: u64) -> Expiry {
+        let duration = self.0["spec"]["leaseDurationSeconds"].as_u64();
+        let duration = duration.unwrap_or(DEFAULT_DURATION);
+        let ours = self.annotation(TOKEN).map(|_| {
+            let field = format!("f:{RENEWED}");
+            let renewed = self.changed_at(|fields| fields["f:metadata"]["f:annotations"][&field].is_object());
+            (renewed, self.number(DURATION).unwrap_or(duration))
         });
-        let foreign = self
-            .foreign_holder()
-            .map(|_| (spec_changed, duration.saturating_add(MAX_SKEW + FOREIGN_MARGIN)));
+        let foreign = self.foreign_holder().map(|_| {
+            let renewed = self.changed_at(|fields| fields["f:spec"]["f:renewTime"].is_object());
+            let changed = renewed.and(self.changed_at(|fields| fields["f:spec"].is_object()));
+            (changed, duration.saturating_add(MAX_SKEW + FOREIGN_MARGIN))
+        });
 
+        // A time in the future would keep the Lease held for that much longer. It appears if the
+        // server's clock was set back.
+        let is_past = |time: &u64| *time <= now.saturating_add(MAX_SKEW);
         let holders = || [ours, foreign].into_iter().flatten();
         let mut latest = 0;
         for (changed, duration) in holders() {
-            let Some(changed) = changed.or_else(|| self.observed_at()) else {
+            let Some(changed) = changed.filter(is_past).or_else(|| self.observed_at().filter(is_past)) else {
                 let longest = holders().map(|(_, duration)| duration).max().unwrap_or_default();
                 return Expiry::After(longest);
             };
@@ -163,7 +161,7 @@ impl Lease {
     }
 
     pub(crate) fn is_free_at(&self, now: u64) -> bool {
-        matches!(self.expiry(), Expiry::At(expiry) if now >= expiry)
+        matches!(self.expiry(now), Expiry::At(expiry) if now >= expiry)
     }
 
     /// Returns the time of the last write by a field manager whose fields satisfy `owns`. The API
@@ -204,7 +202,8 @@ impl Lease {
 
     pub(crate) fn acquire(&mut self, token: &str, ttl: Duration, now: u64) {
         let transitions = self.0["spec"]["leaseTransitions"].as_i64();
-        let transitions = transitions.map_or(0, |count| count.saturating_add(1).min(i32::MAX.into()));
+        let change = i64::from(self.ownership(token) != Ownership::Held);
+        let transitions = transitions.map_or(0, |count| count.saturating_add(change).min(i32::MAX.into()));
         self.annotate(EPOCH, self.epoch().max(now));
         self.annotate(TOKEN, token);
         self.renew(ttl);
@@ -222,7 +221,8 @@ impl Lease {
         self.annotate(DURATION, seconds);
         self.remove_annotations(&[OBSERVED]);
         self.0["spec"]["leaseDurationSeconds"] = seconds.into();
-        self.set_renew_time();
+        let time = self.set_renew_time();
+        self.annotate(RENEWED, time);
     }
 
     /// Removes what `token` has in this Lease. Returns false if it has nothing.
@@ -238,20 +238,30 @@ impl Lease {
             self.set_renew_time();
         }
         if has_token {
-            self.remove_annotations(&[TOKEN, DURATION, OBSERVED]);
+            self.remove_annotations(&[TOKEN, DURATION, RENEWED, OBSERVED]);
         }
         is_holder || has_token
     }
 
     /// Always writes a new value, because the API server ignores an update that changes nothing.
-    fn set_renew_time(&mut self) {
-        let format = |time: SystemTime| Value::from(humantime::format_rfc3339_micros(time.max(UNIX_EPOCH)).to_string());
-        let (now, renew_time) = (SystemTime::now(), &mut self.0["spec"]["renewTime"]);
-        let is_new = *renew_time != format(now);
-        *renew_time = format(if is_new { now } else { now + Duration::from_micros(1) });
+    fn set_renew_time(&mut self) -> String {
+        let format = |time| humantime::format_rfc3339_micros(time).to_string();
+        let now = SystemTime::now().max(UNIX_EPOCH);
+        let is_new = self.renew_time() != Some(&format(now));
+        let time = format(if is_new { now } else { now + Duration::from_micros(1) });
+        self.0["spec"]["renewTime"] = time.as_str().into();
+        time
     }
 
-    fn epoch(&self) -> u64 {
+    pub(crate) fn renew_time(&self) -> Option<&str> {
+        self.0["spec"]["renewTime"].as_str()
+    }
+
+    pub(crate) fn version(&self) -> Option<u64> {
+        self.metadata("resourceVersion").parse().ok()
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
         let created = parse_time(self.metadata("creationTimestamp"));
         self.number(EPOCH).max(created).unwrap_or_default()
     }
@@ -261,14 +271,14 @@ impl Lease {
     /// `resourceVersion` increases with every write, also across a deletion, but repeats after etcd
     /// is restored from a backup. The epoch covers that case.
     pub(crate) fn fence(&self) -> Option<Fence> {
-        let version = self.metadata("resourceVersion").parse().ok()?;
+        let version = self.version()?;
         Some(Fence::new(self.epoch().checked_mul(1_000_000)?.checked_add(version)?))
     }
 
     /// Returns the time from which this Lease may be deleted, if it is known. The epoch of its
     /// successor must not be smaller, even if an API server with a slow clock creates it.
-    pub(crate) fn deletable_at(&self) -> Option<u64> {
-        match self.expiry() {
+    pub(crate) fn deletable_at(&self, now: u64) -> Option<u64> {
+        match self.expiry(now) {
             Expiry::At(expiry) => Some(expiry.max(self.epoch().saturating_add(PRECISION + MAX_SKEW))),
             Expiry::After(_) => None,
         }

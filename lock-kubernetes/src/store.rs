@@ -11,7 +11,7 @@ use lock_runtime::Fence;
 use lock_runtime::store::{LockRecord, LockStore, Ownership, StoreError};
 use tokio::task::JoinHandle;
 
-use crate::api::{Api, Dated};
+use crate::api::{Api, Dated, Event};
 use crate::cleanup::{self, Activity};
 use crate::lease::{Expiry, Lease};
 use crate::name::lease_name;
@@ -40,6 +40,7 @@ struct State {
     cleanup: Option<JoinHandle<()>>,
 }
 
+#[derive(Clone)]
 struct HeldLease {
     lease: Lease,
     written: Instant,
@@ -50,7 +51,7 @@ impl LeaseStore {
     /// Creates a store for the Leases in the Kubernetes namespace `namespace`, such as
     /// `client.default_namespace()`.
     ///
-    /// Sends no request. If the namespace is invalid or missing, or a permission is, each call
+    /// Sends no request. If the namespace is invalid or missing, or a permission is, each acquire
     /// fails with [`LockError::Unavailable`](lock_runtime::LockError::Unavailable), which says how
     /// to fix it.
     pub fn new(client: kube::Client, namespace: impl Into<String>) -> Self {
@@ -65,7 +66,8 @@ impl LeaseStore {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn start_cleanup(&self) {
+    /// Starts the cleanup task if it is not running, and forgets Leases that have expired.
+    fn clean_up(&self) {
         let mut state = self.state();
         // The task has finished if the runtime that it was spawned on was shut down.
         if state.cleanup.as_ref().is_none_or(JoinHandle::is_finished) {
@@ -89,9 +91,13 @@ impl LeaseStore {
         token: &str,
         change: impl Fn(&mut Lease) -> bool,
     ) -> Result<(Ownership, Option<Lease>), StoreError> {
-        let cached = self.state().held.get(name).map(|held| held.lease.clone());
-        let mut cached = cached.filter(|lease| lease.ownership(token) == Ownership::Held);
-        let uid = cached.as_ref().map(|lease| lease.metadata("uid").to_owned());
+        let held = self.state().held.get(name).cloned();
+        let held = held.filter(|held| held.lease.ownership(token) == Ownership::Held);
+        let uid = held.as_ref().map(|held| held.lease.metadata("uid").to_owned());
+        // After an outage, etcd may have been restored from a backup. The same `resourceVersion`
+        // could then belong to another holder's write.
+        let held = held.filter(|held| !self.0.api.access().had_outage_since(held.written));
+        let (mut cached, mut sent) = (held.map(|held| held.lease), None);
         for _ in 0..MAX_ATTEMPTS {
             let current = match cached.take() {
                 Some(lease) => Some(lease),
@@ -100,6 +106,10 @@ impl LeaseStore {
             let Some(mut lease) = current else {
                 return Ok((Ownership::Missing, None));
             };
+            // kube repeats a request after a 504. The conflict may then be with our own write.
+            if sent.is_some() && sent.as_deref() == lease.renew_time() {
+                return Ok((Ownership::Held, Some(lease)));
+            }
             let ownership = lease.ownership(token);
             // The Lease was deleted and restored from a copy. Someone may have held it in between.
             if ownership == Ownership::Held && uid.as_ref().is_some_and(|uid| uid != lease.metadata("uid")) {
@@ -109,8 +119,12 @@ impl LeaseStore {
                 return Ok((ownership, None));
             }
             if let Some(written) = self.0.api.put(&lease).await? {
-                return Ok((ownership, Some(written)));
+                return Ok((ownership, Some(written.value)));
             }
+            sent = lease
+                .renew_time()
+                .filter(|_| ownership == Ownership::Held)
+                .map(str::to_owned);
         }
         Err(contended())
     }
@@ -118,28 +132,37 @@ impl LeaseStore {
 
 impl LockStore for LeaseStore {
     async fn try_acquire(&self, key: &str, token: &str, ttl: Duration) -> Result<Option<Fence>, StoreError> {
-        self.start_cleanup();
+        self.clean_up();
         let (api, name) = (&self.0.api, lease_name(key));
         for _ in 0..MAX_ATTEMPTS {
             let Dated { value: found, now } = api.get(&name).await?;
             let is_new = found.is_none();
             let mut lease = found.unwrap_or_else(|| Lease::new(&name, key));
             if !lease.is_free_at(now) && lease.ownership(token) != Ownership::Held {
-                if let Expiry::After(_) = lease.expiry() {
+                if let Expiry::After(_) = lease.expiry(now) {
                     lease.observe(now);
                     api.put(&lease).await?;
                 }
+                // Otherwise a standby would learn of a missing permission only at the failover.
+                api.check_update(&lease).await?;
                 return Ok(None);
             }
             lease.acquire(token, ttl, now);
-            let Some(written) = api.put(&lease).await? else {
+            let Some(Dated { value: written, now }) = api.put(&lease).await? else {
                 continue;
             };
             if is_new {
                 self.0.activity.record_creation();
+                // While the request was under way, another Lease of this name may have been created
+                // and deleted, with a later epoch. Acquire again, which updates the epoch.
+                if written.epoch() < now {
+                    continue;
+                }
             }
             let fence = written.fence().ok_or_else(|| {
-                StoreError::new("the `resourceVersion` of the Lease is not a number, so it gives no fencing token")
+                StoreError::new(
+                    "the Lease gives no fencing token, because its `resourceVersion` or its annotation `distributed-lock/epoch` is not a usable number",
+                )
             })?;
             self.remember(name, written, ttl);
             return Ok(Some(fence));
@@ -180,7 +203,7 @@ impl LockStore for LeaseStore {
     async fn inspect(&self, key: &str) -> Result<Option<LockRecord>, StoreError> {
         let Dated { value: found, now } = self.0.api.get(&lease_name(key)).await?;
         Ok(found.filter(|lease| !lease.is_free_at(now)).and_then(|lease| {
-            let seconds = match lease.expiry() {
+            let seconds = match lease.expiry(now) {
                 Expiry::At(expiry) => expiry - now,
                 Expiry::After(seconds) => seconds,
             };
@@ -190,27 +213,19 @@ impl LockStore for LeaseStore {
 
     async fn released(&self, key: &str) -> Result<(), StoreError> {
         let (api, name) = (&self.0.api, lease_name(key));
-        let mut states = pin!(api.watch(&name).await?);
-        let watch = async {
-            while let Some(Some(lease)) = states.try_next().await? {
-                if lease.is_free_at(lease.last_written()) {
-                    break;
-                }
-            }
-            // If the server has ended the watch instead, the waiter checks and starts a new one.
-            Ok(())
+        let mut events = pin!(api.watch(&name).await?);
+        // Read after the watch has begun, which says nothing about a Lease that is already gone.
+        let Dated { value: found, now } = api.get(&name).await?;
+        let Some(held) = found.filter(|lease| !lease.is_free_at(now)) else {
+            return Ok(());
         };
-        // A watch says nothing about a Lease that was deleted before it began.
-        let missing = async {
-            match api.get(&name).await?.value {
-                Some(_) => std::future::pending().await,
-                None => Ok(()),
+        while let Some(Event { lease, is_deletion }) = events.try_next().await? {
+            let is_free = is_deletion || lease.is_free_at(now.max(lease.last_written()));
+            if is_free && lease.version() >= held.version() {
+                return Ok(());
             }
-        };
-        tokio::select! {
-            result = watch => result,
-            result = missing => result,
         }
+        Err(StoreError::new("the Kubernetes API server has ended the watch"))
     }
 }
 

@@ -49,7 +49,8 @@ fn supervise() {
     let faketime = env::var_os("LOCK_TESTS_FAKETIME").expect("run `cargo xtask kubernetes`");
     let mut server = ApiServer::start();
     let proxy = Proxy::with_rtt(server.port(), Duration::from_millis(40));
-    let configs = [server.port(), proxy.port()].map(|port| server.config(port, "default", None));
+    let token = server.account_for_leases();
+    let configs = [server.port(), proxy.port()].map(|port| server.config(port, "default", Some(&token)));
     let log = tempfile::NamedTempFile::new().unwrap();
     let start = |number: usize| {
         let offset = CLOCK_OFFSETS[number];

@@ -176,6 +176,22 @@ impl ApiServer {
         self.folder.path().join(name)
     }
 
+    /// Creates a service account that may use all Leases in `default`, and returns its token. Unlike
+    /// an administrator, it is subject to RBAC.
+    ///
+    /// # Panics
+    /// If kubectl fails.
+    #[must_use]
+    pub fn account_for_leases(&self) -> String {
+        let run = |command: &str| self.try_kubectl(&command.split(' ').collect::<Vec<_>>(), "");
+        run("create serviceaccount locks").unwrap();
+        run("create role locks --resource=leases --verb=get,create,update,watch,list,delete").unwrap();
+        run("create rolebinding locks --role=locks --serviceaccount=default:locks").unwrap();
+        let is_allowed = || run("auth can-i get leases --as=system:serviceaccount:default:locks").is_ok();
+        crate::eventually_blocking("the permission", START_TIMEOUT, is_allowed);
+        run("create token locks --duration=24h").unwrap().trim().to_owned()
+    }
+
     /// Writes a kubeconfig for an administrator, and returns its path.
     #[must_use]
     pub fn admin_config(&self, namespace: &str) -> PathBuf {

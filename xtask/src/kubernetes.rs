@@ -1,7 +1,7 @@
 //! `cargo xtask kubernetes`: the tests of `lock-kubernetes`, on a real API server.
 
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
 
@@ -52,7 +52,7 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     };
     if flags.serve {
         let arguments = "run --quiet --package lock-tests --no-default-features --bin test-child kubernetes";
-        return shell.run(cargo(&[]).args(arguments.split(' ')));
+        return shell.run(cargo(&[]).args(arguments.split(' ')).stdin(Stdio::inherit()));
     }
     let missing = packages::missing(shell, packages::FAKETIME);
     println!("{}", missing.describe());

@@ -78,3 +78,50 @@ async fn a_stray_release_by_another_client_does_not_admit_a_second_holder() {
     assert_eq!(holder.release("alive", "token").await.unwrap(), Ownership::Missing);
     assert!(other.try_acquire("alive", "other", LONG_TTL).await.unwrap().is_some());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stray_release_admits_nobody_after_the_api_server_has_merged_old_field_managers() {
+    let namespace = Namespace::new();
+    let (holder, other) = (namespace.store().await, namespace.store().await);
+    holder.try_acquire("a", "token", secs(60)).await.unwrap().unwrap();
+    for number in 0..12 {
+        namespace.kubectl(&[
+            "label",
+            "lease",
+            "a",
+            &format!("l{number}=x"),
+            &format!("--field-manager=m{number}"),
+        ]);
+    }
+    tokio::time::sleep(secs(8)).await;
+    let renewed = Instant::now();
+    assert_eq!(holder.renew("a", "token", secs(60)).await.unwrap(), Ownership::Held);
+    namespace.patch(
+        "a",
+        &json!({ "spec": { "holderIdentity": "", "leaseDurationSeconds": 1 } }),
+    );
+    let record = other.inspect("a").await.unwrap().unwrap();
+    assert!(record.remaining + renewed.elapsed() >= secs(60), "{record:?}");
+}
+
+/// That is how a Lease looks after the server's clock was set back.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_that_was_renewed_in_the_future_expires_after_its_duration() {
+    let namespace = Namespace::new();
+    namespace
+        .store()
+        .await
+        .try_acquire("a", "token", secs(8))
+        .await
+        .unwrap()
+        .unwrap();
+    let mut entries = namespace.lease("a")["metadata"]["managedFields"].take();
+    entries[0]["time"] = "2099-01-01T00:00:00Z".into();
+    let changed = Instant::now();
+    // Without our label, so that the cleanup does not delete it.
+    namespace.patch(
+        "a",
+        &json!({ "metadata": { "managedFields": entries, "labels": null } }),
+    );
+    assert!(take_over(&namespace, "a").await >= changed + secs(8));
+}

@@ -60,6 +60,8 @@ async fn an_acquire_is_two_requests_and_a_renewal_or_a_release_is_one() {
         let for_lease = requests.into_iter().filter(|request| request.contains("/leases/a"));
         for_lease.map(|request| request[..3].to_owned()).collect::<Vec<_>>()
     };
+    // Creating a Lease can take two more.
+    namespace.create_empty_lease("a");
     store.try_acquire("a", "token", LONG_TTL).await.unwrap().unwrap();
     assert_eq!(methods(), ["GET", "PUT"]);
     for _ in 0..3 {
@@ -142,8 +144,7 @@ async fn a_watch_wakes_a_waiter_that_would_not_poll_for_minutes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unused_leases_that_we_created_are_deleted_and_no_others() {
     let namespace = Namespace::new();
-    let lease = json!({ "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": { "name": "foreign" } });
-    namespace.kubectl_with(&["create", "-f-"], &lease.to_string());
+    namespace.create_empty_lease("foreign");
     namespace
         .store()
         .await

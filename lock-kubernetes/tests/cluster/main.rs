@@ -10,6 +10,7 @@
 #[path = "../../../examples/src/bin/quickstart/conflict.rs"]
 mod conflict;
 mod expiry;
+mod faults;
 mod leases;
 #[path = "../../../examples/src/bin/quickstart/lost.rs"]
 mod lost;

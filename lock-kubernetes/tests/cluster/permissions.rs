@@ -98,6 +98,25 @@ async fn a_missing_permission_is_an_error_whose_command_grants_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_standby_learns_of_a_missing_permission_at_once_and_each_account_gets_its_own_advice() {
+    let namespace = Namespace::new();
+    let _guard = namespace
+        .manager("leader")
+        .await
+        .lock("my-controller")
+        .acquire()
+        .await
+        .unwrap();
+    namespace.kubectl(&["create", "serviceaccount", "second"]);
+    for config in [account_without(&namespace, "update"), namespace.config_of("second")] {
+        let locks = manager(namespace.store_with(&config).await.0, "standby");
+        follow_advice(&namespace, &error_of(&locks).await);
+        let is_refused = async || matches!(locks.lock("my-controller").try_acquire().await, Ok(None));
+        eventually("a conflict", LATE, is_refused).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn without_watch_a_waiter_warns_and_polls() {
     let (traces, namespace) = (Traces::of_process(), Namespace::new());
     let locks = manager(

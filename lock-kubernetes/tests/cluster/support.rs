@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use kube::client::ClientBuilder;
+use kube::client::{Body, ClientBuilder};
 use kube::config::Kubeconfig;
 use lock_kubernetes::LeaseStore;
 use lock_runtime::LockManager;
 use lock_tests::kubernetes::ApiServer;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tower::util::MapRequestLayer;
 
 /// For what only has to happen at some time.
@@ -28,7 +28,7 @@ pub(crate) async fn client(config: &Path) -> (kube::Client, Requests) {
         kube::Config::from_custom_kubeconfig(Kubeconfig::read_from(config).unwrap(), &Default::default()).await;
     let requests = Requests::default();
     let log = Arc::clone(&requests);
-    let record = MapRequestLayer::new(move |request: http::Request<kube::client::Body>| {
+    let record = MapRequestLayer::new(move |request: http::Request<Body>| {
         log.lock()
             .unwrap()
             .push(format!("{} {}", request.method(), request.uri()));
@@ -40,6 +40,24 @@ pub(crate) async fn client(config: &Path) -> (kube::Client, Requests) {
             .with_layer(&record)
             .build(),
         requests,
+    )
+}
+
+pub(crate) type Request = http::Request<Body>;
+pub(crate) type Response = Result<http::Response<Body>, kube::Error>;
+
+/// Returns a client whose requests go to `proxy`, together with a real client.
+pub(crate) async fn through<F>(
+    config: &Path,
+    proxy: impl Fn(kube::Client, Request) -> F + Send + 'static,
+) -> kube::Client
+where
+    F: Future<Output = Response> + Send + 'static,
+{
+    let (real, _) = client(config).await;
+    kube::Client::new(
+        tower::service_fn(move |request| proxy(real.clone(), request)),
+        "default",
     )
 }
 
@@ -84,6 +102,11 @@ impl Namespace {
             "--show-managed-fields",
         ]);
         serde_json::from_str(&text).unwrap_or_default()
+    }
+
+    pub(crate) fn create_empty_lease(&self, name: &str) {
+        let lease = json!({ "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": { "name": name } });
+        self.kubectl_with(&["create", "-f-"], &lease.to_string());
     }
 
     pub(crate) fn patch(&self, name: &str, patch: &Value) {

@@ -91,7 +91,7 @@ fn table<'a>(text: &'a str, header: &str) -> Vec<&'a str> {
 /// Users look for what they see. A text that was reworded in the code must be reworded there, too.
 #[test]
 fn every_text_that_troubleshooting_explains_is_in_the_sources() {
-    let sources: Vec<_> = ["lock-runtime/src", "lock-macros/src"]
+    let sources: Vec<_> = ["lock-runtime/src", "lock-macros/src", "lock-kubernetes/src"]
         .into_iter()
         .flat_map(|folder| files(folder, ".rs"))
         .chain(files("lock-runtime/src", ".sql"))

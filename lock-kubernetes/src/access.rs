@@ -1,0 +1,53 @@
+//! Tells a missing permission from an API server that is starting.
+//!
+//! A server that has just started accepts requests before it has loaded the Roles, and denies them.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+/// How long denials count as temporary if the verb has worked before or the server was just down.
+const GRACE: Duration = Duration::from_secs(15);
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Verb {
+    Get,
+    /// Includes `create`, which is also a PUT.
+    Update,
+    Watch,
+    List,
+    Delete,
+}
+
+#[derive(Default)]
+pub(crate) struct Access {
+    /// Each verb that has worked, and when its current series of denials began.
+    denied_since: HashMap<Verb, Option<Instant>>,
+    last_outage: Option<Instant>,
+}
+
+impl Access {
+    pub(crate) fn record_allowed(&mut self, verb: Verb) {
+        self.denied_since.insert(verb, None);
+    }
+
+    /// Records a denial, and returns true if it may be temporary.
+    pub(crate) fn record_denied(&mut self, verb: Verb) -> bool {
+        let since = self
+            .denied_since
+            .get_mut(&verb)
+            .map(|since| *since.get_or_insert_with(Instant::now));
+        since.max(self.last_outage).is_some_and(|time| time.elapsed() < GRACE)
+    }
+
+    pub(crate) fn record_outage(&mut self) {
+        self.last_outage = Some(Instant::now());
+    }
+
+    pub(crate) fn is_allowed(&self, verb: Verb) -> bool {
+        self.denied_since.get(&verb) == Some(&None)
+    }
+
+    pub(crate) fn had_outage_since(&self, time: Instant) -> bool {
+        self.last_outage >= Some(time)
+    }
+}

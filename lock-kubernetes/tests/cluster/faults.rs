@@ -1,0 +1,151 @@
+//! Slow, repeated and refused requests, and an API server that restarts.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use kube::client::Body;
+use lock_kubernetes::LeaseStore;
+use lock_runtime::store::{LockStore, Ownership};
+use lock_tests::eventually;
+use lock_tests::kubernetes::ApiServer;
+use tokio::sync::Notify;
+
+use crate::support::{LATE, LONG_TTL, Namespace, Request, Response, client, manager, secs, through};
+
+fn reply(code: u16) -> Response {
+    Ok(http::Response::builder().status(code).body(Body::empty()).unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiter_with_a_service_account_outlasts_a_restart_of_the_api_server() {
+    let mut server = ApiServer::start();
+    let config = server.config(server.port(), "default", Some(&server.account_for_leases()));
+    let connect = async |owner| manager(LeaseStore::new(client(&config).await.0, "default"), owner);
+    let guard = connect("holder").await.lock("a").ttl(LONG_TTL).acquire().await.unwrap();
+    let request = connect("waiter").await.lock("a").wait(LONG_TTL);
+    let waiter = tokio::spawn(
+        request
+            .backoff(Duration::from_millis(20), Duration::from_millis(20))
+            .acquire(),
+    );
+    server.restart();
+    guard.release().await.unwrap();
+    drop(waiter.await.unwrap().unwrap());
+}
+
+/// An admission webhook delays a creation after its `creationTimestamp` is set. Here the delay is
+/// before the request, so the response gets an earlier timestamp instead.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_creation_gets_a_larger_fencing_token_than_a_lease_that_came_and_went_meanwhile() {
+    let namespace = Namespace::new();
+    let (arrived, proceed) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+    let (signals, is_first) = (
+        (Arc::clone(&arrived), Arc::clone(&proceed)),
+        Arc::new(AtomicBool::new(true)),
+    );
+    let delay = move |real: kube::Client, request: Request| {
+        let ((arrived, proceed), is_first) = (signals.clone(), Arc::clone(&is_first));
+        async move {
+            if request.method() != "PUT" || !is_first.swap(false, Ordering::Relaxed) {
+                return real.send(request).await;
+            }
+            arrived.notify_one();
+            proceed.notified().await;
+            let (head, body) = real.send(request).await?.into_parts();
+            let mut lease: serde_json::Value = serde_json::from_slice(&body.collect_bytes().await?).unwrap();
+            lease["metadata"]["creationTimestamp"] = "2020-01-01T00:00:00Z".into();
+            Ok(http::Response::from_parts(head, lease.to_string().into_bytes().into()))
+        }
+    };
+    let slow = LeaseStore::new(
+        through(&namespace.server.admin_config(""), delay).await,
+        &namespace.name,
+    );
+    let overtake = async {
+        arrived.notified().await;
+        tokio::time::sleep(secs(1)).await;
+        let fence = namespace.store().await.try_acquire("a", "fast", LONG_TTL).await;
+        namespace.kubectl(&["delete", "lease", "a"]);
+        proceed.notify_one();
+        fence
+    };
+    let (later, earlier) = tokio::try_join!(slow.try_acquire("a", "slow", LONG_TTL), overtake).unwrap();
+    assert!(later.unwrap() > earlier.unwrap());
+}
+
+/// kube does that by default after a 504.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_that_the_client_sends_twice_counts_once() {
+    let namespace = Namespace::new();
+    let repeat = async |real: kube::Client, request: Request| {
+        let (head, body) = request.into_parts();
+        let body = body.collect_bytes().await?;
+        real.send(Request::from_parts(head.clone(), body.clone().into()))
+            .await?;
+        real.send(Request::from_parts(head, body.into())).await
+    };
+    namespace
+        .store()
+        .await
+        .try_acquire("a", "token", LONG_TTL)
+        .await
+        .unwrap()
+        .unwrap();
+    let store = LeaseStore::new(
+        through(&namespace.server.admin_config(""), repeat).await,
+        &namespace.name,
+    );
+    assert_eq!(store.renew("a", "token", LONG_TTL).await.unwrap(), Ownership::Held);
+    assert_eq!(store.release("a", "token").await.unwrap(), Ownership::Held);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_that_a_proxy_ends_or_refuses_is_an_error_and_not_a_release() {
+    let namespace = Namespace::new();
+    namespace
+        .store()
+        .await
+        .try_acquire("a", "token", LONG_TTL)
+        .await
+        .unwrap()
+        .unwrap();
+    for code in [200, 403, 502] {
+        let proxy = move |real: kube::Client, request: Request| async move {
+            if request.uri().to_string().contains("watch=true") {
+                reply(code)
+            } else {
+                real.send(request).await
+            }
+        };
+        let store = LeaseStore::new(
+            through(&namespace.server.admin_config(""), proxy).await,
+            &namespace.name,
+        );
+        assert!(store.released("a").await.is_err(), "{code}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_that_cannot_be_deleted_does_not_stop_the_cleanup() {
+    let namespace = Namespace::new();
+    let protect = async |real: kube::Client, request: Request| {
+        let is_protected = request.method() == "DELETE" && request.uri().path().ends_with("/a");
+        if is_protected {
+            reply(403)
+        } else {
+            real.send(request).await
+        }
+    };
+    let client = through(&namespace.server.admin_config(""), protect).await;
+    let store = LeaseStore::new(client, &namespace.name);
+    for key in ["a".to_owned()]
+        .into_iter()
+        .chain((0..100).map(|number| format!("b{number}")))
+    {
+        store.try_acquire(&key, "token", LONG_TTL).await.unwrap().unwrap();
+        store.release(&key, "token").await.unwrap();
+    }
+    let names = || namespace.kubectl(&["get", "leases", "-ojsonpath={.items[*].metadata.name}"]);
+    eventually("the cleanup", LATE * 2, async || names() == "a").await;
+}
