@@ -143,19 +143,22 @@ impl ApiServer {
         self.etcd = Some(Owned::spawn(command));
     }
 
-    /// Starts a kube-scheduler that campaigns for the Lease `name`. It renews every second, and its
-    /// Lease lasts 6 s.
+    /// Starts a kube-scheduler that campaigns for the Lease `name` through `port`. It renews every
+    /// second, and its Lease lasts `seconds`.
     #[must_use]
-    pub fn scheduler(&self, namespace: &str, name: &str) -> Owned {
+    pub fn scheduler(&self, port: u16, namespace: &str, name: &str, seconds: u64) -> Owned {
         let mut command = self.command("kube-scheduler");
-        command.arg("--kubeconfig").arg(self.admin_config(namespace)).args([
-            "--secure-port=0",
-            &format!("--leader-elect-resource-namespace={namespace}"),
-            &format!("--leader-elect-resource-name={name}"),
-            "--leader-elect-lease-duration=6s",
-            "--leader-elect-renew-deadline=5s",
-            "--leader-elect-retry-period=1s",
-        ]);
+        command
+            .arg("--kubeconfig")
+            .arg(self.config(port, namespace, None))
+            .args([
+                "--secure-port=0",
+                &format!("--leader-elect-resource-namespace={namespace}"),
+                &format!("--leader-elect-resource-name={name}"),
+                &format!("--leader-elect-lease-duration={seconds}s"),
+                &format!("--leader-elect-renew-deadline={}s", seconds - 1),
+                "--leader-elect-retry-period=1s",
+            ]);
         Owned::spawn(command)
     }
 

@@ -69,15 +69,8 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
     }
     // This also builds the example, which one of the tests below starts.
     shell.run(&mut cargo(&["test", "--package", PACKAGE]))?;
-    shell.run(&mut cargo(&[
-        "test",
-        "--package",
-        PACKAGE,
-        "--test",
-        "cluster",
-        "--",
-        "--test-threads=6",
-    ]))?;
+    let mut tests = cargo(&["test", "--package", PACKAGE, "--test=cluster", "--test=quickstart"]);
+    shell.run(tests.args(["--", "--test-threads=6"]))?;
     shell.run(&mut chaos)
 }
 
@@ -88,7 +81,7 @@ pub(crate) fn run(shell: &Shell, flags: &Flags) -> Result<()> {
 /// When clippy or rustdoc has something to say, or a test fails.
 pub(crate) fn check(shell: &Shell) -> Result<()> {
     let mut clippy = shell.cargo(["clippy", "--package", PACKAGE, "--all-targets"]);
-    shell.run(clippy.args(["--test", "cluster", "--test", "chaos", "--", "-D", "warnings"]))?;
+    shell.run(clippy.args(["--test=*", "--", "-D", "warnings"]))?;
     let mut doc = shell.cargo(["doc", "--package", PACKAGE, "--no-deps", "--lib", "--examples"]);
     shell.run(doc.env("RUSTDOCFLAGS", "-D warnings"))?;
     run(shell, &Flags::default())

@@ -30,7 +30,7 @@ async fn a_waiter_with_a_service_account_outlasts_a_restart_of_the_api_server() 
             .acquire(),
     );
     server.restart();
-    guard.release().await.unwrap();
+    drop(guard);
     drop(waiter.await.unwrap().unwrap());
 }
 

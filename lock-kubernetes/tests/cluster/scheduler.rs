@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
-use lock_tests::{Stopwatch, eventually, until_renewed};
+use lock_tests::{Proxy, Stopwatch, eventually, until_renewed};
 
-use crate::support::{LATE, Namespace, secs};
+use crate::support::{LATE, LONG_TTL, Namespace, secs};
 
 const NAME: &str = "scheduler";
 
@@ -21,7 +21,11 @@ async fn we_and_a_kube_scheduler_exclude_each_other_and_take_over_after_a_stop_o
         let leads = async || !holder().is_empty() && !holder().starts_with("us_");
         eventually("the scheduler leads", LATE, leads).await;
     };
-    let start_scheduler = || namespace.server.scheduler(&namespace.name, NAME);
+    let start_scheduler = || {
+        namespace
+            .server
+            .scheduler(namespace.server.port(), &namespace.name, NAME, 6)
+    };
     let locks = namespace.manager("us").await;
     let request = || locks.lock(NAME).ttl(secs(4)).wait(LATE);
 
@@ -63,4 +67,30 @@ async fn we_and_a_kube_scheduler_exclude_each_other_and_take_over_after_a_stop_o
     scheduler.terminate();
     let _guard = request().acquire().await.unwrap();
     assert!(stopwatch.elapsed() < secs(4), "we waited for an expiry");
+}
+
+/// The scheduler gives up after 19 s, and then tries to release the Lease for another 19 s.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_late_release_of_a_scheduler_that_was_cut_off_does_not_admit_two_of_us() {
+    let namespace = Namespace::new();
+    let holder = || namespace.lease(NAME)["spec"]["holderIdentity"].clone();
+    let proxy = Proxy::to_port(namespace.server.port());
+    let _scheduler = namespace.server.scheduler(proxy.port(), &namespace.name, NAME, 20);
+    eventually("the scheduler leads", LATE, async || holder().is_string()).await;
+    proxy.freeze();
+    let (first, second) = (namespace.manager("first").await, namespace.manager("second").await);
+    let guard = first.lock(NAME).ttl(LONG_TTL).wait(LATE).acquire().await.unwrap();
+    proxy.thaw();
+    eventually("the scheduler empties our Lease", LATE, async || holder() == "").await;
+    assert!(
+        second
+            .lock(NAME)
+            .wait(secs(6))
+            .acquire()
+            .await
+            .unwrap_err()
+            .is_conflict()
+    );
+    assert!(guard.release().await.unwrap_err().is_lost());
+    drop(second.lock(NAME).acquire().await.unwrap());
 }

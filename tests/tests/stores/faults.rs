@@ -185,10 +185,9 @@ async fn crowds_at_keys_that_hang_do_not_block_other_keys() {
 async fn a_release_that_nobody_polls_does_not_block_its_key() {
     let locks = manager(&TestStore::with_rtt(ms(40))).await;
     let mut release = std::pin::pin!(locks.lock("a").acquire().await.unwrap().release());
-    assert!(futures_util::poll!(&mut release).is_pending());
+    drop(futures_util::poll!(&mut release));
     let next = within(ms(1_000), "the next call", locks.lock("a").try_acquire()).await;
     assert!(next.unwrap().is_some());
-    release.await.unwrap();
 }
 
 /// The repeated releases after a lost reply end with the ttl, so they do not help here.

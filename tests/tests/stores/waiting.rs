@@ -144,7 +144,11 @@ async fn the_pause_for_other_processes_is_shorter_than_a_call_waits() {
         while stopwatch.elapsed() < ms(2_500) {
             let call = Stopwatch::start();
             let result = locks.lock("a").wait(ms(200)).run(sleep(ms(2))).await;
-            assert!(result.is_ok() || call.stalled() > ms(50), "{result:?}");
+            if let Err(error) = result {
+                // Let the stopwatch notice a stall that has only just ended.
+                sleep(ms(50)).await;
+                assert!(call.stalled() > ms(100), "{error}");
+            }
         }
     };
     tokio::join!(worker(), worker(), worker());

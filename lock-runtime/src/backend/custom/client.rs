@@ -134,7 +134,7 @@ pub(super) fn failed(error: StoreError) -> BackendError {
 pub(super) fn panicked(error: JoinError) -> BackendError {
     let payload = error.try_into_panic().ok();
     let message = payload.as_deref().and_then(panic_message).unwrap_or("no message");
-    BackendError::unknown(format!("the lock store panicked: {message}"))
+    failed(StoreError::new(format!("the lock store panicked: {message}")))
 }
 
 fn panic_message(payload: &(dyn Any + Send)) -> Option<&str> {

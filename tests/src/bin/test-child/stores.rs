@@ -17,7 +17,9 @@ pub(crate) fn serve_kubernetes() {
 #[cfg(feature = "sqlite")]
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn contend_on_sqlite(database: &str, log: &str) {
-    let store = lock_tests::sqlite_store::SqliteStore::open(database).unwrap();
+    // A paused process may keep the database locked for a while.
+    let open = |_| lock_tests::sqlite_store::SqliteStore::open(database).ok();
+    let store = (0..10).find_map(open).unwrap();
     let locks = lock_runtime::LockManager::builder().store(store).connect().await;
     lock_tests::contest::contend(locks.unwrap(), log.as_ref()).await;
 }
