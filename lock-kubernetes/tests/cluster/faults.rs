@@ -11,27 +11,32 @@ use lock_tests::eventually;
 use lock_tests::kubernetes::ApiServer;
 use tokio::sync::Notify;
 
-use crate::support::{LATE, LONG_TTL, Namespace, Request, Response, client, manager, secs, through};
+use crate::support::{LATE, LONG_TTL, Namespace, Request, Response, client, secs, through};
 
 fn reply(code: u16) -> Response {
     Ok(http::Response::builder().status(code).body(Body::empty()).unwrap())
 }
 
+/// A permanent error would end every waiting call.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_waiter_with_a_service_account_outlasts_a_restart_of_the_api_server() {
+async fn no_error_during_a_restart_of_the_api_server_is_permanent_for_a_service_account() {
     let mut server = ApiServer::start();
     let config = server.config(server.port(), "default", Some(&server.account_for_leases()));
-    let connect = async |owner| manager(LeaseStore::new(client(&config).await.0, "default"), owner);
-    let guard = connect("holder").await.lock("a").ttl(LONG_TTL).acquire().await.unwrap();
-    let request = connect("waiter").await.lock("a").wait(LONG_TTL);
-    let waiter = tokio::spawn(
-        request
-            .backoff(Duration::from_millis(20), Duration::from_millis(20))
-            .acquire(),
-    );
-    server.restart();
-    drop(guard);
-    drop(waiter.await.unwrap().unwrap());
+    let store = LeaseStore::new(client(&config).await.0, "default");
+    store.try_acquire("a", "holder", LONG_TTL).await.unwrap().unwrap();
+    let restart = tokio::task::spawn_blocking(move || {
+        server.restart();
+        server
+    });
+    while !restart.is_finished() {
+        match store.try_acquire("a", "waiter", LONG_TTL).await {
+            Ok(fence) => assert_eq!(fence, None),
+            Err(error) => assert!(!error.is_permanent(), "{error}"),
+        }
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    let _server = restart.await.unwrap();
+    assert_eq!(store.renew("a", "holder", LONG_TTL).await.unwrap(), Ownership::Held);
 }
 
 /// An admission webhook delays a creation after its `creationTimestamp` is set. Here the delay is
