@@ -1,42 +1,46 @@
-//! Slow, repeated and refused requests, and an API server that restarts.
+//! Slow, repeated and refused requests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use kube::client::Body;
 use lock_kubernetes::LeaseStore;
 use lock_runtime::store::{LockStore, Ownership};
-use lock_tests::eventually;
-use lock_tests::kubernetes::ApiServer;
+use lock_tests::{Proxy, eventually};
 use tokio::sync::Notify;
 
-use crate::support::{LATE, LONG_TTL, Namespace, Request, Response, client, secs, through};
+use crate::support::{LATE, LONG_TTL, Namespace, Request, Response, secs, through};
 
 fn reply(code: u16) -> Response {
     Ok(http::Response::builder().status(code).body(Body::empty()).unwrap())
 }
 
-/// A permanent error would end every waiting call.
+/// A server that is starting denies requests only for a moment, which a test can miss. So here the
+/// permission is removed. A permanent error would end every waiting call.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_error_during_a_restart_of_the_api_server_is_permanent_for_a_service_account() {
-    let mut server = ApiServer::start();
-    let config = server.config(server.port(), "default", Some(&server.account_for_leases()));
-    let store = LeaseStore::new(client(&config).await.0, "default");
-    store.try_acquire("a", "holder", LONG_TTL).await.unwrap().unwrap();
-    let restart = tokio::task::spawn_blocking(move || {
-        server.restart();
-        server
-    });
-    while !restart.is_finished() {
-        match store.try_acquire("a", "waiter", LONG_TTL).await {
-            Ok(fence) => assert_eq!(fence, None),
-            Err(error) => assert!(!error.is_permanent(), "{error}"),
-        }
-        tokio::time::sleep(Duration::from_millis(5)).await;
+async fn a_denial_is_temporary_if_the_request_has_worked_before_or_the_server_was_down() {
+    let namespace = Namespace::new();
+    namespace.kubectl_with(&["apply", "-f-"], include_str!("../../examples/role.yaml"));
+    namespace.until_allowed("my-controller", "get", "leases/my-controller");
+    let token = namespace.kubectl(&["create", "token", "my-controller"]);
+    let proxy = Proxy::to_port(namespace.server.port());
+    let config = namespace.server.config(proxy.port(), "", Some(token.trim()));
+    let connect = async || namespace.store_with(&config).await.0;
+    let (has_worked, was_down, is_new) = (connect().await, connect().await, connect().await);
+    has_worked.inspect("my-controller").await.unwrap();
+    namespace.kubectl(&["delete", "rolebinding", "my-controller-leader-election"]);
+    eventually("the denial", LATE, async || {
+        connect().await.inspect("my-controller").await.is_err()
+    })
+    .await;
+    proxy.refuse(true);
+    was_down.inspect("my-controller").await.unwrap_err();
+    proxy.refuse(false);
+    for (store, is_permanent) in [(was_down, false), (is_new, true), (has_worked, false)] {
+        let error = store.inspect("my-controller").await.unwrap_err();
+        assert!(error.to_string().contains("is forbidden"), "{error}");
+        assert_eq!(error.is_permanent(), is_permanent);
     }
-    let _server = restart.await.unwrap();
-    assert_eq!(store.renew("a", "holder", LONG_TTL).await.unwrap(), Ownership::Held);
 }
 
 /// An admission webhook delays a creation after its `creationTimestamp` is set. Here the delay is
