@@ -140,3 +140,25 @@ async fn a_standby_leads_after_the_leader_has_resigned() {
     first.resign().await;
     assert!(within(ms(1_500), "the takeover", second.changed()).await);
 }
+
+#[tokio::test]
+async fn a_leader_re_enters_its_lock_and_leads_again_after_a_loss() {
+    let store = TestStore::default();
+    let locks = manager(&store).await;
+    let mut fences = Vec::new();
+    let leads = locks.lock("a").ttl(ms(3_000)).lead(|lease| {
+        fences.push(lease.fence());
+        let (locks, store, is_first_term) = (locks.clone(), store.clone(), fences.len() == 1);
+        async move {
+            let nested = locks.lock("a").reentrant().acquire().await.unwrap();
+            assert_eq!(nested.fence(), lease.fence());
+            if is_first_term {
+                store.delete("a");
+                std::future::pending::<()>().await;
+            }
+        }
+    });
+    leads.await.unwrap();
+    assert!(matches!(fences[..], [first, second] if first < second), "{fences:?}");
+    assert_eq!((store.count(Method::Acquire), store.remaining("a")), (2, None));
+}
