@@ -16,15 +16,15 @@ pub(crate) const MANAGER: &str = "distributed-lock";
 /// The label of the Leases that this crate has created, and may therefore delete.
 pub(crate) const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 
-/// The owner token of our holder. Only its own release or a takeover by one of us removes it. So it
-/// keeps us out even after client-go has emptied `holderIdentity` by mistake.
+/// The owner token of a holder that uses this crate. Other clients leave it alone, so it keeps the
+/// lock held even after client-go has emptied `holderIdentity` by mistake.
 const TOKEN: &str = "distributed-lock/token";
 /// Our holder's `leaseDurationSeconds`, which such a mistake also overwrites.
 const DURATION: &str = "distributed-lock/duration";
 /// A copy of our holder's `renewTime`. It changes with every renewal, so the entry of
 /// `managedFields` that owns it has the time of that renewal, whatever others do to `spec`.
 const RENEWED: &str = "distributed-lock/renewed";
-/// The time of the last acquire, or of an earlier one if that is later.
+/// The upper part of the fencing token: the time of the last acquire. It never decreases.
 const EPOCH: &str = "distributed-lock/epoch";
 /// A hash of the Lease's state, and a time when it had that state. Used without `managedFields`.
 const OBSERVED: &str = "distributed-lock/observed";
@@ -174,7 +174,7 @@ impl Lease {
         times.collect::<Option<Vec<_>>>()?.into_iter().max()
     }
 
-    /// Returns a time that is not later than the present.
+    /// Returns the time of the last write, or 0 if it is unknown.
     pub(crate) fn last_written(&self) -> u64 {
         self.changed_at(|_| true).unwrap_or_default()
     }

@@ -12,7 +12,7 @@ use crate::backend::BackendError;
 use crate::backend::notifier::Notifier;
 use crate::mutex::Mutex;
 
-/// The keys that have a request, a release or a waiter.
+/// The keys that have a request, a release, a waiter or a recent grant.
 #[derive(Clone, Default)]
 pub(super) struct KeyStates(Arc<Mutex<HashMap<Arc<str>, Weak<KeyState>>>>);
 

@@ -1,8 +1,8 @@
 //! The backend for an application's own [`LockStore`](crate::store::LockStore).
 //!
-//! It never retries with the same owner token after an error, so a lease always counts from the
-//! token's only request, and a released token is never used again. It reserves one fencing token
-//! for each grant, so there are no hand-offs.
+//! It never retries with the same owner token after an error, so a lease never counts from a
+//! request that did not set its expiry, and a released token is never used again. It reserves one
+//! fencing token for each grant, so there are no hand-offs.
 
 mod acquire;
 mod client;
