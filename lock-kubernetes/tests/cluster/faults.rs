@@ -1,15 +1,17 @@
-//! Slow, repeated and refused requests.
+//! Slow, repeated and refused requests, crowds, and callers that are dropped.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use futures_util::future::join_all;
 use kube::client::Body;
 use lock_kubernetes::LeaseStore;
 use lock_runtime::store::{LockStore, Ownership};
-use lock_tests::{Proxy, eventually};
+use lock_tests::{Proxy, drop_at_each_await, eventually};
 use tokio::sync::Notify;
 
-use crate::support::{LATE, LONG_TTL, Namespace, Request, Response, secs, through};
+use crate::support::{LATE, LONG_TTL, Namespace, Request, Response, manager, secs, through};
 
 fn reply(code: u16) -> Response {
     Ok(http::Response::builder().status(code).body(Body::empty()).unwrap())
@@ -157,4 +159,24 @@ async fn a_lease_that_cannot_be_deleted_does_not_stop_the_cleanup() {
     }
     let names = || namespace.kubectl(&["get", "leases", "-ojsonpath={.items[*].metadata.name}"]);
     eventually("the cleanup", LATE * 2, async || names() == "a").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn at_40_ms_a_crowd_costs_few_requests_and_a_dropped_call_leaves_no_lock() {
+    let namespace = Namespace::new();
+    let proxy = Proxy::with_rtt(namespace.server.port(), Duration::from_millis(40));
+    let (store, requests) = namespace
+        .store_with(&namespace.server.config(proxy.port(), "", None))
+        .await;
+    let (locks, other) = (manager(store, "web-1"), namespace.manager("web-2").await);
+
+    let calls = join_all((0..1_000).map(|_| locks.lock("crowded").try_acquire())).await;
+    assert_eq!(calls.iter().filter(|call| call.as_ref().unwrap().is_some()).count(), 1);
+    let sent = requests.lock().unwrap().len();
+    assert!(sent < 50, "{sent} requests");
+
+    // The ttl is far longer than the wait, so only a release lets the other manager in.
+    let call = || locks.lock("a").ttl(LONG_TTL).wait(LATE).run(tokio::task::yield_now());
+    let is_free = async || other.lock("a").wait(LATE).run(async {}).await.unwrap();
+    drop_at_each_await(call, is_free).await.unwrap();
 }

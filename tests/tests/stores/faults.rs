@@ -5,7 +5,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lock_runtime::LostReason;
 use lock_runtime::store::LockStore as _;
-use lock_tests::{eventually, poll_until, within};
+use lock_tests::traces::Traces;
+use lock_tests::{Stopwatch, eventually, poll_until, within};
 
 use crate::test_store::{Fault, Method, TestStore, manager, ms};
 
@@ -233,4 +234,15 @@ async fn the_runtime_of_a_store_outlives_the_manager() {
         .spawn(async { tokio::time::sleep(ms(100)).await })
         .await
         .unwrap();
+}
+
+#[tokio::test]
+async fn a_slow_grant_is_not_reported_as_a_late_renewal() {
+    let (traces, stopwatch, store) = (Traces::of_process(), Stopwatch::start(), TestStore::default());
+    store.inject(Method::Acquire, Fault::IsSlow(ms(3_000)), 1);
+    let request = manager(&store).await.lock("slow").ttl(ms(6_000)).renew_every(ms(500));
+    let _guard = request.wait(LONG).acquire().await.unwrap();
+    eventually("a renewal", SOON, async || store.count(Method::Renew) > 1).await;
+    let warnings = traces.events(|event| event.is_warning() && event.fields.say("renewal is late"));
+    assert!(warnings.is_empty() || stopwatch.stalled() > ms(200), "{warnings:?}");
 }

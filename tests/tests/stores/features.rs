@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
-use lock_tests::{eventually, until_renewed, within};
+use lock_tests::{eventually, poll_until, until_renewed, within};
+use tokio::sync::oneshot;
 
 use crate::test_store::{FullStore, Method, TestStore, manager, ms};
 
@@ -161,4 +162,19 @@ async fn a_leader_re_enters_its_lock_and_leads_again_after_a_loss() {
     leads.await.unwrap();
     assert!(matches!(fences[..], [first, second] if first < second), "{fences:?}");
     assert_eq!((store.count(Method::Acquire), store.remaining("a")), (2, None));
+}
+
+#[tokio::test]
+async fn a_shielded_body_keeps_its_lock_after_its_caller_is_dropped() {
+    let store = TestStore::with_rtt(ms(40));
+    let request = manager(&store).await.lock("a").ttl(LONG);
+    let ((started, has_started), (finish, may_finish)) = (oneshot::channel(), oneshot::channel());
+    let call = lock_runtime::shield(request.run(async move {
+        started.send(()).unwrap();
+        may_finish.await.unwrap();
+    }));
+    poll_until(call, async { has_started.await.unwrap() }).await;
+    assert!(manager(&store).await.lock("a").try_acquire().await.unwrap().is_none());
+    finish.send(()).expect("the body is still running");
+    eventually("the release", ms(5_000), async || store.remaining("a").is_none()).await;
 }
