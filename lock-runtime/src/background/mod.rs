@@ -6,6 +6,7 @@ pub(crate) mod clock;
 pub(crate) mod hedge;
 pub(crate) mod join_all;
 pub(crate) mod latency;
+pub(crate) mod log_throttle;
 pub(crate) mod retry;
 pub(crate) mod runtime;
 pub(crate) mod thread;

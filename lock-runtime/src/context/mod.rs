@@ -13,7 +13,8 @@ use tokio_util::task::TaskTracker;
 
 use crate::backend::{Backend, Capabilities};
 use crate::background::clock::BootInstant;
-use crate::context::outage_log::{LogThrottle, Outage};
+use crate::background::log_throttle::LogThrottle;
+use crate::context::outage_log::Outage;
 use crate::error::LockError;
 use crate::holder::{OpenTie, token_of};
 use crate::key::Key;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use tokio::task::unconstrained;
 
 use crate::background::backoff::JitteredBackoff;
+use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::BackgroundRuntime;
 use crate::context::ManagerContext;
-use crate::context::outage_log::LogThrottle;
 use crate::error::LockError;
 use crate::key::{Key, Keys};
 use crate::lease::handle::LeaseHandle;

@@ -31,8 +31,8 @@ use super::{
     AcquireRequest, Acquired, Admin, AfterRelease, AnyOf, Backend, BackendFuture, BackendResult, BoxFuture,
     Capabilities, Claim, HeldLock, Released, Renewed, StoredLock, SubscribeTo, Subscription, deadline,
 };
-use crate::background::clock::BootInstant;
 use crate::background::join_all::join_all;
+use crate::background::log_throttle::LogThrottle;
 use crate::background::runtime::RuntimeRef;
 use crate::error::LockError;
 use crate::holder::token_of;
@@ -53,8 +53,7 @@ struct Shared {
     /// The keys of the last grants. This keeps their `Turn` alive between two calls.
     recent_keys: Mutex<VecDeque<Arc<KeyState>>>,
     acquire_permits: Semaphore,
-    /// The earliest time of the next warning about a failed watch.
-    next_warning: Mutex<Option<BootInstant>>,
+    watch_warnings: Mutex<LogThrottle>,
 }
 
 impl CustomBackend {
@@ -85,7 +84,7 @@ impl CustomBackend {
             keys: KeyStates::default(),
             recent_keys: Mutex::default(),
             acquire_permits: Semaphore::new(MAX_ACQUIRES_IN_FLIGHT),
-            next_warning: Mutex::default(),
+            watch_warnings: Mutex::default(),
         })))
     }
 

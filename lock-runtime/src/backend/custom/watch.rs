@@ -15,7 +15,7 @@ use super::key_state::KeyState;
 use super::{CustomBackend, Shared};
 use crate::backend::notifier::NotifierSubscription;
 use crate::backend::{BackendErrorKind, BackendResult, BoxFuture, Claim, Notification, Subscription};
-use crate::background::clock::{BootInstant, Clock};
+use crate::background::clock::Clock;
 use crate::telemetry;
 
 /// A watch outlives its last waiter by up to this long, so that a series of waiters shares it.
@@ -25,7 +25,6 @@ const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limits the request rate if a store reports releases that did not happen.
 const MIN_WATCH_INTERVAL: Duration = Duration::from_millis(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 impl CustomBackend {
     /// Subscribes a claim with a single key.
@@ -106,7 +105,8 @@ impl Shared {
                 }
                 Err(error) if error.kind == BackendErrorKind::Unsupported => pending().await,
                 Err(error) => {
-                    if self.is_warning_due(started) {
+                    let is_due = self.watch_warnings.lock().is_due(clock.now());
+                    if is_due {
                         telemetry::store_watch_failed(&error.reason);
                     }
                     if error.kind.is_final() {
@@ -118,15 +118,6 @@ impl Shared {
             };
             clock.sleep_until(started.plus(delay)).await;
         }
-    }
-
-    fn is_warning_due(&self, now: BootInstant) -> bool {
-        let mut next = self.next_warning.lock();
-        let is_due = next.is_none_or(|next| now >= next);
-        if is_due {
-            *next = Some(now.plus(WARNING_INTERVAL));
-        }
-        is_due
     }
 
     async fn until_released(&self, key: &KeyState) -> BackendResult<()> {

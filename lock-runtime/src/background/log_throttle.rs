@@ -1,0 +1,70 @@
+//! Limits how often a lasting problem is logged.
+
+use std::time::Duration;
+
+use crate::background::clock::BootInstant;
+
+/// The initial and the maximum interval between two events about the same problem.
+const LOG_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
+/// If a new outage begins soon after the previous one, rate limiting delays its first log event by
+/// at most this long.
+const MAX_DELAY_AFTER_OUTAGE: Duration = Duration::from_secs(30);
+
+/// Rate-limits the log events about a persistent problem. The interval doubles after each event, up
+/// to a maximum.
+///
+/// The field is `(earliest time of the next event, current interval)`, or `None` before the first
+/// event.
+#[derive(Debug, Default)]
+pub(crate) struct LogThrottle(Option<(BootInstant, Duration)>);
+
+impl LogThrottle {
+    /// Returns true if the rate limit allows an event now, and counts it as logged.
+    pub(crate) fn is_due(&mut self, now: BootInstant) -> bool {
+        let interval = match self.0 {
+            Some((next, _)) if now < next => return false,
+            Some((next, interval)) if now.since(next) < LOG_INTERVAL.1 => (interval * 2).min(LOG_INTERVAL.1),
+            // This is the first event, or the first one after a long time.
+            Some(_) | None => LOG_INTERVAL.0,
+        };
+        self.0 = Some((now.plus(interval), interval));
+        true
+    }
+
+    /// Caps the delay until the next event at [`MAX_DELAY_AFTER_OUTAGE`]. Call it when a problem
+    /// ends.
+    pub(crate) fn limit_delay(&mut self, now: BootInstant) {
+        if let Some((next, _)) = &mut self.0 {
+            *next = (*next).min(now.plus(MAX_DELAY_AFTER_OUTAGE));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> BootInstant {
+        BootInstant::from_nanos(seconds * 1_000_000_000)
+    }
+
+    fn lines(seconds: impl IntoIterator<Item = u64>, throttle: &mut LogThrottle) -> Vec<u64> {
+        seconds
+            .into_iter()
+            .filter(|second| throttle.is_due(at(*second)))
+            .collect()
+    }
+
+    #[test]
+    fn events_about_a_lasting_problem_come_at_growing_intervals() {
+        let mut throttle = LogThrottle::default();
+        assert_eq!(
+            lines(0..1_500, &mut throttle),
+            [0, 5, 15, 35, 75, 155, 315, 615, 915, 1_215]
+        );
+        // A new outage is logged soon. After a long time without events the intervals start anew.
+        throttle.limit_delay(at(1_220));
+        assert_eq!(lines(1_221..1_300, &mut throttle), [1_250]);
+        assert_eq!(lines(2_000..2_010, &mut throttle), [2_000, 2_005]);
+    }
+}
