@@ -11,6 +11,7 @@ use super::Backend;
 use super::{BackendFuture, BackendResult, BoxFuture, Claim};
 use crate::holder::HeldLock;
 
+/// The implementations retry transient errors until the timeout.
 pub(crate) trait Admin: Send + Sync {
     /// Reads the lock `name`. Returns `None` if it is free.
     fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<HeldLock>>;

@@ -156,8 +156,14 @@ impl LockManager {
     /// Returns the last successful run of the periodic job `key`, or `None` if none is recorded.
     #[cfg(feature = "cli-core")]
     pub(crate) async fn last_success(&self, key: Key) -> Result<Option<crate::backend::LastSuccess>, LockError> {
+        use crate::backend::if_transient;
+        use crate::background::{retry::retry, runtime::Deadline};
+
         let schedules = self.0.context.capabilities.schedules(&key)?;
-        let status = self.request(key, async |name| schedules.status(name, INSPECT_TIMEOUT).await);
+        let deadline = Deadline::after(&self.0.background(&key)?, INSPECT_TIMEOUT);
+        let status = self.request(key, async |name| {
+            retry(&deadline, if_transient(), || schedules.status(name, deadline.left())).await
+        });
         Ok(status.await?.last)
     }
 

@@ -86,13 +86,15 @@ impl LockManager {
     #[cfg(feature = "cli-core")]
     pub(crate) async fn cached_result(&self, key: Key) -> Result<Option<CachedResult>, LockError> {
         let results = self.0.context.capabilities.results(&key)?;
+        let deadline = Deadline::after(&self.0.background(&key)?, INSPECT_TIMEOUT);
         self.request(key, async |name| {
             let Some(remaining) = results.remaining(name, INSPECT_TIMEOUT).await? else {
                 return Ok(None);
             };
             // No lock was acquired here, but `load_after_acquire` has priority on an overloaded
             // backend, whereas a plain `load` may be dropped.
-            let record = results.load_after_acquire(name, INSPECT_TIMEOUT).await?;
+            let load = || results.load_after_acquire(name, deadline.left());
+            let record = retry(&deadline, if_transient(), load).await?;
             Ok(record.map(|record| CachedResult::new(&record, remaining)))
         })
         .await

@@ -1,5 +1,7 @@
 //! Servers that die, hang, fill up and fail over.
 
+use futures_util::TryFutureExt as _;
+use futures_util::future::BoxFuture;
 use lock_runtime::{LockError, LockManager, LostReason};
 use lock_test_postgres::{PgBouncer, PostgresServer};
 use lock_tests::{Proxy, eventually, until_renewed, within};
@@ -207,4 +209,41 @@ async fn a_call_does_not_take_its_own_unanswered_request_for_a_conflict() {
     );
     proxy.lose_reply_to("\"acquire\"");
     unavailable(&locks).await;
+}
+
+/// A request gives up after a second if another one for its key is still running, for example
+/// because the disk has stalled. The operation has more time than that.
+#[tokio::test]
+async fn administration_outlasts_a_slow_request_for_the_same_key() {
+    each_way(async |fixture| {
+        let locks = fixture.manager();
+        let _guard = hold(fixture.another_manager(), "a").await;
+        let statements = "BEGIN; SELECT pg_advisory_xact_lock(1819239275, hashtext('lock:a'))";
+        let behind_a_slow_request = async |operation: BoxFuture<'_, Result<bool, LockError>>| {
+            let slow = session(fixture.url(), statements).await;
+            let (output, finished) = tokio::join!(operation, slow.batch_execute("SELECT pg_sleep(1.3); COMMIT"));
+            finished.unwrap();
+            output.unwrap()
+        };
+        assert!(behind_a_slow_request(Box::pin(locks.inspect("a").map_ok(|holder| holder.is_some()))).await);
+        assert!(!behind_a_slow_request(Box::pin(locks.forget("a"))).await);
+        assert!(behind_a_slow_request(Box::pin(locks.force_release("a"))).await);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_read_is_repeated_after_a_lost_reply_and_a_forced_release_is_not() {
+    let database = lock_test_postgres::TestDatabase::new();
+    let proxy = Proxy::to_port(database.port());
+    let locks = connect(&database.url_at(proxy.port())).await;
+    let _guard = hold(&locks, "a").await;
+    proxy.lose_reply_to("\"inspect\"");
+    assert!(locks.inspect("a").await.unwrap().is_some());
+    proxy.lose_reply_to("\"list\"");
+    assert_eq!(locks.holders("").next().await.unwrap().unwrap().key().as_str(), "a");
+    // A second request could release the next holder.
+    proxy.lose_reply_to("\"force_release\"");
+    assert!(locks.force_release("a").await.unwrap_err().is_unavailable());
+    assert_eq!(proxy.lost_replies(), 3);
 }

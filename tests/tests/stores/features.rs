@@ -6,7 +6,7 @@ use lock_runtime::{LockError, LockManager, LostReason, distributed_lock};
 use lock_tests::{eventually, poll_until, until_renewed, within};
 use tokio::sync::oneshot;
 
-use crate::test_store::{FullStore, Method, TestStore, manager, ms};
+use crate::test_store::{Fault, FullStore, Method, TestStore, manager, ms};
 
 const LONG: Duration = Duration::from_secs(600);
 
@@ -106,6 +106,14 @@ async fn with_inspect_operators_see_the_holder_and_can_release_its_lock() {
     assert!(operator.force_release("a").await.unwrap());
     assert_eq!(guard.lease().lost().await, LostReason::Missing);
     assert!(!operator.force_release("a").await.unwrap());
+}
+
+#[tokio::test]
+async fn inspect_is_retried_after_a_transient_error() {
+    let store = FullStore::default();
+    let locks = manager(&store).await;
+    store.0.inject(Method::Inspect, Fault::Fails, 1);
+    assert!(locks.inspect("a").await.unwrap().is_none());
 }
 
 #[tokio::test]

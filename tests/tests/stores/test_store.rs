@@ -24,6 +24,7 @@ pub(crate) enum Method {
     Acquire,
     Renew,
     Release,
+    Inspect,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -370,7 +371,10 @@ impl LockStore for FullStore {
     }
 
     async fn inspect(&self, key: &str) -> Result<Option<LockRecord>, StoreError> {
-        let state = self.0.state();
+        let mut state = self.0.state();
+        if state.faults.remove(&Method::Inspect).is_some() {
+            return Err(StoreError::new("the connection was reset"));
+        }
         let lock = if state.has(Quirk::InspectsExpired) {
             state.locks.get(key)
         } else {

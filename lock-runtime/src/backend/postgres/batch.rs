@@ -22,7 +22,7 @@ pub(super) const STATEMENTS: [(&str, &[Type]); 2] = [
     ),
 ];
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Encoded {
     /// The request as JSON. It is empty for `Batcher::connect`, which only waits for the connection
     /// to open and sends nothing.

@@ -36,9 +36,9 @@ use crate::backend::cleanup::{self, AcquireGuard, InFlight, Server};
 use crate::backend::release_retries::ReleaseRetries;
 use crate::backend::settings::BackendSettings;
 use crate::backend::{
-    AcquireRequest, Acquired, Admin, AfterRelease, Backend, BackendError, BackendFuture, BackendResult, BoxFuture,
-    Capabilities, Claim, HeldLock, LastSuccess, NewSuccess, REPLY_TIMEOUT, Released, Renewed, ResultStore,
-    ScheduleStatus, ScheduleStore, SubscribeTo, Subscription, invalid, runtime_ended,
+    AcquireRequest, Acquired, Admin, AfterRelease, Applied, Backend, BackendError, BackendFuture, BackendResult,
+    BoxFuture, Capabilities, Claim, HeldLock, LastSuccess, NewSuccess, REPLY_TIMEOUT, Released, Renewed, ResultStore,
+    ScheduleStatus, ScheduleStore, SubscribeTo, Subscription, if_transient, invalid, runtime_ended,
 };
 #[cfg(feature = "cli-core")]
 use crate::backend::{AllNamespaces, Search, SearchPage};
@@ -289,6 +289,28 @@ impl PostgresBackend {
             backlog,
         )))
     }
+
+    /// Sends an operator's request, and retries transient errors until `timeout`.
+    fn send_with_retries<T: DeserializeOwned + 'static>(
+        &self,
+        request: Request<'_>,
+        timeout: Duration,
+    ) -> BackendFuture<'static, T> {
+        let is_write = matches!(request, Request::ForceRelease { .. } | Request::Forget { .. });
+        let is_slow = matches!(request, Request::List { .. } | Request::Register { .. });
+        let (database, request, deadline) = (self.database.clone(), Encoded::from(request), self.deadline(timeout));
+        Box::pin(async move {
+            let (deadline, mut delay) = (deadline?, if_transient());
+            // Do not repeat a write that may have run: it could hit the next holder or result.
+            let policy = |error: &BackendError| delay(error).filter(|_| !is_write || error.applied != Applied::Unknown);
+            let batcher = if is_slow { &database.reports } else { &database.locks };
+            retry(&deadline, policy, || {
+                let backlog = request.names.first().map(|name| (&**name, deadline.left()));
+                batcher::reply(batcher.send(request.clone(), deadline.left(), backlog))
+            })
+            .await
+        })
+    }
 }
 
 impl Server for PostgresBackend {
@@ -433,16 +455,16 @@ impl Backend for PostgresBackend {
 
 impl Admin for PostgresBackend {
     fn inspect<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, Option<HeldLock>> {
-        let lock = self.send(Request::Inspect { names: [name] }, timeout, Some((name, timeout)));
+        let lock = self.send_with_retries(Request::Inspect { names: [name] }, timeout);
         Box::pin(lock.map_ok(|lock: Option<Lock>| lock.map(HeldLock::from)))
     }
 
     fn list(&self, prefix: &str) -> BoxStream<'static, BackendResult<Vec<HeldLock>>> {
-        let (database, prefix) = (Arc::clone(&self.database), prefix.to_owned());
+        let (backend, prefix) = (self.clone(), prefix.to_owned());
         Box::pin(stream::try_unfold(String::new(), move |after| {
-            let request = Request::List { prefix: &prefix, after }.into();
+            let request = Request::List { prefix: &prefix, after };
             let read = |Page { locks, last }| Some((locks.into_iter().flatten().map(HeldLock::from).collect(), last?));
-            database.reports.request(request, LIST_TIMEOUT).map_ok(read)
+            backend.send_with_retries(request, LIST_TIMEOUT).map_ok(read)
         }))
     }
 
@@ -459,16 +481,13 @@ impl Admin for PostgresBackend {
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
         let (names, namespace) = ([name], &*self.namespace);
-        self.send(
-            Request::ForceRelease {
-                names,
-                by,
-                only,
-                namespace,
-            },
-            timeout,
-            None,
-        )
+        let request = Request::ForceRelease {
+            names,
+            by,
+            only,
+            namespace,
+        };
+        self.send_with_retries(request, timeout)
     }
 
     fn released_by<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Option<String>> {
@@ -513,19 +532,13 @@ impl ResultStore for PostgresBackend {
 
     #[cfg(feature = "cli-core")]
     fn remaining<'a>(&'a self, key: &'a str, timeout: Duration) -> BackendFuture<'a, Option<Duration>> {
-        let remaining = self.send(Request::ResultRemaining { key }, timeout, None);
+        let remaining = self.send_with_retries(Request::ResultRemaining { key }, timeout);
         Box::pin(remaining.map_ok(|ms: Option<u64>| ms.map(Duration::from_millis)))
     }
 
     fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
-        self.send(
-            Request::Forget {
-                kind: "result",
-                names: [name],
-            },
-            timeout,
-            Some((name, timeout)),
-        )
+        let (kind, names) = ("result", [name]);
+        self.send_with_retries(Request::Forget { kind, names }, timeout)
     }
 }
 
@@ -550,14 +563,8 @@ impl ScheduleStore for PostgresBackend {
     }
 
     fn forget<'a>(&'a self, name: &'a str, timeout: Duration) -> BackendFuture<'a, bool> {
-        self.send(
-            Request::Forget {
-                kind: "success",
-                names: [name],
-            },
-            timeout,
-            Some((name, timeout)),
-        )
+        let (kind, names) = ("success", [name]);
+        self.send_with_retries(Request::Forget { kind, names }, timeout)
     }
 }
 
@@ -566,8 +573,7 @@ impl AllNamespaces for PostgresBackend {
     fn search(&self, wanted: Search) -> BoxStream<'static, BackendResult<SearchPage>> {
         use futures_util::stream::{StreamExt, TryStreamExt};
 
-        let request = Request::Register { namespace: None }.into();
-        let namespaces = stream::once(self.database.reports.request(request, LIST_TIMEOUT));
+        let namespaces = stream::once(self.send_with_retries(Request::Register { namespace: None }, LIST_TIMEOUT));
         let namespaces = namespaces.map_ok(|namespaces| SearchPage {
             namespaces,
             names: Vec::new(),
