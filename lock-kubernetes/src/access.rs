@@ -1,17 +1,17 @@
-//! Tells a missing permission from an API server that is starting.
+//! Decides whether a denied request means a missing permission or a server that is still starting.
 //!
 //! A server that has just started accepts requests before it has loaded the Roles, and denies them.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// How long denials count as temporary if the verb has worked before or the server was just down.
+/// How long a denial counts as temporary after an outage, or after a verb stops working.
 const GRACE: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Verb {
     Get,
-    /// Includes `create`, which is also a PUT.
+    /// Also covers creating a Lease, because this crate creates Leases with PUT.
     Update,
     Watch,
     List,
@@ -20,7 +20,8 @@ pub(crate) enum Verb {
 
 #[derive(Default)]
 pub(crate) struct Access {
-    /// Each verb that has worked, and when its current series of denials began.
+    /// When the server began to deny each verb, or `None` while the verb works. A verb that has
+    /// never worked has no entry.
     denied_since: HashMap<Verb, Option<Instant>>,
     last_outage: Option<Instant>,
 }

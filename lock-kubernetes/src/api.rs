@@ -78,7 +78,8 @@ impl Api {
         (!response.is_outdated()).then(|| response.dated(parse)).transpose()
     }
 
-    /// Fails if this client may not update the Lease. Sends a dry run unless an update has worked.
+    /// Fails if this client may not update the Lease. Checks with a dry run, unless an earlier
+    /// update has succeeded.
     pub(crate) async fn check_update(&self, lease: &Lease) -> Result<(), StoreError> {
         if self.access().is_allowed(Verb::Update) {
             return Ok(());
@@ -120,8 +121,8 @@ impl Api {
         let parameters = WatchParams::default()
             .fields(&format!("metadata.name={name}"))
             .disable_bookmarks();
-        // The Lease's own `resourceVersion` may be too old for a watch, and without any the server
-        // may time out while it waits for its cache.
+        // Watch from version "0". The Lease's own `resourceVersion` may be too old, and a watch
+        // without a version may time out waiting for the server's cache.
         let request = kube::core::Request::new(self.path()?).watch(&parameters, "0");
         // Not `request_events`, which in kube 4 ignores the status code.
         let body = self
@@ -169,7 +170,7 @@ impl Api {
             .map_err(StoreError::permanent)
     }
 
-    /// Returns the response if it is a success, or only says that the Lease has changed or is gone.
+    /// Sends `request`. Any error status becomes an `Err`, except a conflict or a missing Lease.
     async fn send(&self, verb: Verb, request: Request<Vec<u8>>) -> Result<Response, StoreError> {
         let response = self.client.send(request.map(Into::into)).await;
         let (head, body) = response.map_err(|error| self.unreachable(&error))?.into_parts();
@@ -198,7 +199,7 @@ impl Api {
         ))
     }
 
-    /// Explains a `Status` of the API server.
+    /// Converts an error response (`Status`) to a `StoreError` with advice.
     fn error(&self, verb: Verb, code: u16, status: &Value) -> StoreError {
         let namespace = &self.namespace;
         let message = status["message"].as_str().unwrap_or("no message");
@@ -235,7 +236,8 @@ impl Api {
             Verb::Get | Verb::Update | Verb::Watch => ("locks", "get,create,update,watch"),
             Verb::List | Verb::Delete => ("lock-cleanup", "list,delete"),
         };
-        // Each user gets objects of its own, so that the command also works for a second one.
+        // Name the Role and RoleBinding after the user, so that the names do not clash between
+        // users.
         let account = user.strip_prefix(&format!("system:serviceaccount:{}:", self.namespace));
         let name = format!("{}-{purpose}", lease_name(account.unwrap_or(user)));
         let kubectl = format!("kubectl -n {}", self.namespace);

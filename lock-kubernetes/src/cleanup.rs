@@ -14,14 +14,14 @@ use tokio::time::{sleep, timeout};
 
 use crate::api::{Api, Dated};
 
-/// The shortest time between two sweeps. A Lease that was just released can be deleted after it.
+/// The shortest time between two sweeps. A released Lease becomes deletable within this time.
 const MIN_INTERVAL: Duration = Duration::from_secs(3);
 const MAX_INTERVAL: Duration = Duration::from_secs(60);
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// High enough to delete Leases as fast as one manager can create them.
 const CONCURRENT_DELETES: usize = 64;
-/// A leader needs no permission to delete its one Lease. So a sweep that is refused is only
-/// reported, and repeated, after this many Leases have been created.
+/// A failed sweep logs a warning only once this many Leases have been created. Leader election uses
+/// a single Lease, so it should not need the `delete` permission.
 const TOLERATED_LEASES: u32 = 10;
 
 /// What the store tells the cleanup task.
@@ -74,8 +74,8 @@ pub(crate) async fn run(api: Api, activity: Arc<Activity>) {
     }
 }
 
-/// Returns the time until the first of the remaining Leases may be deleted. Fails if the list or
-/// every deletion fails.
+/// Deletes unused Leases, and returns the delay until the next sweep. Fails if listing fails, or if
+/// all deletions fail.
 async fn sweep(api: &Api) -> Result<Duration, StoreError> {
     let (mut page_token, mut interval, mut failure) = (None, MAX_INTERVAL, None);
     let mut has_deleted = false;
@@ -91,7 +91,7 @@ async fn sweep(api: &Api) -> Result<Duration, StoreError> {
         }
         let deletes = stream::iter(unused).map(|lease| async move { api.delete(&lease).await });
         let results: Vec<_> = deletes.buffer_unordered(CONCURRENT_DELETES).collect().await;
-        // A policy may protect single Leases, which must not stop the cleanup of the others.
+        // One successful delete is enough, because a policy may forbid deleting some Leases.
         has_deleted |= results.iter().any(Result::is_ok);
         failure = failure.or(results.into_iter().find_map(Result::err));
         page_token = page.next;

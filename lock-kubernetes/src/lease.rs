@@ -16,29 +16,32 @@ pub(crate) const MANAGER: &str = "distributed-lock";
 /// The label of the Leases that this crate has created, and may therefore delete.
 pub(crate) const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 
-/// The owner token of a holder that uses this crate. Other clients leave it alone, so it keeps the
-/// lock held even after client-go has emptied `holderIdentity` by mistake.
+/// The annotation with our holder's owner token. It keeps the lock held even if client-go clears
+/// `holderIdentity` by mistake.
 const TOKEN: &str = "distributed-lock/token";
-/// Our holder's `leaseDurationSeconds`, which such a mistake also overwrites.
+/// A copy of our holder's `leaseDurationSeconds`, in case client-go overwrites that field.
 const DURATION: &str = "distributed-lock/duration";
-/// A copy of our holder's `renewTime`. It changes with every renewal, so the entry of
-/// `managedFields` that owns it has the time of that renewal, whatever others do to `spec`.
+/// A copy of our holder's `renewTime`. Other clients do not write this annotation, so its timestamp
+/// in `managedFields` is the time of our last renewal.
 const RENEWED: &str = "distributed-lock/renewed";
-/// The upper part of the fencing token: the time of the last acquire. It never decreases.
+/// The time of the last acquire, which forms the high digits of the fencing token. It never
+/// decreases.
 const EPOCH: &str = "distributed-lock/epoch";
-/// A hash of the Lease's state, and a time when it had that state. Used without `managedFields`.
+/// A hash of the Lease's state, and when a client saw that state. Stands in for the renewal time if
+/// `managedFields` is missing.
 const OBSERVED: &str = "distributed-lock/observed";
 /// The key, for operators.
 const KEY: &str = "distributed-lock/key";
 
 /// Timestamps are rounded down, so a write may have happened this much later than its timestamp.
 const PRECISION: u64 = 1;
-/// How far the clocks of the API servers may differ. It is added to `leaseDurationSeconds`, where
-/// it also protects us from client-go, which misses a renewal within the same second.
+/// The maximum clock skew between API servers. Adding it to `leaseDurationSeconds` also keeps
+/// client-go from taking over too early: client-go does not notice two renewals within one second.
 const MAX_SKEW: u64 = 1;
-/// A kube-scheduler that is cut off keeps leading for up to this long after its Lease has expired.
+/// Extra seconds to wait for another client's Lease. A disconnected kube-scheduler keeps leading
+/// this long after expiry.
 const FOREIGN_MARGIN: u64 = 2;
-/// Assumed for a foreign holder that states no duration. It is the default of Kubernetes itself.
+/// The lease duration for a foreign holder that sets none. This is the Kubernetes default.
 const DEFAULT_DURATION: u64 = 15;
 
 /// A Lease as JSON, so that an update keeps all fields that this crate does not know.
@@ -49,7 +52,7 @@ pub(crate) struct Lease(Value);
 #[derive(Clone, Copy)]
 pub(crate) enum Expiry {
     At(u64),
-    /// The time of the last renewal is unknown. The Lease expires this many seconds after it.
+    /// The Lease expires this many seconds after its last renewal, whose time is unknown.
     After(u64),
 }
 
@@ -62,8 +65,9 @@ impl Lease {
         is_lease.then_some(Self(object))
     }
 
-    /// A Lease that does not exist yet. With this `resourceVersion`, a PUT creates it, or gets a
-    /// conflict if someone else was faster. Unlike a POST, that works with `resourceNames`.
+    /// Builds a Lease that does not exist on the server yet. With this `resourceVersion`, a PUT
+    /// creates the Lease, or gets a conflict if it already exists. POST is not used, because an
+    /// RBAC rule with `resourceNames` cannot allow it.
     pub(crate) fn new(name: &str, key: &str) -> Self {
         Self(json!({
             "apiVersion": "coordination.k8s.io/v1",
@@ -115,8 +119,8 @@ impl Lease {
         self.holder_identity().filter(|holder| Some(*holder) != ours.as_deref())
     }
 
-    /// Returns the owner token of our holder, or the identity of a foreign one. It may have
-    /// expired.
+    /// Returns the holder, even if its lease has expired: an owner token, or another client
+    /// library's `holderIdentity`.
     pub(crate) fn holder(&self) -> Option<&str> {
         self.foreign_holder().or(self.annotation(TOKEN))
     }
@@ -125,12 +129,14 @@ impl Lease {
         match (self.holder(), self.holder_identity()) {
             (Some(holder), Some(_)) if holder == token => Ownership::Held,
             (Some(holder), _) if holder != token => Ownership::Taken,
-            // If another client has emptied our Lease, a third one may have held it since then.
+            // An empty `holderIdentity` means that the lock is lost even if our token remains:
+            // another client may have held the Lease in the meantime.
             _ => Ownership::Missing,
         }
     }
 
-    /// Returns when both our holder and a foreign one, if any, have expired.
+    /// Returns when the Lease expires. If it has both our holder and a foreign one, the later
+    /// expiry counts.
     pub(crate) fn expiry(&self, now: u64) -> Expiry {
         let duration = self.0["spec"]["leaseDurationSeconds"].as_u64();
         let duration = duration.unwrap_or(DEFAULT_DURATION);
@@ -145,8 +151,8 @@ impl Lease {
             (changed, duration.saturating_add(MAX_SKEW + FOREIGN_MARGIN))
         });
 
-        // A time in the future would keep the Lease held for that much longer. It appears if the
-        // server's clock was set back.
+        // Ignore future timestamps, which would delay the expiry. They occur if the server's clock
+        // was set back.
         let is_past = |time: &u64| *time <= now.saturating_add(MAX_SKEW);
         let holders = || [ours, foreign].into_iter().flatten();
         let mut latest = 0;
@@ -164,8 +170,8 @@ impl Lease {
         matches!(self.expiry(now), Expiry::At(expiry) if now >= expiry)
     }
 
-    /// Returns the time of the last write by a field manager whose fields satisfy `owns`. The API
-    /// server records it in `managedFields`.
+    /// Returns the time of the last write among the `managedFields` entries whose fields satisfy
+    /// `owns`.
     fn changed_at(&self, owns: impl Fn(&Value) -> bool) -> Option<u64> {
         let entries = self.0["metadata"]["managedFields"].as_array()?.iter();
         let times = entries
@@ -180,7 +186,7 @@ impl Lease {
     }
 
     fn state_hash(&self) -> String {
-        // Not the JSON of `spec`, whose field order depends on a feature of serde_json.
+        // Hash an array, because the field order of a JSON object depends on serde_json's features.
         let spec = ["holderIdentity", "renewTime", "leaseDurationSeconds"].map(|field| &self.0["spec"][field]);
         hash(
             &json!([self.metadata("uid"), self.annotation(TOKEN), spec]).to_string(),
@@ -188,14 +194,15 @@ impl Lease {
         )
     }
 
-    /// Returns the time of [`observe`](Self::observe), unless the Lease has changed since.
+    /// Returns the time that [`observe`](Self::observe) recorded, unless the Lease has changed
+    /// since.
     fn observed_at(&self) -> Option<u64> {
         let (hash, time) = self.annotation(OBSERVED)?.split_once(' ')?;
         time.parse().ok().filter(|_| hash == self.state_hash())
     }
 
-    /// Records that the last renewal was no later than `now`. The record is in the Lease, so that a
-    /// process that tries only once can use what an earlier one has seen.
+    /// Records in the Lease that its last renewal was no later than `now`. Other processes can then
+    /// compute the expiry from a single read.
     pub(crate) fn observe(&mut self, now: u64) {
         self.annotate(OBSERVED, format!("{} {now}", self.state_hash()));
     }
@@ -225,14 +232,15 @@ impl Lease {
         self.annotate(RENEWED, time);
     }
 
-    /// Removes what `token` has in this Lease. Returns false if it has nothing.
+    /// Clears the holder and the annotations if they belong to `token`. Returns true if the Lease
+    /// changed.
     pub(crate) fn release(&mut self, token: &str) -> bool {
         let (is_holder, has_token) = (
             self.ownership(token) == Ownership::Held,
             self.annotation(TOKEN) == Some(token),
         );
         if is_holder {
-            // The same values that client-go writes.
+            // Mark the Lease as released, the same way client-go does.
             self.0["spec"]["holderIdentity"] = "".into();
             self.0["spec"]["leaseDurationSeconds"] = 1.into();
             self.set_renew_time();
@@ -266,17 +274,17 @@ impl Lease {
         self.number(EPOCH).max(created).unwrap_or_default()
     }
 
-    /// Returns the fencing token of the write that has returned this Lease.
+    /// Returns the fencing token for this version of the Lease.
     ///
-    /// `resourceVersion` increases with every write, also across a deletion, but repeats after etcd
-    /// is restored from a backup. The epoch covers that case.
+    /// `resourceVersion` alone is not enough, because it repeats after etcd is restored from a
+    /// backup. The epoch, a timestamp, keeps the token increasing.
     pub(crate) fn fence(&self) -> Option<Fence> {
         let version = self.version()?;
         Some(Fence::new(self.epoch().checked_mul(1_000_000)?.checked_add(version)?))
     }
 
-    /// Returns the time from which this Lease may be deleted, if it is known. The epoch of its
-    /// successor must not be smaller, even if an API server with a slow clock creates it.
+    /// Returns when this Lease may be deleted, if known. Deleting it sooner could let an API server
+    /// with a slow clock recreate it with a smaller epoch.
     pub(crate) fn deletable_at(&self, now: u64) -> Option<u64> {
         match self.expiry(now) {
             Expiry::At(expiry) => Some(expiry.max(self.epoch().saturating_add(PRECISION + MAX_SKEW))),
@@ -285,8 +293,7 @@ impl Lease {
     }
 }
 
-/// Returns the `holderIdentity` for an owner token, in the form that client-go uses: the host, and
-/// a part that is unique.
+/// Returns the `holderIdentity` for an owner token, in client-go's format: `<host>_<unique id>`.
 fn identity(token: &str) -> String {
     format!("{}_{}", owner_label(token), hash(token, 16))
 }

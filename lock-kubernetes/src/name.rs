@@ -2,15 +2,15 @@
 
 const MAX_NAME_LENGTH: usize = 253;
 const MAX_STEM_LENGTH: usize = 40;
-/// The number of hexadecimal digits of the hash in a name. A collision would make two keys share a
-/// lock; it could not give a lock two holders.
+/// The number of hexadecimal digits of the hash in a name. A collision only makes two keys share a
+/// lock, so mutual exclusion still holds.
 const NAME_HASH_LENGTH: usize = 20;
 
-/// Returns the name of the Lease for `key`, which includes the manager's namespace. Use it for
-/// `resourceNames` in a Role.
+/// Returns the name of the Lease for `key`, for `resourceNames` in a Role. `key` must include the
+/// manager's namespace.
 ///
-/// A key that is a valid name is kept, so that other clients find its Lease. Any other key becomes
-/// a readable stem and a hash.
+/// A key that is a valid Lease name is used as is, so that other clients find the Lease. Any other
+/// key becomes a readable prefix and a hash.
 ///
 /// ```
 /// use lock_kubernetes::lease_name;
@@ -20,7 +20,7 @@ const NAME_HASH_LENGTH: usize = 20;
 /// ```
 #[must_use]
 pub fn lease_name(key: &str) -> String {
-    // A key that looks like a hashed name is hashed too, or it could share that name's Lease.
+    // Also hash a key that looks like a hashed name. Otherwise two keys could share a Lease.
     let is_hash = |label: &str| label.len() == NAME_HASH_LENGTH && label.bytes().all(|byte| byte.is_ascii_hexdigit());
     let looks_hashed = key.rsplit_once('.').is_some_and(|(_, last)| is_hash(last));
     if key.len() <= MAX_NAME_LENGTH && key.split('.').all(is_label) && !looks_hashed {
@@ -34,7 +34,7 @@ pub fn lease_name(key: &str) -> String {
     format!("{stem}.{}", hash(key, NAME_HASH_LENGTH))
 }
 
-/// Returns true if `text` has the characters of a DNS label (RFC 1123) in lower case.
+/// Returns true if `text` is a lowercase DNS label (RFC 1123), ignoring the length limit.
 pub(crate) fn is_label(text: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     !text.is_empty() && text.bytes().all(is_allowed) && !text.starts_with('-') && !text.ends_with('-')

@@ -16,7 +16,7 @@ use crate::cleanup::{self, Activity};
 use crate::lease::{Expiry, Lease};
 use crate::name::lease_name;
 
-/// How often an operation reads and writes a Lease that others keep changing.
+/// The maximum number of attempts to update a Lease when writes conflict.
 const MAX_ATTEMPTS: usize = 16;
 
 /// Keeps each lock in a Lease of one Kubernetes namespace. Pass it to
@@ -51,7 +51,7 @@ impl LeaseStore {
     /// Creates a store for the Leases in the Kubernetes namespace `namespace`, such as
     /// `client.default_namespace()`.
     ///
-    /// Sends no request. If the namespace is invalid or missing, or a permission is, each acquire
+    /// Sends no request. If the namespace is invalid or missing, or access is denied, each acquire
     /// fails with [`LockError::Unavailable`](lock_runtime::LockError::Unavailable), which says how
     /// to fix it.
     pub fn new(client: kube::Client, namespace: impl Into<String>) -> Self {
@@ -69,12 +69,12 @@ impl LeaseStore {
     /// Starts the cleanup task if it is not running, and forgets Leases that have expired.
     fn clean_up(&self) {
         let mut state = self.state();
-        // The task has finished if the runtime that it was spawned on was shut down.
+        // The task may have ended because its runtime shut down.
         if state.cleanup.as_ref().is_none_or(JoinHandle::is_finished) {
             let task = cleanup::run(self.0.api.clone(), Arc::clone(&self.0.activity));
             state.cleanup = Some(tokio::spawn(task));
         }
-        // A lock with `hold_at_least` is never released, so its entry must expire.
+        // Releases alone do not empty `held`: a lock with `hold_at_least` is left to expire.
         state.held.retain(|_, held| held.written.elapsed() < held.ttl);
     }
 
@@ -94,8 +94,8 @@ impl LeaseStore {
         let held = self.state().held.get(name).cloned();
         let held = held.filter(|held| held.lease.ownership(token) == Ownership::Held);
         let uid = held.as_ref().map(|held| held.lease.metadata("uid").to_owned());
-        // After an outage, etcd may have been restored from a backup. The same `resourceVersion`
-        // could then belong to another holder's write.
+        // Ignore the cached Lease after an outage. If etcd was restored from a backup, it may have
+        // reused the cached `resourceVersion` for another holder's write.
         let held = held.filter(|held| !self.0.api.access().had_outage_since(held.written));
         let (mut cached, mut sent) = (held.map(|held| held.lease), None);
         for _ in 0..MAX_ATTEMPTS {
@@ -106,12 +106,14 @@ impl LeaseStore {
             let Some(mut lease) = current else {
                 return Ok((Ownership::Missing, None));
             };
-            // kube repeats a request after a 504. The conflict may then be with our own write.
+            // Our last write may have succeeded despite the conflict, because kube resends it after
+            // a 504.
             if sent.is_some() && sent.as_deref() == lease.renew_time() {
                 return Ok((Ownership::Held, Some(lease)));
             }
             let ownership = lease.ownership(token);
-            // The Lease was deleted and restored from a copy. Someone may have held it in between.
+            // A new `uid` means that the Lease was deleted and restored. Someone else may have held
+            // the lock in between.
             if ownership == Ownership::Held && uid.as_ref().is_some_and(|uid| uid != lease.metadata("uid")) {
                 return Ok((Ownership::Missing, None));
             }
@@ -143,7 +145,8 @@ impl LockStore for LeaseStore {
                     lease.observe(now);
                     api.put(&lease).await?;
                 }
-                // Otherwise a standby would learn of a missing permission only at the failover.
+                // Check the update permission now, so that a standby does not first find it missing
+                // during a failover.
                 api.check_update(&lease).await?;
                 return Ok(None);
             }
@@ -153,8 +156,8 @@ impl LockStore for LeaseStore {
             };
             if is_new {
                 self.0.activity.record_creation();
-                // While the request was under way, another Lease of this name may have been created
-                // and deleted, with a later epoch. Acquire again, which updates the epoch.
+                // While our request was in flight, another process may have created and deleted
+                // this Lease, and got a larger fencing token. Acquire again to get a current one.
                 if written.epoch() < now {
                     continue;
                 }
@@ -214,7 +217,8 @@ impl LockStore for LeaseStore {
     async fn released(&self, key: &str) -> Result<(), StoreError> {
         let (api, name) = (&self.0.api, lease_name(key));
         let mut events = pin!(api.watch(&name).await?);
-        // Read after the watch has begun, which says nothing about a Lease that is already gone.
+        // Start the watch before this read, so that no release is missed. The watch alone would not
+        // report a Lease that was already deleted.
         let Dated { value: found, now } = api.get(&name).await?;
         let Some(held) = found.filter(|lease| !lease.is_free_at(now)) else {
             return Ok(());

@@ -38,8 +38,7 @@ pub(crate) fn replace_content(group: &Group, content: TokenStream) -> Group {
     replaced
 }
 
-/// Returns true if `#[async_trait]` has rewritten the function: it adds the lifetime
-/// `'async_trait`.
+/// Returns true if `#[async_trait]` has rewritten the function.
 pub(crate) fn is_rewritten(sig: &Signature) -> bool {
     sig.generics
         .lifetimes()

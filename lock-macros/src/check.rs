@@ -110,8 +110,8 @@ fn check_ttl(args: &Args, errors: &mut Errors) {
     }
 }
 
-/// Reports a `renew` above half of the `ttl`, which leaves no time to retry a failed renewal. If
-/// `ttl` is not set, the runtime compares `renew` with the manager's TTL.
+/// Reports a `renew` above half of the `ttl`, which leaves no time to retry a failed renewal.
+/// Without a `ttl` option, this is checked at run time.
 fn check_renew(args: &Args, errors: &mut Errors) {
     if let (
         Some((_, ttl)),

@@ -55,15 +55,15 @@ pub(crate) fn rename_parameters(item: &Item) -> Signature {
     sig
 }
 
-/// Returns true if `#[async_trait]` has already replaced the pattern by `name`.
+/// Returns true if the parameter is already called `name`, because `#[async_trait]` renamed it.
 fn is_named(typed: &PatType, name: &Ident) -> bool {
     matches!(&*typed.pat, Pat::Ident(pat) if pat.ident == *name)
 }
 
 fn rename(typed: &PatType, hidden: &Ident) -> PatType {
     let mut renamed = typed.clone();
-    // Lint attributes such as `#[allow]` are meant for the original pattern.
-    // `destructure_parameters` puts them on the `let` that now contains that pattern.
+    // `destructure_parameters` moves the original pattern into a `let`. Lint attributes such as
+    // `#[allow]` move with the pattern.
     renamed.attrs.retain(|attr| !is_lint_level(attr));
     *renamed.pat = patterns::in_parentheses(hidden);
     renamed

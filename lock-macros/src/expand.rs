@@ -259,9 +259,8 @@ fn body_future(private: &Private<'_>, item: &Item) -> TokenStream {
         quote_spanned!(span=> if false { return #private::never::<#ty>(); })
     });
     let captures = drop_order::capture_parameters(item);
-    // Give the block the span of the function's braces. The compiler reports a missing return value
-    // at this span. The span's edition also decides when the temporaries of the tail expression are
-    // dropped.
+    // Use the span of the function's braces, so that the compiler reports a missing return value
+    // there. This also makes tail-expression temporaries drop according to the user's edition.
     let mut block = Group::new(Delimiter::Brace, item.body.statements.clone());
     block.set_span(item.braces.span());
     quote_spanned! {mixed_site()=>

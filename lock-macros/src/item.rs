@@ -29,7 +29,6 @@ pub(crate) struct Body {
 }
 
 pub(crate) enum Form {
-    /// `async fn`
     AsyncFn,
     /// A method that `#[async_trait]` has rewritten to `fn f(..) -> Pin<Box<dyn Future<..>>> {
     /// Box::pin(async move { .. }) }`

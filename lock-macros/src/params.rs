@@ -141,9 +141,8 @@ fn pattern(pat: &Pat, passing: Passing, hidden: Ident, used: &[Ident], has_other
     let complete = match passing {
         // Keep the pattern: drop order is irrelevant for a borrowed value.
         Passing::Shared | Passing::Exclusive => Some((pat.clone(), Vec::new())),
-        // No other macro needs the pattern's names, so destructure in the body. That drops the
-        // value before the lock is released even if its type implements `Drop`; left in the
-        // signature, such a value would live until the function returns.
+        // No other macro needs the pattern's names, so destructure in the body. In the signature, a
+        // value that implements `Drop` would be dropped only after the lock is released.
         Passing::Owned if !has_other_macros => None,
         Passing::Owned => patterns::complete(pat, &hidden),
     };

@@ -55,13 +55,11 @@ fn value(placeholder: &Placeholder, span: Span, params: &[Param]) -> Result<Toke
     Ok(quote!(#root #accesses))
 }
 
-/// Returns the parameter's name, located at the template literal so that errors point there.
+/// Returns the parameter's name, with a span that points errors at the template literal.
 ///
-/// Normally the name is resolved where the parameter was declared. So a template inside a
-/// `macro_rules!` macro can use a parameter that the macro's caller wrote.
-///
-/// Macro hygiene allows two parameters with the same name, one from the macro and one from its
-/// caller. In that case, the name is resolved where the template was written.
+/// The name keeps the parameter's hygiene, so that a template in a `macro_rules!` macro can use a
+/// parameter from the macro's caller. If two parameters have this name, it takes the literal's
+/// hygiene instead.
 fn at_literal<'a>(binding: &Ident, literal: Span, bindings: impl Iterator<Item = &'a Ident>) -> Ident {
     let same_name_count = bindings
         .filter(|other| params::plain(other) == params::plain(binding))
@@ -106,9 +104,8 @@ fn parameter_placeholder(text: &str, item: &Item) -> Option<String> {
     })
 }
 
-/// Returns an error message for each `{id}`, `${id}` and `#{id}` in the literal text where `id` is
-/// a parameter. Other languages write placeholders this way, but here it is literal text, so all
-/// values of `id` would share one lock.
+/// Returns an error message for each `{id}`, `${id}` and `#{id}` that names a parameter. These look
+/// like placeholders but are literal text, so all values of `id` would share one lock.
 ///
 /// `{id}` may also be meant literally, as a Redis Cluster hash tag. So it is accepted in two cases:
 ///
@@ -129,9 +126,8 @@ pub(crate) fn mistaken_placeholders(parts: &[Part], item: &Item, used: &[Ident])
             .iter()
             .flat_map(Param::bindings)
             .any(|binding| params::plain(binding) == written.root);
-        // Accept `{id}` as a Redis Cluster hash tag if it is a plain name (not `{self.id}`), an
-        // option uses `id`, and the key has a real placeholder. Without a placeholder, all calls
-        // would share one lock.
+        // A key without a real placeholder is the same for all calls, so there `{id}` is a mistake,
+        // not a hash tag.
         let is_hash_tag = written.accesses.is_empty()
             && !roots.is_empty()
             && used.iter().any(|name| params::plain(name) == written.root);

@@ -65,7 +65,6 @@ pub(crate) struct Compensation {
     pub(crate) reason: Option<Ident>,
 }
 
-/// The options for cached results.
 pub(crate) struct OncePlan {
     /// The `once` option: how long a result is cached.
     pub(crate) ttl: Time,

@@ -22,8 +22,8 @@ use quote::{format_ident, quote_spanned};
 /// ```
 ///
 /// These items are placed inside the annotated function, so that their names cannot conflict with
-/// those of another function. Only the parameter's constant requires that its type can be stored,
-/// so an unsuitable type causes one compile error instead of several.
+/// those of another function. The trait bound on a parameter's type appears only in its `const`, so
+/// a wrong type causes one compile error, not several.
 pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenStream {
     let function = function();
     let run = run_name();
@@ -68,8 +68,8 @@ pub(crate) fn items(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> To
 
 /// Output: `.formerly(&["shop::send"])`
 ///
-/// The output has the span of the first path in `formerly`. Listing the function's current path
-/// there is a compile error, and this span makes the error point at that option.
+/// The span makes the compiler point at the `formerly` option if the user lists the function's
+/// current path.
 fn former_paths(queue: &QueuePlan) -> Option<TokenStream> {
     let paths = &queue.formerly;
     let span = located(paths.first()?);
@@ -123,10 +123,9 @@ fn stored_parameter(private: &Private<'_>, stored: &Stored) -> TokenStream {
 /// The worker calls the function by its name, as the user does, so that the lock and all other
 /// attributes of the function apply.
 ///
-/// An associated function cannot be called by its name alone, so the attribute on one usually
-/// causes a compile error at `"queue"`. The exception is if an unrelated free function has the same
-/// name: the worker then calls that function, and reports at run time that it did not request the
-/// lock.
+/// For an associated function, this call fails to compile, with an error at `"queue"`. But if a
+/// free function has the same name, the worker calls the wrong function and reports an error at run
+/// time.
 fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenStream {
     let run = run_name();
     let job_run = mixed("__job_run");
@@ -154,8 +153,7 @@ fn run_function(private: &Private<'_>, queue: &QueuePlan, item: &Item) -> TokenS
         }
     });
     // Call the function through a macro, so that a parameter with the same name cannot shadow it.
-    // Also, if the function is not found, the compiler's error shows the macro's name, which
-    // explains the cause.
+    // The macro's name doubles as a hint in the "function not found" error.
     let policy_span = queue.policy_span.resolved_at(mixed_site());
     let mut function = item.sig.ident.clone();
     function.set_span(policy_span);
@@ -241,7 +239,7 @@ pub(crate) fn enter(
     }
 }
 
-/// Output: `, &__DISTRIBUTED_LOCK_FUNCTION`, the last argument of `Call::new`.
+/// Generates `, &__DISTRIBUTED_LOCK_FUNCTION`, the last argument of `JobCall::new`.
 pub(crate) fn function_argument() -> TokenStream {
     let function = function();
     quote_spanned!(mixed_site()=> , &#function)

@@ -1,7 +1,6 @@
 //! Suggestions for misspelled names.
 
-/// Returns the candidate that is most similar to `written`, or `None` if all need too many edits.
-/// One edit is allowed for every three letters of the candidate, and at least one.
+/// Returns the candidate that is most similar to `written`, or `None` if none is close enough.
 pub(crate) fn nearest<'a>(written: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let written = written.to_lowercase();
     candidates
@@ -17,9 +16,8 @@ pub(crate) fn nearest<'a>(written: &str, candidates: impl IntoIterator<Item = &'
         .map(|(_, candidate)| candidate)
 }
 
-/// Returns the end of an error message about the unknown name `written`. If `what` is "options
-/// are", that is ": did you mean `x`? The options are `x` and `y`". The question is left out if no
-/// candidate is similar.
+/// Returns the suffix of an error message about the unknown name `written`. For example, with
+/// `what = "options are"`: ": did you mean `x`? The options are `x` and `y`".
 pub(crate) fn suggest<'a>(written: &str, what: &str, candidates: impl IntoIterator<Item = &'a str> + Clone) -> String {
     let all = list(candidates.clone());
     match nearest(written, candidates) {

@@ -103,8 +103,8 @@ impl LockManagerBuilder {
     /// Keeps the locks in `store`, which can be any database or service: see
     /// [`stores`](crate::guide::stores). Replaces [`url`](Self::url).
     ///
-    /// [`connect`](Self::connect) sends no request to a store, so the first call reports a store
-    /// that cannot be reached.
+    /// [`connect`](Self::connect) does not contact the store. If the store is unreachable, the
+    /// first lock call reports the error.
     pub fn store(mut self, store: impl LockStore) -> Self {
         self.address = Some(BackendAddress::Store(Arc::new(store)));
         self
@@ -269,8 +269,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Configures a manager for the CLI, which never acquires locks. It needs fewer permissions on
-    /// the server, and can also use a Redlock server that may not grant locks yet after a restart.
+    /// Configures a manager for the CLI, which never acquires locks. This relaxes the permission
+    /// checks, and skips the wait after a Redlock server restarts.
     #[cfg(feature = "cli-core")]
     pub(crate) fn operator(mut self) -> Self {
         self.settings.is_operator = true;
@@ -314,9 +314,9 @@ impl LockManagerBuilder {
     /// Sets how long a lease lives without renewal, for calls that set no `ttl`. Default: 30 s. At
     /// least 100 ms.
     ///
-    /// With Redlock, a server that has lost its data grants no locks until its forgotten leases
-    /// have expired. The length of this pause is the longest ttl in use, as reported by the other
-    /// servers. If too few of them can report it, the pause lasts at least `default_ttl`.
+    /// With Redlock, a server that has lost its data grants no locks until the lost leases have
+    /// expired. It waits for the longest ttl that the other servers report. If too few servers can
+    /// report one, it waits at least `default_ttl`.
     pub fn default_ttl(mut self, ttl: Duration) -> Self {
         self.settings.default_ttl = ttl;
         self

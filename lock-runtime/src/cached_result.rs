@@ -183,7 +183,8 @@ pub(crate) struct NewResult {
     pub(crate) ttl: Duration,
 }
 
-/// A cached result, as the CLI shows it. Records of earlier versions lack some of the fields.
+/// A cached result, as the CLI shows it. A field is `None` if an older version of this library did
+/// not store it.
 #[cfg(feature = "cli-core")]
 pub(crate) struct CachedResult {
     /// The path of the annotated function, or the name of the request.

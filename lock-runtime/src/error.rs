@@ -199,7 +199,7 @@ pub enum LockError {
     UnreadableResult {
         /// The requested lock.
         key: Key,
-        /// The deserialization error, or the reason why the value could not be stored.
+        /// The deserialization error, or why the earlier call could not cache its value.
         source: Box<dyn Error + Send + Sync>,
     },
     /// The settings of a worker are wrong.
@@ -257,9 +257,8 @@ impl LockError {
         Self::backend(None, reason, None)
     }
 
-    /// Creates an [`Unavailable`](Self::Unavailable), and makes sure that the error chain does not
-    /// show the message of `source` twice. If `reason` contains that message in parentheses, it is
-    /// removed from `reason`. If `reason` contains it in any other form, `source` is dropped.
+    /// Creates an [`Unavailable`](Self::Unavailable). If `reason` quotes the message of `source`,
+    /// removes the quote or drops `source`, so that the error chain shows the message only once.
     pub(crate) fn backend(
         key: Option<Key>,
         reason: impl Into<String>,

@@ -29,10 +29,10 @@ pub(crate) struct StoredLock {
 }
 
 impl StoredLock {
-    /// Stands for the value if the backend only says that a lock is held.
+    /// The placeholder for `value` when the backend does not report the holder.
     const UNKNOWN: &str = "\0unknown";
 
-    /// A lock whose holder is unknown. Unlike `None`, it still says which key is held.
+    /// A held lock whose holder is unknown.
     pub(crate) fn unknown(remaining: Option<Duration>) -> Self {
         Self {
             value: Self::UNKNOWN.to_owned(),
@@ -51,9 +51,8 @@ impl StoredLock {
 /// keeps the lock held until it commits or rolls back.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct OpenTie {
-    /// The id of the PostgreSQL process that runs the transaction. `None` after
-    /// `PREPARE TRANSACTION`, because a prepared transaction has no process. Also `None` if the
-    /// server cannot tell which of several transactions with many ties is the right one.
+    /// The pid of the PostgreSQL process that runs the transaction. `None` after
+    /// `PREPARE TRANSACTION`, or if the server cannot identify the process.
     pub(crate) pid: Option<u32>,
     /// The lock value of the lease that the transaction is tied to. If the lock has several
     /// holders, it may differ from [`StoredLock::value`], which describes the oldest holder.
@@ -97,7 +96,6 @@ impl OpenTie {
     }
 }
 
-/// A held lock and its waiters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct HeldLock {
     /// The lock's full name, including the namespace.
@@ -399,8 +397,8 @@ impl WaitingProcess {
         ValueParts::of(&self.value).owner
     }
 
-    /// The function of the call that has waited longest in this process, as in
-    /// [`Holder::function`]. Empty with Redlock.
+    /// The function name of this process's longest-waiting call (see [`Holder::function`]). Empty
+    /// with Redlock.
     #[must_use]
     pub fn function(&self) -> &str {
         ValueParts::of(&self.value).function

@@ -63,8 +63,7 @@ pub(crate) enum LockMode {
     Exclusive,
     /// All other calls with this mode.
     Shared,
-    /// Other calls with `permits`. As with a semaphore, at most this many (2 or more) hold the lock
-    /// at once.
+    /// A semaphore: up to this many calls (at least 2) hold the lock at once.
     Permits(u32),
 }
 
@@ -100,7 +99,7 @@ pub(crate) enum Renew {
 /// the actual key, so it has few distinct values and is safe as a metric label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CallSite {
-    /// The template of the key, such as `order:<id>`, or the name of a request.
+    /// The key template, such as `order:<id>`, or the name of a `LockRequest`.
     pub(crate) name: &'static str,
     /// The path of the annotated function, or the name of a request.
     pub(crate) function: &'static str,
@@ -340,9 +339,8 @@ pub(crate) struct ResolvedOptions {
 pub(crate) struct WaitLimits {
     /// How long to wait for a held lock. `None` means no waiting.
     pub(crate) holder: Option<Duration>,
-    /// How long to keep retrying while the backend is unavailable. With `None`, the call does not
-    /// wait for the backend; it only repeats a request that got no reply, to find out whether that
-    /// request acquired the lock.
+    /// How long to keep retrying while the backend is unavailable. `None` means no waiting, but a
+    /// request that got no reply is still repeated, because it may have acquired the lock.
     pub(crate) backend: Option<Duration>,
 }
 

@@ -51,9 +51,10 @@ impl LockManager {
     /// Creates a request for several locks. It gets all of them, or none.
     ///
     /// The order of the keys does not matter: two requests cannot deadlock. Duplicate keys are
-    /// ignored. A waiting request normally holds none of the locks. Only if other callers overtake
-    /// it repeatedly does it keep some of them, for a limited time. On a
-    /// [`LockStore`](crate::store::LockStore) it never does, so all keys must be free at once.
+    /// ignored. A waiting request normally holds none of the locks. If other callers overtake it
+    /// repeatedly, it keeps some locks for a limited time. On a
+    /// [`LockStore`](crate::store::LockStore), a waiting request never keeps locks, so all keys
+    /// must be free at once.
     ///
     /// ```
     /// # async fn example(locks: lock_runtime::LockManager) -> Result<(), lock_runtime::LockError> {
@@ -173,10 +174,10 @@ impl LockRequest {
         self
     }
 
-    /// Uses the lock as a semaphore: up to `permits` requests can hold it at the same time. While
-    /// they do, a request without this option cannot acquire the lock. Each request compares the
-    /// number of holders with its own `permits`, so two versions of an application may use
-    /// different numbers. Default: 1.
+    /// Uses the lock as a semaphore: up to `permits` requests can hold it at the same time. A
+    /// request without this option cannot acquire the lock while any permit is held. Each request
+    /// checks the number of holders against its own `permits`, so the limit may differ between
+    /// application versions. Default: 1.
     ///
     /// Cannot be combined with [`shared`](Self::shared), and is not supported with Redlock.
     pub fn permits(mut self, permits: u32) -> Self {
@@ -285,8 +286,8 @@ impl LockRequest {
     ///
     /// The first `Ok` is cached for `result_ttl`, counted from the end of the call.
     /// [`LockManager::forget`] removes it earlier. After an `Err`, a panic, a lost lease or a
-    /// crash, nothing is cached, and the next call runs its body, immediately if it is already
-    /// waiting.
+    /// crash, nothing is cached, so the next call runs its body. A call that is already waiting
+    /// does so immediately.
     ///
     /// The lock is held until the result is stored. If storing does not succeed within the lock's
     /// ttl, a warning is logged, and the next call runs its body again.

@@ -1,4 +1,4 @@
-//! Sends acquire requests, for one caller or for the task that serves several waiters.
+//! Sends acquire requests on behalf of a caller or an acquire task.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -23,8 +23,8 @@ use crate::telemetry::Telemetry;
 /// Requests must keep failing for this long before an outage is reported. A brief failure is
 /// normal, because servers and proxies close idle connections.
 const SHORTEST_OUTAGE: Duration = Duration::from_millis(500);
-/// A single request that fails after at least this long is reported as an outage. If only its
-/// connection had been dead, a new connection would have got a reply sooner.
+/// One request that takes this long to fail counts as an outage. Replacing a dead connection takes
+/// less time.
 const LONG_SILENCE: Duration = Duration::from_secs(2);
 
 /// Creates a claim for a new lease. The owner token comes from the operating system's random number
@@ -81,7 +81,8 @@ impl Granted {
             claim,
             fence: self.fences.first,
             deadline: deadline(self.sent, self.ttl),
-            // After a slow reply the renewal is due at once, but the renewal task is not late.
+            // After a slow reply, the renewal time may have passed. Clamp it to avoid a false
+            // warning about a late renewal.
             next_renewal: next_renewal(self.sent, options).max(self.granted_at),
             granted_at: self.granted_at,
             hand_offs: HandOffBudget::NONE,
@@ -94,9 +95,8 @@ pub(crate) struct Attempt<'a> {
     caller: Caller,
     /// Which key was held by another claim at the last refusal, as an index into the claim's keys.
     pub(crate) busy_key: Option<usize>,
-    /// The order in which a multi-key call acquires its keys while it keeps those that it already
-    /// has (a [reservation](super::reservation)), as indices into the claim's keys. Empty without a
-    /// reservation.
+    /// The order in which a [reservation](super::reservation) acquires the claim's keys, as
+    /// indices. Empty without a reservation.
     pub(crate) reserves: Vec<usize>,
     pub(crate) latency: Duration,
     /// The longest time that the next request may take. It doubles whenever a request uses all of
@@ -125,7 +125,7 @@ impl<'a> Attempt<'a> {
 
     /// Sends one request, or several for a multi-key claim. Times out at `until` at the latest.
     ///
-    /// Cancel safe: after a drop the backend releases what the request has locked.
+    /// Cancel safe: if the future is dropped, the backend releases any lock that it acquired.
     ///
     /// # Errors
     ///
@@ -243,13 +243,11 @@ impl Acquirer {
         Err(not_granted)
     }
 
-    /// Logs a rate-limited warning if the lock was refused because a PostgreSQL transaction that is
-    /// tied to an earlier lease is still open. If the caller itself keeps that transaction open,
-    /// waiting for the lock cannot succeed.
+    /// Logs a rate-limited warning if an open PostgreSQL transaction, tied to an earlier lease,
+    /// blocks the lock. The caller may be blocking itself with its own transaction.
     ///
-    /// The transaction normally gets a grace period in which to commit. A call that does not wait
-    /// cannot check again after that period, so it warns at once if the lease had this manager's
-    /// owner label. The transaction of another process cannot be the caller's own.
+    /// The warning normally comes only after a grace period. A call that does not wait has returned
+    /// by then, so it warns at once if the earlier lease had this manager's owner label.
     pub(crate) fn report_open_tie(
         &self,
         keys: &Keys,

@@ -28,8 +28,8 @@ const OPENS_AFTER: Duration = Duration::from_secs(5);
 /// Probes start this long after an outage began, which is before the breaker opens. If only some
 /// nodes of a cluster are down, a probe reaches a working node in time to keep the breaker closed.
 const PROBES_AFTER: Duration = Duration::from_secs(3);
-/// The breaker opens only after probes have run for this long. Failures alone may come from one
-/// node of a cluster, or from a caller that blocked its own thread.
+/// The breaker opens only after probes have failed for this long. Failed calls alone do not prove
+/// an outage: only one cluster node may be down, or a caller may have blocked its thread.
 const MIN_PROBING: Duration = Duration::from_millis(800);
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const PROBE_TTL: Duration = Duration::from_secs(2);
@@ -55,7 +55,6 @@ pub(crate) struct CircuitBreaker {
 #[derive(Default)]
 struct State {
     outage: Option<Outage>,
-    /// True while the task that sends the probes runs.
     is_probing: bool,
 }
 
@@ -63,7 +62,7 @@ struct State {
 struct Outage {
     since: BootInstant,
     last_failure: BootInstant,
-    /// When the probes first began. `None` if they have not begun yet.
+    /// When probing began during this outage, or `None` if it has not begun.
     probes_since: Option<BootInstant>,
     probes_until: BootInstant,
     reason: String,
@@ -95,7 +94,7 @@ impl CircuitBreaker {
         let last_reply = BootInstant::from_nanos(self.last_reply.load(Ordering::Relaxed)).plus(REPLY_PRECISION);
         let began = sent.max(last_reply);
         let (since, probes_since, probes_until) = match state.outage.take().filter(continues) {
-            // Requests do not fail in the order in which they were sent.
+            // Keep the earliest start, because an older request can fail after a newer one.
             Some(outage) => (outage.since.min(began), outage.probes_since, outage.probes_until),
             None => (began, None, sent),
         };
@@ -107,15 +106,15 @@ impl CircuitBreaker {
             reason: failure.reason.clone(),
         });
         self.is_failing.store(true, Ordering::Relaxed);
-        // Probe briefly even if only waiting calls have failed, so that the breaker can be open
-        // when the first other call arrives.
+        // The breaker opens only after probes have run. Start them now, so that the next call that
+        // does not wait can fail fast.
         if probes_since.is_none() && now.since(since) >= PROBES_AFTER {
             self.probe_until(&mut state, leases, now.plus(MIN_PROBING));
         }
     }
 
-    /// Returns an error if the breaker is open. Only calls that do not wait for the backend are
-    /// checked here.
+    /// Returns an error if the breaker is open. Calls that wait out a backend outage skip this
+    /// check.
     pub(crate) fn admit(self: &Arc<Self>, leases: &ActiveLeases, key: &Key) -> Result<(), LockError> {
         if !self.is_failing.load(Ordering::Relaxed) {
             return Ok(());
@@ -128,8 +127,7 @@ impl CircuitBreaker {
         };
         let is_confirmed = outage.probes_since.is_some_and(|since| now.since(since) >= MIN_PROBING);
         if !is_confirmed || now.since(outage.since) < OPENS_AFTER {
-            // Keep probing until this call's timeout. The call is waiting for the backend until
-            // then, even if no other call arrives.
+            // Keep probing for as long as this call may wait for the backend.
             self.probe_until(&mut state, leases, now.plus(NO_WAIT_TIMEOUT));
             return Ok(());
         }
@@ -221,7 +219,7 @@ impl CircuitBreaker {
         let request = AcquireRequest::new(PROBE_TTL);
         let reply = context.backend.acquire(&claim, &request, REPLY_TIMEOUT).await;
         match &reply {
-            // No call is sent while the breaker is open, so only probes learn of a new cause.
+            // While the breaker is open, only probes can update the outage's reason.
             Err(failure) if is_outage(failure) => {
                 if let Some(outage) = &mut self.state.lock().outage {
                     outage.reason.clone_from(&failure.reason);

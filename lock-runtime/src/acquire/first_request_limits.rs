@@ -18,8 +18,8 @@ use crate::background::clock::BootInstant;
 use crate::background::runtime::BackgroundRuntime;
 use crate::mutex::Mutex;
 
-/// The maximum number of readers of one lock that send their first request at once. This limit
-/// costs no throughput, because a connection keeps even fewer requests in flight.
+/// The maximum number of concurrent first requests from the readers of one lock. Throughput does
+/// not suffer, because a connection's own limit on requests in flight is lower.
 pub(super) const MAX_READER_REQUESTS: usize = if cfg!(test) { 256 } else { 8_192 };
 /// The maximum number of concurrent cached-result reads, across all locks. At a round-trip time of
 /// 80 ms it allows 25,000 calls per second, about what two cores can send.
@@ -40,8 +40,8 @@ pub(crate) struct Limit {
     is_watched: AtomicBool,
 }
 
-/// Allows one call to send its first request. It also keeps its `Limit` alive, because
-/// `FirstRequestLimits::readers` has only weak references.
+/// Allows one call to send its first request. Keeps the `Limit` alive, because
+/// `FirstRequestLimits::readers` holds only a `Weak`.
 pub(crate) struct Permit {
     _permit: OwnedSemaphorePermit,
     _limit: Arc<Limit>,
@@ -68,9 +68,8 @@ impl Limit {
         })
     }
 
-    /// Waits until the call may send its first request, and fails with an overload error at
-    /// `until`. Returns `Ok(None)` if no waiting call has got past the limit for [`STUCK_AFTER`];
-    /// the call then sends its request without a [`Permit`].
+    /// Waits for a [`Permit`]. Fails with an overload error at `until`. Returns `Ok(None)` if no
+    /// call gets a permit for [`STUCK_AFTER`]; the caller then proceeds without one.
     pub(super) async fn pass(
         self: Arc<Self>,
         background: &BackgroundRuntime,
@@ -90,8 +89,8 @@ impl Limit {
         }))
     }
 
-    /// Lets all waiting calls through once a whole `interval` passes in which none of them gets a
-    /// permit.
+    /// Detects a stall: if no waiting call gets a permit for a whole `interval`, lets them all
+    /// through.
     async fn watch(self: Arc<Self>, interval: Duration) {
         loop {
             let before = self.passed.load(Ordering::Relaxed);

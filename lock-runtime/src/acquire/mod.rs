@@ -39,9 +39,8 @@ use crate::telemetry::Telemetry;
 /// The total time for all requests and retries of a call that does not wait. It leaves a margin,
 /// because the call must return within 5 s.
 const NO_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Only about a thousand multi-key calls of a process may wait for one key; further calls wait in
-/// `wait_for_entry` for a place. They stop this long before their deadline, because with so many
-/// calls ahead they are unlikely to get the lock in time.
+/// A call stops waiting for a place in `wait_for_entry` this long before its deadline, because it
+/// is unlikely to get the lock in the time left.
 const MIN_TASK_WAIT: Duration = Duration::from_millis(100);
 pub(crate) const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
@@ -103,9 +102,9 @@ impl Acquirer {
         self.admit(keys.first(), options.wait)?;
         let telemetry = || Telemetry::capture(context.redact_keys);
         let started = self.clock().now().minus(options.delay);
-        // An exclusive multi-key call that may wait skips its first request if one of its keys is
-        // known to be held. That request would be refused, and would only delay the next call in
-        // line. Calls in other modes always send it, because they may be able to share the lock.
+        // A multi-key call may skip its first request if one of its keys is known to be held,
+        // because the server would refuse it. Non-exclusive calls never skip, because they might
+        // share the lock.
         let may_skip =
             keys.are_several() && options.mode == LockMode::Exclusive && options.wait.holder > Some(Duration::ZERO);
         let (_permit, entered) = if may_skip {
@@ -174,16 +173,15 @@ impl Acquirer {
         started: BootInstant,
     ) -> Result<Option<Permit>, LockError> {
         let time = wait.backend.map_or(NO_WAIT_TIMEOUT, |wait| wait + REPLY_GRACE);
-        // This wait needs no shutdown check: a shutdown ends the calls ahead, which lets this call
-        // through.
+        // No shutdown check is needed: a shutdown fails the earlier calls, which frees their
+        // permits.
         let until = started.plus(time - REPLY_GRACE.min(time / 4));
         let passed = limit.pass(self.background(), until).await;
         passed.map_err(|failure| failure.into_lock_error(key))
     }
 
-    /// Limits how many calls of this process wait for one of `keys`: if there are too many, waits
-    /// until one of them leaves. Keep the returned permit for as long as the call waits for its
-    /// locks.
+    /// Waits while too many calls of this process already wait for one of `keys`. Keep the returned
+    /// permit until the call stops waiting for its locks.
     async fn wait_for_entry(
         &self,
         keys: &Keys,
@@ -193,8 +191,8 @@ impl Acquirer {
         let Some(entry) = self.waiters.turns.entry(keys, options.mode) else {
             return Ok(None);
         };
-        // A shutdown or an outage also ends this wait, because the calls ahead then fail and free
-        // their places.
+        // Waiting for a permit needs no check for a shutdown or an outage: the calls that hold the
+        // permits then fail and drop them.
         let deadline = started.plus(options.wait.holder.unwrap_or_default());
         let last_entry = deadline.minus(MIN_TASK_WAIT);
         if let Ok(permit) = self.background().timeout_at(last_entry, entry.acquire_owned()).await {
@@ -215,8 +213,8 @@ impl Acquirer {
         }
     }
 
-    /// Requests the lock, and retries after temporary backend failures for up to `wait.backend`.
-    /// That time counts from `entered`, when the call got past `wait_for_entry`.
+    /// Requests the lock. Retries temporary backend failures until `wait.backend` has elapsed since
+    /// `entered`.
     async fn try_acquire(
         &self,
         keys: &Keys,
@@ -295,8 +293,8 @@ impl Acquirer {
     }
 }
 
-/// Returns true if `try_acquire` should not retry the request. It retries an unavailable backend
-/// even for a call that does not wait for a held lock, because a restart or failover is brief.
+/// Returns true if `try_acquire` should not retry. Outages are often brief, so even a call that
+/// does not wait for the lock retries them.
 fn is_final(not_granted: &NotGranted, options: &ResolvedOptions) -> bool {
     match not_granted {
         NotGranted::Busy(_) | NotGranted::Queued(_) | NotGranted::ShutDown => true,

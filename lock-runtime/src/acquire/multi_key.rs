@@ -33,10 +33,9 @@ impl Drop for Taken<'_> {
 /// Acquires all locks of `claim`, or none. Sends one request for each group of locks that the
 /// backend can grant atomically.
 ///
-/// `busy_key` is the index of the key that blocked the previous attempt. `reserves` is empty unless
-/// the call has a [reservation](super::reservation). In that case it lists the key indices in the
-/// order in which to lock them, and the claim keeps the earlier locks while it waits for a later
-/// one.
+/// `busy_key` is the index of the key that blocked the previous attempt. If the call has a
+/// [reservation](super::reservation), `reserves` lists the key indices in locking order. The claim
+/// then keeps the earlier locks while it waits for a later one.
 ///
 /// Cancel safe: after a drop, all locks are released in the background.
 pub(super) async fn acquire(
@@ -66,9 +65,8 @@ pub(super) async fn acquire(
         if !matches!(reply, Acquired::Granted { .. }) {
             return Ok(reply);
         }
-        // The claim now holds all locks. Request them once more, to get a common fencing token and
-        // the full ttl. A `request_number` of at least 2 makes `is_repeated` true. On a failure,
-        // `in_steps` then also releases the locks that it has not requested again yet.
+        // The claim now holds all locks. Request them again, to get a common fencing token and the
+        // full ttl. Mark the request as repeated, so that a failure releases all the locks.
         whole.queue = Some(QueueRequest {
             request_number: queue.request_number.max(2),
             ..queue
@@ -91,9 +89,8 @@ enum Refusal {
 /// Acquires `steps` (groups of locks, one request each) in two rounds of parallel requests. With a
 /// single round, two competing claims could each get some of the keys, and both would fail.
 ///
-/// `busy_key` is the index of the key that blocked the previous attempt. The first round requests
-/// the groups up to and including the group of that key, or only the first group if `busy_key` is
-/// `None`. If the first round succeeds, the second requests the rest.
+/// The first round ends with the step that contains `busy_key`, the key that blocked the previous
+/// attempt. Without a `busy_key`, it has only the first step.
 async fn in_steps(
     acquirer: &Acquirer,
     claim: &Claim,
@@ -114,9 +111,8 @@ async fn in_steps(
     let busy_step = steps
         .iter()
         .position(|step| busy_key.is_some_and(|key| step.keys.all().contains(key)));
-    // If the server is slow and the call does not wait, request all locks in the first round. The
-    // call could otherwise time out, because it may need three round trips: two to acquire the
-    // locks, and one to give them the same fencing token.
+    // If the server is slow, save a round trip by requesting all locks in the first round. A call
+    // that does not wait for held locks could otherwise time out.
     let is_hurried = request.queue.is_none() && acquirer.background().latency.get() * 4 > timeout();
     let last_of_first = if is_hurried {
         steps.len() - 1
@@ -126,8 +122,8 @@ async fn in_steps(
     let (first, rest) = steps.split_at(last_of_first + 1);
     let mut taken = Taken {
         acquirer,
-        // If the claim has sent requests before, it may be in the server's wait queue of any of its
-        // locks, so a drop must clean up all of them.
+        // A repeated request may already be queued for any of the locks, so a drop must clean up
+        // all of them.
         steps: if request.is_repeated() {
             steps.clone()
         } else {
@@ -146,8 +142,8 @@ async fn in_steps(
             Refusal::KeepsEarlier if is_queued => 0..index + 1,
             _ => index..index + usize::from(is_queued),
         };
-        // Release the groups that the claim holds or is queued for, except those in `kept`. A group
-        // whose request was refused or failed needs no release, because the backend cleans it up.
+        // Release the keys that the claim holds or is queued for, except the steps in `kept`. The
+        // backend itself cleans up after a refused or failed request.
         let is_left = |other: &usize| match replies.get(*other) {
             Some(reply) => !kept.contains(other) && matches!(reply, Ok(Acquired::Granted { .. } | Acquired::Queued(_))),
             None => request.is_repeated(),
@@ -214,8 +210,8 @@ fn worst_refusal(replies: &[BackendResult<Acquired>]) -> Option<usize> {
     ranked.min().map(|(_, index)| index)
 }
 
-/// Converts the reply for a subset of a claim's locks (`step`) into a reply for the whole claim:
-/// the holder's `key_index` becomes an index into the keys of `claim` instead of those of `step`.
+/// Converts the reply for `step`, a subset of `claim`, so that the holder's `key_index` refers to
+/// the keys of `claim`.
 fn for_claim(mut reply: Acquired, step: &Claim, claim: &Claim) -> Acquired {
     if let Acquired::Busy(Some(holder)) | Acquired::Queued(Some(holder)) = &mut reply {
         let busy = step.keys.all().get(holder.key_index);

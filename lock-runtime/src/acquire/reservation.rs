@@ -33,8 +33,8 @@ pub(super) struct Reservation {
 }
 
 impl Reservation {
-    /// Records that the call must wait for the key `busy`. `latency` is the duration of the refused
-    /// request.
+    /// Records that the key at index `busy` is held. `latency` is how long the refused request
+    /// took.
     pub(super) fn record_refusal(&mut self, keys: &Keys, busy: usize, latency: Duration, now: BootInstant) {
         if self.waited_for.last() == Some(&busy) {
             return;
@@ -43,9 +43,8 @@ impl Reservation {
         self.waited_for.retain(|key| *key != busy);
         self.waited_for.push(busy);
         if let Some(until) = &mut self.until {
-            // The call now waits for a different key. Extend the reservation by the time of the few
-            // requests that each key takes. Allow only as many extensions as there are keys, so
-            // that the reservation eventually ends.
+            // The call now waits for a different key, which takes a few more round trips. Extend
+            // the reservation, but only a limited number of times, so that it eventually ends.
             if self.extensions < keys.all().len() {
                 (*until, self.extensions) = (until.plus(latency * 4), self.extensions + 1);
             }

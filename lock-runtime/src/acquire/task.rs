@@ -35,13 +35,14 @@ use crate::options::{Caller, LockMode};
 /// The initial ttl of a lock that a release passes to the next waiting process. The ttl is short in
 /// case that process has died. The server's latency is added to this value.
 const GRANT_TTL: Duration = Duration::from_millis(1_500);
-/// How long the task pauses while a caller sends its own first request or picks up a cached result.
-/// The pause is limited, so that a slow caller cannot block the other waiters.
+/// The longest that the acquire task waits for a caller to send its own request or to read a cached
+/// result. After that, it serves the other waiters.
 const CALLER_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long the task delays its next request after a grant to this process, so that a short body
 /// can release the lock first.
 const SHORT_BODY: Duration = Duration::from_millis(2);
-/// How late the task's next poll may be before the backend drops its place in the wait queue.
+/// If the task's next poll is later than planned by this much, the task loses its wait queue
+/// position.
 const QUEUE_POSITION_GRACE: Duration = Duration::from_secs(1);
 
 /// Acquires the lock for each waiter of the wait queue `name` in turn, until none is left to serve.
@@ -104,9 +105,8 @@ impl AcquireTask {
         }
     }
 
-    /// Pauses while the first waiter sends its own request, as it does before it relies on this
-    /// task. If that takes too long, for example because nobody polls its future, skips that waiter
-    /// so that it does not block the others.
+    /// Waits while the first waiter sends its own request. Skips that waiter if it takes too long
+    /// (its future may not be polled), so that it cannot block the others.
     async fn wait_for_first_try(&self) {
         if !self
             .wait_for_change(self.acquirer.background().latency.at_least(CALLER_TIMEOUT))
@@ -189,9 +189,8 @@ impl<'a> TaskClaim<'a> {
     /// Releases the claim. The release completes even if the returned future is dropped. Returns
     /// `None` if the backend stores nothing for the claim.
     fn release(&mut self) -> Option<RunToEnd<()>> {
-        // A failed release is retried for as long as the claim could hold the lock. The server may
-        // grant it the lock until its queue position expires, so that time is `position_ttl` plus
-        // `ttl`.
+        // Retry a failed release for as long as the claim could hold the lock: it may stay queued
+        // for `position_ttl`, and then hold the lock for `ttl`.
         let (acquirer, ttl) = (self.acquirer, self.ttl + self.position_ttl);
         let give_up = || release::give_up(acquirer.context(), acquirer.background(), self.claim.clone(), ttl);
         std::mem::take(&mut self.is_stored).then(give_up)
@@ -221,9 +220,8 @@ struct Acquisition<'a> {
 
 impl<'a> Acquisition<'a> {
     fn new(task: &'a AcquireTask, waiter: Arc<Waiter>) -> Self {
-        // Use `Caller::InBody`, because a shutdown lets those callers send requests during its
-        // grace period, and some waiters may be nested calls. The shutdown itself fails the other
-        // waiters.
+        // Some waiters may be nested calls, so use `Caller::InBody` to keep sending requests during
+        // a shutdown's grace period.
         let mut attempt = Attempt::new(&task.acquirer, Caller::InBody);
         attempt.busy_key = waiter.busy_key.get().copied();
         Self {
@@ -274,14 +272,14 @@ impl<'a> Acquisition<'a> {
         let queue = match permission {
             Permission::Queue { calls_behind } => Some(self.queue_request(calls + calls_behind, check_delay)),
             Permission::TryOnce | Permission::Wait => {
-                // It is another task's turn to poll this lock. Leave the backend's wait queue by
-                // replacing the claim, so that the other task does not have to wait behind it.
+                // It is another task's turn to poll this lock. Give up this task's place in the
+                // backend's wait queue, or it would block the other task.
                 self.replace_claim();
                 None
             }
         };
-        // Sleep until it is this task's turn to poll. Do not sleep if a waiter has timed out: the
-        // task must first find out whether to report a conflict or an outage.
+        // Sleep until it is this task's turn to poll, unless a waiter has timed out and needs its
+        // error now.
         if permission == Permission::Wait && !task.any(Waiter::is_overdue) {
             task.wait_for_change(self.waiter.options.backoff.1.max(CALLER_TIMEOUT))
                 .await;
@@ -304,10 +302,9 @@ impl<'a> Acquisition<'a> {
         {
             return task.refuse(&NotGranted::Busy(task.with_queue(|queue| queue.holder(now))));
         }
-        // The lock's value tells operators whether its holder is meant to keep it for long, as a
-        // leader is. Take that label from the waiter that will get the lock, because the waiter for
-        // which the claim was created may have left. Skip this while the claim holds a lock,
-        // because Redis identifies the holder by that value.
+        // The waiter that created the claim may have left, so describe the current receiver in the
+        // lock's value. Do not change the value while the claim holds a lock: Redis identifies the
+        // holder by it.
         if !self.claim.was_granted
             && self.reservation.until().is_none()
             && let Some(receiver) = self.receiver()
@@ -361,8 +358,7 @@ impl<'a> Acquisition<'a> {
 
     fn queue_request(&self, calls: u64, check_delay: Duration) -> QueueRequest {
         let latency = self.task.acquirer.background().latency.get();
-        // A hand-off passes a lease directly to the next waiter of this process. Readers get none,
-        // because they would overtake waiting writers.
+        // Do not hand off to readers, because they would overtake waiting writers.
         let hands_off = self.task.acquirer.context().hand_off && self.waiter.options.mode != LockMode::Shared;
         QueueRequest {
             request_number: self.claim.requests + 1,
@@ -407,9 +403,8 @@ impl<'a> Acquisition<'a> {
             }
             Err(NotGranted::Failed(failure)) => {
                 task.with_queue(|queue| queue.record_missing_reply(sent, &failure.reason));
-                // Give up the turn, so that the next task polls the lock. Its keys may be on a
-                // server that still works. If not, it needs a failed request of its own to report
-                // the outage to its waiters.
+                // Let the next task poll the lock. Each task needs a request of its own to find out
+                // whether the outage affects its keys.
                 self.turn = None;
             }
             Ok(_) | Err(NotGranted::ShutDown) => {}
@@ -467,7 +462,7 @@ impl<'a> Acquisition<'a> {
         let (delay, listens) = match not_granted {
             NotGranted::Busy(holder) | NotGranted::Queued(holder) => {
                 let remaining = holder.as_ref().and_then(|holder| holder.remaining);
-                // Poll when the warning about an open tie is due, however long the backoff is.
+                // If a tied transaction blocks the lock, poll again in time to warn about it.
                 let grace = holder.as_ref().and_then(|holder| holder.tie.as_ref()?.grace_left());
                 let check_delay = grace.map_or(check_delay, |left| check_delay.min(left));
                 // Add 1 ms, because servers round the remaining ttl down.
@@ -496,9 +491,8 @@ impl<'a> Acquisition<'a> {
             return None;
         };
         let (sent, now) = (self.claim.replied_at, self.task.now());
-        // Accept only a grant for the latest request, because an older grant may have expired. Also
-        // require that half of its ttl remains, to leave time for the first renewal. The exact time
-        // of the grant is unknown, so count the ttl from when the request was sent.
+        // Accept only a grant for the latest request, because an older grant may have expired. Half
+        // of the ttl, counted from the request, must remain for the first renewal.
         (request_number == request.request_number && now < sent.plus(request.grant_ttl / 2)).then_some(Granted {
             fences: Fences {
                 first: fence,
@@ -511,8 +505,7 @@ impl<'a> Acquisition<'a> {
         })
     }
 
-    /// Reads the cached result for the waiting `once` calls. If it exists, they do not need the
-    /// lock.
+    /// Reads the cached result, so that waiting `once` calls can return without the lock.
     #[cfg(feature = "once")]
     async fn load_result(&mut self) {
         let (task, context) = (self.task, self.task.acquirer.context());
@@ -535,8 +528,8 @@ impl<'a> Acquisition<'a> {
             // the lock.
             return context.result_waiters.publish(&task.name, read, &record);
         }
-        // The server may have granted the claim the lock by now. Release it first, because the
-        // `once` calls return as soon as the result is published.
+        // The claim may hold the lock by now. Release before publishing, or the `once` calls could
+        // return while the lock is still held.
         if let Some(release) = self.claim.release() {
             release.await;
         }

@@ -20,13 +20,12 @@ use crate::options::LockMode;
 /// interval of 500 ms, so the next reply arrives before the entry expires.
 const REPLY_LIFETIME: Duration = Duration::from_millis(700);
 
-/// From this latency on, a task sends its request right behind a release by this process, without
-/// waiting for the server's notification. At a lower latency, that would save almost no time.
+/// At or above this latency, a task sends its acquire right after this process releases the lock,
+/// instead of waiting for the server's notification.
 const FAR_AWAY: Duration = Duration::from_millis(8);
 
-/// At most this many calls may wait for one contended key with an acquire task. Further calls wait
-/// until one of them finishes. More tasks would overload the background thread, which also renews
-/// leases.
+/// How many calls for one contended key may have an acquire task at the same time. More tasks would
+/// overload the background thread, which also renews leases.
 const MAX_CALLS_WITH_TASKS: usize = 1_024;
 
 /// A call's start time, and a sequence number that breaks ties.
@@ -50,20 +49,21 @@ struct TurnQueue {
     /// The holder that the server last reported to one of the tasks, and when.
     holder: Option<(StoredLock, BootInstant)>,
     is_far_away: bool,
-    /// True if this process may be about to release the lock. The polling task then sends its
-    /// request right behind that release, which saves a round trip.
+    /// True if this process may be about to release the lock. The polling task then pipelines its
+    /// acquire after the release, which saves a round trip.
     expects_release: bool,
     entry: Entry,
 }
 
-/// Limits how many calls for this key may start an acquire task. It is dropped when no task polls
-/// the key any more, which lets all waiting calls through. Otherwise they could be stuck behind
-/// calls that still count against the limit but now wait for other keys.
+/// Limits how many calls for this key may start an acquire task.
+///
+/// Once no task polls the key, the `Entry` is dropped and lets all blocked calls through. Otherwise
+/// calls that now wait for other keys would keep their permits and block the rest.
 struct Entry(Arc<Semaphore>);
 
 impl Entry {
-    /// Counts the calls that are waiting to get past the limit. Every call holds one reference to
-    /// the semaphore, so subtract this `Entry`'s own reference and the calls that are already past.
+    /// Counts the calls that wait for a permit. This `Entry` and each call, with or without a
+    /// permit, hold one reference to the semaphore.
     fn waiting_calls(&self) -> u64 {
         let with_permit = MAX_CALLS_WITH_TASKS - self.0.available_permits();
         (Arc::strong_count(&self.0) - 1).saturating_sub(with_permit) as u64
@@ -91,8 +91,8 @@ struct WaitingTask {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Permission {
-    /// It is this task's turn, so it may join the backend's wait queue. `calls_behind` counts the
-    /// calls of this process that wait behind it, and is sent to the server for operators to see.
+    /// It is this task's turn, so it may join the backend's wait queue. `calls_behind` tells
+    /// operators how many local calls wait behind the task.
     Queue {
         calls_behind: u64,
     },
@@ -136,8 +136,8 @@ impl Turns {
         })
     }
 
-    /// Returns the semaphore that limits how many calls start an acquire task, for the key in
-    /// `keys` with the most waiting tasks. Returns `None` if no task polls any of `keys` in turns.
+    /// Picks the key with the most waiting tasks, and returns its [`Entry`] semaphore. Returns
+    /// `None` if none of `keys` has a [`TurnQueue`].
     pub(super) fn entry(&self, keys: &Keys, mode: LockMode) -> Option<Arc<Semaphore>> {
         let by_name = self.by_name.lock();
         if by_name.is_empty() {
@@ -148,8 +148,8 @@ impl Turns {
         Some(Arc::clone(&longest.entry.0))
     }
 
-    /// Announces that this process is about to release `keys`. If the server is slow, wakes the
-    /// task that polls each key, so that its request closely follows the release.
+    /// Called just before this process releases `keys`. If the server is slow, wakes the tasks that
+    /// wait for these keys, so that their acquires arrive right after the release.
     pub(super) fn release_begins(&self, keys: &Keys, mode: LockMode) {
         if !keys.are_several() || mode != LockMode::Exclusive {
             return;
@@ -208,7 +208,7 @@ impl Turn<'_> {
             .is_some_and(|queue| !queue.waiting.contains_key(&self.priority))
     }
 
-    /// Returns what this task may do now, and records that it serves `calls` calls.
+    /// Returns what this task may do now, and records how many calls it serves.
     pub(super) fn check(&self, calls: u64) -> Permission {
         let mut by_name = self.turns.by_name.lock();
         let Some(queue) = by_name.get_mut(&self.name) else {
@@ -238,8 +238,8 @@ impl Turn<'_> {
         }
     }
 
-    /// Returns true if it is this task's turn to poll a lock that this process is about to release.
-    /// It returns true only once per release.
+    /// Returns true, once per release, if this process is about to release the lock and this task
+    /// is the one that polls it.
     pub(super) fn take_expected_release(&self) -> bool {
         let mut by_name = self.turns.by_name.lock();
         by_name

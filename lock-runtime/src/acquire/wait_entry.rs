@@ -26,8 +26,7 @@ pub(crate) struct WaitEntry<'a> {
     /// The caller makes its first attempt to get the lock itself, instead of leaving it to the
     /// queue's background task.
     tries_itself: bool,
-    /// The caller is counted in `WaitQueue::first_requests`, which limits a semaphore's concurrent
-    /// requests, and must still decrement that count.
+    /// True while this caller is counted in `WaitQueue::first_requests`.
     is_counted: bool,
 }
 
@@ -114,8 +113,8 @@ impl<'a> WaitEntry<'a> {
             }
             next = deadline.min(backend_deadline);
         }
-        // The call has timed out. Wait briefly for one last acquire request, unless
-        // `request_last_reply` finds that the caller should give up now.
+        // The call has timed out. It may still wait briefly for the reply to one last acquire
+        // request.
         if let Some(wake) = self.with_queue(|queue| queue.request_last_reply(&waiter, clock.now())) {
             self.wake(wake);
             if let Some(outcome) = self.outcome_until(deadline.plus(REPLY_GRACE)).await {

@@ -27,8 +27,8 @@ pub(super) struct WaitQueue {
     /// The number of semaphore callers that are making their first attempt themselves. They join
     /// `waiters` only if that attempt finds no free permit.
     first_requests: u32,
-    /// The batch of acquire requests in flight covers all waiters, and the lock has room for more
-    /// holders. A new caller may therefore send its own request instead of queueing.
+    /// True if the lock has room for more holders even after the current batch has served all
+    /// waiters. A new caller may then skip the queue.
     has_room: bool,
     /// The start time of the newest waiter in the current batch of acquire requests. `None` if no
     /// batch is in flight.
@@ -46,9 +46,8 @@ pub(super) struct WaitQueue {
     missing_reply: Option<(BootInstant, String)>,
     /// Notifies the acquire task. `None` if no task is running.
     task: Option<Arc<Notify>>,
-    /// Set when the last waiter gets its lease by a hand-off. Until this guard is dropped,
-    /// releasing that lease does not return. This gives the acquire task time to leave the
-    /// backend's wait queue first.
+    /// After a hand-off to the last waiter, that waiter's release waits until this guard is
+    /// dropped. This gives the acquire task time to leave the backend's wait queue.
     awaited_release: Option<DropGuard>,
 }
 
@@ -65,7 +64,7 @@ pub(super) enum Wake {
 pub(super) enum NextStep {
     /// Acquire the lock for this waiter.
     Waiter(Arc<Waiter>),
-    /// Wait, because the first waiter is sending its own requests.
+    /// Wait, because the first waiter is still trying to acquire the lock by itself.
     FirstTries,
     #[default]
     End,
@@ -119,16 +118,15 @@ impl WaitQueue {
         self.wake_if(self.waiters.len() == 1)
     }
 
-    /// Records that a caller has stopped sending its own requests. The task acquires the lock for
-    /// it from now on.
+    /// Records that `waiter` has stopped sending its own requests. The acquire task sends them from
+    /// now on.
     pub(super) fn end_first_try(&mut self, waiter: &Arc<Waiter>) -> Wake {
         if self.index_of(waiter) == Some(0) {
             self.first_tries = false;
         } else {
             let index = if waiter.is_plain() {
-                // The caller's own attempt took so long that `skip_first` removed it from the front
-                // of the queue. Put it back there, or in second place if the new first waiter is
-                // requesting the lock itself.
+                // `skip_first` removed this waiter for being slow. Put it back at the front, but
+                // behind a waiter that is sending its own request.
                 usize::from(self.first_tries)
             } else {
                 // A shared, semaphore or multi-key call joins the queue only after its own attempt.
@@ -159,9 +157,8 @@ impl WaitQueue {
     /// Returns `None` if the waiter should give up now instead.
     pub(super) fn request_last_reply(&mut self, waiter: &Arc<Waiter>, now: BootInstant) -> Option<Wake> {
         let goes_on = self.waiters.len() > 1;
-        // A waiter whose request is already in flight waits for the reply, even if the lock was
-        // just reported as held. Under high contention, most requests are for waiters that are
-        // about to time out, so giving up would waste most grants.
+        // If the waiter's request is in flight, wait for the reply. Under high contention, most
+        // grants arrive around the waiter's timeout, and would otherwise be wasted.
         let is_in_batch = self.batch_end.is_some_and(|end| waiter.started() <= end);
         if !self.awaits_reply(waiter) || (goes_on && !is_in_batch && self.is_busy_at(now)) {
             return None;
@@ -170,13 +167,14 @@ impl WaitQueue {
         Some(self.wake_if(true))
     }
 
-    /// Returns true if `waiter` can still get a reply: it is in this queue, and someone is
+    /// Returns true if `waiter` is in this queue, and the first waiter or the acquire task is still
     /// requesting the lock.
     pub(super) fn awaits_reply(&self, waiter: &Arc<Waiter>) -> bool {
         self.index_of(waiter).is_some() && (self.first_tries || self.task.is_some())
     }
 
-    /// Returns what the task does next. After [`NextStep::End`], the next waiter starts a new task.
+    /// Returns the acquire task's next step. After [`NextStep::End`], the next waiter starts a new
+    /// task.
     pub(super) fn next_step(&mut self) -> NextStep {
         match self.first() {
             Some(first) => NextStep::Waiter(first),
@@ -188,9 +186,8 @@ impl WaitQueue {
         }
     }
 
-    /// Takes the guard that makes the release of a handed-off lease wait for the acquire task. The
-    /// task drops the guard once it has left the backend's wait queue, or when a new waiter needs
-    /// it to stay there.
+    /// Takes the guard that blocks the release of a handed-off lease. Drop the guard after leaving
+    /// the backend's wait queue, or when a new waiter arrives.
     pub(super) fn take_awaited_release(&mut self) -> Option<DropGuard> {
         self.awaited_release.take()
     }
@@ -219,20 +216,18 @@ impl WaitQueue {
         batch
     }
 
-    /// Returns how much to subtract from the waiting time that the acquire task reports to the
-    /// server, which moves the task back in the server's wait queue. This is the latency of the
-    /// first refused request in the last batch, or zero.
+    /// Returns how far to move the acquire task back in the server's wait queue: the latency of the
+    /// last batch's first refused request, or zero.
     ///
-    /// The server ranks a request by its arrival time minus its waiting time. So a batch of readers
-    /// that is slow to arrive can rank behind a writer that started later, and be refused. If the
-    /// task stayed ahead of that writer, its own requests would be granted and its batches refused,
-    /// so readers would get the lock only one at a time.
+    /// A batch of readers that arrives late can rank behind a writer and be refused. The task must
+    /// then move behind that writer too. Otherwise only the task's own requests would be granted,
+    /// and readers would get the lock one at a time.
     pub(super) fn position_delay(&self) -> Duration {
         self.position_delay
     }
 
     /// Ends a batch of acquire requests and sets the size limit for the next batch. `admitted`
-    /// counts the grants, and `refused_after` is the latency of the first refused request.
+    /// counts the grants, and `refused_after` is the time until the first refusal.
     pub(super) fn end_batch(&mut self, admitted: usize, refused_after: Option<Duration>) {
         let is_limited = refused_after.is_some() || self.batch_limit == Some(admitted);
         self.batch_limit = is_limited.then(|| MIN_BATCH_LIMIT.max(2 * admitted));
@@ -306,7 +301,6 @@ impl WaitQueue {
         reason.clone_into(&mut self.missing_reply.get_or_insert_with(|| (sent, String::new())).1);
     }
 
-    /// Records that the backend is reachable.
     pub(super) fn record_reply(&mut self) {
         self.missing_reply = None;
     }

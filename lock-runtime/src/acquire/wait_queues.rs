@@ -10,8 +10,7 @@
 //! Hand-offs stop after [`HAND_OFF_PERIOD`], so that other processes get their turn. They go only
 //! to callers that were already waiting when the backend granted the lock.
 //!
-//! If the lock has room for more holders after a grant, the task sends a batch: one request for
-//! each waiter that fits, all in one write.
+//! If a granted lock allows more holders, the task requests it for the next waiters in one batch.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -57,9 +56,9 @@ pub(crate) fn queue_name(keys: &Keys, mode: LockMode) -> Cow<'_, str> {
     if mode == LockMode::Exclusive && !keys.are_several() {
         return Cow::Borrowed(name);
     }
-    // Keys can contain any character, and calls of one queue receive each other's leases. So no two
-    // lists may get the same name: no key begins with the reserved prefix, and the lengths show
-    // where each key ends.
+    // Different key lists must never share a queue name, or a call could receive a lease on the
+    // wrong keys. The reserved prefix avoids a clash with a single key, and the lengths mark where
+    // each key ends.
     let mut name = format!("{}{RESERVED_PREFIX}{mode:?}", keys.first().namespace());
     for key in keys.all() {
         name.extend([" ", &key.as_str().len().to_string(), " ", key.as_str()]);
@@ -162,9 +161,9 @@ impl HandOff for WaitQueues {
             && now < until
             && lease.options.hold_at_least.is_none()
             && !lease.context.is_closed_to(Caller::Outside);
-        // Hand off only to callers that started before the grant. Since then, the server may have
-        // lost the lock and granted it to someone else. A later caller may have seen that holder's
-        // fencing token, and must not get a smaller one.
+        // Hand off only to callers that started before the grant. If the server has since lost the
+        // lock, a newer caller may have seen another holder's larger fencing token, and must not
+        // get a smaller one.
         let was_there = |waiter: &Waiter| waiter.started().plus(HAND_OFF_PERIOD) <= until;
         // The lock's value on the server tells operators whether the holder is a leader or has
         // `hold_at_least`. A hand-off does not update that value, so it must be correct for the
@@ -211,9 +210,9 @@ pub(crate) fn hand_off_budget(granted_at: BootInstant, fences: u64, others: usiz
     }
 }
 
-/// Returns true if the waiter can take over the lease with the time that is left on it. The waiter
-/// must renew its lease, or it would get less than its full ttl. It must also have the same ttl as
-/// the lease, or its renewal could move the expiry to an earlier time.
+/// Returns true if the lease's remaining time is enough for the waiter. A waiter without renewal
+/// would get less than its full ttl. A waiter with a different ttl could shorten the lease by
+/// renewing it.
 fn is_enough_for(lease: &LeaseInner, waiter: &Waiter, now: BootInstant) -> bool {
     let min_remaining = (waiter.options.lease.ttl / 4).min(MIN_REMAINING_TTL);
     waiter.options.lease.ttl == lease.options.ttl

@@ -39,7 +39,7 @@ impl Sheddable {
     }
 }
 
-/// First in, first out for each key, and round robin among the keys.
+/// Queued requests, served round robin by key, and in FIFO order within a key.
 pub(super) struct Backlog<T> {
     by_key: HashMap<u64, VecDeque<(Sheddable, T)>>,
     turns: VecDeque<u64>,
@@ -82,8 +82,8 @@ impl<T> Backlog<T> {
             if requests.is_empty() {
                 self.by_key.remove(&key_hash);
             } else if is_shed {
-                // The request is dropped, so its key keeps its turn. If the key's next request had
-                // to wait for all other keys, it would be too old as well.
+                // A dropped request does not use up its key's turn. Otherwise the key's next
+                // request would go stale while it waits for all other keys.
                 self.turns.push_front(key_hash);
             } else {
                 self.turns.push_back(key_hash);

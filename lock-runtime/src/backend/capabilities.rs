@@ -27,20 +27,18 @@ pub(crate) struct Capabilities {
     pub(crate) has_shared_holders: bool,
     /// Locks and jobs can be used in the application's database transactions.
     pub(crate) has_transactions: bool,
-    /// The fencing tokens of different keys are unrelated, so one lease cannot have several keys.
+    /// True if a lease can have only one key, because the keys have unrelated fencing tokens.
     pub(crate) has_single_keys_only: bool,
     /// The maximum number of keys in one call, if there is one.
     pub(crate) max_keys: Option<usize>,
     /// Just before it sends a release, the backend wakes the next waiter of this process. That
     /// waiter's acquire then reaches the server in the same batch as the release.
     pub(crate) acquires_with_release: bool,
-    /// How early a renewal may be sent to join a batch, if this backend allows more than the
-    /// default [`RENEWAL_WINDOW`].
+    /// Overrides [`RENEWAL_WINDOW`]: how early a renewal may be sent to join a batch.
     pub(crate) long_renewal_window: Option<Duration>,
     /// Retries failed releases in the background. A shutdown waits for these retries.
     ///
-    /// The backend also gets its background runtime from here, once the manager has called `start`
-    /// on this field.
+    /// [`ReleaseRetries::start`] also gives the backend its background runtime.
     pub(crate) releases: ReleaseRetries,
 }
 

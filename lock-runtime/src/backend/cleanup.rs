@@ -23,9 +23,9 @@ pub(super) trait Server: Clone + Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = BackendResult<Released>> + Send;
 
-    /// Cancels an acquire. Returns `None` if `request` was never sent. Otherwise the request may
-    /// still take its locks, so this returns a function that releases one of them. That release is
-    /// guaranteed to reach the server after `request`.
+    /// Cancels an acquire. Returns `None` if `request` was never sent. Otherwise returns a function
+    /// that releases a lock that `request` may have acquired. The release always reaches the server
+    /// after `request`.
     fn cancel(&self, request: Self::Request) -> Option<impl Fn(&Claim) -> BackendFuture<'static, Released>>;
 }
 

@@ -152,8 +152,8 @@ pub(crate) struct QueueRequest {
     pub(crate) grant_ttl: Duration,
     /// How long the claim stays in the wait queue without another request.
     pub(crate) position_ttl: Duration,
-    /// How long the last request to the server took. The higher it is, the longer the server holds
-    /// a released lock for this claim before giving up on it.
+    /// The latency of the last request. The server reserves a released lock longer for a slow
+    /// client.
     pub(crate) latency: Duration,
 }
 
@@ -184,7 +184,6 @@ pub(crate) enum Released {
     Taken,
 }
 
-/// Converts the timeout of an operation into a deadline on the manager's runtime.
 fn deadline(runtime: &RuntimeRef, timeout: Duration) -> BackendResult<Deadline> {
     Ok(Deadline::after(&runtime.get().ok_or_else(runtime_ended)?, timeout))
 }

@@ -26,7 +26,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// delayed in the network could arrive after the release and take the lock again. This period
 /// outlasts the 5 s for which TCP retransmits that acquire (`TCP_USER_TIMEOUT`).
 pub(super) const LATE_REQUEST_PERIOD: Duration = Duration::from_secs(10);
-/// How long to keep retrying the release after an unanswered acquire while the server hangs.
+/// How long to keep retrying a release on a hung server, which may still run the acquire when it
+/// resumes.
 const MAX_HANG: Duration = Duration::from_secs(5 * 60);
 /// Limits concurrent retries, because a burst would keep a slow server overloaded.
 const MAX_RETRIES_IN_FLIGHT: usize = 256;
@@ -69,9 +70,8 @@ enum Try {
 pub(super) enum LateRequest {
     None,
     Possible,
-    /// Holds the pending reply to a release that was sent after the acquire, on the same
-    /// connection. If that release succeeds, the acquire reached the server before it. If it fails,
-    /// the acquire may still arrive.
+    /// A release was sent behind the acquire, and this is its pending reply. The acquire can arrive
+    /// late only if this release fails.
     Before(BackendFuture<'static, Released>),
 }
 
@@ -93,7 +93,7 @@ impl ReleaseRetries {
         }))
     }
 
-    /// Sets the runtime for these releases, and for the connections and timers of their backend.
+    /// Sets the runtime for release retries, and for the backend's connections and timers.
     pub(crate) fn start(&self, runtime: &Arc<BackgroundRuntime>) {
         self.0.runtime.set(runtime);
     }
@@ -125,8 +125,8 @@ impl ReleaseRetries {
     }
 
     /// Releases a lock, with brief retries while the caller waits. On failure, returns the error
-    /// and `after` minus the time spent here. Pass both to [`release_later`](Self::release_later)
-    /// to continue in the background.
+    /// and the remaining hold time. To keep retrying in the background, pass both to
+    /// [`release_later`](Self::release_later).
     pub(super) async fn release_now<F: Future<Output = BackendResult<Released>>>(
         &self,
         after: AfterRelease,
@@ -195,9 +195,11 @@ impl ReleaseRetries {
         runtime.spawn(self.0.tasks.track_future(task));
     }
 
-    /// Retries a release in the background until the server replies. Then keeps resending it for
-    /// `resend_for`, in case a delayed acquire arrives and takes the lock again. Stops after `ttl`,
-    /// unless the server hangs and may still run such an acquire.
+    /// Retries a release in the background until the server replies or `ttl` elapses. A hanging
+    /// server gets more time.
+    ///
+    /// After the reply, resends the release for `resend_for`, in case a delayed acquire takes the
+    /// lock again.
     fn repeat(
         &self,
         runtime: &Arc<BackgroundRuntime>,
@@ -235,8 +237,8 @@ impl ReleaseRetries {
                 if is_over && !std::mem::replace(&mut has_reply, true) {
                     deadline = deadline.min(now.plus(resend_for));
                 }
-                // A server that hangs runs the acquire when it resumes, and the ttl starts only
-                // then. A server that refuses connections at once has lost the acquire.
+                // The release timed out, so the server may be hanging. Extend the deadline, because
+                // the server could still run the acquire when it resumes.
                 if !has_reply && !resend_for.is_zero() && now.since(sent) >= RESULT_TIMEOUT {
                     deadline = deadline.max(now.plus(LATE_REQUEST_PERIOD).min(started.plus(MAX_HANG)));
                 }

@@ -31,8 +31,8 @@ impl<'a> SubscribeTo<'a> {
 
 /// Notifies a waiter. Notifications can be spurious or lost, so waiters also poll on a timer.
 pub(crate) trait Subscription: Send {
-    /// Resolves when the subscription is active. From then on, the waiter cannot miss the current
-    /// holder's release. Call this method again after each notification. Cancel safe.
+    /// Resolves when the subscription is active. The current holder's release then triggers a
+    /// notification. Call this method again after each notification. Cancel safe.
     fn ready(&mut self) -> BoxFuture<'_, ()>;
     /// Resolves at the next notification. Cancel safe.
     fn notified(&mut self) -> BoxFuture<'_, Notification>;

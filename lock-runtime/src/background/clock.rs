@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-/// A moment on the lease clock, in nanoseconds since an origin that only this process knows.
+/// A moment on the lease clock, in nanoseconds. It is meaningful only within this process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BootInstant(u64);
 

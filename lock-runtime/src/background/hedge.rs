@@ -1,5 +1,5 @@
-//! Starts new connection attempts beside one that hangs, so that the end of an outage is noticed
-//! soon.
+//! Starts parallel connection attempts while the first one hangs, to reconnect quickly after an
+//! outage.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use crate::background::runtime::RuntimeRef;
 
 /// The interval between extra attempts, which is also the timeout of each.
 const INTERVAL: Duration = Duration::from_millis(400);
-/// Connecting and logging in take up to eight round trips, so a slow server gets a longer interval.
+/// The minimum interval, in round trips to the server. Connecting and logging in take up to eight.
 const ROUND_TRIPS: u32 = 9;
 
-/// Returns the outcome of `connect`, or the connection of an extra attempt that succeeds first.
-/// Extra attempts are made only while the circuit breaker is probing.
+/// Calls `connect`. While the circuit breaker is probing, also makes extra attempts in parallel,
+/// because an attempt that began during the outage may hang.
 ///
-/// An attempt that began during an outage may never get a reply, although a new one would. The
-/// first attempt keeps its full timeout, because the server may only be slow. Needs tokio's timers.
+/// Returns the first attempt's result, unless an extra attempt connects sooner. Needs tokio's
+/// timers.
 pub(crate) async fn hedged<T, E, F: Future<Output = Result<T, E>>>(
     background: &RuntimeRef,
     connect: impl Fn() -> F,

@@ -5,8 +5,7 @@ use std::time::Duration;
 use crate::background::runtime::Deadline;
 
 /// Retries `operation`, which must be idempotent. `policy` returns the delay before the next
-/// attempt, or `None` if the error is final. Also returns the error if that delay would reach the
-/// `deadline`.
+/// attempt, or `None` to give up. No retry is scheduled at or after `deadline`.
 ///
 /// Works on every executor, and is as cancel safe as `operation`.
 pub(crate) async fn retry<T, E, F: Future<Output = Result<T, E>>>(

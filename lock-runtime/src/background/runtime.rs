@@ -27,9 +27,8 @@ use crate::background::timer::{DriverGuard, Timer, TimerKey};
 #[repr(align(64))]
 pub(crate) struct BackgroundRuntime {
     pub(crate) clock: Clock,
-    /// The latency of the manager's backend.
     pub(crate) latency: Latency,
-    /// The nanoseconds of the [`BootInstant`] until which hanging connection attempts are hedged.
+    /// Hedging is enabled until this [`BootInstant`], stored as nanoseconds.
     hedge_until: AtomicU64,
     handle: Handle,
     /// The wakers of tasks that wait for a timeout.
@@ -75,8 +74,8 @@ impl BackgroundRuntime {
         Arc::new(runtime)
     }
 
-    /// Asks for extra connection attempts beside those that hang (see `hedge.rs`), at least until
-    /// `until`.
+    /// Enables hedging until at least `until`: if a connection attempt hangs, another one starts in
+    /// parallel.
     pub(crate) fn hedge_until(&self, until: BootInstant) {
         self.hedge_until.fetch_max(until.as_nanos(), Ordering::Relaxed);
     }
@@ -209,7 +208,7 @@ impl Drop for Alarm<'_> {
     }
 }
 
-/// The time by which an operation must end. Its timeouts work on every executor.
+/// The time by which an operation must end. Works on any async executor.
 #[derive(Clone)]
 pub(crate) struct Deadline {
     runtime: Arc<BackgroundRuntime>,
@@ -317,8 +316,8 @@ impl<T: Send + 'static> Future for RunToEnd<T> {
 impl<T: Send + 'static> Drop for RunToEnd<T> {
     fn drop(&mut self) {
         if let Some(future) = self.future.take() {
-            // If this thread exits, make it wait briefly for the future, because the background
-            // thread dies with the process.
+            // Delay this thread's exit briefly, so that the process does not end before the future
+            // completes.
             let (in_progress, background) = (thread_exit::begin_release(), Arc::clone(&self.background));
             let task = async move {
                 drop(future.await);

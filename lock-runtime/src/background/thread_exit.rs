@@ -42,8 +42,8 @@ pub(crate) fn begin_release() -> ReleaseInProgress {
     }
 }
 
-/// Makes this thread wait for releases when it ends, even if it drops no guard itself. The main
-/// thread waits for the releases of all threads.
+/// Makes this thread wait for its pending releases when it exits. The main thread waits for the
+/// releases of all threads.
 pub(crate) fn wait_at_thread_exit() {
     let _ = THIS_THREAD.try_with(|_| ());
 }

@@ -103,9 +103,8 @@ impl<T: Clone> Timer<T> {
         (key, !std::mem::replace(&mut state.has_driver, true))
     }
 
-    /// Sets new due times for entries, ignoring entries that were removed. The iterator runs while
-    /// the timer's mutex is held. If it computes the times lazily, a stale time therefore cannot
-    /// overwrite a newer one from a concurrent `update`.
+    /// Reschedules entries, ignoring removed ones. `entries` is iterated under the timer's mutex.
+    /// Compute the times inside the iterator, so that a stale time cannot overwrite a newer one.
     pub(crate) fn update(&self, entries: impl IntoIterator<Item = (TimerKey, BootInstant)>) {
         let mut state = self.state();
         for (key, at) in entries {
@@ -172,8 +171,8 @@ impl<T: Clone> Timer<T> {
         due
     }
 
-    /// Plans and returns the driver task's next wake-up: the earliest due time, or the previously
-    /// planned wake-up if that is earlier and still after `now`.
+    /// Sets and returns the driver task's next wake-up: the earliest due time. A pending wake-up is
+    /// never postponed.
     pub(crate) fn next_wake(&self, now: BootInstant) -> BootInstant {
         let mut state = self.state();
         state.sort();

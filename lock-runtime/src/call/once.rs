@@ -46,10 +46,10 @@ impl<T: Serialize + DeserializeOwned> Cacheable for T {
     }
 }
 
-/// Creates the functions that serialize and deserialize the `Ok` value of the return type `R`.
+/// Creates the functions that serialize and deserialize `T`, the `Ok` value of the return type `R`.
 ///
-/// `T` is the type of that value. With a bound on `R::Value` instead, a type that cannot be cached
-/// would cause several compile errors rather than one.
+/// `T` is a separate type parameter so that an uncacheable type causes one compile error rather
+/// than several.
 #[must_use]
 pub const fn result_codec<R: Fallible<Value = T>, T: Cacheable>() -> ResultCodec<R> {
     ResultCodec {

@@ -158,9 +158,8 @@ pub fn convert<E>(error: LockError, by: impl FnOnce(LockError) -> E) -> E {
     by(error)
 }
 
-/// Returns `Err(error)`. The generated code calls this instead of writing `Err(…)`, so that type
-/// errors look the same on every machine. With `Err(…)`, the compiler would quote the source of
-/// `core` where `rust-src` is installed.
+/// Returns `Err(error)`. A literal `Err(…)` in the generated code would make type errors differ
+/// between machines: the compiler quotes `core` only if `rust-src` is installed.
 pub fn failed<T, E>(error: E) -> Result<T, E> {
     Err(error)
 }

@@ -44,15 +44,13 @@ impl Held {
         Self::new(namespace, Holder::new(key, held, |_| None))
     }
 
-    /// Returns false if this entry is probably other data on the server, and not a lock. `is_named`
-    /// is true if the operator chose the namespace.
+    /// Guesses whether this entry is a lock or unrelated data. `is_named` is true if the operator
+    /// chose the namespace.
     ///
-    /// An entry with an acquisition time is always a lock. Any other entry counts as another
-    /// client's lock, except in two cases:
+    /// An entry without an acquisition time counts as unrelated data if:
     ///
-    /// - Its namespace is empty, which matches every key, and the operator did not choose it.
-    /// - Its key contains `distributed-lock:`, so it may be this library's internal data for
-    ///   another namespace.
+    /// - the namespace is empty (it matches every key) and the operator did not choose it, or
+    /// - the key contains `distributed-lock:`, the prefix of this library's internal data.
     pub(super) fn is_lock(&self, is_named: bool) -> bool {
         let is_any_text = self.namespace.is_empty() && !is_named;
         let may_be_text = is_any_text || self.holder.key().as_str().contains(RESERVED_PREFIX);

@@ -135,8 +135,8 @@ enum QueueChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     Done,
-    /// The command found nothing to act on, the operator declined, or a released lock is still
-    /// held. The exit code is 1.
+    /// The command found nothing to act on, the operator declined, or the lock is still held after
+    /// `release`. The exit code is 1.
     Nothing,
 }
 

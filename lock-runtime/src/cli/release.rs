@@ -21,9 +21,8 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Outp
         }
     };
     if yes && held.holder.key().as_str() != key {
-        // The lock was found only by reading the start of `key` as a namespace: `shop:1` as the key
-        // `1` in `shop:`. That guess may be wrong, and with `--yes` the operator gets no prompt to
-        // check it.
+        // The match depends on a guess: that `shop:1` means the key `1` in the namespace `shop:`.
+        // With `--yes`, no prompt lets the operator check that guess.
         return Err(CliError::Usage(format!(
             "{key:?} includes the namespace, which is ambiguous with `--yes`; use `--namespace {:?} release {:?}`",
             held.namespace,
@@ -41,7 +40,8 @@ pub(super) async fn run(target: &Target, key: &str, yes: bool, output: &mut Outp
         eprintln!("the holder has already released {:?}; nothing was done", key.as_str());
         return Ok(Outcome::Nothing);
     }
-    // A tie to a running lease becomes visible only after that lease has ended, so look again.
+    // A tied transaction may still hold the lock. `inspect` reports ties only for ended leases, so
+    // inspect again.
     if let Some(holder) = locks.inspect(key).await?
         && let Some(tie) = holder.open_tie()
     {

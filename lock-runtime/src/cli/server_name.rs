@@ -1,5 +1,4 @@
-//! Builds the name under which messages and the web page show the server: its URL without
-//! credentials.
+//! Formats the server's URL without credentials, for messages and the web page.
 
 /// The query parameters that say which server and database a URL means. All others are left out,
 /// because they may be secret.

@@ -102,9 +102,8 @@ pub(super) async fn run(
         }
         is_found = true;
     }
-    // Never report the key as free if a read failed. The exception is a failure to read jobs or
-    // dead letters, which is only a warning: a service that uses no jobs may have a Redis user
-    // without permission to read them.
+    // Never report the key as free if a read failed. Failed reads of jobs or dead letters only
+    // cause a warning, because the Redis user may lack permission for them.
     let is_required = |(part, _): &(&str, LockError)| ![JOBS_PART, DEAD_LETTERS_PART].contains(part);
     if let Some(index) = failures.iter().position(is_required).filter(|_| !is_found) {
         return Err(failures.swap_remove(index).1.into());
@@ -246,7 +245,8 @@ fn print_holder(held: &Held, output: &mut Output) -> Result<(), CliError> {
             "" => String::new(),
             function => format!(" in {}", printable(function)),
         };
-        // The server knows only the first call of each process, so the others count as waiters.
+        // `is_standby` describes only the process's oldest call. Show its other calls as ordinary
+        // waiters.
         let waits = match (is_standby(holder, process), process.calls()) {
             (true, 0 | 1) => "is a standby".to_owned(),
             (true, 2) => "is a standby, and waits with 1 more call".to_owned(),

@@ -38,14 +38,12 @@ impl Status {
         if let Some(hold_at_least) = hold_at_least {
             let left = hold_at_least.saturating_sub(held_for);
             let is_kept = if holders > 1 {
-                // With several holders, `remaining` may be the lease time of another holder. Check
-                // only whether the `hold_at_least` period is still running.
+                // With several holders, `remaining` may belong to another holder, so ignore it.
                 !left.is_zero()
             } else {
-                // A running call's lease never has more than one ttl remaining. If more remains,
-                // the call has finished and `hold_at_least` has extended the lease. In the last ttl
-                // of the `hold_at_least` period, finished and running calls look the same, so
-                // assume a finished call unless the holder is a leader.
+                // Only `hold_at_least` extends a lease beyond one ttl. In the last ttl of that
+                // period, `remaining` does not show whether the call has finished. Assume that it
+                // has, unless the holder is a leader.
                 remaining > ttl || (!left.is_zero() && left <= ttl && !is_leader)
             };
             if is_kept {
@@ -77,9 +75,8 @@ impl Status {
     }
 }
 
-/// Returns true if `holder` is a leader and `process` is waiting to become the next leader. If the
-/// holder is not a leader, the process counts as an ordinary waiter, because it is being blocked
-/// while the service has no leader.
+/// Returns true if `holder` is a leader and `process` is waiting to succeed it. A candidate that
+/// waits behind a non-leader is not a standby, because the service then has no leader.
 pub(super) fn is_standby(holder: &Holder, process: &WaitingProcess) -> bool {
     // Redlock stores no details about waiting processes, so their owner is empty. Assume that they
     // are standbys, like most processes that wait for a leader's lock.

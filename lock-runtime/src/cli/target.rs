@@ -119,13 +119,11 @@ impl Target {
         Ok(locks.unwrap_or_else(|| self.first.clone()))
     }
 
-    /// Scans the server, and calls `visit` for each held lock whose key starts with `prefix`. The
-    /// first locks are visited before the scan has finished.
+    /// Scans the server, and calls `visit` for each held lock whose key starts with `prefix`.
     ///
-    /// Namespaces are discovered during the scan. If a namespace does not appear in the first
-    /// `FIRST_KEYS` keys, a second scan visits its locks at the end. The exception is a namespace
-    /// nested in one that did appear, such as `a:b:` in `a:`: its locks are reported as locks of
-    /// the outer namespace.
+    /// Visiting starts after `FIRST_KEYS` keys, with the namespaces found so far. Namespaces found
+    /// later get a second scan. So if `a:` is found early and `a:b:` late, the locks of `a:b:` are
+    /// reported under `a:`.
     pub(super) async fn visit_held(
         &self,
         prefix: &str,
@@ -150,8 +148,8 @@ impl Target {
         };
         let mut names = all.search(Search::Everything);
         let (mut found, mut waiting) = (BTreeSet::new(), Vec::new());
-        // The namespaces found in the first `FIRST_KEYS` keys, and the default one. Their locks are
-        // visited while the scan continues.
+        // The namespaces whose locks are visited during this scan. Namespaces found after the first
+        // `FIRST_KEYS` keys need a second scan.
         let mut early: Option<BTreeSet<String>> = None;
         while let Some(page) = names.try_next().await.map_err(failed)? {
             found.extend(page.namespaces);
@@ -232,9 +230,8 @@ pub(super) struct Candidate {
     pub(super) locks: LockManager,
     pub(super) namespace: String,
     pub(super) key: Key,
-    /// True if the operator specified this namespace or the scan found it. Otherwise it is the
-    /// default namespace, which is tried just in case. Its errors are ignored, because the database
-    /// user may have no permission for it.
+    /// False for the default namespace if it is tried only as a guess. Errors are then ignored,
+    /// because the database user may lack access to that namespace.
     pub(super) is_used: bool,
 }
 
@@ -276,9 +273,8 @@ impl<V: FnMut(Held) -> Result<(), CliError>> AllLocks<'_, V> {
     }
 }
 
-/// Returns `found` plus the default namespace, which a scan can miss. A scan recognizes a namespace
-/// by the fencing tokens that this library stores in it, and other lock libraries do not store
-/// them.
+/// Returns `found` plus the default namespace. A scan finds namespaces by their fencing tokens, so
+/// it misses the default one if only other lock libraries use it.
 fn with_default(found: &BTreeSet<String>) -> BTreeSet<String> {
     let default = [DEFAULT_NAMESPACE.to_owned()];
     found.iter().cloned().chain(default).collect()

@@ -57,8 +57,8 @@ impl Outage {
 }
 
 impl ManagerContext {
-    /// Records a failed operation, and logs the outage with rate limiting. If the operation will be
-    /// retried, create its [`FailureGuard`] first.
+    /// Records a failure, and logs the outage with rate limiting. If the operation will be retried,
+    /// create its [`FailureGuard`] first, or another reply could end the outage.
     pub(crate) fn backend_failed(&self, now: BootInstant, telemetry: &Telemetry, key: Option<&Key>, reason: &str) {
         let outage = &self.outage;
         outage.has_failures.store(true, Ordering::Relaxed);

@@ -32,11 +32,10 @@ struct Found {
     read: Read,
 }
 
-/// The logical time at which a backend read of a cached result began: the number of calls that had
-/// subscribed by then.
+/// A logical timestamp for the start of a cache read: the number of subscriptions so far.
 ///
-/// A call ignores the result of a read that began before the call subscribed. That result may be
-/// stale, because `forget` may have deleted it in between.
+/// A call ignores reads that began before it subscribed, because `forget` may have deleted their
+/// result since.
 #[derive(Default, Clone, Copy, PartialEq, PartialOrd)]
 pub(crate) struct Read(u64);
 

@@ -46,8 +46,8 @@ const MAX_SLEEP: Duration = Duration::from_secs(60);
 const RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 impl LockRequest {
-    /// Runs a periodic job: `job` succeeds once per `period`, on any one of the replicas that call
-    /// this method with the same key. Returns `Ok` when the manager shuts down.
+    /// Runs `job` once per `period`, on one of the replicas that call this method with the same
+    /// key. A failed run is retried. Returns `Ok` when the manager shuts down.
     ///
     /// The argument of `job` is the *tick*, the time at which the run was due. Ticks are the
     /// multiples of `period` since 1970 by the server's clock, so the replicas' clocks and start
@@ -63,8 +63,8 @@ impl LockRequest {
     ///
     /// - When `every` starts, it runs the most recent tick, unless that tick has already succeeded.
     ///   Older ticks are skipped, and so are ticks that pass during a long run or an outage.
-    /// - Runs never overlap, and no tick runs after a later one has succeeded. A run holds the lock
-    ///   as the body of [`run`](Self::run) does, and is dropped if the lease is lost.
+    /// - Runs never overlap, and no tick runs after a later one has succeeded. As with
+    ///   [`run`](Self::run), `job` runs under the lock and is dropped if the lease is lost.
     /// - After an `Err`, a panic, a lost lease or a crash, some replica retries with backoff until
     ///   the next tick is due. Failures are logged as warnings.
     /// - If a replica crashes after a run but before it has recorded the success, the run is
@@ -162,7 +162,7 @@ struct Schedule {
     /// The key with the namespace.
     key: Key,
     period: Duration,
-    /// The most recent tick that this replica found due. It preserves `noticed` across retries.
+    /// The last tick that was due. Stored so that a retry does not reset `Tick::noticed`.
     tick: Option<Tick>,
     /// When this replica started polling for the lock. Reset to `None` when it gets the lock, or
     /// when no tick is due.
@@ -312,7 +312,7 @@ impl Schedule {
         // and are about the same on all replicas, without a shared count of attempts.
         let delay = (now.since(tick.noticed) / 2).clamp(poll_interval, MAX_RETRY_DELAY);
         telemetry::periodic_run_failed(&self.key, context.redact_keys, tick.ms, error);
-        // Leave most of the tick for the retry.
+        // Cap the delay, so that the retry has time to run before the next tick.
         let delay = delay.min(tick.ends.since(now) / 4);
         let (held, released) = match lost {
             None => (delay, poll_interval),
@@ -320,8 +320,8 @@ impl Schedule {
         };
         until_shutdown(context, background.sleep(held)).await;
         drop(run::end(handle, lost.map_or(Ok(()), Err)).await);
-        // Let the other replicas go first, also in the next tick, in case the job fails only on
-        // this one.
+        // Pause so that another replica can take over, even if the next tick starts meanwhile. The
+        // job may be failing only on this replica.
         until_shutdown(context, background.sleep(released)).await;
     }
 }

@@ -29,8 +29,7 @@ pub(crate) type EncodingError = Box<dyn std::error::Error + Send + Sync>;
 /// round large integers.
 pub(crate) type Fields = BTreeMap<String, Box<RawValue>>;
 
-/// A function that decodes encoded text as the user's type, so that [`encode`] can check the round
-/// trip. It is [`read_back`] for that type.
+/// [`read_back`] for the user's type. [`encode`] calls it to check the round trip.
 pub(crate) type ReadBack = fn(&str) -> Result<Value, EncodingError>;
 
 /// The only field of a JSON object that wraps RON text.

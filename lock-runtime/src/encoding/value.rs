@@ -16,8 +16,8 @@ pub enum Value {
     Unit,
     /// `None`.
     None,
-    /// A `Some` around `Unit`, `None` or another `Value::Some`, which JSON could not tell from
-    /// `None`. Any other `Some(x)` is stored as just `x`.
+    /// A `Some` that JSON would confuse with `None`, such as `Some(())`, `Some(None)` or
+    /// `Some(Some(None))`. Any other `Some(x)` is stored as just `x`.
     Some(Box<Value>),
     /// A `bool`.
     Bool(bool),

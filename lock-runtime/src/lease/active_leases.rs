@@ -61,10 +61,9 @@ impl ActiveLeases {
             let driver = renewal::run(Arc::clone(&self.timer), &self.background, &self.context);
             self.background.spawn(driver);
         }
-        // If the backend may have lost its data since the grant, renew at once to find out whether
-        // the lock still exists. Check only after the insert: `renew_all` handles the leases that
-        // are already in the timer, so a data loss between an earlier check and the insert would go
-        // unnoticed.
+        // If the backend may have lost data since the grant, renew now to see whether the lock
+        // still exists. Check after the insert: from then on, `renew_all` covers this lease if data
+        // is lost.
         if self.timer.may_be_lost(lease) {
             lease.renew_now(self.background.clock.now());
             self.timer.update([lease]);

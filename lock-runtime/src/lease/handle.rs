@@ -19,9 +19,8 @@ pub(crate) struct LeaseHandle {
     lease: Lease,
     active_leases: Arc<dyn AnyActiveLeases>,
     kind: HandleKind,
-    /// Set when the body starts, if the call runs inside `shield(…)`. While this token exists, the
-    /// shielded future keeps running even if its caller drops it. The handle outlives the lease, so
-    /// the token also covers the `compensate` function.
+    /// Keeps the enclosing `shield(…)` future running if its caller drops it. Held from the start
+    /// of the body until `compensate` has finished.
     shield: Option<ShieldToken>,
 }
 
@@ -108,9 +107,8 @@ impl LeaseHandle {
         &self.lease
     }
 
-    /// Releases the lease if this is its last handle. If other handles remain, the lock stays held,
-    /// but the body's result is still cached if the call has `once`. Returns `None` if there is
-    /// nothing to wait for.
+    /// Ends this handle, and releases the lease if no other handle remains. A `once` call's result
+    /// is cached either way. Returns `None` if there is nothing to wait for.
     pub(crate) fn release(&mut self) -> Option<PendingRelease> {
         self.release_after(HoldEnd::Completed)
     }

@@ -74,8 +74,8 @@ pub(crate) fn start_with_result(
 ) -> Option<PendingRelease> {
     let pending = lease.result.get()?;
     let (result, released) = (pending.get()?, pending.released.clone().drop_guard());
-    // Count this release as a held lease too. A shutdown then gives it the whole grace period to
-    // cache the result, as it would for a running body.
+    // Take a `held_leases` token too, so that a shutdown waits up to the full grace period for the
+    // result to be cached.
     let tokens = [&lease.context.held_leases, &lease.context.releases].map(|tracker| tracker.token());
     let (releases, lease, owned) = (&lease.context.releases, Arc::clone(lease), Arc::clone(background));
     let release = async move {
@@ -153,10 +153,8 @@ async fn store_result(
     .await
 }
 
-/// Returns the claim to send in the release request. Sets `is_contended` if the holder is a leader
-/// or has held the lock for at least [`LONG_HOLD`], because waiters are then likely. With that
-/// flag, the Redis backend skips the quick delete, which fails if anyone waits, and runs the
-/// release script directly.
+/// Returns the claim to release. A leader or a long-held lock probably has waiters, so this sets
+/// `is_contended`. The Redis backend then skips its fast path, which fails if anyone waits.
 fn claim_to_release(lease: &LeaseInner) -> Cow<'_, Claim> {
     let mut claim = Cow::Borrowed(&lease.claim);
     if !claim.is_contended && (lease.options.is_leader || lease.held_until_release() >= LONG_HOLD) {
@@ -175,10 +173,9 @@ async fn release(lease: &Arc<LeaseInner>, background: &BackgroundRuntime, lost: 
     let claim = claim_to_release(lease);
     let reply = release_each(&lease.context, &claim, after_release(lease), lease.options.ttl).await;
     if let (Ok(_), Some(released)) = (&reply, &lease.hand_offs.position_released) {
-        // This lease was handed off to the last waiter of this process, so the process is being
-        // removed from the server's wait queue. Wait for that removal. Until then, the server may
-        // grant the lock to the obsolete queue entry, and the application's next call would find
-        // the lock held.
+        // This process has no waiters left, so wait until it has left the server's wait queue.
+        // Otherwise the server could grant the lock to the stale queue entry, and our next call
+        // would find the lock held.
         let limit = lease.clock.now().plus(background.latency.at_least(STALL_TIMEOUT.1));
         let _released_or_slow = Box::pin(background.timeout_at(limit, released.cancelled())).await;
     }
@@ -243,9 +240,8 @@ pub(crate) fn explain_loss(lease: &Arc<LeaseInner>, background: &BackgroundRunti
     });
 }
 
-/// Repeats the release of a lease that was released while a renewal was in flight. With
-/// `hold_at_least`, a release leaves the lock on the server, so the late renewal may have extended
-/// it beyond that time.
+/// Releases a lease again, because a renewal raced with its release. The renewal may have extended
+/// the lock beyond `hold_at_least`.
 pub(crate) fn undo_late_renewal(lease: &Arc<LeaseInner>, background: &Arc<BackgroundRuntime>) {
     // Without `hold_at_least` there is nothing to undo: the release has deleted the lock, and a
     // renewal never recreates it.

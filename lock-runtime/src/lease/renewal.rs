@@ -90,9 +90,8 @@ async fn run_loop(renewals: Renewals) {
     let mut data_loss = backend.data_loss_epoch();
     while !timer.inner.is_stopped() {
         let now = clock.now();
-        // A batch uses the shortest timeout of its leases. So group the leases by timeout, with one
-        // batch per power of two. Otherwise a lease with a short ttl would shorten the timeout of
-        // all others.
+        // Batch together only leases whose timeouts are within a factor of two, because a batch
+        // uses the shortest timeout of its leases.
         let mut batches: Vec<RenewalBatch> = Vec::new();
         for lease in timer.inner.take_due(now.plus(renewals.window)) {
             if !lease.begin_renewal(now) {
@@ -217,9 +216,8 @@ fn apply_replies(
         {
             failed = Some((lease, failure.reason.clone()));
         }
-        // If the lock is gone although this process has not released it, log who force-released it.
-        // Check `is_released` before `apply_reply`, which wakes the body, and the body may release
-        // the lease at once.
+        // Log who force-released the lock, if anyone did. Read `is_released` first: `apply_reply`
+        // wakes the body, which may release the lease at once.
         let is_gone = matches!(reply, Ok(Renewed::Missing | Renewed::Taken)) && !lease.is_released();
         lease.apply_reply(sent, now, reply);
         if is_gone && let Some(background) = renewals.background.upgrade() {

@@ -80,7 +80,8 @@ pub(crate) fn poll<T>(
     };
     let lease = handle.inner();
     match output {
-        // Check the lease again: the body may have blocked its thread past the deadline.
+        // The body may have blocked its thread past the deadline, so `finish` checks the lease
+        // again.
         Poll::Ready(_) => {
             if let LossWatch::Registered = watch {
                 // Remove this task's waker from the lease. User code may keep a clone of the

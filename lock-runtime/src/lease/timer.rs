@@ -42,9 +42,8 @@ impl LeaseTimer {
 
     /// Schedules an immediate renewal of every lease, because the backend may have lost its data.
     pub(crate) fn renew_all(&self, now: BootInstant) {
-        // Store the time before listing the leases. A lease that is inserted concurrently may be
-        // missing from the list, but then `may_be_lost` returns true for it, which also triggers a
-        // renewal.
+        // Store the time before listing the leases. A lease that is inserted too late for the list
+        // is then caught by `may_be_lost`.
         self.data_loss_at.store(now.as_nanos(), Ordering::SeqCst);
         let leases = self.inner.values();
         for lease in &leases {

@@ -37,8 +37,8 @@ impl Holders {
             manager.0.background(&Key::from(&prefix))?;
             let namespace = context.namespace.clone();
             let pages = context.capabilities.admin(None)?.list(&format!("{namespace}{prefix}"));
-            // A lock that this manager holds is listed with the fencing token of its lease. Build
-            // that lookup table once, not for each page, because there may be many leases.
+            // Collect the fencing tokens of this manager's own leases once, not for each page,
+            // because there may be many leases.
             let fences = Arc::new(manager.own_fences());
             let holders = pages.map_ok(move |page| {
                 let (namespace, fences) = (namespace.clone(), Arc::clone(&fences));

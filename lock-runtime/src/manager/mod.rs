@@ -65,8 +65,7 @@ pub struct LockManager(pub(crate) Arc<ManagerInner>);
 pub(crate) struct ManagerInner {
     pub(crate) context: Arc<ManagerContext>,
     clock_source: ClockSource,
-    /// Acquires locks, and runs its tasks on the background thread. It is created, and the thread
-    /// is started, on first use.
+    /// The `Acquirer` whose tasks run on the background thread. Both are created on first use.
     background: OnceLock<Acquirer>,
     /// Replaces `background` in tests with a paused clock or a simulated network. Each test runtime
     /// gets its own `Acquirer`, whose tasks run on that runtime and follow its clock.
@@ -146,9 +145,9 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// The stream ends after an error. [`LockError::Unavailable`] if the backend does not reply,
-    /// after 5 s at most. [`LockError::ShutDown`] after a shutdown. [`LockError::Unsupported`] for
-    /// a [`LockStore`](crate::store::LockStore).
+    /// The stream ends after its first error. It yields [`LockError::Unavailable`] within 5 s if
+    /// the backend does not reply. [`LockError::ShutDown`] after a shutdown.
+    /// [`LockError::Unsupported`] for a [`LockStore`](crate::store::LockStore).
     pub fn holders(&self, prefix: impl Into<String>) -> Holders {
         Holders::new(self.clone(), prefix.into())
     }
@@ -188,7 +187,7 @@ impl LockManager {
     /// was held.
     ///
     /// Use it with care: the holder only notices the loss at its next renewal, and may keep writing
-    /// until then. The holder then logs who released its lock, using this manager's owner label.
+    /// until then. The holder then logs this manager's owner label, to show who released the lock.
     ///
     /// With PostgreSQL, a transaction that is already tied to the lease keeps the lock held until
     /// the transaction ends.
@@ -241,14 +240,15 @@ impl LockManager {
     ///
     /// 1. New and waiting calls fail with [`LockError::ShutDown`]. Calls made inside a body that
     ///    holds one of this manager's locks still work, because the body may need them to finish.
-    /// 2. It waits up to `grace` for running bodies and guards. Leases that are still held after
-    ///    that are lost with the reason [`Shutdown`](crate::LostReason::Shutdown).
-    /// 3. It releases all locks, which takes at most 2.5 s. If the backend does not reply in that
-    ///    time, a lock stays held until its ttl expires.
+    /// 2. The manager waits up to `grace` for running bodies and guards. Leases that are still held
+    ///    after that are lost with the reason [`Shutdown`](crate::LostReason::Shutdown).
+    /// 3. The manager releases all locks, which takes at most 2.5 s. If the backend does not reply
+    ///    in that time, a lock stays held until its ttl expires.
     ///
-    /// An acquire that timed out may still reach the server and lock a key. If an acquire timed out
-    /// in the last few seconds, `shutdown` waits 1.5 s for it and deletes any lock it creates. If
-    /// the request arrives even later, its lock stays held until its ttl expires.
+    /// An acquire that timed out may still reach the server and lock a key. If the timeout was in
+    /// the last few seconds, `shutdown` waits 1.5 s for the request to arrive, and deletes the
+    /// resulting lock. If the request arrives even later, its lock stays held until its ttl
+    /// expires.
     ///
     /// # Panics
     ///
@@ -304,12 +304,13 @@ impl LockManager {
         (resolved.caller, resolved.awaits_result, resolved.delay) = (caller, result.is_some(), delay);
         let manager = Arc::clone(&self.0);
         let (lock, on_conflict) = (resolved.lease.metrics, options.on_conflict);
-        // Opt out of tokio's cooperative budget. An executor nested in a tokio task never refills
-        // the budget, so tokio's channels could stay pending forever.
+        // Opt out of tokio's cooperative budget. If another executor polls this future from inside
+        // a tokio task, the budget is never refilled, and tokio's channels could stay pending
+        // forever.
         Box::pin(unconstrained(async move {
             if scope::is_finished() {
-                // This call is inside a `shield` that was dropped and has no work left. Yield, so
-                // that the shield can cancel the call before it acquires a lock.
+                // An enclosing `shield` is about to drop this call. Yield, so that the drop happens
+                // before the call acquires a lock.
                 tokio::task::yield_now().await;
             }
             let acquirer = manager.acquirer(keys.first())?;

@@ -91,8 +91,8 @@ impl LockManager {
             let Some(remaining) = results.remaining(name, INSPECT_TIMEOUT).await? else {
                 return Ok(None);
             };
-            // No lock was acquired here, but `load_after_acquire` has priority on an overloaded
-            // backend, whereas a plain `load` may be dropped.
+            // Use `load_after_acquire` only for its priority: an overloaded backend may drop a
+            // plain `load`.
             let load = || results.load_after_acquire(name, deadline.left());
             let record = retry(&deadline, if_transient(), load).await?;
             Ok(record.map(|record| CachedResult::new(&record, remaining)))
@@ -142,11 +142,11 @@ impl LockManager {
         Ok(outcome)
     }
 
-    /// Waits until the call may read the cache, because a manager limits its concurrent cache
-    /// reads. Returns a `Permit` to keep during the read, and how long the call waited.
+    /// Waits for the limit on concurrent cache reads. Returns a `Permit` to hold during the read,
+    /// and the time spent waiting.
     async fn permit_to_read(&self, key: &Key, wait: WaitLimits) -> Result<(Option<Permit>, Duration), LockError> {
-        // Bypass the limit if another call is already waiting for this key's result, so that a
-        // burst of calls for one key does not delay calls for other keys.
+        // If another call already waits for this key's result, take no permit. Otherwise a burst of
+        // calls for one key could use up all permits.
         if self.0.context.result_waiters.has_subscribers(key.name()) {
             return Ok((None, Duration::ZERO));
         }

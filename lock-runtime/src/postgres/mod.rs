@@ -3,8 +3,7 @@
 //! [`guide::transactions`](crate::guide::transactions) and
 //! [`guide::postgres`](crate::guide::postgres).
 //!
-//! Both are plain SQL statements with parameters, so they work with any version of any client
-//! library.
+//! You tie or enqueue with a plain SQL statement, so any version of any client library works.
 
 mod tie;
 

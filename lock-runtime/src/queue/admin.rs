@@ -77,8 +77,8 @@ impl Queue {
     /// limit it to about 8 MiB of arguments. So a short page is not always the last one; only an
     /// empty page means that there are no more jobs.
     ///
-    /// Jobs are sorted by the time that belongs to their state, such as [`Job::next_attempt_at`],
-    /// earliest first. Dead letters are sorted by [`Job::died_at`], latest first.
+    /// Each state is sorted by its own timestamp, earliest first: for example, delayed jobs by
+    /// [`Job::next_attempt_at`]. Dead letters are sorted by [`Job::died_at`], latest first.
     ///
     /// Pages are not a consistent snapshot: if jobs finish between two requests, the next page can
     /// skip some jobs.

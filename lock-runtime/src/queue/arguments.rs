@@ -35,8 +35,8 @@ impl<T: Serialize + DeserializeOwned> Argument for T {
 
 /// Describes how one parameter of an annotated function is stored in a job and read back.
 ///
-/// The macro generates one `Parameter` constant per parameter and names `T` only there. A `T` that
-/// cannot be serialized therefore causes one compile error instead of two.
+/// The generated code names `T` only in one `Parameter` constant, so a type that cannot be
+/// serialized causes only one compile error.
 pub struct Parameter<T> {
     name: &'static str,
     /// The parameter's names in earlier versions of the application.

@@ -94,8 +94,8 @@ pub(super) async fn enqueue(
             |reply| reply,
         )
         .await;
-    // The job must be withdrawn only if it is unknown whether the backend stored it. So a failure
-    // that certainly stored nothing counts as a reply.
+    // Withdraw the job on drop only if it is unknown whether the backend stored it. `Applied::No`
+    // means that it did not.
     pending.has_reply = reply
         .as_ref()
         .map_or_else(|failure| failure.applied == Applied::No, |_| true);

@@ -82,8 +82,7 @@ impl<R> JobCall<R> {
         self.delay = Some(delay);
     }
 
-    /// Tries to acquire the lock. Only a worker that runs a due job waits for the lock, and only
-    /// briefly. Any other call tries once.
+    /// Tries to acquire the lock. A worker with a due job waits briefly; other calls try once.
     pub async fn enter(&mut self) -> Entered<R> {
         match Box::pin(self.try_enter()).await {
             Ok(entered) => entered,

@@ -165,10 +165,8 @@ impl JobLeases {
         result: JobResult,
         has_left_slot: bool,
     ) -> oneshot::Receiver<BackendResult<SettleReply>> {
-        // Storing the result may let another job run, so some worker must poll. This worker will
-        // poll anyway if the result frees one of its slots and it is not stopping. If, in addition,
-        // the job is done or dead and so needs no further run, the other workers need no
-        // notification.
+        // The result may let another job run, so notify the other workers. Skip that only if the
+        // job is finished and this worker will poll anyway, to refill the freed slot.
         let gets_room = !has_left_slot && !self.stopping.load(Ordering::Acquire);
         let notify = !gets_room || !matches!(result, JobResult::Done | JobResult::Dead { .. });
         let (sender, receiver) = oneshot::channel();
@@ -189,8 +187,8 @@ impl JobLeases {
     }
 }
 
-/// The lease of one job. Dropping it without storing a result returns the job to the queue, unless
-/// the body has succeeded.
+/// The lease of one job. If it is dropped before the body has succeeded or a result is stored, the
+/// job returns to the queue.
 pub(super) struct JobLease {
     leases: Arc<JobLeases>,
     id: Uuid,
@@ -198,8 +196,7 @@ pub(super) struct JobLease {
     /// The job's base retry delay. `drop` uses it to schedule a retry after a panic.
     delay: Duration,
     attempts_made: u32,
-    /// True if the job was leased before its scheduled time, because its lock may have been
-    /// released.
+    /// True if the job was leased ahead of schedule, in case its lock is already free.
     pub(super) is_early: bool,
     has_succeeded: AtomicBool,
     has_left_slot: AtomicBool,

@@ -103,9 +103,8 @@ impl JobRun {
             };
             STARTING.sync_scope(RefCell::new(Some(run)), || {
                 let polled = call.as_mut().poll(context);
-                // If the function has not created its `JobCall` yet, offer the run again in the
-                // next poll. This happens if another attribute on the function awaits something
-                // first.
+                // If another attribute awaits before the function creates its `JobCall`, the
+                // `JobRun` is still here. Keep it for the next poll.
                 pending_run = STARTING.with(RefCell::take);
                 polled
             })

@@ -173,9 +173,8 @@ pub static DISTRIBUTED_LOCK_FUNCTIONS: [Registered];
 
 /// Adds an entry to `DISTRIBUTED_LOCK_FUNCTIONS`.
 ///
-/// This macro expands in the user's crate, so do not use a `cfg` here that names a platform unknown
-/// to the compiler. As of rustc 1.95, the user could silence the resulting warning only with an
-/// `#[allow]` at the crate root.
+/// Do not add a `cfg` for a platform that rustc does not know. It would cause a warning in the
+/// user's crate, which only a crate-wide `#![allow]` can silence (rustc 1.95).
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __submit {

@@ -1,5 +1,5 @@
-//! Counts the reasons to keep a shielded future running after its caller has dropped it: the leases
-//! that the future holds, and its locked calls whose bodies have started.
+//! Counts the leases and running bodies inside a shield. If the caller drops the shield, its future
+//! keeps running until this count is zero.
 
 use std::iter::successors;
 use std::sync::Arc;

@@ -64,7 +64,8 @@ impl StoreError {
         self.kind == Kind::Unsupported
     }
 
-    /// Returns the message, followed by the messages of the sources that it does not include yet.
+    /// Returns the message followed by its source chain, skipping sources whose text is already
+    /// included.
     pub(crate) fn with_sources(&self) -> String {
         let mut text = self.to_string();
         for source in successors(self.source(), |error| Error::source(*error)) {

@@ -30,9 +30,9 @@ use crate::fence::Fence;
 /// A lock may expire late, but never early, so round a ttl **up** to the store's precision. Never
 /// decide on expiry by comparing the clocks of two machines.
 ///
-/// Implement the methods as `async fn`. They run on a tokio runtime that has a thread of its own,
-/// so a method that blocks delays the store's other requests: use `spawn_blocking`. A future that
-/// is still pending after 4.5 s may be dropped. A panic counts as an error.
+/// Implement the methods as `async fn`. They all run on one dedicated tokio thread. Use
+/// `spawn_blocking` for blocking work, or it delays the store's other requests. A future that is
+/// still pending after 4.5 s may be dropped. A panic counts as an error.
 pub trait LockStore: Send + Sync + 'static {
     /// Makes `token` the holder of `key` for `ttl`, unless another token holds a lock that has not
     /// expired. Returns the new fencing token, or `None` without waiting if the lock is held.
@@ -49,8 +49,8 @@ pub trait LockStore: Send + Sync + 'static {
         ttl: Duration,
     ) -> impl Future<Output = Result<Option<Fence>, StoreError>> + Send;
 
-    /// If `token` holds `key`, makes the lock expire `ttl` from now, which may be earlier than
-    /// before. Otherwise changes nothing. Returns who held the lock before the call.
+    /// If `token` holds `key`, makes the lock expire `ttl` from now, even if that shortens the
+    /// lease. Otherwise changes nothing. Returns who held the lock before the call.
     ///
     /// A released lock must stay released. An expired lock may be renewed if nobody has acquired it
     /// in the meantime.
@@ -78,8 +78,8 @@ pub trait LockStore: Send + Sync + 'static {
         ready(Err(StoreError::unsupported()))
     }
 
-    /// Optional. Waits until `key` is released, and returns at once if it already is. It need not
-    /// notice that a lock expires.
+    /// Optional. Waits until `key` is released, or returns at once if the lock is free. The method
+    /// does not have to detect expiry.
     ///
     /// This method only wakes waiters early. They also poll with their
     /// [`backoff`](crate::LockRequest::backoff), so a missed release or an error only delays them.

@@ -1,5 +1,5 @@
-//! Gives a grant to the first waiter, and requests the lock for as many other waiters as can share
-//! it.
+//! Gives an acquired lock to the first waiter. If the lock allows more holders, also requests it
+//! for the next waiters.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::pin::pin;
@@ -21,8 +21,8 @@ use crate::options::{Caller, LockMode};
 /// The delay before the first renewal of a grant that arrived as a notification. A body that
 /// finishes sooner needs no renewal.
 const FIRST_RENEWAL_DELAY: Duration = Duration::from_millis(50);
-/// After a grant, the task requests the lock for at most this many additional waiters. The number
-/// is limited because the server must answer all these requests before they time out.
+/// The maximum number of acquire requests in a batch. A larger batch could time out before the
+/// server has answered it.
 const MAX_BATCH: u32 = 1_000;
 
 /// How a grant arrived.
@@ -61,9 +61,9 @@ impl Acquisition<'_> {
         }
         let replies: FuturesUnordered<_> = batch.iter().map(|waiter| task.request_for(waiter)).collect();
         let mut replies = pin!(replies.peekable());
-        // Wait for the batch's first reply before giving the first waiter its lease. Otherwise that
-        // waiter might release the lock before the batch reaches the server, and a writer that came
-        // after the batch's waiters would get it first.
+        // Hold back the first waiter's lease until the batch has a reply. Otherwise that waiter
+        // could release the lock before the batch reaches the server, and a later writer would
+        // overtake the batch.
         let remaining = deadline(granted.sent, granted.ttl).since(granted.granted_at);
         let limit = granted.granted_at.plus(remaining / 4);
         let _arrived_or_slow = task
@@ -94,9 +94,9 @@ impl Acquisition<'_> {
         }
         task.with_queue(|queue| queue.end_batch(admitted, refused_after));
         if !self.is_shared() && batch.len() == room {
-            // The batch asked for all free permits of the semaphore, so treat the lock as held and
-            // fail the timed-out waiters now. Otherwise they would wait until the server refuses a
-            // request, which may never happen.
+            // The batch asked for every free permit, so the semaphore counts as full. Fail the
+            // timed-out waiters now, because the server may never send a refusal that would fail
+            // them.
             let (now, holder) = (task.now(), task.with_queue(|queue| queue.holder(task.now())));
             task.with_queue(|queue| queue.record_busy(holder.as_ref(), now));
             let _whether_any_is_left = task.refuse(&NotGranted::Busy(holder));
@@ -128,24 +128,24 @@ impl Acquisition<'_> {
     pub(super) fn grant_to_first(&mut self, granted: Granted, how: Grant) -> ControlFlow<()> {
         while let Some(waiter) = self.receiver() {
             let options = &waiter.options.lease;
-            // The stored value tells operators whether the holder is a leader or has
-            // `hold_at_least`. It may be wrong if the receiver has changed since the last request.
+            // The lock's value has a label that tells operators whether the holder is a leader or
+            // uses `hold_at_least`. The last request may have set the label for a different waiter.
             let has_wrong_label = self.claim.claim.value.long_hold != LongHold::label(options);
             if has_wrong_label && how != Grant::ByMessage {
-                // Not every backend can change the value of a held lock. So end this acquisition,
-                // which releases the lock. The next one has a new claim.
+                // Not every backend can change the value of a held lock. `Break` releases the lock,
+                // and the task starts over with a new claim.
                 return Break(());
             }
-            // Request the lock again if the waiter needs a different ttl. Even a grant with a
-            // longer ttl is unsafe: a renewal would shorten the ttl on the server, while the holder
-            // still relies on the old deadline. A grant by notification has a short ttl, so it does
-            // not suit a waiter that never renews.
+            // Request the lock again if the grant does not suit the waiter:
+            // - The ttl differs. Even a longer ttl is unsafe: a renewal would shorten it on the
+            //   server, while the holder relies on the old deadline.
+            // - The waiter never renews, and a grant by notification has only a short ttl.
             if has_wrong_label
                 || self.claim.ttl != options.ttl
                 || (how == Grant::ByMessage && options.renew_every.is_none())
             {
-                // After a notification, the next request may store a new value, as it does if the
-                // notification is lost.
+                // `was_granted` keeps the next request from changing the lock's value. After a
+                // grant by notification, that change is allowed.
                 self.claim.was_granted |= how != Grant::ByMessage;
                 self.claim.ttl = options.ttl;
                 return Continue(());
@@ -172,7 +172,7 @@ impl AcquireTask {
         (waiter, claim, reply)
     }
 
-    /// Gives `waiter` the lease. Returns false if it has left or already has one.
+    /// Gives `waiter` the lease. Returns false if the waiter has left or already has a lease.
     fn grant_to(&self, waiter: &Arc<Waiter>, claim: &Claim, granted: Granted, how: Grant) -> bool {
         let now = granted.granted_at;
         let mut lease = granted.lease(claim.clone(), &waiter.options.lease);

@@ -1,7 +1,7 @@
 //! Acquires a lock in a store.
 //!
-//! A key has one acquire in flight at a time. The others wait for it, and then share the refusal of
-//! the next one. So a crowd of callers costs the store two requests, not one each.
+//! Only one acquire per key is in flight. Callers that arrive meanwhile wait, and then one of them
+//! sends the next request. If the store refuses that request, they all share the refusal.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ use crate::fence::Fence;
 use crate::store::Ownership;
 
 const MAX_RECENT_KEYS: usize = 256;
-/// An acquire that takes longer than this, and than twice the last one, stops counting against the
-/// limit of acquires in flight. Keys that hang would otherwise block all others.
+/// How long an acquire may count against the in-flight limit (longer on a slow store). Otherwise
+/// hanging acquires would block all other keys.
 const PERMIT_TIMEOUT: Duration = Duration::from_millis(250);
 
 type Task = JoinHandle<BackendResult<Option<Fence>>>;
@@ -85,17 +85,18 @@ pub(super) async fn acquire(
 struct Acquire {
     shared: Arc<Shared>,
     key: Arc<KeyState>,
-    /// How many acquires of the key had begun before this one arrived. Their replies may be stale.
+    /// How many acquires of the key had begun when this one arrived. This acquire may reuse only
+    /// the refusal of a later one.
     arrived_after: u64,
     token: Arc<str>,
     ttl: Duration,
     timeout: Duration,
-    /// After this long, others stop waiting for this acquire, because its reply may be lost.
+    /// How long other acquires of the key wait for this one, whose reply may be lost.
     stall_timeout: Duration,
-    /// The token already holds the lock, and needs another ttl.
+    /// True if `token` already holds the lock, so this acquire only resets the ttl.
     is_repeated: bool,
-    /// Set by the task when it sends the token, or by the caller when it gives up. Whoever is first
-    /// decides whether the store sees the token.
+    /// Set by the task just before it calls the store, or by the caller when it gives up. If the
+    /// caller is first, the task sends nothing.
     is_decided: AtomicBool,
 }
 
@@ -130,7 +131,7 @@ impl Acquire {
         }
         let request = client.call(self.timeout, client.store.try_acquire(name, &self.token, self.ttl));
         let mut fence = holding_for(permit_timeout, permit, request).await.0?;
-        // A repeated `try_acquire` need not set the ttl.
+        // A store may accept a repeated `try_acquire` without extending the lock, so renew it.
         if self.is_repeated
             && fence.is_some()
             && client
@@ -150,7 +151,7 @@ impl Acquire {
         Release::begin(&self.shared, Arc::clone(&self.key), Arc::clone(&self.token))
     }
 
-    /// Returns true if the token may hold the lock, or still get it, after this reply of the task.
+    /// Returns true if, given `reply`, this acquire may hold the lock or may still get it.
     fn may_hold(&self, reply: &BackendResult<Option<Fence>>) -> bool {
         let was_sent = self.is_decided.load(Ordering::Acquire);
         match reply {
@@ -160,7 +161,7 @@ impl Acquire {
     }
 }
 
-/// Awaits `future`, and drops `guard` if that takes longer than `time`.
+/// Awaits `future`, holding `guard` for at most `time`. Also returns the guard if it is still held.
 async fn holding_for<G, T>(time: Duration, guard: G, future: impl Future<Output = T>) -> (T, Option<G>) {
     let mut future = pin!(future);
     if let Ok(output) = tokio::time::timeout(time, future.as_mut()).await {
@@ -173,7 +174,7 @@ async fn holding_for<G, T>(time: Duration, guard: G, future: impl Future<Output 
 /// When dropped, releases in the background whatever the acquire may have locked.
 struct CleanupGuard<'a> {
     acquire: &'a Arc<Acquire>,
-    /// The task, until its reply has been received.
+    /// The spawned acquire. `None` once it has returned its reply.
     task: Option<Task>,
     must_release: bool,
 }
@@ -203,8 +204,8 @@ impl Drop for CleanupGuard<'_> {
     }
 }
 
-/// Waits for the reply to an acquire whose caller has gone, and releases the lock if it was
-/// granted. After an error, the release is repeated for as long as a late grant is likely.
+/// Waits for the reply to a cancelled acquire, and releases the lock if it was granted. Returns an
+/// error if the lock may still be held, so that the release is retried.
 async fn release_after(mut task: Task, acquire: Arc<Acquire>, release: Arc<Release>) -> BackendResult<Released> {
     let shared = &acquire.shared;
     let deadline = deadline(&shared.client.runtime, acquire.stall_timeout)?;
@@ -212,7 +213,7 @@ async fn release_after(mut task: Task, acquire: Arc<Acquire>, release: Arc<Relea
         Ok(Ok(Ok(Some(_)))) => return release.send(AfterRelease::Nothing, acquire.stall_timeout).await,
         Ok(Ok(reply)) if !acquire.may_hold(&reply) => return Ok(Released::Missing),
         Ok(_) => {}
-        // The reply may be lost, so release now. If it is only slow, release again when it comes.
+        // The reply may never come, so release now. If a grant arrives later, release again.
         Err(Elapsed) => drop(
             shared
                 .client

@@ -71,13 +71,13 @@ impl Client {
         self.runtime.get().ok_or_else(runtime_ended)
     }
 
-    /// Awaits a request, for a task that already runs on the store's thread.
+    /// Awaits a request in place. The caller must be on the store's thread.
     pub(super) async fn call<T>(&self, timeout: Duration, request: StoreFuture<'_, T>) -> BackendResult<T> {
         limited(self.runtime.clone(), timeout, request).await
     }
 
-    /// Runs `request` on the store's thread, and waits for its reply for `timeout`. The request
-    /// continues if the caller stops waiting.
+    /// Runs `request` on the store's thread, and waits up to `timeout` for the reply. Dropping the
+    /// future does not cancel the request.
     pub(super) async fn send<T, F>(
         &self,
         timeout: Duration,
@@ -89,14 +89,14 @@ impl Client {
     {
         let request = limited(self.runtime.clone(), timeout, request(Arc::clone(&self.store)));
         let task = self.thread.spawn(request);
-        // This timeout runs on the manager's thread, so it also fires if the store blocks its own.
+        // Time out here too, in case the store blocks its thread.
         let joined = deadline(&self.runtime, timeout)?.limit(task).await;
         joined.map_err(|_| no_reply())?.map_err(panicked)?
     }
 }
 
-/// Awaits a store's future on the store's thread. Even after a short `timeout`, the future gets
-/// [`REPLY_TIMEOUT`] to finish, because many clients close their connection if it is dropped.
+/// Awaits a store's future for `timeout` or [`REPLY_TIMEOUT`], whichever is longer. Dropping the
+/// future early would make many clients close their connection.
 async fn limited<T>(
     runtime: RuntimeRef,
     timeout: Duration,

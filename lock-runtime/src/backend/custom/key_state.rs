@@ -41,14 +41,16 @@ impl KeyStates {
 pub(super) struct KeyState {
     pub(super) name: Arc<str>,
     all: KeyStates,
-    /// How many acquires have begun. The count numbers them, from 1.
+    /// How many acquires have begun. Each acquire uses the new count as its number.
     pub(super) acquires: AtomicU64,
-    /// Locked during an acquire, so that the others for this key wait for its reply.
+    /// The last refused or failed acquire. An acquire holds this mutex during its request, so that
+    /// concurrent acquires of the key can reuse a refusal.
     pub(super) last_refusal: tokio::sync::Mutex<Option<Refusal>>,
     /// The owner tokens that this manager has given up, but that may still hold the lock.
     releases: Mutex<Vec<PendingRelease>>,
     pub(super) waiters: Arc<Notifier>,
-    /// Notified when a waiter finds the lock held, which starts a watch for its release.
+    /// Notified when a waiter finds the lock held. The task in `watch.rs` then watches for the
+    /// release.
     pub(super) refused: Notify,
     pub(super) watchers: Mutex<Watchers>,
     pub(super) turn: Mutex<Turn>,
@@ -56,7 +58,8 @@ pub(super) struct KeyState {
 
 #[derive(Default)]
 pub(super) struct Watchers {
-    /// The owner token of each claim that has subscribed, and whether it was refused this key.
+    /// The subscribed claims, by owner token. The value is true once the claim has found this key
+    /// held.
     pub(super) claims: HashMap<Uuid, bool>,
     /// True while the task in `watch.rs` runs.
     pub(super) has_task: bool,
@@ -78,7 +81,7 @@ pub(super) struct PendingRelease {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReleaseState {
     InFlight,
-    /// A request with this token has failed, so the release may take a while.
+    /// The release, or the acquire before it, has failed, so the token may still hold the lock.
     Failed,
     Confirmed,
 }
@@ -100,7 +103,8 @@ impl KeyState {
         releases.clone()
     }
 
-    /// Starts waking the subscription of the claim with this owner token, if it has one.
+    /// Records that the claim `token` found the lock held. From now on, releases wake its
+    /// subscription.
     pub(super) fn record_refusal_of(&self, token: Uuid) {
         if let Some(was_refused) = self.watchers.lock().claims.get_mut(&token) {
             *was_refused = true;

@@ -1,8 +1,9 @@
 //! The backend for an application's own [`LockStore`](crate::store::LockStore).
 //!
-//! It never retries with the same owner token after an error, so a lease never counts from a
-//! request that did not set its expiry, and a released token is never used again. It reserves one
-//! fencing token for each grant, so there are no hand-offs.
+//! After an error, a retry always uses a new owner token. The old token may have been released, or
+//! may hold the lock with an earlier expiry than the retry assumes.
+//!
+//! There are no hand-offs, because a grant has only one fencing token.
 
 mod acquire;
 mod client;
@@ -51,7 +52,8 @@ struct Shared {
     client: Client,
     releases: ReleaseRetries,
     keys: KeyStates,
-    /// The keys of the last grants. This keeps their `Turn` alive between two calls.
+    /// Keeps the state of recently acquired keys alive, so that their `Turn` survives between
+    /// calls.
     recent_keys: Mutex<VecDeque<Arc<KeyState>>>,
     acquire_permits: Semaphore,
     watch_warnings: Mutex<LogThrottle>,
@@ -148,7 +150,7 @@ impl Backend for CustomBackend {
     fn subscribe(&self, to: SubscribeTo<'_>) -> Box<dyn Subscription> {
         match to {
             SubscribeTo::Grant(claim) => AnyOf::each_lock(claim, |part| self.subscribe_claim(part)),
-            // Only job workers subscribe to anything else, and a store has no jobs.
+            // The other subscriptions are for jobs, which a custom store does not support.
             _ => Box::new(Arc::<Notifier>::default().subscribe()),
         }
     }

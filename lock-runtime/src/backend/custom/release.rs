@@ -12,9 +12,8 @@ use crate::backend::release_retries::SendRelease;
 use crate::backend::{AfterRelease, BackendResult, REPLY_TIMEOUT, Released};
 use crate::store::{Ownership, StoreError};
 
-/// The release of one owner token. Until it is confirmed or dropped, this manager's next acquire
-/// for the key waits for it. That acquire would otherwise report a conflict with a call that has
-/// already ended.
+/// The release of one owner token. While it is pending, this manager's next acquire of the key
+/// waits. Otherwise the acquire would conflict with a call that has already ended.
 pub(super) struct Release {
     shared: Arc<Shared>,
     key: Arc<KeyState>,
@@ -41,7 +40,8 @@ impl Release {
 
     pub(super) async fn send(self: &Arc<Self>, after: AfterRelease, timeout: Duration) -> BackendResult<Released> {
         if after != AfterRelease::Nothing {
-            // The lock is meant to stay held, so the next acquire must not release it.
+            // The lock must stay held. Mark the release as confirmed, or the next acquire could
+            // delete the lock.
             self.state.send_replace(ReleaseState::Confirmed);
         }
         let release = Arc::clone(self);
@@ -59,8 +59,8 @@ impl Release {
         })
     }
 
-    /// Tells other calls about the reply. This runs on the store's thread, because nobody may be
-    /// polling the caller.
+    /// Wakes the calls that wait for this release. Runs on the store's thread, because the `send`
+    /// future may no longer be polled.
     fn record(&self, reply: Result<Ownership, StoreError>) -> Result<Ownership, StoreError> {
         if let (Ok(Ownership::Held), Ok(background)) = (&reply, self.shared.client.background()) {
             let (acquires, now) = (self.key.acquires.load(Ordering::Acquire), background.clock.now());
@@ -72,7 +72,8 @@ impl Release {
         }
         match &reply {
             Err(error) if !error.is_permanent() => self.record_failure(),
-            // After a permanent error, let the next acquire find out whether it is affected too.
+            // A permanent error also counts as confirmed, so that the release does not block later
+            // acquires.
             Ok(_) | Err(_) => drop(self.state.send_replace(ReleaseState::Confirmed)),
         }
         reply
@@ -88,11 +89,10 @@ impl Release {
 }
 
 impl Shared {
-    /// Waits until no owner token that this manager has given up can hold the lock. Runs on the
-    /// store's thread.
+    /// Waits for this manager's pending releases of `key`, and resends those that failed. Runs on
+    /// the store's thread.
     ///
-    /// A release that has failed is sent again here, so that calls succeed as soon as the store has
-    /// recovered. While it fails, no new token is sent, which would need a release of its own.
+    /// After an error, the caller must not send its acquire, or pending releases would pile up.
     pub(super) async fn finish_releases(&self, key: &KeyState, stall_timeout: Duration) -> BackendResult<()> {
         for mut release in key.pending_releases() {
             let ended = release.state.wait_for(|state| *state != ReleaseState::InFlight);

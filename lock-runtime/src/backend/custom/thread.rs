@@ -1,8 +1,7 @@
 //! The thread on which a store's methods run.
 //!
-//! The caller's task is not used, because a call that is not polled would keep the store's
-//! connection. The manager's background thread is not used, because a store that blocks would stop
-//! the timers that end calls and leases.
+//! On the caller's task, a future that is no longer polled would hold on to the store's connection.
+//! On the manager's background thread, a blocking store would stall the timeouts and lease timers.
 
 use std::future::Future;
 use std::io;
@@ -15,8 +14,8 @@ use crate::background::runtime::boxed;
 use crate::background::thread::BackgroundThread;
 use crate::mutex::Mutex;
 
-/// The threads of managers that were dropped. They are reused instead of stopped: a store may share
-/// a connection pool with the application, and a connection dies with the runtime that opened it.
+/// The threads of dropped managers, kept for reuse. Stopping a thread would break the connections
+/// that it opened, which the application may share through a pool.
 static IDLE: Mutex<Vec<(Handle, BackgroundThread)>> = Mutex::new(Vec::new());
 
 pub(super) struct StoreThread {
@@ -50,7 +49,8 @@ impl Drop for StoreThread {
         let idle = self.thread.take().map(|thread| (self.handle.clone(), thread));
         let requests = self.requests.clone();
         requests.close();
-        // The thread adds itself to the list, so no other manager gets one that this store blocks.
+        // Add the thread to `IDLE` from a task on that thread, so that a blocked thread is never
+        // reused.
         self.handle.spawn(boxed(async move {
             requests.wait().await;
             IDLE.lock().extend(idle);

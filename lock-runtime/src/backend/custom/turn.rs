@@ -1,7 +1,8 @@
-//! Gives other processes their turn at a lock that this one acquires again and again.
+//! Keeps this process from starving other processes of a lock.
 //!
-//! A store has no wait queue, and this process learns of its own release first, so it would always
-//! win. After a series of grants, its calls that may wait therefore pause.
+//! A custom store has no wait queue. The process that releases a lock knows first that it is free,
+//! and would always win it again. So after a series of grants, this process pauses before it
+//! acquires the lock again.
 
 use std::time::Duration;
 
@@ -10,23 +11,24 @@ use crate::background::clock::BootInstant;
 
 /// How long the waiters of this process may keep the lock among themselves.
 const TURN: Duration = Duration::from_secs(1);
-/// Replaces [`TURN`] if another process took the lock after this one's last release.
+/// Replaces [`TURN`] if another process took the lock after this process last released it.
 const SHORT_TURN: Duration = Duration::from_millis(100);
-/// Replaces [`TURN`] if the first call did not have to wait. Probably nobody else wants the lock
-/// then, so the pauses should cost little.
+/// Replaces [`TURN`] if the turn's first call did not wait. The lock is then probably uncontended,
+/// so pause less often.
 const LONG_TURN: Duration = Duration::from_secs(3);
-/// The pause if waiters are notified of releases.
+/// How long a process pauses between turns if the store reports releases.
 const PAUSE: Duration = Duration::from_millis(50);
-/// The pause if waiters poll. With the default backoff, they do so every 260 ms on average.
+/// The pause if waiters poll. It is about the average poll interval of the default backoff (260
+/// ms).
 const PAUSE_FOR_POLLERS: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
 pub(super) struct Turn {
-    /// When the current turn ends. `None` if there is none.
+    /// When this process's turn at the lock ends.
     ends: Option<BootInstant>,
-    /// True if the current turn has had more than one grant.
+    /// True if this process got the lock several times in a row.
     is_series: bool,
-    /// The last release, until the next grant or refusal.
+    /// This process's last release. The next grant or refusal clears it.
     release: Option<LastRelease>,
     has_rivals: bool,
     /// True if the store is known to report releases.
@@ -36,22 +38,22 @@ pub(super) struct Turn {
 #[derive(Clone, Copy)]
 struct LastRelease {
     at: BootInstant,
-    /// How many acquires had begun by then.
+    /// The number of acquires that started before this release.
     acquires: u64,
     /// How long other processes need to notice the release and acquire the lock.
     pause: Duration,
 }
 
 impl Turn {
-    /// Returns how much longer `request` must pause. It pauses for at most a quarter of its wait,
-    /// so that it does not time out at a free lock.
+    /// Returns how much longer `request` must pause. The pause is capped at a quarter of
+    /// `max_wait`, so that the request does not time out while the lock is free.
     pub(super) fn pause_left(&self, request: &AcquireRequest, now: BootInstant) -> Option<Duration> {
         let (release, ends) = self.release.zip(self.ends)?;
         let left = release.at.plus(release.pause.min(request.max_wait / 4)).since(now);
         (self.is_series && release.at >= ends && !left.is_zero()).then_some(left)
     }
 
-    /// Records a grant for `request`, which was made at `requested`.
+    /// Records that `request` was granted. `requested` is when the acquire began.
     pub(super) fn record_grant(&mut self, request: &AcquireRequest, requested: BootInstant) {
         let is_back_to_back = |(release, ends): (LastRelease, BootInstant)| {
             let has_paused = self.is_series && release.at >= ends;
@@ -68,7 +70,7 @@ impl Turn {
         }
     }
 
-    /// Records that the acquire with this number found the lock held.
+    /// Records that the key's `number`th acquire found the lock held.
     pub(super) fn record_refusal(&mut self, number: u64) {
         if self.release.take_if(|release| number > release.acquires).is_some() {
             (self.ends, self.has_rivals) = (None, true);

@@ -22,12 +22,12 @@ use crate::telemetry;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A watch is restarted after this long, because its connection may have died silently.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
-/// Limits the request rate if a store reports releases that did not happen.
+/// The delay between two watches. It prevents a busy loop if a store reports false releases.
 const MIN_WATCH_INTERVAL: Duration = Duration::from_millis(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl CustomBackend {
-    /// Subscribes a claim with a single key.
+    /// Subscribes `claim` to releases of its lock. The claim must have only one key.
     pub(super) fn subscribe_claim(&self, claim: &Claim) -> Box<dyn Subscription> {
         let (key, token) = (self.0.keys.get(claim.name()), claim.value.token);
         let mut watchers = key.watchers.lock();
@@ -50,8 +50,8 @@ impl CustomBackend {
     }
 }
 
-/// Reports the releases of a key only to a claim that was refused that key. A claim with several
-/// keys would otherwise be woken each time that it gives back the ones it got.
+/// Wakes a claim on a key's release only if the claim found that key held. Otherwise a multi-key
+/// claim would wake itself by releasing its other keys after a failed attempt.
 struct KeySubscription {
     key: Arc<KeyState>,
     token: Uuid,
@@ -98,7 +98,7 @@ impl Shared {
             key.turn.lock().is_notified = outcome.is_ok();
             let delay = match outcome {
                 Ok(()) => {
-                    // Discard refusals from before the release. The next watch would end at once.
+                    // Discard old refusals, or they would start another watch on the now free lock.
                     key.refused.notified().now_or_never();
                     key.waiters.notify();
                     MIN_WATCH_INTERVAL

@@ -35,11 +35,10 @@ use uuid::Uuid;
 
 use crate::backend::BackendFuture;
 
-/// The longest delay between two attempts, unless the first delay is longer.
+/// The cap on the backoff between a job's attempts. A longer `delay` option replaces this cap.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// A job whose workers keep getting killed gets at least this many attempts, even if its `attempts`
-/// option is lower. An attempt counts from [`JobStore::start`], so a worker that dies right after
-/// that call uses up an attempt without running the body.
+/// If its workers keep dying, a job gets at least this many attempts, even if its `attempts` option
+/// is lower. A worker may have died after [`JobStore::start`] but before running the body.
 pub(crate) const MAX_WORKER_DEATHS: u32 = 3;
 /// A job becomes a dead letter after this many stalls. A stall is a job lease that expires before
 /// the worker calls [`JobStore::start`]. Stalls do not count as attempts, so without this limit, a
@@ -85,12 +84,11 @@ pub(crate) struct LeaseJobsRequest {
     /// A lease expires after this time, unless it is extended.
     pub(crate) lease: Duration,
     pub(crate) worker: String,
-    /// Which jobs that are not due yet to report in [`LeasedJobs::upcoming`]. They are reported
-    /// only if the worker gets fewer jobs than it asked for.
+    /// Selects the future jobs to list in [`LeasedJobs::upcoming`]. Ignored if the worker gets as
+    /// many jobs as it asked for.
     pub(crate) upcoming: LookAhead,
     pub(crate) worker_id: Uuid,
-    /// A cursor into the list of unsupported jobs: the [`UnsupportedJob::position`] of the last job
-    /// for which this worker has checked whether it can run it.
+    /// The [`UnsupportedJob::position`] of the last unsupported job that this worker has checked.
     pub(crate) last_checked: u64,
     /// The reply lists at most this many unsupported jobs, starting after `last_checked`.
     pub(crate) check_limit: usize,
@@ -121,7 +119,8 @@ pub(crate) struct LeasedJobs {
     /// The jobs that this request turned into dead letters, because their worker stopped during the
     /// last attempt or no worker could run them.
     pub(crate) dead: Vec<Uuid>,
-    /// Unsupported jobs that the worker has not checked yet, sorted by position.
+    /// Unsupported jobs that this worker may be able to run, oldest first. It has not checked them
+    /// yet.
     pub(crate) unsupported: Vec<UnsupportedJob>,
     /// The time until there may be another job to lease. `None` if waiting alone will not make any
     /// job available.
@@ -141,8 +140,8 @@ pub(crate) struct LeasedJob {
     pub(crate) attempts_made: u32,
     pub(crate) max_attempts: u32,
     pub(crate) delay: Duration,
-    /// How long before its due time the job was leased, or zero. A job is leased early if its lock
-    /// may be free.
+    /// How long before its due time the job was leased. Zero unless the job was leased early
+    /// because its lock may be free.
     pub(crate) early: Duration,
     pub(crate) age: Duration,
 }
@@ -199,11 +198,11 @@ pub(crate) enum JobResult {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SettleReply {
     Settled,
-    /// The job is dead, because that was its last attempt.
+    /// The job has used its last attempt, and is now dead.
     Exhausted,
-    /// The worker no longer holds the job lease, or the job has ended, so the result is ignored.
-    /// One exception: [`JobResult::Postponed`] shows that the body did not run, so if the store
-    /// counted the expired lease as an attempt, it undoes that.
+    /// The worker has lost the job lease, or the job has ended, so the result is ignored. However,
+    /// [`JobResult::Postponed`] still refunds the attempt that an expired lease cost, because the
+    /// body did not run.
     NotLeased,
 }
 
@@ -222,8 +221,8 @@ pub enum JobState {
     /// No worker has been able to run the job, because another application or another version of
     /// this one enqueued it.
     ///
-    /// The job waits for a worker that has its function and can deserialize its arguments. This
-    /// uses no attempts. After an hour, the job becomes a dead letter.
+    /// The job waits for a worker that has its function and can deserialize its arguments. Waiting
+    /// does not count as an attempt. After an hour, the job becomes a dead letter.
     /// [`Job::cause`](crate::Job::cause) says why no worker can run it.
     Unsupported,
     /// A dead letter: the job failed, and only runs again if you call
@@ -333,19 +332,18 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     /// Returns true if `group` has a job that has neither ended nor died.
     fn has_unfinished<'a>(&'a self, group: &'a str, timeout: Duration) -> BackendFuture<'a, bool>;
 
-    /// Leases jobs to a worker: first those in `request.supported`, then jobs that are due or whose
-    /// lock may be free.
+    /// Leases jobs that are due, or whose lock may be free. The jobs in `request.supported` go
+    /// first.
     ///
-    /// The store first ends all expired job leases. If the worker had [started](Self::start) the
-    /// job's body, this counts as a failed attempt. Otherwise the job waits again without losing an
-    /// attempt.
+    /// The store first ends all expired job leases. An expiry counts as a failed attempt only if
+    /// the job's body had [started](Self::start).
     ///
     /// If the payloads are large, the reply may have fewer jobs than requested.
     /// [`LeasedJobs::next`] is then zero, so that the worker asks again at once.
     fn lease<'a>(&'a self, request: &'a LeaseJobsRequest, timeout: Duration) -> BackendFuture<'a, LeasedJobs>;
 
-    /// Extends each job lease in `leases`, a pair of job id and lease token, so that it expires
-    /// `lease` from now. Returns for each pair whether the lease was still valid.
+    /// Extends each job lease to expire after the duration `lease`. `leases` holds
+    /// `(job id, lease token)` pairs. Returns whether each lease was still valid.
     fn extend<'a>(
         &'a self,
         leases: &'a [(Uuid, Uuid)],
@@ -353,17 +351,16 @@ pub(crate) trait JobStore: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, Vec<bool>>;
 
-    /// Extends a lease, and records that the body of its job begins. Returns false if the lease is
-    /// not valid.
+    /// Extends a job lease, and records that the job's body is starting. Returns false if the lease
+    /// is invalid.
     fn start(&self, id: Uuid, token: Uuid, lease: Duration, timeout: Duration) -> BackendFuture<'_, bool>;
 
     /// Stores a job's result and ends its lease. With `notify`, wakes the workers if there may be
     /// another job to lease.
     ///
-    /// If the job ends or dies, the next job that is waiting for the same lock can be leased at
-    /// once. The store also moves that job's due time to at least its [`NewJob::delay`] from now.
-    /// The job then counts as starting early, so it loses no attempt if the lock turns out to be
-    /// held.
+    /// If the job ends or dies, the next job for the same lock can be leased at once. Its due time
+    /// is still at least [`NewJob::delay`] away, so finding the lock held does not cost it an
+    /// attempt.
     fn settle<'a>(
         &'a self,
         id: Uuid,
@@ -391,8 +388,7 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     fn list(&self, state: JobState, offset: u64, limit: u32, timeout: Duration) -> BackendFuture<'_, Vec<JobRecord>>;
 
     /// Returns the first `limit` jobs of `group`, in the order in which they run. Only the CLI
-    /// calls this, so a store that the CLI cannot connect to can keep the default, which returns no
-    /// jobs.
+    /// calls this. The default returns no jobs.
     ///
     /// A long group may take several requests, and `timeout` applies to each.
     #[cfg(feature = "cli-core")]
@@ -420,8 +416,8 @@ pub(crate) trait JobStore: Send + Sync + 'static {
     fn sweep_dead(&self, until: u64, limit: u32, action: DeadJobAction, timeout: Duration) -> BackendFuture<'_, u64>;
 }
 
-/// Returns the delay after `attempts_made` failed attempts, without jitter: `delay`, doubled each
-/// time, up to [`MAX_RETRY_DELAY`].
+/// Returns `delay * 2^attempts_made`, capped at [`MAX_RETRY_DELAY`] but never less than `delay`.
+/// Adds no jitter.
 pub(crate) fn retry_delay(delay: Duration, attempts_made: u32) -> Duration {
     let cap = MAX_RETRY_DELAY.max(delay);
     delay

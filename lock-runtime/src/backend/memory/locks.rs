@@ -70,9 +70,8 @@ struct WaitEntry {
     passes: u32,
 }
 
-/// How many times later calls may take an exclusive lock ahead of an entry in the wait queue. Some
-/// overtaking is allowed because a cancelled waiter can leave its entry behind, which would
-/// otherwise block a free lock.
+/// How many times later calls may overtake a waiter for an exclusive lock. Without overtaking, the
+/// leftover queue entry of a cancelled waiter would block a free lock.
 const MAX_PASSES: u32 = 3;
 
 const LOCKS_PER_PAGE: usize = 500;
@@ -457,10 +456,9 @@ impl Lock {
         })
     }
 
-    /// Describes this lock for the reply to a refused claim, whose owner token is `value`. Returns
-    /// the oldest holder, and the time until the claim could get the lock if no holder renews:
-    /// until the first holder expires if the claim can share the lock, otherwise until the last one
-    /// does.
+    /// Returns the oldest holder, for the reply that refuses the claim `value`. `remaining` is the
+    /// time until the first holder expires if the claim can share the lock, or else until the last
+    /// one does.
     fn in_the_way_of(&self, value: &OwnerToken, now: BootInstant) -> Option<StoredLock> {
         let oldest = self.stored(now)?;
         let shares = |holder: &&LockHolder| holder.value.mode.is_compatible(value.mode);

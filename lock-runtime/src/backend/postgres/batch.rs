@@ -65,8 +65,8 @@ impl From<Request<'_>> for Encoded {
         let mut encoded = Self::new(&request, names);
         encoded.is_release = matches!(request, Request::Release(_));
         encoded.parameters = match request {
-            // Names with NUL or U+0001 are stored in escaped form. Only the JSON is escaped, not
-            // the parameters of `run_one_lock`, so a request with these characters must use `run`.
+            // Only the JSON form escapes NUL and U+0001, so a request that contains them cannot use
+            // `run_one_lock`.
             _ if encoded.json.contains(json::ESCAPE) => None,
             Request::Release(release) if release.keep_ms == Some(0) => {
                 Some((release.token.to_string(), release.namespace.to_owned(), None))

@@ -47,9 +47,8 @@ const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_millis(250);
 const FAR_AWAY: Duration = Duration::from_millis(8);
 /// When pipelining, send at most this many non-full batches per network round trip.
 const STATEMENTS_PER_ROUND_TRIP: u32 = 12;
-/// When pipelining, non-full batches are sent at least `server time / this value` apart, where the
-/// server time is a statement's latency minus the network round trip. Batches sent faster would
-/// only queue up on the server.
+/// When pipelining, send at most this many non-full batches in the time that the server needs for
+/// one statement. More would only queue up on the server.
 const STATEMENTS_PER_SERVER_TIME: u32 = 4;
 const MAX_PIPELINED: usize = 16;
 
@@ -63,8 +62,7 @@ pub(super) struct Connector {
     /// Counts reconnects. A reconnect may mean a failover that lost locks, so the manager renews
     /// all leases when this count changes.
     pub(super) data_loss_epoch: watch::Sender<u64>,
-    /// True if the last connection attempt ran into the normal timeout. The next attempt then gets
-    /// twice as long.
+    /// True if the next connection attempt gets double the timeout, because the last one timed out.
     pub(super) has_timed_out: AtomicBool,
     /// True once a login has succeeded.
     pub(super) has_connected: AtomicBool,
@@ -87,8 +85,7 @@ impl Connector {
             .map(|background| background.latency.get())
             .unwrap_or_default();
         let is_patient = self.has_timed_out.swap(false, Ordering::Relaxed);
-        // Scale the timeout with the latency: connecting and logging in take up to eight round
-        // trips.
+        // Connecting and logging in take up to eight round trips. Allow time for nine.
         let (longest, started) = (
             (OPEN_TIMEOUT * (1 + u32::from(is_patient)))
                 .max(latency * 9)
@@ -140,8 +137,8 @@ impl Connector {
         registered.and(prepared)
     }
 
-    /// Opens a connection to replace `stalled`. Returns it only once the server is not running a
-    /// request from `stalled`, because until then `stalled` is merely slow, not dead.
+    /// Opens a connection to replace `stalled`. Waits while the server is still running a request
+    /// from `stalled`, which is then only slow, not dead.
     async fn replacement(&self, stalled: &Connection) -> Connection {
         loop {
             if let Ok(connection) = self.connect().await {
@@ -193,9 +190,10 @@ impl Batcher {
         }
     }
 
-    /// Queues a request, which is sent even if nobody awaits the reply. Under overload, the request
-    /// waits in the [`Backlog`]: `backlog` gives the key to queue it under, and how long it may
-    /// wait there. With `None`, the request bypasses the backlog.
+    /// Queues a request, which is sent even if nobody awaits the reply.
+    ///
+    /// `backlog` is the request's key and maximum wait in the [`Backlog`] under overload. With
+    /// `None`, the request bypasses the backlog.
     pub(super) fn send(
         &self,
         request: Encoded,
@@ -449,8 +447,9 @@ impl<'a> Statements<'a> {
         })
     }
 
-    /// Returns when to suspect that the connection is dead and open a replacement, and when all
-    /// running requests will have timed out. Returns `None` if no statement is running.
+    /// Returns two deadlines, or `None` if no statement is running. At the first, the connection
+    /// counts as stalled and a replacement is opened. At the second, all running requests have
+    /// timed out.
     fn timeouts(&self) -> Option<(Instant, Instant)> {
         let longest = |batch: &[Queued]| {
             batch

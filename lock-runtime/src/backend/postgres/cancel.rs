@@ -28,8 +28,8 @@ pub(super) async fn cancel(client: &Client, endpoint: &Endpoint) -> BackendResul
     send(&client.cancel_token(), stream, handshake).await
 }
 
-/// Returns the process id that the server reported at login. tokio-postgres reveals it only in a
-/// cancel request, so this writes one to memory.
+/// Returns the process id that the server reported at login. tokio-postgres has no getter for the
+/// id, so this writes a cancel request to a buffer and reads the id from there.
 pub(super) async fn reported_process(client: &Client) -> BackendResult<Option<i32>> {
     let mut written = Vec::new();
     // Fake the server's side: the byte `S` accepts tokio-postgres's request for TLS, and the
@@ -73,7 +73,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClosedByServer<S> {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // An error also means that the server has closed the stream.
+        // Wait for the server to close the stream. A read error counts as closed.
         self.poll_read(cx, &mut ReadBuf::new(&mut [0])).map(|_| Ok(()))
     }
 }

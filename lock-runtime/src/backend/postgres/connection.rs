@@ -1,5 +1,5 @@
-//! One connection to the primary. Behind a connection pooler it keeps no state on the server, so it
-//! works with the pooler's transaction mode.
+//! One connection to the primary. Behind a connection pooler, this connection keeps no session
+//! state, so it works in transaction mode.
 
 use std::future::poll_fn;
 use std::sync::Arc;

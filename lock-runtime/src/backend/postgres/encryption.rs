@@ -79,9 +79,8 @@ impl<'a> TlsSettings<'a> {
         })
     }
 
-    /// Checks that a Unix socket may be used, although it has no TLS. If `.tls(…)` or `sslrootcert`
-    /// requires verified TLS, a source with lower precedence, such as `PGHOST`, must not select a
-    /// socket.
+    /// Fails if a Unix socket would silently bypass required TLS. For example, `PGHOST` must not
+    /// select a socket if the URL sets `sslrootcert`.
     pub(super) fn check_socket(&self) -> Result<(), LockError> {
         let parameters = self.parameters;
         let (setting, source) = match self.builder {

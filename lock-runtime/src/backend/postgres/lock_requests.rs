@@ -156,8 +156,7 @@ pub(super) enum AcquireReply {
 impl AcquireReply {
     pub(super) fn into_acquired(self, claim: &Claim, request: &AcquireRequest) -> Option<Acquired> {
         match self {
-            // Return a single fencing token, so that the lease cannot be handed to another waiter
-            // of this process, which would need a spare token. The server would not see that
+            // Return no spare fencing tokens, to prevent hand-offs. The server would not see a
             // hand-off, and would still accept transactions tied to the old holder.
             Self::Granted {
                 fence, free_permits, ..

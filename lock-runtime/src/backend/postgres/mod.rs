@@ -56,8 +56,8 @@ const LOCKED_ROW_DELAY: Duration = Duration::from_millis(10);
 /// How long to retry renewals whose rows are locked. It is short, because the results of all other
 /// renewals in the batch wait for these retries.
 const LOCKED_ROW_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a read may wait in the backlog under overload before it is dropped. For a cached result
-/// that is safe, because a `once` call reads again when it holds the lock.
+/// How long a read may wait in the backlog before it is dropped. Dropping the read of a cached
+/// result is safe: a `once` call reads again after it gets the lock.
 const MAX_LOAD_DELAY: Duration = Duration::from_millis(250);
 const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The maximum number of keys that one call may lock. Each key takes an advisory lock, and the
@@ -178,11 +178,11 @@ impl PostgresBackend {
         crate::backend::deadline(&self.database.connector.background, timeout)
     }
 
-    /// Opens the connection for locks and the one for renewals. The renewal connection is opened
-    /// early, because the server may have no free connection when the first renewal is due.
+    /// Opens the connections for locks and for renewals. If the renewal connection were opened on
+    /// first use, the server might have reached its connection limit by then.
     async fn connect(&self, timeout: Duration) -> BackendResult<()> {
-        // If the URL's `connect_timeout` is longer than `timeout`, wait that long, plus one second
-        // to check or install the schema.
+        // Allow at least the URL's `connect_timeout`, plus one second to check or install the
+        // schema.
         let patience = self.database.connector.first_timeout();
         let deadline = self.deadline(timeout.max(patience + Duration::from_secs(1)))?;
         let retries = deadline.within(timeout * 3 / 4);
@@ -213,8 +213,8 @@ impl PostgresBackend {
             return Err(runtime_ended());
         };
         let reply = pending.wait().await;
-        // If no reply came, the acquire may still reach the server, even after the release that
-        // cleans up after it. `Lost` tells the cleanup so, and is ignored if the outcome is known.
+        // `Lost` warns the cleanup that an unanswered acquire may still reach the server after the
+        // release. It has no effect if the outcome is known.
         *in_flight = InFlight::Lost;
         let reply = reply?;
         if let AcquireReply::Granted {
@@ -275,8 +275,8 @@ impl PostgresBackend {
         }
     }
 
-    /// Sends a request on the `locks` connection. `backlog` gives the key under which the request
-    /// waits under overload, and for how long; with `None`, it bypasses the backlog.
+    /// Sends a request on the `locks` connection. Under overload, the request waits in the backlog,
+    /// unless `backlog` (lock name, maximum wait) is `None`.
     fn send<T: DeserializeOwned + 'static>(
         &self,
         request: impl Into<Encoded>,

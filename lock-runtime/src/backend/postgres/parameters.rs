@@ -61,7 +61,7 @@ const KNOWN: &[(&str, Option<&str>)] = &[
     ("user", Some("PGUSER")),
 ];
 
-/// The spellings of sqlx and tokio-postgres, each with libpq's name for the parameter.
+/// Maps the parameter names of sqlx and tokio-postgres to libpq's names.
 const ALIASES: &[(&str, &str)] = &[
     ("keepalives_retries", "keepalives_count"),
     ("ssl-ca", "sslrootcert"),
@@ -146,7 +146,7 @@ pub(super) struct Parameters {
 }
 
 impl Parameters {
-    /// Parses `url`, and takes what it leaves out from the service file and the environment.
+    /// Parses `url`. Missing parameters come from the service file and the environment.
     pub(super) fn read(url: &str) -> Result<Self, LockError> {
         let mut parameters = Self::default();
         parameters.read_url(url)?;
@@ -238,8 +238,8 @@ impl Parameters {
     /// Stores a known parameter or an alias. An unknown parameter is rejected if it looks like a
     /// security setting, and ignored otherwise.
     ///
-    /// Errors and logs print `shown` instead of `name`. If a password in the URL contains an
-    /// unescaped `&`, the rest of the password is parsed as a name.
+    /// Errors and logs print `shown`, because `name` may be the tail of a password that contains an
+    /// unescaped `&`.
     fn add(&mut self, (name, value): (&str, String), shown: &str, source: Source) -> Result<(), LockError> {
         if let Some(name) = known(name) {
             self.set(name, value, source);
@@ -256,8 +256,9 @@ impl Parameters {
         Ok(())
     }
 
-    /// Moves the value of each alias to libpq's name. If one source sets both, they must agree,
-    /// except that the stronger of two modes that require TLS wins.
+    /// Renames each alias to libpq's name. Fails if one source gives the alias and the name
+    /// different values. Exception: if both values are an `sslmode` that requires TLS, the stricter
+    /// one wins.
     fn resolve_aliases(&mut self) -> Result<(), LockError> {
         let strength = |mode: &str| TLS_MODES.iter().position(|known| *known == mode);
         for (alias, name) in ALIASES {
@@ -283,8 +284,8 @@ impl Parameters {
         Ok(())
     }
 
-    /// Rejects a value that seems to contain a password, if a later error would quote the value. A
-    /// wrong separator can cause that, or a whole URL in a variable such as `PGHOST`.
+    /// Rejects a password that ended up in another parameter, as with a whole URL in `PGHOST`. A
+    /// later error message could otherwise leak the password.
     fn reject_misplaced_passwords(&self) -> Result<(), LockError> {
         for name in [
             "host",
@@ -297,12 +298,13 @@ impl Parameters {
             "sslrootcert",
         ] {
             let value = self.get(name).unwrap_or_default().to_ascii_lowercase();
-            // A server setting, as in `-c name=value`, may have any value.
+            // Skip server settings (`-c name=value`), where text that looks like a password is
+            // valid.
             if name == "options" && value.split_whitespace().any(|word| word.starts_with('-')) {
                 continue;
             }
             let has_login = |text: &str, start| text.split_once(start).is_some_and(|(_, rest)| rest.contains('@'));
-            // Look for `user:password@` without a scheme only where `:` and `@` are unusual.
+            // Other parameters, such as file paths, may legitimately contain `:` and `@`.
             let has_bare_login =
                 matches!(name, "host" | "dbname") && value.split(',').any(|entry| has_login(entry, ":"));
             let problem = if value.contains("password=") {

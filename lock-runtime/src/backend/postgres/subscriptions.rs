@@ -26,7 +26,7 @@ const POLL_INTERVAL_PER_WATCH: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
 pub(super) struct Subscriptions {
-    /// Subscribers are never woken while this mutex is held.
+    /// Do not wake subscribers while holding this mutex.
     by_name: Mutex<HashMap<String, Weak<Notifier>>>,
     /// True while a `LISTEN` connection is open, so that notifications from other processes arrive.
     is_listening: AtomicBool,
@@ -71,8 +71,8 @@ impl Subscriptions {
         })
     }
 
-    /// Wakes this process's waiter for the lock `name` just before the lock's release is sent, so
-    /// that its acquire can join the same batch. Returns false if there is no such waiter.
+    /// Wakes the local waiter for the lock `name`, or returns false if there is none. Called just
+    /// before a release is sent, so that the waiter's acquire can join the same batch.
     pub(super) fn release_is_sent(&self, name: &str) -> bool {
         let topic = self
             .by_name
@@ -110,8 +110,8 @@ impl Subscriptions {
 
 struct PollingSubscription {
     messages: NotifierSubscription,
-    /// `Some` for a worker that watches for a lock's release. Such a worker polls only while no
-    /// connection is listening.
+    /// `Some` if a worker is watching for a lock's release. It then polls only while there is no
+    /// `LISTEN` connection.
     watch: Option<Arc<Subscriptions>>,
     background: RuntimeRef,
     /// When the next poll is due. It is stored here, so that cancelling a wait does not restart the

@@ -58,8 +58,8 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Acquired> {
-        // `is_step` means that this request is for only some of a waiting claim's locks. It still
-        // needs the multi-lock script, which orders claims the same way in all wait queues.
+        // A zero `grant_ttl` marks one step of a multi-key acquire. Even a step with one key needs
+        // the multi-lock script, which orders claims the same way in all wait queues.
         let is_step = request.queue.is_some_and(|queue| queue.grant_ttl.is_zero());
         // Box the script futures: they are large and rarely used.
         if is_step || !claim.is_plain() {
@@ -123,9 +123,8 @@ impl RedisBackend {
         unsplit(connection.run_script(script, deadline).await)
     }
 
-    /// Returns the connection for plain commands, or `None` if a script must be used instead. That
-    /// is the case if `min_replicas` is set, or if the lock's cluster node is unreachable (only
-    /// script calls look for the node that has replaced it).
+    /// Returns the connection for plain commands, or `None` if the caller must use a script. Only
+    /// script calls can wait for replicas, or find the replacement of an unreachable cluster node.
     pub(super) async fn connection(&self, name: &str, deadline: &Deadline) -> BackendResult<Option<Connection>> {
         if self.0.min_replicas > 0 {
             return Ok(None);
@@ -194,7 +193,7 @@ impl RedisBackend {
             None => connection.run_command(cmd("PTTL").arg(name), deadline).await,
         };
         let pttl = match pttl {
-            // The key has since moved to another node. The script follows the redirect.
+            // The key has moved to another node. Fall back to the script, which follows redirects.
             Err(CommandError::Moved(_) | CommandError::Ask(_)) => return Ok(None),
             pttl => pttl?,
         };
@@ -242,9 +241,8 @@ impl RedisBackend {
         deadline: &Deadline,
         in_flight: &mut InFlight,
     ) -> BackendResult<Option<Acquired>> {
-        // Normally the holder's release grants the lock directly to the next waiter. With
-        // `min_replicas`, it only reserves the lock, because a grant must wait for the replicas,
-        // and the release cannot do that.
+        // With `min_replicas`, a release only reserves the lock for the next waiter. It cannot
+        // grant the lock, because it cannot wait for the replicas.
         let (keep, granted_fences) = match self.0.min_replicas {
             0 => (queue.grant_ttl, queue.fences),
             _ => (reservation(queue), 0),

@@ -80,9 +80,8 @@ impl Admin for RedisBackend {
                 return Ok(false);
             };
             if let Some(only) = only {
-                // `only` is an owner token that the operator saw in `list` or `inspect`, which show
-                // the oldest holder. Look that holder up, because a shared lock's `value` may name
-                // a different one.
+                // Compare `only` with the oldest holder, which is the one that the operator saw in
+                // `list` or `inspect`. A shared lock's `value` may name a different holder.
                 let shown = self.read_lock(name, None, &deadline).await?;
                 if shown.is_none_or(|held| token_of(&held.lock.value) != only) {
                     return Ok(false);

@@ -16,13 +16,12 @@ use crate::key::RESERVED_PREFIX;
 #[derive(Clone, Copy)]
 pub(super) struct KeyNames<'a> {
     pub(super) namespace: &'a str,
-    /// True if each slot has its own fencing token stream.
+    /// True if each Redis Cluster hash slot has its own fencing token stream.
     pub(super) by_slot: bool,
 }
 
 impl<'a> KeyNames<'a> {
-    /// Creates a `KeyNames` with one fencing token stream for all slots. No other name depends on
-    /// `by_slot`.
+    /// Creates a `KeyNames` with one fencing token stream for all slots.
     pub(super) fn new(namespace: &'a str) -> Self {
         Self {
             namespace,

@@ -108,10 +108,10 @@ impl RedisBackend {
         })
     }
 
-    /// Shortens the lock's ttl so that it expires with its last holder. Separate commands could
-    /// undo a concurrent renewal, so this runs the release script, with a nil owner token that
-    /// matches no holder. That script needs all keys on one node, so it is retried in the
-    /// background until the slot has moved.
+    /// Shortens the lock's ttl to that of its last holder, once the slot has moved.
+    ///
+    /// Separate commands could undo a concurrent renewal, so this uses the release script. The nil
+    /// owner token keeps the script from removing a holder.
     fn shorten_after_move(&self, claim: &Claim, remaining: Duration) {
         let (backend, name, mut nobody) = (self.clone(), claim.name().to_owned(), claim.value.clone());
         nobody.token = Uuid::nil();

@@ -5,15 +5,14 @@
 //!
 //! Without waiters, an acquire is a SET and a release is a conditional delete. Under load, these
 //! are sent in batches (`client/batch.rs`). Scripts handle everything else: unexpected replies,
-//! older servers, and locks with waiters. A waiter marks the lock's value so that the conditional
-//! delete fails.
+//! older servers, and locks with waiters. A waiter appends a mark to the lock's value, so the
+//! conditional delete fails and the release runs a script.
 //!
 //! **Waiters** from all processes form a wait queue on the server, in request order. A release
-//! grants the lock to the first waiter and sends it a message. If a lock expires or another client
-//! deletes it, the first waiter gets it as soon as any waiter sends its next request. A waiter that
-//! misses its message learns of the grant from its next request. A waiter that stops sending
-//! requests loses its position, so a crash leaves nothing behind. `lua/lib/wait_queues.lua`
-//! describes the stored data.
+//! grants the lock to the first waiter and sends that waiter a message. If a lock expires or is
+//! deleted, the next request from any waiter triggers the grant. A waiter that misses its message
+//! learns of the grant from its next request. A waiter that stops sending requests loses its
+//! position, so a crash leaves nothing behind. `lua/lib/wait_queues.lua` describes the stored data.
 
 mod acquire;
 mod admin;
@@ -188,7 +187,7 @@ impl RedisBackend {
         }))
     }
 
-    /// Returns a backend for another namespace that shares this one's connections.
+    /// Returns a backend that uses the same connections but another namespace.
     #[cfg(feature = "cli-core")]
     pub(super) fn in_namespace(&self, namespace: &str) -> Self {
         let shared = &self.0;
@@ -359,8 +358,8 @@ impl Backend for RedisBackend {
     }
 }
 
-/// A subscription to a lock's release, for a subscriber that is not in the wait queue. It marks the
-/// lock, because the release of an unmarked lock is usually not published.
+/// A subscription to a lock's release, for a subscriber outside the wait queue. `ready` marks the
+/// lock, so that its release gets published.
 struct WatchedRelease {
     backend: RedisBackend,
     channel: ChannelSubscription,

@@ -170,8 +170,8 @@ impl Subscriptions {
         });
     }
 
-    /// Wakes the subscribers of each channel for which `which` returns true. The mutex is unlocked
-    /// before that, because waking a task runs executor code.
+    /// Wakes the subscribers of each channel that `which` selects. Unlocks the mutex before waking,
+    /// because wakers run executor code.
     fn notify(&self, which: impl Fn(&str, &mut Channel) -> bool) {
         let mut channels = self.channels.lock();
         let notified = channels

@@ -68,8 +68,8 @@ pub(crate) struct LeaseInner {
     pub(crate) result: OnceLock<Box<crate::cached_result::PendingResult>>,
     pub(crate) timer_key: OnceLock<TimerKey>,
     lost: Notify,
-    /// Wakes the call that acquired the lease, if the lease is lost. It has room for only one
-    /// waker, so re-entrant calls wait on `lost` instead.
+    /// Wakes the call that acquired the lease when the lease is lost. An `AtomicWaker` holds only
+    /// one waker, so re-entrant calls wait on `lost`.
     pub(crate) body_waker: AtomicWaker,
 }
 
@@ -309,7 +309,7 @@ impl LeaseInner {
         }
         let now = progress.finished_at.unwrap_or_else(|| self.clock.now());
         progress.finished_at = Some(now);
-        // An expired lease is lost, even if nobody has noticed it yet.
+        // Leave an expired lease unchanged, so that it is reported as lost below.
         if progress.state_at(now) == LeaseState::Held {
             progress.state = LeaseState::Ended;
         }
@@ -375,8 +375,8 @@ pub(crate) struct HandOffBudget {
     pub(crate) left: u64,
     /// Hand-offs stop at this time, so that other processes get a chance to acquire the lock.
     pub(crate) until: BootInstant,
-    /// Signals that this process has left the backend's wait queue, which the release waits for. It
-    /// is `Some` only if this lease was handed off to the last waiter in this process.
+    /// Signals that this process has left the backend's wait queue. The release waits for this
+    /// signal. `Some` only after a hand-off to the last waiter in this process.
     pub(crate) position_released: Option<CancellationToken>,
 }
 
@@ -516,8 +516,8 @@ impl LeaseInner {
         progress.is_renewing = false;
     }
 
-    /// Returns the latest time for the first renewal after this lease is handed off to a waiter. If
-    /// a renewal is in flight, that is `now`, because its reply will not extend the waiter's lease.
+    /// Returns when the next holder must renew at the latest after a hand-off. A renewal in flight
+    /// extends only the old holder's lease, so the next holder must then renew at once.
     pub(crate) fn next_renewal_after_hand_off(&self, now: BootInstant) -> BootInstant {
         let progress = self.progress();
         if progress.is_renewing {

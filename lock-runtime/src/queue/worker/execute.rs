@@ -23,9 +23,8 @@ use crate::error::{LockError, LostReason};
 use crate::manager::LockManager;
 use crate::mutex::Mutex;
 
-/// The range of a random delay. If a job is started early because its lock was released, but
-/// another caller takes the lock first, the worker waits this long before it watches for the next
-/// release.
+/// The range of the random delay before the worker watches a job's lock again, after the job has
+/// lost the race for that lock.
 const RETRY_DELAY_MS: (u64, u64) = (20, 100);
 
 pub(super) struct WorkerContext {
@@ -172,10 +171,8 @@ impl AfterRun {
         match report {
             Some(RunReport::Ended(Ok(()))) => Self::settled(JobResult::Done),
             Some(RunReport::Ended(Err(error))) => Self::again(FailureReason::Failed, job, &error),
-            // The arguments failed to deserialize during the run, but a second try in `supports`
-            // succeeded. Count the run as a failed attempt. If the job were marked unsupported
-            // instead, this worker would see that it can run the job, and could lease it again
-            // forever.
+            // Deserialization failed in the run, but succeeds now. Count a failed attempt: if the
+            // job were marked unsupported, this worker could lease it again and again.
             Some(RunReport::Unreadable(unreadable)) if context.supports(&job.payload) => {
                 Self::again(FailureReason::Exhausted, job, &unreadable.reason)
             }

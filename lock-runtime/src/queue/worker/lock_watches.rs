@@ -18,8 +18,7 @@ use crate::background::runtime::boxed;
 use crate::mutex::Mutex;
 
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// While a lock stays held for this long, the task that watches it checks that the job is still
-/// waiting, and stops if it is not.
+/// The longest time between two checks of a watched lock.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A worker's tasks that wait for lock releases, one task for each waiting job. No lock is watched

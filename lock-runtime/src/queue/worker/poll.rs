@@ -31,9 +31,8 @@ use crate::mutex::Mutex;
 /// The maximum number of jobs that one poll leases. It is small, because the server cannot run
 /// other requests during a poll. The Redis backend enforces the same limit.
 const JOBS_PER_POLL: usize = 100;
-/// The maximum number of concurrent polls. Polls overlap only while more jobs are due than the last
-/// poll could lease. To keep them from being tiny, another one starts only when the worker has room
-/// for `concurrency / MAX_POLLS_IN_FLIGHT` jobs.
+/// The maximum number of concurrent polls. A worker sends more than one only while it has a backlog
+/// of due jobs.
 const MAX_POLLS_IN_FLIGHT: usize = 16;
 /// The maximum number of locks that a worker watches for a release. A job whose lock is not watched
 /// cannot start early, and waits for its next scheduled attempt.
@@ -48,7 +47,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum delay after a poll that leased no job. Without it, a burst of notifications about
 /// jobs that are not due yet would cause a burst of polls.
 const POLL_DEBOUNCE: Duration = Duration::from_millis(10);
-/// How long a stopping worker waits for aborted bodies to end, and then for results to be stored.
+/// The timeout for each step of stopping a worker: aborting bodies, and storing results.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn run_until<F: Future>(worker: Worker, functions: Functions, client: JobStoreClient, stop: F) {
@@ -153,16 +152,15 @@ struct Poller<'a> {
     /// When to poll if the worker has no room for more jobs. That poll asks for no jobs, and only
     /// tells the backend that the worker is alive.
     next_without_room: Instant,
-    /// No notification triggers a poll before this time.
+    /// The earliest time at which a notification may trigger a poll.
     not_before: Instant,
     /// Selects the upcoming (not yet due) jobs that the next poll lists.
     look_ahead: LookAhead,
-    /// When the worker next fetches the full list of jobs that are waiting for a lock, in order to
-    /// watch those locks. This is repeated periodically, because notifications can be lost, and
-    /// because jobs that exceeded `MAX_WATCHED_LOCKS` earlier may fit now.
+    /// When the worker next lists all jobs that wait for a lock, to watch those locks. The listing
+    /// is periodic, because notifications can be lost.
     next_survey: Instant,
-    /// A cursor into the backend's list of jobs that some worker could not run: the position of the
-    /// last job for which this worker has checked whether it can run it.
+    /// The position of the last job that this worker has checked in the backend's list of
+    /// unsupported jobs.
     last_checked: u64,
     /// Jobs that another worker could not run but this worker can, as (position in the backend's
     /// list of unsupported jobs, job id). The worker leases them when it has room.
@@ -295,8 +293,8 @@ impl<'a> Poller<'a> {
         self.retry_delays = Box::new(doubling_delays());
         self.outage = None;
         self.leases.client().record_reply();
-        // The backend lists upcoming (not yet due) jobs only if it leased fewer jobs than
-        // requested. After a full reply, a later poll must therefore ask for that list again.
+        // A reply with all the requested jobs omits the list of upcoming jobs, so a later poll must
+        // ask for the list again.
         let is_full = leased.len() == request.tokens.len();
         match request.upcoming {
             LookAhead::Soonest(_) if !is_full => self.next_survey = now + MAX_POLL_INTERVAL,
@@ -330,9 +328,8 @@ impl<'a> Poller<'a> {
     fn request(&self, wanted: usize, worker: &str) -> LeaseJobsRequest {
         let supported: Vec<Uuid> = self.supported.iter().take(wanted).map(|(_, id)| *id).collect();
         let (last_checked, check_limit) = match self.supported.get(wanted) {
-            // The worker can run this job, but has no room for it in this poll. Report a cursor
-            // just before the job. If the cursor were past it, the backend would conclude that this
-            // worker cannot run it.
+            // This poll has no room for the job. Keep the cursor before the job, or the backend
+            // would conclude that this worker cannot run it.
             Some((position, _)) => (position - 1, 0),
             None if wanted == 0 => (self.last_checked, 0),
             None => (self.last_checked, UNSUPPORTED_PER_POLL),

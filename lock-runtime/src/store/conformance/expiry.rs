@@ -10,12 +10,14 @@ use super::subject::{
 };
 use crate::store::{LockStore, Ownership};
 
-/// A store may be this much early, because its clock ticks in milliseconds and runs at its own
-/// rate. A manager ends each lease earlier than that.
+/// How early a store may expire a lock, to allow for clock resolution and drift. A manager's own
+/// safety margin is larger.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(10);
-/// Start delays and ttls in milliseconds. Rounding a ttl to the nearest second shortens the first.
-/// Rounding it down shortens the second, even in a store such as etcd, which has a minimum ttl and
-/// expires late. Cutting the fraction off the current time shortens at least one of the others.
+/// `(start delay, ttl)` in ms. Each case catches a store that expires locks early:
+///
+/// - 1,450: it rounds the ttl to the nearest second.
+/// - 3,990: it rounds the ttl down (long enough to show even on etcd, which expires late).
+/// - 2,000: it truncates the current time to whole seconds.
 const CASES: [(u64, u64); 5] = [(0, 1_450), (0, 3_990), (0, 2_000), (333, 2_000), (667, 2_000)];
 
 pub(super) async fn a_lock_expires(subject: &Subject<impl LockStore>) -> Verdict {
@@ -85,7 +87,7 @@ pub(super) async fn a_long_ttl_outlasts_a_short_one(subject: &Subject<impl LockS
 
 pub(super) async fn renew_does_not_take_an_expired_lock(subject: &Subject<impl LockStore>) -> Verdict {
     let Subject { first, second, key } = subject;
-    // When this later lock has expired, the first one has too.
+    // `timer` is acquired after `key`, so once `timer` expires, `key` has expired too.
     let timer = format!("{key}-timer");
     first.acquire(key, SHORT_TTL).await?;
     first.acquire(&timer, SHORT_TTL).await?;
@@ -134,8 +136,8 @@ pub(super) async fn takeover_is_atomic(subject: &Subject<impl LockStore>) -> Ver
     }
 }
 
-/// Fails if another token gets `key` sooner than `ttl` after `sent`. The time is read after the
-/// reply, so a slow reply cannot fail a correct store.
+/// Fails if another token acquires `key` before `sent + ttl`. A slow reply only increases the
+/// measured time, so it cannot cause a false failure.
 async fn ensure_held_for(
     subject: &Subject<impl LockStore>,
     key: &str,

@@ -23,7 +23,7 @@ use futures_util::future::{BoxFuture, FutureExt};
 use self::subject::{LONG_TTL, Subject, Verdict};
 use crate::store::LockStore;
 
-/// How long one rule may take. It only ends the test of a store that hangs.
+/// Fails a rule if the store hangs.
 const RULE_TIMEOUT: Duration = Duration::from_secs(240);
 
 type Rule<S> = (&'static str, fn(Arc<Subject<S>>) -> BoxFuture<'static, Verdict>);
@@ -64,18 +64,18 @@ fn rules<S: LockStore>() -> Vec<Rule<S>> {
 /// Checks a store against the rules of [`LockStore`], including those of the optional methods that
 /// it implements. Takes about ten seconds, or longer if locks expire late.
 ///
-/// `connect` is called twice, and must return a new client of the same store each time, as two
-/// processes would have. The keys begin with `conformance-` and a random part, so several runs can
-/// share a store.
+/// `connect` is called twice, to simulate two processes. Each call must return a new client of the
+/// same store. The keys begin with `conformance-` and a random part, so several runs can share a
+/// store.
 ///
 /// A lock may expire up to 10 s late, so a store may round a ttl up to whole seconds. A slow or
-/// busy machine does not fail a correct store, but can hide a race or an early expiry.
-/// The suite does not restart the store, and does not wait to see whether a long ttl is cut short.
+/// busy machine does not fail a correct store, but can hide a race or an early expiry. The suite
+/// does not restart the store, and does not wait to see whether a long ttl is cut short.
 ///
 /// # Errors
 ///
-/// [`Violations`], which names each broken rule and says what happened. An error, a panic or a hang
-/// of the store breaks the rule during which it occurs.
+/// [`Violations`], which names each broken rule and says what happened. A rule also counts as
+/// broken if the store fails, panics or hangs during its check.
 ///
 /// # Panics
 ///
@@ -85,7 +85,7 @@ pub async fn check<S: LockStore>(mut connect: impl AsyncFnMut() -> S) -> Result<
     let early = Arc::new(Subject::new([Arc::clone(&first), Arc::clone(&first)]));
     let holder = Arc::clone(&early);
     let held = tokio::spawn(async move { holder.first.acquire(&holder.key, LONG_TTL).await }).await;
-    // If the store cannot even do this, the other rules would only repeat the error.
+    // Stop if this first acquire failed. All other rules would report the same error.
     let (token, _) = held
         .unwrap_or_else(|error| Err(error.to_string()))
         .map_err(|reason| Violations(vec![("a_free_lock_is_granted", reason)]))?;
@@ -135,7 +135,7 @@ impl fmt::Display for Violations {
     }
 }
 
-// Not derived, because `unwrap` prints this form.
+// `unwrap` prints `Debug`, so use the readable `Display` format.
 impl fmt::Debug for Violations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)

@@ -1,4 +1,5 @@
-//! The rules of the optional methods. A store that lacks a method passes its rule.
+//! Conformance rules for the optional `LockStore` methods. A rule passes if the store does not
+//! implement the method.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -45,7 +46,7 @@ pub(super) async fn inspect_returns_the_holder(subject: &Subject<impl LockStore>
         record.remaining
     );
     ensure(error <= sent.elapsed() + MAX_LATENESS, &message)?;
-    // `force_release` does this: it releases a lock that another client has acquired.
+    // Release from the other client, as `force_release` does.
     second.release_held(key, &record.token).await?;
     ensure(inspect().await?.is_none(), "`inspect` found a holder after the release")?;
 

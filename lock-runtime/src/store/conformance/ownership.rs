@@ -114,7 +114,7 @@ pub(super) async fn renew_checks_the_token(subject: &Subject<impl LockStore>) ->
         let reply = client.renew(key, &other, LONG_TTL).await?;
         expect(reply, Ownership::Taken, "`renew` with another token")?;
     }
-    // Repeat it at once: some databases report no change for an update that writes the same value.
+    // Renew twice in a row: some databases report no change if an update writes the same value.
     for _ in 0..2 {
         expect(
             second.renew(key, &token, LONG_TTL).await?,
@@ -129,7 +129,7 @@ pub(super) async fn renew_does_not_revive_a_released_lock(subject: &Subject<impl
     let Subject { first, second, key } = subject;
     let unknown = first.renew(key, &new_token(), LONG_TTL).await?;
     expect(unknown, Ownership::Missing, "`renew` of a key that was never locked")?;
-    // In the later rounds, the renewal races with the release.
+    // In all but the first and last rounds, the renewal races with the release.
     for round in 0..10 {
         let token = new_token();
         let fence = second.try_acquire(key, &token, LONG_TTL).await?;
@@ -151,7 +151,8 @@ pub(super) async fn fencing_tokens_increase(subject: &Subject<impl LockStore>) -
     let Subject { first, second, key } = subject;
     let (token, mut last) = first.acquire(key, LONG_TTL).await?;
     first.release_held(key, &token).await?;
-    // The clients take uneven turns, so that a counter in each client falls behind.
+    // `first` acquires more often than `second`, to catch a store that counts fencing tokens per
+    // client.
     for client in [first, first, second, first, second] {
         let (token, fence) = client.acquire(key, LONG_TTL).await?;
         ensure_larger(std::mem::replace(&mut last, fence), fence, "a release")?;
@@ -165,7 +166,7 @@ pub(super) async fn fencing_tokens_increase(subject: &Subject<impl LockStore>) -
     second.release_held(key, &token).await
 }
 
-/// `token` acquired the subject's key before the second client connected.
+/// Checks that connecting a second client has not removed the lock that `token` holds.
 pub(super) async fn a_lock_survives_a_new_client(subject: &Subject<impl LockStore>, token: &str) -> Verdict {
     let reply = subject.first.release(&subject.key, token).await?;
     expect(

@@ -1,5 +1,5 @@
-//! The rules that a store breaks if it checks and writes in two steps. A rule can only miss such a
-//! race, never report one that is not there.
+//! Rules that detect a store whose check and write are not atomic. They can miss a race, but have
+//! no false positives.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub(super) async fn a_late_renew_does_not_affect_the_next_holder(subject: &Subje
     race_with_the_next_holder(subject, Late::Renew).await
 }
 
-/// Sends requests of a holder while its lock passes to the next one, as retries do.
+/// Races a former holder's late requests, such as retries, against the next holder's acquire.
 async fn race_with_the_next_holder(subject: &Subject<impl LockStore>, late: Late) -> Verdict {
     let Subject { first, second, key } = subject;
     let end = Instant::now() + DURATION;

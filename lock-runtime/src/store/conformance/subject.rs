@@ -17,7 +17,7 @@ pub(super) type Verdict<T = ()> = Result<T, String>;
 /// A ttl that outlasts every rule.
 pub(super) const LONG_TTL: Duration = Duration::from_secs(300);
 pub(super) const SHORT_TTL: Duration = Duration::from_secs(1);
-/// How long after its ttl a lock must have expired.
+/// How long a lock may outlive its ttl.
 pub(super) const MAX_LATENESS: Duration = Duration::from_secs(10);
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -44,7 +44,8 @@ impl<S: LockStore> Subject<S> {
         [&self.first, &self.second][number % 2]
     }
 
-    /// Lets several new tokens request `key` at the same time. Returns the grant, if there is one.
+    /// Races several `try_acquire` calls for `key`. Returns the winner, if any. Fails if more than
+    /// one wins.
     pub(super) async fn race(&self, key: &str) -> Verdict<Option<(String, Fence)>> {
         let mut racers = JoinSet::new();
         for number in 0..RACERS {
@@ -67,7 +68,8 @@ impl<S: LockStore> Subject<S> {
         }
     }
 
-    /// Polls with the second client until it gets `key`, whose lock has `ttl` left from now.
+    /// Polls with the second client until it acquires `key`. The current lease should expire in
+    /// `ttl`.
     pub(super) async fn take_over(&self, key: &str, ttl: Duration) -> Verdict<(String, Fence)> {
         let (token, limit) = (new_token(), Instant::now() + ttl + MAX_LATENESS);
         loop {
@@ -85,7 +87,7 @@ pub(super) fn not_expired(ttl: Duration) -> String {
     format!("a lock with a ttl of {ttl:?} was still held {MAX_LATENESS:?} after it should have expired")
 }
 
-/// A store whose errors and hangs are failures of the rule.
+/// Wraps a store, so that an error or a timeout fails the test.
 pub(super) struct Client<S>(pub(super) Arc<S>);
 
 impl<S: LockStore> Client<S> {
@@ -108,7 +110,7 @@ impl<S: LockStore> Client<S> {
         Ok((token, fence.ok_or("`try_acquire` returned `None` for a free lock")?))
     }
 
-    /// Releases a lock that `token` must hold.
+    /// Releases the lock, and fails unless `token` held it.
     pub(super) async fn release_held(&self, key: &str, token: &str) -> Verdict {
         expect(
             self.release(key, token).await?,
@@ -145,7 +147,8 @@ pub(super) fn expect(found: Ownership, expected: Ownership, call: &str) -> Verdi
     ensure(found == expected, &message)
 }
 
-/// `after` says what happened between the two grants.
+/// Checks that the fencing token grew. `after` names the event between the grants, such as "a
+/// release".
 pub(super) fn ensure_larger(earlier: Fence, later: Fence, after: &str) -> Verdict {
     let message = format!("the fencing token {later} followed {earlier} after {after}; it must be larger");
     ensure(later > earlier, &message)

@@ -12,8 +12,8 @@ use crate::backend::job_store::{
 };
 use crate::telemetry::millis;
 
-/// A worker that sends no request for this long is presumed dead. `check_unsupported` then stops
-/// waiting for that worker to report whether it can run the unsupported jobs.
+/// A worker that sends no request for this long is presumed dead, so `check_unsupported` stops
+/// waiting for it.
 const WORKER_MEMORY_MS: u64 = 60_000;
 /// The `cause` that is recorded when a job becomes a dead letter because its job leases kept
 /// expiring.
@@ -109,7 +109,7 @@ impl JobTable {
         waiting.collect()
     }
 
-    /// Ends all expired leases. Their workers have died or lost the connection.
+    /// Ends all expired job leases.
     fn expire_leases(&mut self, now: u64, dead: &mut Vec<Uuid>) {
         while let Some(&(_, id)) = self.running.first().filter(|(until, _)| *until <= now) {
             let Some(job) = self.jobs.get_mut(&id) else {

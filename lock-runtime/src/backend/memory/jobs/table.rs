@@ -43,7 +43,7 @@ pub(super) struct JobTable {
     pub(super) workers: HashMap<Uuid, (u64, u64)>,
     /// The dead jobs by time of death. The second number keeps the order within a millisecond.
     pub(super) dead: BTreeMap<(u64, u64), Uuid>,
-    /// The job id of each lease token.
+    /// Maps each job lease's token to its job id.
     pub(super) leases: HashMap<Uuid, Uuid>,
     /// Whether each recently ended job was completed or cancelled. `forget_queue` says when to
     /// delete each entry.
@@ -186,9 +186,8 @@ impl JobTable {
         }
     }
 
-    /// Removes a job from its group (the jobs with the same lock key). If the group's next job is
-    /// waiting for the lock, that job can be leased immediately, because the removed job has
-    /// probably just released the lock.
+    /// Removes a job from its group (the jobs with the same lock key). The job has probably just
+    /// released the lock, so a successor that waits for the lock can be leased at once.
     pub(super) fn leave_group(&mut self, id: Uuid, now: u64) {
         let Some(job) = self.jobs.get(&id) else {
             return;
@@ -208,9 +207,8 @@ impl JobTable {
             return;
         }
         if job.for_lock {
-            // Let a worker lease the job now, but move its due time into the future. The worker
-            // then treats the run as an early try: if the lock is still held, it hands the job back
-            // without waiting.
+            // Let a worker lease the job now, but postpone its due time. For a job that is not due
+            // yet, the worker tries the lock once instead of waiting for it.
             let before = (job.due, next);
             job.due = job.due.max(now.saturating_add(millis(job.delay)));
             let planned = (job.due, next);

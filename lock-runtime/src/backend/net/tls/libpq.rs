@@ -94,7 +94,8 @@ impl SharedConfig {
         };
         // Servers require this protocol name with `sslnegotiation=direct`.
         config.alpn_protocols = vec![b"postgresql".to_vec()];
-        // A resumed session skips the verifier, and several hosts may share the placeholder name.
+        // A resumed session skips the certificate check, and rustls could resume another host's
+        // session (see `for_host`).
         config.resumption = Resumption::disabled();
         Ok(Self { config, verifier })
     }
@@ -311,7 +312,6 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-/// Returns true if the certificate has the CA flag.
 fn is_authority(certificate: &Certificate) -> bool {
     matches!(
         certificate.tbs_certificate.get(),
@@ -319,8 +319,8 @@ fn is_authority(certificate: &Certificate) -> bool {
     )
 }
 
-/// Returns true if the certificate may sign the certificates of TLS servers. An old root has no
-/// extensions, and so no CA flag.
+/// Returns true if the certificate may sign server certificates. Also accepts old root
+/// certificates, which lack the CA flag.
 fn may_issue(certificate: &Certificate) -> bool {
     let fields = &certificate.tbs_certificate;
     let is_old_root = matches!(fields.get::<BasicConstraints>(), Ok(None))

@@ -41,9 +41,8 @@ BEGIN
   ON CONFLICT (name) DO UPDATE SET jobs = namespace.jobs + change;
 END $$;
 
--- Makes the oldest job of a group (the jobs for one lock) the next to run, unless another job
--- already is. Returns true if it changed a job. If `try_at` is given, a worker may start the job
--- from that time on, before it is due, provided that its lock is free.
+-- Makes the group's oldest job the next to run. Returns false if the group is empty or already has
+-- a next job. With `try_at`, the job may start early, from that time on, if its lock is free.
 CREATE OR REPLACE FUNCTION distributed_lock.promote(of_group text, try_at timestamptz)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
@@ -55,8 +54,8 @@ BEGIN
   RETURN FOUND;
 END $$;
 
--- Takes a newly stored job into the queue: counts it, and wakes the workers if its group gets a job
--- that can run next.
+-- Counts a newly stored job. Wakes the workers if the job's group had no next job to run and now
+-- has one.
 CREATE OR REPLACE FUNCTION distributed_lock.admit(job_id uuid, try_at timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
@@ -69,9 +68,8 @@ BEGIN
   END IF;
 END $$;
 
--- Ends the job's lease, if any, and remembers `result` under the lease's token for a minute. A
--- resent result then gets the same reply, and a delayed request cannot lease a job with that token
--- again.
+-- Ends the job's lease, if any, and keeps `result` under the lease's token for a minute. This lets
+-- the server recognize resent or delayed requests with that token.
 CREATE OR REPLACE FUNCTION distributed_lock.end_lease(j distributed_lock.job, result text)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -137,8 +135,8 @@ BEGIN
     'worker', j.worker, 'cause', j.cause, 'error', j.error);
 END $$;
 
--- Ends expired job leases. Marks a job as dead if it has no attempts left, or if it has gone too
--- long without a worker that supports it. Returns the dead jobs.
+-- Ends expired job leases. Marks a job as dead if it has no attempts left, or has been unsupported
+-- for too long. Returns the ids of the dead jobs.
 CREATE OR REPLACE FUNCTION distributed_lock.expire_jobs(
   request jsonb, queue text, clock timestamptz)
 RETURNS uuid[] LANGUAGE plpgsql AS $$
@@ -175,9 +173,8 @@ BEGIN
     END IF;
   END LOOP;
   IF EXISTS (SELECT FROM job WHERE namespace = queue AND state = 'unsupported') THEN
-    -- Record how far this worker has checked the list of unsupported jobs. A job on that list may
-    -- die only after every worker has checked it, because a worker that can run it may have been
-    -- too busy so far.
+    -- Record how far this worker has checked the unsupported jobs. A job is dead-lettered only
+    -- after every worker has checked it, because a busy worker may still be able to run it.
     PERFORM set_memo('worker ' || queue, request->>'worker_id', request->>'last_checked',
       '1 minute');
     checked := (SELECT min(value::bigint) FILTER (WHERE until > clock) FROM memo
@@ -303,8 +300,8 @@ BEGIN
     j.waits_for_lock := request->'waits_for_lock';
     PERFORM reschedule(j, clock + from_ms((request->'delay_ms')::bigint));
   WHEN 'unsupported' THEN
-    -- Each worker checks only the unsupported jobs whose `state_at` is later than the last one it
-    -- saw. So `state_at` must increase, even if the clock was set back.
+    -- A worker scans unsupported jobs by `state_at` and resumes where it stopped. So `state_at`
+    -- must increase, even if the clock was set back.
     UPDATE job SET state = 'unsupported', cause = j.cause, error = j.error,
       state_at = greatest(clock,
         (SELECT max(state_at) + '1 us' FROM job

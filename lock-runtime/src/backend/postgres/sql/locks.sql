@@ -27,8 +27,7 @@ AS $$ SELECT * FROM distributed_lock.waiter WHERE distributed_lock.is_of(name, n
     WHERE h.name = lock_name ORDER BY h.number DESC LIMIT 1), 0)) $$;
 
 -- Advances a lock's horizon to its oldest live row, so that searches skip the deleted rows below
--- it. Returns the pid of a session whose old snapshot keeps VACUUM from removing such rows. Returns
--- NULL if there is no such session, or if this is the lock's first horizon.
+-- it. Returns the pid of a session whose old snapshot blocks VACUUM, or NULL if none is found.
 CREATE OR REPLACE FUNCTION distributed_lock.move_horizon(lock_name text, clock timestamptz)
 RETURNS integer LANGUAGE plpgsql AS $$
 DECLARE
@@ -41,8 +40,7 @@ BEGIN
   END IF;
   DELETE FROM horizon WHERE name = lock_name AND number = low;
   INSERT INTO horizon VALUES (lock_name, oldest);
-  -- Treat a session whose `xact_start` is NULL as old, because PostgreSQL hides that column for the
-  -- sessions of other roles.
+  -- Use `IS NOT FALSE` to include the sessions of other roles, whose `xact_start` reads as NULL.
   RETURN (SELECT (array_agg(pid ORDER BY greatest(age(backend_xmin), age(backend_xid)) DESC))[1]
     FROM pg_stat_activity
     WHERE low > 0 AND greatest(age(backend_xmin), age(backend_xid)) > 2000
@@ -75,9 +73,9 @@ BEGIN
       'check that the transaction begins inside the locked body and uses the same database as the locks', lease_fence
         USING ERRCODE = 'DL001';
   END IF;
-  -- A row lock does not show in `pg_locks`, so also take an advisory lock, by which `open_tie` can
-  -- find this session. Only a transaction's first 16 ties get an advisory lock of their own,
-  -- because the server's lock table is small. Later ties share advisory lock 0.
+  -- Also take an advisory lock, so that `open_tie` can find this session in `pg_locks`, which does
+  -- not show row locks. The server's lock table is small, so all ties after a transaction's first
+  -- 16 share advisory lock 0.
   PERFORM set_config('distributed_lock.ties', (ties + 1)::text, true),
     pg_try_advisory_xact_lock_shared(1819239277,
       CASE WHEN ties < 16 THEN hashtext(lease_token::text) ELSE 0 END);
@@ -99,8 +97,8 @@ BEGIN
   RETURN true;
 END $$;
 
--- Returns when a holder's lease ends or has ended. A released holder's row can outlive its lease
--- because of `hold_at_least`, so a release stores the time between the two in `ttl_ms`.
+-- Returns when a holder's lease ends or ended. In a released row, `ttl_ms` is how long the row
+-- outlives the lease (for `hold_at_least`).
 CREATE OR REPLACE FUNCTION distributed_lock.lease_end(
   is_released boolean, until timestamptz, ttl_ms bigint)
 RETURNS timestamptz LANGUAGE sql STABLE
@@ -117,7 +115,7 @@ DECLARE
   pids integer[];
   low bigint := horizon_of(lock_name);
 BEGIN
-  -- A row that no transaction has locked has `xmax = 0`.
+  -- `NOT xmax = 0` skips the rows that no transaction has locked.
   FOR ended IN
     SELECT token, value, xmax AS locker, lease_end(is_released, until, ttl_ms) AS ended_at
     FROM holder WHERE is_of(name, fence, lock_name, low) AND (is_released OR until <= clock)
@@ -130,12 +128,12 @@ BEGIN
       AND database = (SELECT oid FROM pg_database WHERE datname = current_database());
     CONTINUE WHEN pids IS NULL;
     IF own_pids IS NULL THEN
-      -- Every transaction with more than 16 ties has advisory lock 0, so check that this row is
-      -- tied at all. Take the lock of `is_tied` first, so that it does not have to guess.
+      -- Advisory lock 0 is shared, so `pids` may be tied to other leases. Ask `is_tied`, but take
+      -- its advisory lock first: it returns true if that lock is busy.
       CONTINUE WHEN NOT pg_try_advisory_xact_lock(1819239275, hashtext(lock_name));
       CONTINUE WHEN NOT is_tied(lock_name, ended.token);
-      -- Among several such transactions, pick the one that has locked the row. `xmax` does not
-      -- identify it if the tie ran in a savepoint, or if the row has had several lockers.
+      -- If there are several pids, pick the one whose transaction locked the row (`xmax`). None
+      -- matches if the tie ran in a savepoint or the row had several lockers.
       own_pids := CASE WHEN cardinality(pids) = 1 THEN pids ELSE ARRAY(SELECT pid FROM pg_locks
         WHERE transactionid = ended.locker AND granted AND pid = ANY (pids)) END;
     END IF;
@@ -145,9 +143,9 @@ BEGIN
   RETURN NULL;
 END $$;
 
--- Returns how long a waiter that stops polling keeps its position after the lock becomes available:
--- three poll intervals of 500 ms, plus extra time on a slow connection. The extra time is in whole
--- seconds, so that a small change in latency does not rewrite the waiter's row.
+-- Returns how long a silent waiter keeps its position once the lock is free: three 500 ms polls,
+-- plus a margin for latency. The margin is in whole seconds, so that jitter does not cause updates
+-- of the waiter's row.
 CREATE OR REPLACE FUNCTION distributed_lock.position_ttl(request jsonb)
 RETURNS interval LANGUAGE sql IMMUTABLE
 AS $$ SELECT interval '1500 ms' + interval '1 s' * coalesce((request->'latency_ms')::bigint / 500,
@@ -248,9 +246,9 @@ CREATE OR REPLACE FUNCTION distributed_lock.remaining_ms(until timestamptz, cloc
 RETURNS bigint LANGUAGE sql IMMUTABLE
 AS $$ SELECT CASE WHEN until > clock THEN distributed_lock.to_ms(until - clock) ELSE 50 END $$;
 
--- Adds the claim to a lock's wait queue. If it is already there, it keeps its position, and its row
--- is written only if a value has changed. Of the lock value, only the function field counts,
--- because its time field changes with each request.
+-- Adds the claim to a lock's wait queue, or updates its row and keeps its position. To avoid
+-- needless writes, the comparison ignores the timestamp in `value`, which changes with each
+-- request.
 CREATE OR REPLACE FUNCTION distributed_lock.wait(request jsonb, lock_name text, arrival timestamptz,
   deadline timestamptz)
 RETURNS void LANGUAGE plpgsql AS $$
@@ -287,9 +285,10 @@ BEGIN
   RETURN CASE WHEN drawn < least_fence THEN setval('fence', least_fence) ELSE drawn END;
 END $$;
 
--- Grants all of the claim's locks, or none. A grant returns {fence}, plus `free_permits` for a
--- semaphore, and `old_snapshot` if a session blocks VACUUM (its pid). A refusal returns who blocks
--- the claim, and for how long.
+-- Grants all of the claim's locks, or none. Returns:
+-- - for a grant: `fence`, `free_permits` (semaphores only), and `old_snapshot` (the pid of a
+--   session that blocks VACUUM, if any)
+-- - for a refusal: who blocks the claim, and for how long
 CREATE OR REPLACE FUNCTION distributed_lock.acquire(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
@@ -448,8 +447,8 @@ BEGIN
   IF NOT FOUND THEN
     UPDATE holder SET until = clock + from_ms(keep_ms), is_released = true, ttl_ms = keep_ms
     WHERE name = lock_name AND token = own AND until > clock;
-    -- The first DELETE skips a row that a renewal has locked, so try again. `WHERE FOUND` preserves
-    -- the UPDATE's FOUND for the IF below, which PERFORM would otherwise overwrite.
+    -- Delete the row now, in case the DELETE above skipped it during a renewal. PERFORM overwrites
+    -- FOUND; `WHERE FOUND` keeps the UPDATE's value.
     PERFORM delete_expired(lock_name, clock) WHERE FOUND;
   END IF;
   IF FOUND THEN
@@ -552,8 +551,8 @@ BEGIN
   RETURN (SELECT value FROM distributed_lock.memo WHERE kind = 'result' AND key = lock_name);
 END $$;
 
--- Caches the result of a call, and releases its lock unless `keep_ms` is null. If the claim no
--- longer holds the lock, changes nothing, and returns whether the same result is already cached.
+-- Caches the result of a call, and releases the lock unless `keep_ms` is null. If the claim has
+-- lost the lock, only checks whether this result is already cached.
 CREATE OR REPLACE FUNCTION distributed_lock.release_with_result(request jsonb, clock timestamptz)
 RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE

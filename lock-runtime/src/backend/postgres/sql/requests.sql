@@ -15,8 +15,8 @@ BEGIN
   batch := '[' || batch || messages || ']';
   -- Commit inside the procedure, so that a paused client cannot keep the transaction open.
   COMMIT;
-  -- Notify after the commit. A transaction with NOTIFY holds a server-wide lock while it commits,
-  -- so transactions that also write would have to commit one at a time.
+  -- Notify in a separate transaction. NOTIFY takes a server-wide lock during the commit, which
+  -- would make all batches commit one at a time.
   IF messages <> '' THEN
     PERFORM pg_notify('distributed_lock', message::text)
     FROM jsonb_array_elements(('[' || substr(messages, 2) || ']')::jsonb) message;

@@ -26,9 +26,9 @@ BEGIN
     CREATE TABLE distributed_lock.namespace (name text COLLATE "C" PRIMARY KEY,
       jobs bigint NOT NULL DEFAULT 0);
 
-    -- One row per lock holder. The lock is held until the row is deleted, which is impossible while
-    -- a transaction is tied to the lease. `until` has no index, so that a renewal changes only one
-    -- page.
+    -- One row per lock holder. The lock stays held while the row exists, and a tied transaction
+    -- prevents the row's deletion. The column `until` has no index, so that a renewal writes only
+    -- one page.
     CREATE TABLE distributed_lock.holder (
       name text COLLATE "C",
       token uuid,
@@ -42,8 +42,8 @@ BEGIN
     -- VACUUM must not truncate this table, because it would lock the whole table to do so.
     ) WITH (fillfactor = 50, vacuum_truncate = false);
 
-    -- One row per process that waits for a lock. While the lock has no room for another holder, the
-    -- row does not expire (`until` is NULL), so the waiter's polls need not update it.
+    -- One row per process that waits for a lock. While the lock is fully held, `until` is NULL (no
+    -- expiry), so polls need not update the row.
     CREATE TABLE distributed_lock.waiter (
       name text COLLATE "C",
       token uuid,

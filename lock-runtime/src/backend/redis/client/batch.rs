@@ -52,8 +52,7 @@ pub(crate) enum Operation {
     Commands(Vec<Cmd>),
 }
 
-/// The replies to one operation. Up to three are stored inline, to avoid an allocation that another
-/// thread would have to free.
+/// The replies to one operation. Up to three are stored inline, to avoid an allocation.
 #[derive(Default)]
 pub(crate) struct Replies {
     first: [Option<Value>; 3],
@@ -312,7 +311,7 @@ struct Batch {
     places: Vec<Place>,
     has_deletes: bool,
     asks_ttl: bool,
-    /// The index of the first XADD.
+    /// The index of the first XADD, whose reply is a fencing token.
     first_id: usize,
 }
 
@@ -418,11 +417,11 @@ impl Batch {
         // Generate the fencing tokens (XADD) after all SETs, so that each token is larger than that
         // of the lock's previous holder.
         for stream in streams {
-            // Keep no entries in per-slot streams (names ending in '}'). That is slower, but saves
-            // memory, because there are many such streams.
+            // Trim per-slot streams (names ending in '}') to zero entries. Trimming is slower, but
+            // saves memory, because there are many of these streams.
             let kept = if stream.ends_with('}') { "0" } else { "1" };
-            // NOMKSTREAM leaves it to a script to create a missing stream, because the script makes
-            // its ids start above those of a deleted stream.
+            // NOMKSTREAM: only a script may create the stream, because the first id must exceed all
+            // fencing tokens issued before.
             commands.add_command(command((
                 "XADD",
                 &*stream,

@@ -154,8 +154,7 @@ impl Cluster {
         loop {
             match deadline.limit(self.0.read_slots(deadline)).await {
                 Ok(Ok(())) => break,
-                // The request was not sent or got no reply. Retry, because a connection that is
-                // still being opened may be ready for the next attempt.
+                // `NotSent` or `Unknown`: a connection may still be opening, so retry.
                 Ok(Err(failure)) if failure.applied != Applied::No && can_wait(deadline) => {
                     last = failure;
                     retry_delay(deadline).await;

@@ -253,8 +253,8 @@ impl Connection {
     /// `progress` is the value of [`Self::progress`] when the request was sent.
     async fn until_hopeless(&self, sent: BootInstant, mut progress: u64, deadline: &Deadline) {
         let state = &*self.state;
-        // The request timed out only because its deadline was very short, so do not mark the
-        // connection as stalled.
+        // A request with a very short deadline can time out on a healthy connection, so do not
+        // report a stall.
         if deadline.runtime().clock.now().since(sent) < STALL_TIMEOUT.0 {
             return;
         }

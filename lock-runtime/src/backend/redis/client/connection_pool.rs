@@ -74,17 +74,16 @@ pub(crate) struct ConnectionsShared {
     /// The error of the last connection attempt, reported to callers that time out while
     /// connecting.
     last_error: Mutex<Option<String>>,
-    /// The callers' runtimes that have sent a request. `None` if per-runtime connections are
-    /// disabled.
+    /// The application's tokio runtimes that have sent a request. `None` if per-runtime connections
+    /// are disabled.
     callers: Mutex<Option<HashMap<runtime::Id, CallerRuntime>>>,
 }
 
 struct CallerRuntime {
     connection: Option<Connection>,
     was_connected: bool,
-    /// Counts down the requests that this runtime sends over the background connection before it
-    /// gets its own. This avoids opening a connection for a short-lived runtime that makes only one
-    /// library call (up to four requests).
+    /// How many more requests use the background connection before this runtime opens its own. A
+    /// short-lived runtime thus never opens one.
     first_requests: u8,
     /// The earliest time at which a request may start opening a connection on this runtime. It is
     /// `NEVER` while a connection is being opened, or if the runtime has no I/O driver.
@@ -142,8 +141,8 @@ impl Connections {
         connected.map_err(|_| self.0.connect_timeout())?
     }
 
-    /// Returns the current runtime's own connection, if it is usable. If the runtime has none, its
-    /// fifth request starts opening one in the background, for later requests to use.
+    /// Returns the calling runtime's connection, if it is usable. A runtime's fifth request starts
+    /// opening that connection in the background.
     fn of_caller(&self, background: &BackgroundRuntime) -> Option<Connection> {
         let caller = Handle::try_current().ok()?;
         if caller.id() == background.handle().id() {
@@ -404,9 +403,8 @@ impl ConnectionsShared {
 
     /// Removes a broken or stalled connection, so that a new one is opened.
     ///
-    /// Set `same_server` if a reconnect would probably reach the same server. To avoid reconnecting
-    /// on every error, the background connection is then kept until it is `MIN_CONNECTION_AGE` old,
-    /// and a caller's runtime reconnects only after `RETRY_DELAY`.
+    /// Set `same_server` if a reconnect would probably reach the same server. The pool then limits
+    /// how often it reconnects.
     pub(crate) fn discard(&self, connection: &Connection, same_server: bool) {
         let now = self.now();
         let mut current = self.current.lock();

@@ -251,9 +251,7 @@ impl Endpoint {
         let (Some(tls), Address::Tcp { host, .. }) = (&self.tls, &self.address) else {
             return Ok(stream);
         };
-        // If the sentinels or the cluster supplied the address, say so in the error. An address
-        // from the URL needs no such note, because the text from `tls::advice` already mentions the
-        // URL.
+        // If the address did not come from the URL, the error says where it came from.
         let origin = match self.named_by {
             NamedBy::Url => "",
             NamedBy::Sentinels | NamedBy::Cluster => self.origin(),

@@ -39,8 +39,7 @@ impl NativeCommands {
         let conditional_delete = match server {
             "valkey" if version >= (9, 0) => Some(ConditionalDelete::DelIfEq),
             "redis" if version >= (8, 4) => Some(ConditionalDelete::DelEx),
-            // These versions have no conditional delete. Unlike unknown servers (next arm), they
-            // are known to support `SET … NX GET` from 7.0 on.
+            // Older versions have no conditional delete, but support `SET … NX GET` since 7.0.
             "valkey" | "redis" => None,
             _ => return None,
         };

@@ -9,9 +9,8 @@ local count =
 if count >= tonumber(ARGV[8]) then
   return {0, count}
 end
--- Only the final HSET changes anything. The commands before it are no-ops that make the enqueue
--- fail early if the server is out of memory (the ZADD), or if the Redis user may not run a command
--- that the other job scripts need.
+-- Only the HSET changes anything. The no-ops before it check that the server has free memory (the
+-- first ZADD), and that the Redis user may run the commands that the job scripts need.
 local denied = refused('ZADD', RUNNING, 'XX', 0, '') or begin() or refused('ZREM', RUNNING, '')
   or refused('ZRANGEBYSCORE', RUNNING, 1, 0) or refused('ZRANGE', RUNNING, 1, 0)
   or refused('ZCOUNT', RUNNING, 1, 0)

@@ -15,11 +15,11 @@
 -- - `heads` (zset): waiting jobs that are the first of their group: id -> time from which they can
 --   be leased
 -- - `running` (zset): id -> time at which the lease expires
--- - `leases` (hash): token -> id; for a minute after the end of the lease: '=' and its result; also
---   the fields of repair.lua
--- - `dead` (zset): id -> time of death, with fractions: unique within a group
--- - `ended` (zset): 'd:' done id, 'c:' cancelled id, 't:' lease token, 's:' retry request, 'w:'
---   worker id -> time at which the entry expires
+-- - `leases` (hash): token -> id, or '=' .. result for a minute after the lease ends. repair.lua
+--   also stores its state here.
+-- - `dead` (zset): id -> time of death in fractional ms, unique within a group
+-- - `ended` (zset): prefixed id -> expiry time. Prefixes: 'd:' done job, 'c:' cancelled job, 't:'
+--   lease token, 's:' retry request, 'w:' worker
 -- - `unsupported` (zset): id -> position: time of the first report in microseconds, unique
 -- - `workers` (zset): worker id -> position of the last unsupported job that it has checked
 -- ARGV[1] is the workers' channel. With ':' .. id appended, it is the channel that announces the
@@ -32,7 +32,7 @@ local CALLS, PAYLOADS, GROUPS, NEXTS, PENDING = KEYS[1], KEYS[2], KEYS[3], KEYS[
 local HEADS, RUNNING, LEASES, DEAD, ENDED = KEYS[6], KEYS[7], KEYS[8], KEYS[9], KEYS[10]
 local UNSUPPORTED, WORKERS = KEYS[11], KEYS[12]
 local CHANNEL, ENDED_MEMORY = ARGV[1], tonumber(ARGV[2])
--- How many ms the result of a job lease is kept after the lease ends, to answer retried requests.
+-- How long to remember a request's outcome, in ms, so that a retry gets the same reply.
 local LEASE_MEMORY = 60000
 -- A script adds no more jobs to its reply once their payloads total this many bytes.
 local MAX_REPLY_BYTES = 8 * 1024 * 1024
@@ -48,9 +48,8 @@ local function refused(...)
   return type(reply) == 'table' and reply.err and reply
 end
 
--- Makes a write that changes nothing, and returns its error, if any. Redis checks its memory limit
--- only until a script's first write, so the writes after this one succeed even on a full server.
--- Only adding a job (`enqueue.lua`) should fail there.
+-- Makes a no-op write, and returns its error, if any. Redis stops checking its memory limit after a
+-- script's first write, so the rest of the script can write even on a full server.
 local function begin()
   return refused('HDEL', LEASES, '')
 end
@@ -135,9 +134,9 @@ local function wait(id, record, is_first)
   end
 end
 
--- Ends a job lease, and stores its result (`how`) under the lease token for a while. If the worker
--- resends its result, it gets the same reply. If the request that leased the job arrives again, it
--- cannot lease another job with that token.
+-- Ends a job lease, and remembers its token and result (`how`) for a while. This makes resent
+-- requests safe: a resent result gets the same reply, and a resent lease request cannot lease a
+-- second job.
 local function end_lease(id, record, how)
   redis.call('ZREM', RUNNING, id)
   redis.call('HSET', LEASES, record.token, '=' .. how)
@@ -165,9 +164,8 @@ local function leave(id, record, how)
   local next_record = read(after)
   local at = next_record.due
   if next_record.for_lock == 1 then
-    -- The next job waits for the lock, which was probably just released, so let a worker lease it
-    -- now. Also move its due time into the future: for a job that is not due yet, the worker tries
-    -- the lock once instead of waiting for it.
+    -- The lock was probably just released, so let a worker lease the next job now. Postpone the
+    -- job's due time, so that the worker tries the lock once instead of waiting for it.
     next_record.due = math.max(next_record.due, now + next_record.delay)
     redis.call('ZADD', PENDING, next_record.due, after)
     at = now

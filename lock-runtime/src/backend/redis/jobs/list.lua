@@ -1,5 +1,5 @@
--- Lists jobs. ARGV: state, offset, limit. Returns {id, time, record, payload} for each. Jobs are
--- selected by their rank in a sorted set, so a large offset does not slow the script down.
+-- Lists jobs. ARGV from 3 on: state, offset, limit. Returns {id, time, record, payload} for each
+-- job. Selects by rank, so a large offset is not slow.
 local state, offset, limit = ARGV[3], tonumber(ARGV[4]), tonumber(ARGV[5])
 local key, from, to = PENDING, offset, offset + limit - 1
 local is_backwards = false

@@ -1,4 +1,4 @@
--- Lists the first jobs of a group. ARGV: group, limit, cursor, count.
+-- Lists the first jobs of a group. ARGV from 3 on: group, limit, cursor, count.
 --
 -- GROUPS names only the last job of a group, so this script walks back from there to the first job,
 -- and counts the jobs on the way. A script blocks the server, so one call walks at most MAX_WALKED

@@ -84,9 +84,9 @@ local function phases(progress)
     end
   end
 
-  -- Restores the group and the time of death of jobs whose records were evicted, one job per call,
-  -- from the group's last job backwards. A job dies `behind` microseconds before the last one, so
-  -- that retrying the dead letters keeps their original order.
+  -- Restores the group and time of death of an evicted job, then continues with the previous job.
+  -- Each earlier job gets a time 1 microsecond earlier, so that the dead letters are retried in
+  -- their original order.
   local function bury_group(group, id, behind)
     local record = record_of(id)
     if record.cause then
@@ -98,8 +98,8 @@ local function phases(progress)
     end
   end
 
-  -- Deletes a LEASES entry that would otherwise stay forever: the token of an evicted job, or a
-  -- lease result whose expiry time is missing from ENDED.
+  -- Deletes an orphaned LEASES entry, which would otherwise stay forever. Example: the token of an
+  -- evicted job.
   local function check_lease(token, id)
     local is_valid = token == LOST or token == PROGRESS or is_remembered('t:' .. token)
       or (read(id) or {}).token == token
@@ -200,9 +200,8 @@ local function repair_step(progress)
   return false
 end
 
--- Runs one repair step if the queue is damaged and no other client is repairing it. `client` is the
--- id of the repairing client. It is nil for the check that precedes every ordinary operation, which
--- may start a repair but never continues one.
+-- Runs one repair step if the queue is damaged and no other client is repairing it. Ordinary
+-- operations pass nil as the `client` id: they may start a repair, but never continue one.
 --
 -- Returns nil if the queue is intact. Otherwise returns the script's reply: an error, REPAIRING (a
 -- step ran, and more are needed) or BUSY (no step ran).

@@ -34,9 +34,8 @@ pub(super) enum RepairStatus {
 /// Runs the repair in one task that all callers of a job store share. The task continues even if
 /// the callers time out.
 pub(super) struct Repair {
-    /// Identifies this store to the server, which lets one client repair at a time. All repair
-    /// tasks of the store use this id, so a new task can continue its predecessor's repair without
-    /// waiting for a timeout.
+    /// The id under which this store repairs. The server lets one id repair at a time, so reusing
+    /// the id lets a new task resume an interrupted repair at once.
     client: Uuid,
     /// The repair task's non-retryable error, if any. The task holds this mutex while it runs, so
     /// callers wait for the repair by locking it.
@@ -51,9 +50,9 @@ impl Repair {
         }
     }
 
-    /// Waits for the repair. Returns `Ok` if it completed or failed transiently; the caller then
-    /// retries its operation. If no repair task is running, starts one, which sends the repair
-    /// script `step` to the server that has `key`. Cancel safe.
+    /// Waits for the repair, and starts it if needed. The repair runs the script `step` on the
+    /// server that has `key`. On `Ok`, retry the operation: the repair completed or failed
+    /// transiently. Cancel safe.
     pub(super) async fn wait(
         &self,
         servers: &Arc<Topology>,

@@ -1,5 +1,5 @@
--- Retries or deletes dead jobs. ARGV: latest time of death (whole ms, inclusive), limit, action (1
--- retries, 0 deletes). Returns the number of affected jobs.
+-- Retries or deletes dead jobs, and returns their number. ARGV from 3 on: latest time of death
+-- (whole ms, inclusive), limit, action (1 retries, 0 deletes).
 local until_when = '(' .. string.format('%.0f', tonumber(ARGV[3]) + 1)
 local found = redis.call('ZRANGEBYSCORE', DEAD, '-inf', until_when, 'LIMIT', 0, tonumber(ARGV[4]))
 if #found == 0 then

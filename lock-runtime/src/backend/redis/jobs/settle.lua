@@ -1,5 +1,5 @@
--- Records a job's result. ARGV: id, token, 1 to notify the workers, result, and then, depending on
--- the result:
+-- Records a job's result. ARGV from 3 on: id, token, 1 to notify the workers, result, and then,
+-- depending on the result:
 --   'dead', 'unsupported'  cause, error
 --   'postponed'            delay, 1 if the job waits for its lock, error
 --   'retry'                as for 'postponed', then the cause to record if no attempt is left
@@ -48,8 +48,8 @@ elseif result == 'unsupported' then
   end_lease(id, record, 'unsupported')
   record.unsupported, record.error = ARGV[7], ARGV[8]
   write(id, record)
-  -- Workers check unsupported jobs in order of position. Choose a position above those of all other
-  -- jobs and all workers, even if the clock was set back, so that no worker skips this job.
+  -- Each worker has a cursor into the list of unsupported jobs. Put this job after all jobs and
+  -- cursors, even if the clock was set back, so that no worker skips it.
   local position = clock[1] * 1000000 + clock[2]
   for _, key in ipairs({UNSUPPORTED, WORKERS}) do
     local last = redis.call('ZRANGE', key, -1, -1, 'WITHSCORES')[2]

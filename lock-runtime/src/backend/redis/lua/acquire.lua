@@ -1,6 +1,6 @@
--- Acquires an exclusive lock without waiting. Returns the claim's first fencing token, or {0, pttl,
--- value} if the lock has another holder. If the fencing token stream is on another cluster node,
--- the caller omits `stream`, and the returned token is -1.
+-- Acquires an exclusive lock without waiting. Returns the fencing token, or {0, pttl, value} if the
+-- lock has another holder. The token comes from `stream`. If that key is on another cluster node,
+-- the caller omits it, and the token is -1.
 --
 -- On an error, all writes are undone. Errors are returned instead of raised, because Redis before
 -- 7.0 drops the error code of a raised error.

@@ -71,8 +71,8 @@ local function take_or_wait(keys, args, mode, now)
     keep_ms = args[5], valid_ms = args[6], channel = args[7], request_number = args[8],
     calls = args[9], fences = 0
   }
-  -- From this index on, `args` has one channel per lock. It announces releases to subscribers that
-  -- are not in the wait queue.
+  -- From this index on, `args` has one channel per lock, for announcing releases to subscribers
+  -- outside the wait queue.
   local FIRST_CHANNEL = 10
   local queues = wait_queues(value, now)
   local locks = {}
@@ -93,9 +93,9 @@ local function take_or_wait(keys, args, mode, now)
     since = math.min(since, text and queues.parse(text).since or since)
   end
 
-  -- Returns the lock's value, false if it is free, or an error table. If the lock has no holder but
-  -- has waiters (for example, it expired), it is first granted to the first waiter. It stays free
-  -- if that waiter is this claim, or must send its own acquire (`fences` is 0).
+  -- Returns the lock's value, false if it is free, or an error table. Before that, grants a free
+  -- lock to the first waiter, unless that waiter is this claim or must send its own acquire
+  -- (`fences` is 0).
   local function read_lock(lock)
     local held = redis.pcall('GET', lock.name)
     if held and not (type(held) == 'string' and queues.is_reserved(held)) then
@@ -116,9 +116,8 @@ local function take_or_wait(keys, args, mode, now)
     return false
   end
 
-  -- Returns true if this claim can acquire the lock now. Waiters ahead of the claim have priority.
-  -- If it cannot, returns three values: false, the waiter that blocks the claim, and the entry that
-  -- should follow the claim in the wait queue.
+  -- Returns true if this claim can acquire the lock now, without overtaking a waiter. Otherwise
+  -- returns false, and the wait queue entries just ahead of and behind the claim.
   local function can_take(lock)
     if not mode and queues.is_own(lock.held) then
       return true
@@ -192,12 +191,11 @@ local function take_or_wait(keys, args, mode, now)
     return refused
   end
   local free_permits = permits
-  -- `draw_fences` has already made a write, so Redis accepts further writes even when it is out of
-  -- memory.
+  -- The writes below cannot fail with OOM: Redis allows a script to keep writing once it has
+  -- started, and `draw_fences` has already written.
   for _, lock in ipairs(locks) do
-    -- If the lock has no holders, overwrite its value. During a slot migration, the previous holder
-    -- releases in several steps (migrating_holders.rs), and its last step deletes the lock if it
-    -- still has the old value.
+    -- Overwrite the value of a lock without holders. Otherwise a release that is still in progress
+    -- during a slot migration (migrating_holders.rs) would find its old value and delete the lock.
     local is_new = not mode or lock.has_holders == false
     if is_new then
       redis.call('DEL', lock.holders)
@@ -239,8 +237,8 @@ local function acquire(keys, args)
   if is_unused then
     return take_unused(keys, value, ttl_ms, fences, mode)
   end
-  -- Clear the cached fencing token. This claim may draw a newer one, and the next merged claim must
-  -- not get an older token.
+  -- Clear the cached fencing token. Otherwise a later claim of this merged call could get a smaller
+  -- token than this claim.
   time, unused_fence = server_ms(), nil
   return mode == 'shared' and #keys == 4 and join_readers(keys, value, ttl_ms, fences, time)
     or take_or_wait(keys, args, mode, time)

@@ -1,13 +1,12 @@
 -- Like acquire.lua, for one Redlock server. KEYS: lock, fencing token counter, longest ttl. ARGV:
 -- value, ttl in ms, proposed fencing token.
 --
--- If the proposal is accepted, stores it as the counter and returns the server's time in
--- microseconds. Returns {counter, time} if it is rejected, or {0, pttl, value} if the lock has
--- another holder.
+-- Stores an accepted proposal as the counter, and returns the server's time in microseconds.
+-- Returns {counter, time} for a rejected proposal, or {0, pttl, value} if the lock has another
+-- holder.
 --
--- A proposal must exceed the counter. It must also be at most 10 ms ahead of the server's time, or
--- at most 1000 above the counter. These limits keep tokens close to the clock, so a server that has
--- lost its counter can restart it at its current time plus 10 ms.
+-- A proposal is accepted if counter < proposal <= max(time + 10 ms, counter + 1000). This keeps
+-- tokens close to the clock, so a lost counter can restart at time + 10 ms.
 --
 -- If a command fails, a lock that this call has just set is deleted again.
 local set = redis.pcall('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])

@@ -1,7 +1,9 @@
--- Releases an exclusive lock and grants it to the first waiter, or removes the claim's wait queue
--- entry. If the key `next_gap` is given, the lock is occasionally left free for polling clients
--- instead. If `stay_ms` is not 0, the lock stays held for that long (`hold_at_least`). Subscribers
--- that are not in the wait queue are notified on `channel`.
+-- Releases an exclusive lock and grants it to the first waiter. A claim that is only waiting leaves
+-- the wait queue instead.
+--
+-- - `next_gap`: if given, the lock is occasionally left free for polling clients.
+-- - `stay_ms`: how long the lock stays held (`hold_at_least`).
+-- - `channel`: notifies subscribers outside the wait queue.
 --
 -- Returns 1 (released), 0 (missing) or 2 (held by another claim).
 local name, stream, queue, next_gap = KEYS[1], KEYS[2], KEYS[3], KEYS[4]

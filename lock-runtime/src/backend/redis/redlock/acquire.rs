@@ -135,12 +135,11 @@ impl QuorumServers {
         Ok(Acquired::granted(Fences::one(fence)))
     }
 
-    /// Returns the claim's fencing token, and true if a majority of the servers already stores it.
-    /// If false, the caller must store it with `raise_fence`.
+    /// Returns the claim's fencing token, and whether a majority of the servers already stores it.
+    /// If not, the caller must call `raise_fence`.
     ///
-    /// `proposal` is used only if a majority accepted it within [`vote_timeout`] (`is_in_time`).
-    /// After a slower vote, the claim may already have lost the lock on some servers; `raise_fence`
-    /// detects that.
+    /// A slow vote never uses `proposal`: the lock may have expired on some servers, and only
+    /// `raise_fence` detects that.
     fn fence(&self, grants: &GrantedVotes, proposal: u64, is_in_time: bool) -> (Fence, bool) {
         self.observe_votes(grants);
         if grants.is_counted && is_in_time {

@@ -93,8 +93,7 @@ fn merged(
     let names = stream::select_all(scans).filter_map(move |page| {
         ended += usize::from(matches!(&page, Ok(names) if names.is_empty()));
         ready(match page {
-            // Enough scans are complete, so end the stream. `ended` also counts failed scans, which
-            // is why `failures.len()` is added.
+            // End the stream once enough scans have succeeded. `ended` includes the failed scans.
             Ok(_) if ended > count - quorum + failures.len() => Some(None),
             Ok(names) => Some(Some(Ok(names))),
             Err(failure) => {

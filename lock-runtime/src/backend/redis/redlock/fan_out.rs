@@ -48,10 +48,9 @@ impl<T: Send + 'static> Drop for FanOut<T> {
         let rest = self
             .tasks
             .track_future(async move { while rest.next().await.is_some() {} });
-        // Finish the remaining requests on the caller's runtime if possible, to avoid a thread
-        // switch. No lock leaks if that runtime shuts down and drops them: a release then moves to
-        // the background runtime, and a lock granted to a dropped vote request is freed by the
-        // claim's release.
+        // Prefer the caller's runtime, to avoid a thread switch. No lock leaks if that runtime
+        // shuts down: dropped releases continue in the background, and the claim's release frees
+        // any votes that were granted.
         match Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn(boxed(rest))),
             Err(_) => drop(self.background.spawn(rest)),

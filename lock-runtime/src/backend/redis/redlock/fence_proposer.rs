@@ -1,10 +1,8 @@
-//! Proposes fencing tokens for new claims, based on this manager's estimate of the servers' time.
+//! Proposes fencing tokens for new claims.
 //!
-//! A bad proposal is harmless: the servers reject it, and the acquire needs a second request to
-//! store a token. The servers' current time is a good proposal, because their counters hold earlier
-//! proposals, which are earlier times. This machine's wall clock is not used, because it may be
-//! wrong: a fast clock would push the counters ahead, and a slow clock would always propose too
-//! low.
+//! A proposal is an estimate of the servers' current time, so it normally exceeds all earlier
+//! tokens. The local wall clock is not used, because it may be wrong. A bad proposal is harmless:
+//! the servers reject it, which costs one more request.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -39,9 +37,8 @@ impl FenceProposals {
         time.max(before.unwrap_or_else(|highest| highest).saturating_add(1))
     }
 
-    /// Updates the estimate of the servers' time with `time` from a reply, in microseconds
-    /// since 1970. The estimate only moves forward here, because a delayed reply carries an
-    /// outdated time.
+    /// Updates the estimate of the servers' clock from a reply's `time` (microseconds since 1970).
+    /// Never lowers the estimate, because the reply may have been delayed.
     pub(super) fn observe_time(&self, time: u64) {
         self.time
             .fetch_max(time.saturating_sub(self.elapsed_micros()), Ordering::Relaxed);

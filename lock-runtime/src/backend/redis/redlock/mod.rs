@@ -22,9 +22,8 @@
 //!
 //! To see why tokens always increase, let A hold the lock first, and B after it. A majority stored
 //! A's token, and a majority granted B the lock, so at least one server did both. This common
-//! server granted A before B: had it granted B first, B's lock would have ended there (by its ttl
-//! or by B's release) before A's began, and B could not have become the holder afterwards. The
-//! cases are:
+//! server granted A before B. Otherwise B's lock there would have expired or been released before
+//! A's began, so B could not be the later holder. The cases are:
 //!
 //! - A sent one request: the common server stored A's token in the same step in which it granted A,
 //!   so before it granted B.
@@ -37,17 +36,16 @@
 //!   token, or its vote counted. B's token is above both.
 //!
 //! The argument assumes that B's lock on the common server does not end early while B collects its
-//! votes, as it would if the server's clock jumped or someone deleted the key. The assumption is
-//! needed for only a tenth of the ttl (50 ms to 1 s): if the vote takes longer, B always sends the
-//! second request, which checks that B still holds the lock on a majority. A restart without data
-//! does no harm, because the server then grants no locks until the longest ttl has elapsed
+//! votes, as it would if the server's clock jumped or someone deleted the key. This only matters
+//! for votes that finish within a tenth of the ttl (50 ms to 1 s). After a slower vote, B always
+//! sends the second request, which checks that B still holds the lock on a majority. A server that
+//! restarts without its data is safe: it grants no locks until the longest ttl has elapsed
 //! (`restart_guard.rs`).
 //!
 //! A server that lost its counter restores it from the other servers before it votes again. If too
 //! few of them reply, or the counter was deleted, the counter restarts at the server's time plus 10
-//! ms. This relies on tokens staying close to the clock: a server rejects a proposal that is more
-//! than 10 ms ahead of its time, unless it is at most 1000 above its counter
-//! (`redis/lua/acquire_vote.lua`).
+//! ms. This relies on tokens staying close to the clock, so a server rejects proposals that are too
+//! far ahead (`redis/lua/acquire_vote.lua`).
 
 mod acquire;
 mod admin;
@@ -236,8 +234,8 @@ impl Backend for RedlockBackend {
     }
 }
 
-/// Builds the error for an operation that succeeded on too few servers. `doing` says what they
-/// should have done, in the past tense, such as "voted".
+/// Builds the error for an operation that succeeded on too few servers. `doing` is a past-tense
+/// verb for the message, such as "voted".
 fn no_majority(failures: Vec<BackendError>, doing: &str) -> BackendError {
     let reasons: Vec<&str> = failures.iter().map(|failure| &*failure.reason).collect();
     let kind = match failures.split_first() {

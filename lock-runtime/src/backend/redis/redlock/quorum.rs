@@ -13,9 +13,8 @@ use crate::holder::{HeldLock, StoredLock};
 pub(super) enum VoteResult {
     /// A majority granted the lock.
     Granted(GrantedVotes),
-    /// Another claim holds the lock on a majority, or may do so if the servers that did not reply
-    /// are included. [`StoredLock::remaining`] is the time until the lock has expired on enough
-    /// servers for this claim to win.
+    /// Another claim has a majority, or may have one together with the servers that did not reply.
+    /// [`StoredLock::remaining`] is the time until a majority is available.
     Held(Option<StoredLock>),
     /// The votes are split between competing claims, so that none of them can reach a majority.
     Split,

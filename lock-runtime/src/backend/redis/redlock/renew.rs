@@ -54,8 +54,8 @@ impl QuorumServers {
     /// missing. Without this, the lease would lose its majority as more servers lose their data
     /// (redsync#149).
     fn restore_lost(&self, claim: &Claim, ttl: Duration, members: &[usize]) {
-        // Pass 0 as the proposed fencing token, which no server accepts: the claim already has its
-        // token.
+        // The claim already has a fencing token, so propose 0. Servers grant the lock but ignore
+        // that proposal.
         let request = Arc::new(QuorumRequest::vote(claim, ttl, 0));
         for &server in members {
             let pending_claim = self.claims.lock().get(&claim.value.token).cloned();

@@ -3,13 +3,12 @@
 //! vote.
 //!
 //! A server that restarted without its data would grant locks that others still hold. It therefore
-//! must not vote until the longest ttl in use has elapsed (see "delayed restarts" in the Redis
-//! documentation on distributed locks). The wait is skipped if no lock was ever granted, that is,
-//! if enough other servers reply and none of them has recorded a ttl.
+//! must not vote until the longest ttl in use has elapsed ("delayed restarts" in the Redis
+//! documentation). It need not wait if the other servers confirm that no lock was ever granted.
 //!
-//! Each server stores the longest ttl, and a *marker*: the run id that the server had when it was
-//! allowed to vote. Redis gets a new run id at each start, so a missing or different marker reveals
-//! a restart.
+//! Each server stores the longest ttl. When a server is allowed to vote, it also stores its run id
+//! as a *marker*. Redis gets a new run id at each start, so a missing or different marker reveals a
+//! restart.
 //!
 //! Each namespace has its own marker and longest ttl, so that a manager with short leases does not
 //! wait for another manager's long leases. Never use one lock through two namespaces, because
@@ -103,9 +102,9 @@ impl RestartGuard {
         let quorum = servers / 2 + 1;
         let silent = servers - 1 - others.len();
         let forgot = 1 + others.iter().filter(|memory| !memory.has_valid_marker).count();
-        // Every lock's ttl was recorded on a majority. If the silent servers and those that lost
-        // their data (assumed to be at most a minority) cannot form a majority, `longest` covers
-        // every lock. Otherwise a lock with a longer ttl may exist, so wait at least `default_ttl`.
+        // Each lock's ttl is recorded on a majority. So `longest` can miss a ttl only if the
+        // `silent` and `forgot` servers together form a majority. In that case, wait at least
+        // `default_ttl`. Assume that at most a minority has lost its data.
         let longest = if silent + forgot.min(servers - quorum) < quorum {
             longest?
         } else {
@@ -245,10 +244,9 @@ impl GuardedServer {
                 .suspend(self.index, remaining.min(RETRY_DELAY), reason.clone());
             return Err(BackendError::transient(reason));
         }
-        // Restore the fencing token counter before the run id is stored below, which lets the
-        // server vote. The servers with the highest counter may not have replied, so use at least
-        // this server's time plus `FENCE_LEAD`, the limit on how far a proposed token may be ahead
-        // of the clock.
+        // Restore the fencing token counter first, because storing the run id lets the server vote.
+        // The server with the highest counter may not have replied, so allow for tokens up to
+        // `FENCE_LEAD` ahead of the clock.
         let fences = others.iter().filter_map(|memory| memory.fence);
         let fence = fences
             .max()

@@ -7,8 +7,8 @@
 
 -- Generates `count` (at most 1000) new fencing tokens. Returns the first one, or nil and the error.
 local function draw_fences(stream, count)
-  -- `kept` is the MAXLEN for XADD. Per-slot streams (names ending in '}') keep no entries, because
-  -- there are many of them. A single shared stream is trimmed only occasionally, which is faster.
+  -- `kept` is the MAXLEN for XADD. Per-slot streams (names ending in '}') are numerous, so they
+  -- keep no entries. The shared stream uses `~ 1`, which is faster because Redis trims less often.
   local kept = string.sub(stream, -1) == '}' and '0' or '1'
   local id = redis.pcall('XADD', stream, 'NOMKSTREAM', 'MAXLEN', '~', kept, '*', 'f', '')
   local ms, number, is_new

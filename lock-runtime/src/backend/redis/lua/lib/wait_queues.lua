@@ -3,13 +3,13 @@
 -- A wait queue is a list with one entry (a `position`) per waiter, in order. It expires with its
 -- last entry. An entry has these fields:
 -- - its expiry time (ms since 1970)
--- - how many ms a release keeps the lock for the waiter
+-- - the lock's ttl (ms) when a release passes it to the waiter
 -- - how many fencing tokens a release grants to the waiter. This is 0 if the claim is
 --   non-exclusive, has several locks, or needs replicas. A release then only reserves the lock, and
 --   the waiter sends another acquire.
 -- - when the waiter started waiting
 -- - how many calls are waiting in its process
--- - its channel, the number of its last request, and its value
+-- - the waiter's channel, last request number, and lock value
 --
 -- A message to a waiter contains the first fencing token of a grant (0 means "send another
 -- acquire"), the request number and the value.
@@ -30,7 +30,7 @@ local function wait_queues(value, now)
   -- The suffix of a lock's value while the lock is reserved: it has no holder, and a waiter has
   -- been told to acquire it.
   local RESERVED = '\t-next'
-  -- How long a waiter keeps its position after the lock's reservation for it has expired.
+  -- How long a waiter stays in the wait queue after its reservation has expired.
   local NOTIFIED_MS = 1300
   -- Identify the claim by its owner token, the value's first word. The rest changes per request.
   local token = string.match(value, '^%S*')
@@ -119,8 +119,8 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Inserts or replaces this claim's entry. `waiter` has the entry's fields and `valid_ms`. A new
-  -- entry goes before the first one for which `is_behind` returns true.
+  -- Adds this claim to the wait queue, or updates its entry. A new entry goes before the first
+  -- entry that matches `is_behind`.
   function queues.join(lock, waiter, is_behind)
     local texts = redis.pcall('LRANGE', lock.queue, '0', '-1')
     local own, since = find_own(texts), waiter.since
@@ -193,12 +193,11 @@ local function wait_queues(value, now)
     end
   end
 
-  -- Passes the lock to the first waiter whose entry has not expired, and returns that waiter's
-  -- value, or nil if there is none. What happens depends on the entry:
-  -- - Usually the waiter is granted the lock. It and the waiter after it are notified.
-  -- - If the waiter must send its own acquire (`fences` is 0), the lock is only reserved for it.
-  -- - If the waiter is this claim, its entry is only removed.
-  -- - For a placeholder (`is_gap`), the result is nil and the ms until the placeholder expires.
+  -- Passes the lock to the first waiter whose entry has not expired. Returns that waiter's value,
+  -- or nil if there is none. Special cases:
+  -- - If the entry's `fences` is 0, only reserves the lock. The waiter then sends its own acquire.
+  -- - If the entry is the caller's own, only removes the entry.
+  -- - If the entry is a placeholder (`is_gap`), returns nil and the placeholder's remaining ms.
   --
   -- LPOP or PEXPIRE must be the first write, so that a server that is out of memory accepts the
   -- later writes.
