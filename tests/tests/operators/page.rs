@@ -172,8 +172,9 @@ async fn the_page_names_its_server_and_tells_healthy_locks_from_a_stuck_one() {
             "{item}"
         );
 
+        // Use the keyboard: a click can miss, because the button moves when the waiter disappears.
         let button = Locator::XPath("//li[contains(., 'projector')]//button");
-        page.find(button).await.unwrap().click().await.unwrap();
+        page.find(button).await.unwrap().send_keys(" ").await.unwrap();
         let question = page.get_alert_text().await.unwrap();
         assert!(
             question.contains(&name) && question.contains("healthy leader"),
@@ -241,6 +242,28 @@ async fn each_button_does_what_it_says() {
     assert_eq!(within(SOON, "the loss", job.lease().lost()).await, LostReason::Missing);
     until_gone(page, "job").await;
     assert!(other.lease().is_held());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_button_keeps_the_focus_when_the_other_locks_are_released() {
+    let server = RedisServer::start();
+    let locks = web_1(&server).await;
+    let older = locks.lock("order:1").acquire().await.unwrap();
+    let _newer = locks.lock("order:2").acquire().await.unwrap();
+    let served = serve(&server, &["--allow-changes"]);
+    let browser = Browser::start(1000, 800, "light").await;
+    let page = &browser.client;
+    page.goto(&served.url).await.unwrap();
+    until_shown(page, "Held: 2").await;
+    let focus = "[...document.querySelectorAll('li')].find(item => item.innerText.includes('order:2'))
+        .querySelector('button').focus()";
+    run_script(page, focus).await;
+    older.release().await.unwrap();
+    until_gone(page, "order:1").await;
+    assert_eq!(
+        run_script(page, "return document.activeElement.tagName").await,
+        "BUTTON"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
