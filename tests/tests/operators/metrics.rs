@@ -4,6 +4,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use lock_runtime::{LockError, LockManager, distributed_lock};
+use lock_tests::sqlite_store::SqliteStore;
 use lock_tests::{RedisServer, eventually, spawn, within};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
@@ -109,6 +110,21 @@ async fn waiting_calls_are_pending_until_they_have_the_lock_or_give_up() {
     drop(within(SOON, "the lock", two).await.unwrap().unwrap());
     until("acquire_pending", "lock=\"waits\"", 0.0).await;
     until_acquired("waits", "acquired", 1.0).await;
+}
+
+#[tokio::test]
+async fn calls_on_a_lock_store_are_counted() {
+    LazyLock::force(&RECORDER);
+    let folder = tempfile::tempdir().unwrap();
+    let store = SqliteStore::open(folder.path().join("locks.db")).unwrap();
+    let locks = LockManager::builder().store(store).connect().await.unwrap();
+    let request = || locks.lock("a").name("in a store");
+    let guard = request().wait(TTL).acquire().await.unwrap();
+    assert!(request().try_acquire().await.unwrap().is_none());
+    guard.release().await.unwrap();
+    until_acquired("in a store", "acquired", 1.0).await;
+    until_acquired("in a store", "conflict", 1.0).await;
+    until_held("in a store", "completed", 1.0).await;
 }
 
 #[tokio::test]
