@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::task::unconstrained;
 
 use super::candidate::{Candidate, until_shutdown};
-use crate::backend::{BackendResult, NewSuccess, REPLY_TIMEOUT, ScheduleStatus, ScheduleStore, if_transient};
+use crate::backend::{NewSuccess, REPLY_TIMEOUT, ScheduleStatus, ScheduleStore, if_transient};
 use crate::background::clock::BootInstant;
 use crate::background::log_throttle::LogThrottle;
 use crate::background::retry::retry;
@@ -281,13 +281,16 @@ impl Schedule {
                 retention_ms: millis(self.period * 2 + RETENTION),
             };
             let deadline = Deadline::after(&self.candidate.background, ttl.max(REPLY_TIMEOUT));
-            let recording = store_success(
-                Arc::clone(&self.store),
-                self.key.clone(),
-                success,
-                deadline,
-                handle.take(),
-            );
+            let store = Arc::clone(&self.store);
+            let key = self.key.clone();
+            let handle = handle.take();
+            let recording = async move {
+                let record = || store.record(key.name(), &success, deadline.left().min(REPLY_TIMEOUT));
+                let recorded = retry(&deadline, if_transient(), record).await;
+                // Release the lock even if recording failed.
+                drop(run::end(handle, Ok(())).await);
+                recorded
+            };
             // Store the success in a background task, so that it is recorded even if the `every`
             // future is dropped. Only the end of a shutdown cancels that task.
             let Ok(Err(failure)) = unconstrained(self.candidate.background.spawn(recording)).await else {
@@ -324,19 +327,4 @@ impl Schedule {
         // job may be failing only on this replica.
         until_shutdown(context, background.sleep(released)).await;
     }
-}
-
-/// Records `success` on the server, retrying until `deadline`. Then releases the lock, even if
-/// recording failed.
-async fn store_success(
-    store: Arc<dyn ScheduleStore>,
-    key: Key,
-    success: NewSuccess,
-    deadline: Deadline,
-    handle: Option<LeaseHandle>,
-) -> BackendResult<()> {
-    let record = || store.record(key.name(), &success, deadline.left().min(REPLY_TIMEOUT));
-    let recorded = retry(&deadline, if_transient(), record).await;
-    drop(run::end(handle, Ok(())).await);
-    recorded
 }

@@ -46,7 +46,9 @@ pub(crate) struct LockMetrics {
 /// Measures how long a lock is held, from the grant to the release.
 pub(crate) struct HoldMetrics {
     #[cfg(feature = "metrics")]
-    hold: recorded::Hold,
+    series: &'static recorded::Series,
+    #[cfg(feature = "metrics")]
+    active: ::metrics::Gauge,
 }
 
 /// Measures one acquire. Dropping it without a result records the acquire as cancelled.
@@ -224,9 +226,7 @@ mod recorded {
         pub(crate) fn granted(self) -> HoldMetrics {
             let (series, active) = (self.series, gauge_of(&self.series.active));
             active.increment(1.0);
-            HoldMetrics {
-                hold: Hold { series, active },
-            }
+            HoldMetrics { series, active }
         }
 
         /// Records a call that ended before it requested its lock, because it found a cached result
@@ -237,21 +237,16 @@ mod recorded {
         }
     }
 
-    pub(crate) struct Hold {
-        series: &'static Series,
-        active: Gauge,
-    }
-
     impl HoldMetrics {
         /// Records a confirmed renewal. `margin` is the time that was left before the lease would
         /// have expired.
         pub(crate) fn renewed(&self, margin: Duration) {
-            histogram!(RENEWAL_MARGIN, "lock" => self.hold.series.lock).record(margin);
+            histogram!(RENEWAL_MARGIN, "lock" => self.series.lock).record(margin);
         }
 
         pub(crate) fn released(&self, held: impl FnOnce() -> Duration, end: HoldEnd, lost: Option<LostReason>) {
-            self.hold.active.decrement(1.0);
-            let lock = self.hold.series.lock;
+            self.active.decrement(1.0);
+            let lock = self.series.lock;
             let duration = match (lost, end) {
                 (Some(reason), _) => {
                     let reason = match reason {
@@ -263,7 +258,7 @@ mod recorded {
                     };
                     histogram!(HOLD_DURATION, "lock" => lock, "outcome" => "lost", "error.type" => reason)
                 }
-                (None, HoldEnd::Completed) => histogram_of(&self.hold.series.completed),
+                (None, HoldEnd::Completed) => histogram_of(&self.series.completed),
                 (None, HoldEnd::Cancelled) => histogram!(HOLD_DURATION, "lock" => lock, "outcome" => "cancelled"),
                 (None, HoldEnd::Panicked) => histogram!(HOLD_DURATION, "lock" => lock, "outcome" => "panicked"),
             };

@@ -236,16 +236,12 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 }
 
 pub(crate) fn shown(key: &Key, redact: bool) -> ShownKey<'_> {
-    if redact {
-        ShownKey::Hash(key)
-    } else {
-        ShownKey::Key(key)
-    }
+    ShownKey { key, redact }
 }
 
-pub(crate) enum ShownKey<'a> {
-    Key(&'a Key),
-    Hash(&'a Key),
+pub(crate) struct ShownKey<'a> {
+    key: &'a Key,
+    redact: bool,
 }
 
 impl fmt::Display for ShownKey<'_> {
@@ -253,9 +249,9 @@ impl fmt::Display for ShownKey<'_> {
         /// The hasher is seeded randomly in each process, so that a key cannot be recovered by
         /// hashing guesses.
         static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        match self {
-            Self::Key(key) => key.fmt(f),
-            Self::Hash(key) => write!(f, "#{:016x}", HASHER.hash_one(key.as_str())),
+        if self.redact {
+            return write!(f, "#{:016x}", HASHER.hash_one(self.key.as_str()));
         }
+        self.key.fmt(f)
     }
 }
